@@ -453,6 +453,7 @@ CONTAINERS = ("while", "conditional", "call")
 NO_SCOPE = re.compile(
     r"p?jit\(.*|while|body|cond|branch_\d+_fun|closed_call|checkpoint|rematted_computation|remat2?"
     r"|shard_map|custom_.*|flops_\d+|runs_\w+|piece_\d+|alone|pass_(for|back)ward|.*->.*|"
+    r"|as_written"
 )
 """Parts of an operation's name that nobody has chosen: transforms, loops and einsums."""
 

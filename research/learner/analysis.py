@@ -147,6 +147,7 @@ class Analysis:
                 lambda: totals_of(self.loss, nnx.merge(*parts, copy=True), batch, train=True),
                 self.structure,
                 nnx.state(module, nnx.Param),
+                batch,
             )
 
         trace = self.traced(step, ROWS)

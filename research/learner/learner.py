@@ -14,6 +14,7 @@ Stages 1 and 2 of ZeRO are a placement around any way to compute a gradient, in 
 `research.parallel.gradients.step` has the passes of a gradient in their order.
 """
 
+import math
 import operator
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -46,15 +47,13 @@ from research.learner.model_parts import (
 from research.learner.objectives import Turns, evaluation_keys, totals_of
 from research.learner.pipelined import Pipelined
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
-from research.learner.rewrites import notes_of, rewrite_settings
+from research.learner.rewrites import most_logits, notes_of, rewrite_settings, rewritten
 from research.learner.state import Batch, Gradient, StepMetrics, Sums, TrainState
 from research.learner.traits import Traits
 from research.learner.whole_batch import WholeBatch
 from research.losses import CrossEntropy, Loss, Objective, Totals
-from research.losses.cross_entropy import num_chunks
 from research.losses.loss import divisor, mean_loss
 from research.losses.objective import ROWS
-from research.models.decoder.transformer import Transformer
 from research.models.model import Model, num_rows
 from research.models.parameters import describe_parameters
 from research.models.specification import Specification
@@ -81,7 +80,7 @@ from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.fsdp import gather_once, placed_like
-from research.parallel.spmd.layout import constrain, fsdp_axes
+from research.parallel.spmd.layout import constrain, fsdp_axes, num_parts
 from research.parallel.weight_rules.optimizer_sharding import placed_state
 
 
@@ -356,7 +355,7 @@ class Learner(PlacedModel):
 
         model = SummedFunction(
             function,
-            rewrite_settings(self.structure),
+            rewrite_settings(self.structure, batch),
             self.frozen.values,
             remat=self.compute.remat if train else None,
         )
@@ -368,7 +367,9 @@ class Learner(PlacedModel):
     ) -> tuple[Sums, Tree]:
         """Is `_forward`, with the blocks cut out of the module's program and run in a scan."""
         changes = self.traits.changes if train and buffers else nothing_changes(buffers)
-        model = with_cut_blocks(self.structure, self.loss, self.shards, buffers, changes, train)
+        model = with_cut_blocks(
+            self.structure, self.loss, self.shards, buffers, changes, batch, train
+        )
         with located(user_class(self.shapes)):
             (_, report), changed = model(parameters, only_changed(buffers, changes), batch)
         return Sums(*report), with_changed(buffers, changes, changed)
@@ -490,7 +491,13 @@ class Learner(PlacedModel):
                 "single examples cannot be evaluated with pipeline stages, and --mesh.stage is "
                 f"{self.mesh.shape['stage']}: use --mesh.stage 1"
             )
-        return totals_of(self.loss, self.module(parameters, buffers), batch, of_each=True)[0]
+
+        def of_each() -> Totals:
+            return totals_of(self.loss, self.module(parameters, buffers), batch, of_each=True)[0]
+
+        if not self.structure.is_model:
+            return of_each()
+        return rewritten(of_each, self.structure, (parameters, self.frozen.values), batch)
 
     def affordable_rows(self, in_training: int) -> int:
         """Returns the number of examples that an evaluation can hold in the memory of a training
@@ -499,8 +506,13 @@ class Learner(PlacedModel):
 
     def loss_chunks(self, rows: int) -> int:
         """Returns the number of chunks in which a step computes the logits of `rows` examples."""
+        limit = self.compute.max_logits
+        if not (self.structure.is_model and limit):
+            return 1
+        logits = most_logits(self.structure, rows * math.prod(self.specification.shape))
         with jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh):
-            return num_chunks(self.loss, self.shapes, self.specification.batch(rows))
+            devices = math.prod(map(num_parts, ("batch", "sequence", "vocab")))
+        return math.ceil(logits / devices / limit)
 
     # The model ------------------------------------------------------------------------------------
 
@@ -591,14 +603,12 @@ class Learner(PlacedModel):
         model would convert them anyway. In stage 1, `after_step` needs whole float32 arrays."""
         if self.zero == 3 or (self.zero == 1 and self.after_step.function is not None):
             return self.shards
-        if self._takes_narrow_weights:
-            narrow = jnp.dtype(self.shapes.config.dtype)
-            types = jax.tree.map_with_path(
-                lambda path, shard: shard.dtype if path[-1].key == "router" else narrow, self.shards
-            )
-        else:
-            in_use = nnx.traversals.flatten_mapping(self.analysis.types_in_use())
-            types = self.stack.common_dtypes(in_use, self.shards)
+        in_use = nnx.traversals.flatten_mapping(self.analysis.types_in_use())
+        if self._takes_narrow_weights:  # `Blocks` round a router only because they gather it
+            for path in in_use:
+                if path[-1] == "router":
+                    in_use[path] = jnp.dtype(jnp.float32)
+        types = self.stack.common_dtypes(in_use, self.shards)
 
         def sent(shard: Tree, dtype: jnp.dtype) -> jax.ShapeDtypeStruct:
             return shard.update(dtype=dtype) if fsdp_axes(shard) else shard
@@ -607,9 +617,9 @@ class Learner(PlacedModel):
 
     @property
     def _takes_narrow_weights(self) -> bool:
-        """Whether the model is our transformer, which accepts matrices in its type of matmuls."""
+        """Whether the model gets its parameters in the dtypes in which ZeRO has sent them."""
         is_plain = not (self.has_own_objective or jax.tree.leaves(self.frozen.abstract))
-        return type(self.shapes) is Transformer and is_plain
+        return isinstance(self.shapes, Model) and self.shapes.takes_narrow_weights and is_plain
 
     @property
     def accumulates_by_device(self) -> bool:

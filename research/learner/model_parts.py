@@ -22,7 +22,7 @@ from research.learner.objectives import totals_of
 from research.learner.rewrites import rewrite_settings
 from research.learner.state import Batch
 from research.losses import Objective, TargetLoss
-from research.losses.cross_entropy import totals_of_head
+from research.losses.loss import Totals
 from research.losses.objective import at_step, current_step
 from research.models.decoder.transformer import Transformer
 from research.models.model import inputs_of
@@ -35,11 +35,13 @@ from research.models.wrapping.pipeline_stages import (
     staged_layers,
 )
 from research.parallel.gradients.step import SummedFunction, Weights
+from research.parallel.jaxprs.rewriting import Note, with_rewrites
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Own, on_current_mesh
+from research.parallel.rewrites.order import rewrites_of_share
 from research.parallel.spmd.layout import path_text
 
 
@@ -49,13 +51,14 @@ def with_cut_blocks(
     shards: Tree,
     buffers: Tree,
     changes: Tree,
+    batch: Batch,
     train: bool,
     cuts: bool = True,
 ) -> SummedFunction:
     """Returns the function of a module whose parameters are stored like the abstract `shards`.
 
     It takes those of the `buffers` that have `changes`, and reports the totals and the extras.
-    Unless it `cuts` the blocks out, the module runs them itself.
+    Unless it `cuts` the blocks out, the module runs them itself. It gets at most this `batch`.
     """
     has_layers = cuts and not has_pieces(structure.shapes())
     layers = _layers(structure, loss, buffers) if has_layers else None
@@ -78,7 +81,7 @@ def with_cut_blocks(
 
     return SummedFunction(
         function,
-        rewrite_settings(structure),
+        rewrite_settings(structure, batch),
         frozen=structure.weights.values,
         layers=layers,
         shards=Weights(shards, structure.weights.abstract),
@@ -125,10 +128,16 @@ def _head(
     frozen_layers = split_at(nnx.to_pure_dict(structure.frozen), path).layers
     parameters = join_at(trained_layers, shared, path)
     frozen = join_at(frozen_layers, split_at(frozen, path).shared, path)
-    module = structure.merge(parameters, buffers, frozen)
-    rows = _own_tokens(partial(arrange, module), batch, own)
-    with jax.named_scope("loss"):
-        totals = totals_of_head(loss, module, x[0], rows)  # type: ignore[arg-type]
+
+    def of_tokens() -> Totals:
+        module = structure.merge(parameters, buffers, frozen)
+        rows = _own_tokens(partial(arrange, module), batch, own)
+        with jax.named_scope("loss"):
+            return loss.totals(module.read(x[0]), rows)  # type: ignore[attr-defined]
+
+    settings = rewrite_settings(structure, batch)
+    notes = list[Note]()
+    totals = with_rewrites(of_tokens, shared, rewrites_of_share(settings, notes), notes)()
     return (totals.loss, (totals,)), ()
 
 

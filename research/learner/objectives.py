@@ -14,7 +14,6 @@ without gradients, so that all steps have the same metrics.
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial, reduce
-from typing import cast
 
 import jax
 import jax.numpy as jnp
@@ -27,10 +26,8 @@ from research.base.configuration import PositiveInt, divisors
 from research.errors import UserError
 from research.learner.gradient_average import zeros_if_fixed
 from research.learner.state import Batch, Gradient, Sums
-from research.losses.cross_entropy import num_chunks, totals_of_each_of_head, totals_of_head
 from research.losses.loss import Loss, Objective, Totals, divisor
 from research.losses.objective import Context, FunctionObjective, ObjectiveFunction, current_step
-from research.models.decoder.transformer import Transformer
 from research.models.model import Extras, Model, add_extras, inputs_of, num_rows
 from research.models.wrapping.any_module import arrange, forward
 from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer, as_optimizer
@@ -100,16 +97,10 @@ def _totals(
 def objective_of_loss(
     loss: Loss, module: nnx.Module, batch: Batch, context: Context, of_each: bool = False
 ) -> tuple[Totals, Extras]:
-    """Calls `module` with the inputs, and `loss` with its outputs. Large logits come in chunks."""
+    """Calls `module` with the inputs, and `loss` with its outputs."""
     inputs = inputs_of(module, batch)
     keys = context.keys
     rows = arranged(module, batch)
-    if num_chunks(loss, module, rows) > 1:
-        transformer = cast(Transformer, module)  # no other model has chunks
-        x, extras = transformer.encode(inputs, keys if context.training else None)
-        of_head = totals_of_each_of_head if of_each else totals_of_head
-        with jax.named_scope("loss"):
-            return of_head(loss, transformer, x, rows), extras
     outputs, extras = forward(
         module, inputs, train=context.training, keys=keys, present=context.present, key=context.key
     )

@@ -131,7 +131,7 @@ class Pipelined(Stages):
         gradient is None."""
         changes = (train and self._changes) or nothing_changes(buffers)
         shards = self._shards or parameters
-        model = with_cut_blocks(self._structure, loss, shards, buffers, changes, train)
+        model = with_cut_blocks(self._structure, loss, shards, buffers, changes, batch, train)
         if model.layers is not None:
             model = replace(model, layers=replace(model.layers, own_examples=self._own_examples))
         changed = only_changed(buffers, changes)

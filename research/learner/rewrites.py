@@ -1,4 +1,4 @@
-"""Applies the rewrites that `--compute` asks for to the forward pass of a user's model."""
+"""Applies the rewrites that `--compute` asks for to the forward pass of a model."""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -11,22 +11,19 @@ from research.learner.objectives import totals_of
 from research.learner.placed_model import PlacedModel
 from research.learner.state import Batch, TrainState
 from research.losses import Objective
-from research.losses.cross_entropy import needed_chunks, num_chunks
-from research.models.decoder.transformer import Transformer
 from research.models.wrapping.any_module import Structure
 from research.parallel.jaxprs.rewriting import Note, with_rewrites
+from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.layer_stacks.remat import REPEATS_SCORES
+from research.parallel.rewrites.logits import MAX_ON_CPUS
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
+from research.parallel.spmd.mesh import platform
 
 Result = TypeVar("Result")
-WHOLE_HEAD = (
-    "the LM head holds more logits than --model.max-logits, because only --loss cross-entropy "
-    "without a teacher runs in chunks"
-)
 
 
-def rewrite_settings(structure: Structure) -> RewriteSettings:
-    """Returns the rewrites that `--compute` asks for."""
+def rewrite_settings(structure: Structure, batch: Batch | None = None) -> RewriteSettings:
+    """Returns the rewrites that `--compute` asks for, and that may apply to `batch`."""
     compute = structure.compute
     settings = RewriteSettings(
         bfloat16=bool(compute.dtype and compute.own_matmuls),
@@ -37,6 +34,8 @@ def rewrite_settings(structure: Structure) -> RewriteSettings:
         has_remat=compute.remat in REPEATS_SCORES,
         bfloat16_attention=compute.bfloat16_attention,
     )
+    if batch is not None and _is_too_small(structure, batch):
+        return settings._replace(attention=False, experts=False, max_logits=None)
     if compute.rewrite_version == 1 and settings.has_kernels:
         warn_once(
             "--compute.rewrite-version 1 has no effect any more, so the model may get further "
@@ -45,10 +44,31 @@ def rewrite_settings(structure: Structure) -> RewriteSettings:
     return settings
 
 
-def rewritten(forward: Callable[[], Result], structure: Structure, weights: Tree) -> Result:
+def _is_too_small(structure: Structure, batch: Batch) -> bool:
+    """Returns whether a `Model` on a CPU has too few tokens for any kernel. The search for patterns
+    would then only slow down its start. The inputs of other modules may have any form."""
+    limit = structure.compute.max_logits
+    if not (structure.is_model and limit and platform() == "cpu"):
+        return False
+    if "inputs" not in batch or len(sizes := jax.tree.leaves(batch["inputs"])[0].shape) != 2:
+        return False
+    rows, length = sizes
+    fits = most_logits(structure, rows * length) <= min(limit, MAX_ON_CPUS)
+    return fits and length <= LONGEST_WHOLE
+
+
+def most_logits(structure: Structure, tokens: int) -> int:
+    """Returns a bound on the logits of `tokens`: the vocabulary is a dimension of some weight."""
+    weights = jax.tree.leaves((structure.parameters, structure.frozen))
+    return tokens * max((size for weight in weights for size in weight.shape), default=1)
+
+
+def rewritten(
+    forward: Callable[[], Result], structure: Structure, weights: Tree, batch: Batch | None = None
+) -> Result:
     """Returns `forward()` after the rewrites. It builds its module from these `weights`."""
     notes = list[Note]()
-    rewrites = rewrites_for(rewrite_settings(structure), notes)
+    rewrites = rewrites_for(rewrite_settings(structure, batch), notes)
     return with_rewrites(forward, weights, rewrites, notes)()
 
 
@@ -63,17 +83,7 @@ def notes_of(model: PlacedModel, loss: Objective, rows: int) -> list[Note]:
         with_rewrites(forward, (state.parameters, model.frozen.values), rewrites, notes)
 
     with errors_as_warnings("the rewritten patterns are not listed"), jax.set_mesh(model.mesh):
-        if rewrites := rewrites_for(rewrite_settings(model.structure), notes):
-            model.jit(trace).eval_shape(model.abstract_model, model.specification.batch(rows))
-        if _has_large_whole_head(model, loss, rows):
-            notes.append(Note(WHOLE_HEAD, "the transformer's output layer", is_replaced=False))
+        batch = model.specification.batch(rows)
+        if rewrites := rewrites_for(rewrite_settings(model.structure, batch), notes):
+            model.jit(trace).eval_shape(model.abstract_model, batch)
     return notes
-
-
-def _has_large_whole_head(model: PlacedModel, loss: Objective, rows: int) -> bool:
-    """Returns whether our transformer exceeds --model.max-logits, because it gets no chunks."""
-    if not isinstance(model.shapes, Transformer):
-        return False
-    batch = model.specification.batch(rows)
-    needed = needed_chunks(model.shapes, (rows, *model.specification.shape))
-    return needed > model.mesh.shape["stage"] and num_chunks(loss, model.shapes, batch) == 1

@@ -139,6 +139,7 @@ class WholeBatch:
             placed.shards,
             self.buffers,
             self.changes,
+            self.batch,
             train=True,
             cuts=cuts,
         )

@@ -50,6 +50,12 @@ class Model(nnx.Module):
     splits: ClassVar[tuple[str, ...]] = ("batch",)
     """Logical axes of the activations that a mesh can split."""
 
+    takes_rewrites: ClassVar[bool] = False
+    """Whether its attention, experts and LM head get kernels as those of a plain module do."""
+
+    takes_narrow_weights: ClassVar[bool] = False
+    """Whether ZeRO may hand over a parameter in bfloat16, if each use converts it to that dtype."""
+
     def __call__(
         self, inputs: jax.Array, *, train: bool = False, keys: jax.Array | None = None
     ) -> jax.Array:
@@ -67,6 +73,10 @@ class Model(nnx.Module):
         The order differs from that of the inputs only if a mesh splits examples.
         """
         return targets
+
+    def logits_on_device(self) -> int | None:
+        """Returns its own setting in the place of --compute.max-logits, if it has one."""
+        return None
 
     def check_mesh(self, specification: Specification) -> None:
         """Raises UserError if the current mesh cannot split examples of this `specification`."""

@@ -65,6 +65,7 @@ from research.parallel.kernels.sharded_attention import (
     zigzag,
 )
 from research.parallel.layer_stacks.remat import ATTENDED, REPEATS_SCORES
+from research.parallel.rewrites.patterns import AS_WRITTEN
 from research.parallel.spmd.compilation import lacks_bfloat16
 from research.parallel.spmd.layout import constrain, num_parts
 from research.parallel.spmd.mesh import platform
@@ -303,7 +304,9 @@ class Attention(nnx.Module):
             query = rotate(query, positions, frequencies)
             key = rotate(key, positions, frequencies)
         if recent is None:
-            attended = self._attend(query, key, value, layer, documents, mask)
+            # Outside of this scope, a rewrite chooses the kernel, as for any plain attention.
+            with jax.named_scope(AS_WRITTEN):
+                attended = self._attend(query, key, value, layer, documents, mask)
         else:
             attended = recent.attend(query, key, value)
         return apply_layer(self.output, constrain(attended, "batch", "sequence", "heads", None))
@@ -357,7 +360,6 @@ class Attention(nnx.Module):
         def masked(*arrays: Any) -> jax.Array:
             if kernel == "cudnn":
                 return cudnn_attention(*arrays, is_causal=self.is_causal, window=window)
-            # The rewrite of a user's attention leaves out the calls that come from this folder.
             attend: Callable[..., jax.Array] = jax.nn.dot_product_attention
             if lacks_bfloat16():
                 attend = xla_attention

@@ -33,6 +33,7 @@ from research.models.kernels.elementwise import activate, scale_rows
 from research.models.model import Extras
 from research.parallel.kernels.expert_exchange import gather_rows
 from research.parallel.kernels.grouped_matmul import batched
+from research.parallel.rewrites.patterns import AS_WRITTEN
 from research.parallel.spmd.layout import constrain, is_split, num_parts
 
 
@@ -58,6 +59,10 @@ class Mixture(nnx.Module):
 
     def __call__(self, x: jax.Array, training: bool) -> tuple[jax.Array, Extras]:
         """Returns the mixed outputs for `x` [batch, sequence, width], and the router's losses."""
+        with jax.named_scope(AS_WRITTEN):  # it sorts and sends its tokens itself
+            return self._mix(x, training)
+
+    def _mix(self, x: jax.Array, training: bool) -> tuple[jax.Array, Extras]:
         config = self.config
         router = constrain(self.router[...], None, None)
         routed = routing.route(x, router, config.experts_per_token)

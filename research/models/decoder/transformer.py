@@ -337,6 +337,8 @@ class Transformer(Model):
 
     splits = ("batch", "sequence")
     reads_packed_tokens = True
+    takes_rewrites = True
+    takes_narrow_weights = True
 
     def __init__(self, config: TransformerConfig, specification: Specification, rngs: nnx.Rngs):
         config.check(specification)
@@ -388,6 +390,10 @@ class Transformer(Model):
     def arrange(self, targets: jax.Array) -> jax.Array:
         """Reorders `targets` to zig-zag order if attention uses a ring. No token is sent."""
         return to_token_order(self.config, targets)
+
+    def logits_on_device(self) -> int:
+        """Returns --model.max-logits, above which the rewrite of the head makes chunks."""
+        return self.config.max_logits
 
     def check_mesh(self, specification: Specification) -> None:
         """Raises UserError if the mesh cannot split the sequence."""

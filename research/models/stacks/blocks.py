@@ -25,7 +25,6 @@ from flax import nnx
 from flax.errors import TraceContextError
 
 from research.base import Tree
-from research.base.configuration import is_shipped
 from research.errors import UserError, located, place_of_error
 from research.models.frozen import is_frozen
 from research.models.model import Extras, add_extras, collect_extras, report
@@ -384,8 +383,7 @@ def find_blocks(module: nnx.Module) -> dict[Path, Blocks]:
 def layer_scan_of(blocks: Blocks) -> LayerScan:
     """Returns how the `blocks` run one after another."""
     own = blocks._settings
-    is_plain = not is_shipped(own.block_class)
-    return LayerScan(own.remat, own.unroll, own.sequence_parallel, may_be_flat=is_plain)
+    return LayerScan(own.remat, own.unroll, own.sequence_parallel, may_be_flat=True)
 
 
 def run_blocks(blocks: Blocks, x: Tree, arguments: Arguments, only: int | None = None) -> Tree:

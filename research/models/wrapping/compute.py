@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -33,6 +33,8 @@ from research.parallel.layer_stacks.remat import Level
 from research.parallel.rewrites.logits import MAX_LOGITS
 from research.parallel.rewrites.precision import pinned, widened
 from research.parallel.spmd.layout import path_text
+
+Config = TypeVar("Config")
 
 DEFAULT_SHARE = 0.75
 """Share of the layers with matrices from which a stated float32 is the model's default."""
@@ -110,12 +112,38 @@ class ComputeConfig:
         return self.scan or self.remat is not None
 
 
+def shares_settings(model: object) -> bool:
+    """Returns whether a model's config has `remat` and `max_logits` as other names of these
+    settings of --compute, as our transformer and its copies have."""
+    return getattr(model, "shares_compute_settings", False)
+
+
+def in_one_place(model: Config, compute: ComputeConfig) -> tuple[Config, ComputeConfig]:
+    """Moves the settings that both configs have into that of the `model`, whose layers read them.
+
+    Each then has one value, whichever of its names a user has set last.
+    """
+    if not shares_settings(model):
+        return model, compute
+    stated: dict[str, str | int] = {}
+    if compute.remat is not None:
+        stated["remat"] = compute.remat
+    if compute.max_logits not in (None, MAX_LOGITS):  # runs before this setting have None
+        stated["max_logits"] = compute.max_logits
+    if not stated:
+        return model, compute
+    defaults = {name: getattr(ComputeConfig(), name) for name in stated}
+    return replace(model, **stated), replace(compute, **defaults)  # type: ignore[type-var]
+
+
 def compute_of(module: nnx.Module) -> ComputeConfig:
-    """Returns the settings with which `module` was built. A `Model` chooses its own kernels."""
+    """Returns the settings with which `module` was built. A `Model` may choose its own kernels."""
     compute = vars(module).get("to_nnx__compute", ComputeConfig())
-    if isinstance(module, Model):
-        return replace(compute, fused_attention=False, local_experts=False, max_logits=None)
-    return compute
+    if not isinstance(module, Model):
+        return compute
+    if module.takes_rewrites:
+        return replace(compute, max_logits=module.logits_on_device() or compute.max_logits)
+    return replace(compute, fused_attention=False, local_experts=False, max_logits=None)
 
 
 @dataclass(frozen=True)

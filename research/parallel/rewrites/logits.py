@@ -4,7 +4,7 @@ The program's own operations run on each chunk (`tiling.py`), so a loss keeps it
 is one sum over the tokens, the chunks reach as far as this sum, and take their gradients at once.
 Otherwise, as for DPO, the backward pass computes each chunk again, so such logits stay whole if the
 device has room. A microbatch gathers the head once and reduces its gradient once
-(`kernels/sharded_head.py`). Our own transformer takes the same path, through `call_in_chunks`.
+(`kernels/sharded_head.py`).
 
 Most losses drop the last position first. `find_sliced_head` moves that slice before the head:
 
@@ -12,7 +12,6 @@ Most losses drop the last position first. `find_sliced_head` moves that slice be
 """
 
 import math
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -22,7 +21,6 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, jaxprs_in_params
 
 from research.base import Tree
-from research.hosts.group.log import warn_once
 from research.parallel.dimensions.execution import bind, run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import shape
@@ -31,8 +29,6 @@ from research.parallel.dimensions.steps import Part, Program, Step, Value, varia
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import (
     PACKAGE,
-    Note,
-    call_rewritten,
     equations_of,
     has_custom_gradient,
     is_float,
@@ -55,7 +51,6 @@ from research.parallel.rewrites.patterns import (
     has_size,
     is_call_of,
     is_matmul,
-    replacing,
     sums_products,
 )
 from research.parallel.rewrites.roles import MATMULS
@@ -97,24 +92,6 @@ def find_head(
     else:
         return None
     return Costly(replacement, "logits", Region.after(graph, head).gigabytes(_num_devices()))
-
-
-def call_in_chunks(loss: Callable[[], Tree], count: int, is_one_sum: bool) -> Tree:
-    """Returns `loss()`, whose only matmul is a head, from at least `count` chunks of tokens."""
-
-    def find(graph: Graph, head: JaxprEqn) -> Replacement | None:
-        if not is_matmul(head):
-            return None
-        readers = graph.readers_down_to(2, head) if is_one_sum else graph.large_readers(head)
-        region = Region.between(graph, [head], readers)
-        return partial(_replace_region, graph, region, count, has_loss=is_one_sum)
-
-    notes = list[Note]()
-    result = call_rewritten(loss, replacing("the LM head", find, notes))
-    for note in notes:
-        if not note.is_replaced:
-            warn_once(note.text)
-    return result
 
 
 def _is_other_head(max_logits: int, graph: Graph, matmul: JaxprEqn) -> bool:

@@ -18,17 +18,16 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 from research.hosts.system.jax_internals import mesh_of
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import (
-    PACKAGE,
     Atom,
     Nesting,
     Note,
     Rewrite,
-    caller_of,
     inlined,
     needed_for,
     place_of,
 )
 from research.parallel.layer_stacks.remat import SAVED
+from research.parallel.rewrites.patterns import stays_as_written
 from research.parallel.spmd.layout import Axes, constrain_only
 from research.parallel.spmd.mesh import AXES
 from research.parallel.weight_rules.derived_rules import axes_in_mixtures
@@ -43,8 +42,8 @@ def with_sent_tokens(notes: list[Note]) -> Rewrite:
     def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         if equation.primitive.name != "dot_general":
             return None
-        if PACKAGE + "models" in caller_of(equation):
-            return None  # our own layers have their constraints
+        if stays_as_written(equation, nesting[:-1]):
+            return None  # the layer has its own constraints
         outermost_program = nesting[0][0]
         mixtures = axes_in(outermost_program)
         axes = mixtures.get(equation.outvars[0])  # of both factors and the result

@@ -135,6 +135,13 @@ def rewrites_for(settings: RewriteSettings, notes: list[Note]) -> list[Rewrite]:
     return [rewrite for rewrite in built if rewrite is not None]
 
 
+def rewrites_of_share(settings: RewriteSettings, notes: list[Note]) -> list[Rewrite]:
+    """Returns the rewrites of a head that reads only the tokens of one pipeline stage."""
+    if not settings.max_logits:
+        return []
+    return [replacing("the LM head", partial(find_head, settings.max_logits), notes)]
+
+
 def types_of_weights(settings: RewriteSettings, loss: Callable[..., Tree], *shapes: Tree) -> Tree:
     """Returns the `types_in_use` of `loss(weights, ...)` in the precision of these `settings`."""
     precision = settings._replace(attention=False, experts=False, max_logits=None)

@@ -23,12 +23,10 @@ from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
     JAX,
-    PACKAGE,
     CostlyNote,
     Nesting,
     Note,
     Rewrite,
-    caller_of,
     known_constants,
     needed_for,
     place_of,
@@ -43,6 +41,10 @@ ELEMENTWISE |= {"and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "select_
 ELEMENTWISE |= {"convert_element_type", "stop_gradient"}
 
 SOFTMAX = f"_softmax at {JAX}"
+
+AS_WRITTEN = "as_written"
+"""The `jax.named_scope` of a layer that chooses its own kernel and sharding. No pattern begins in
+it, wherever its source file lies."""
 
 Origin = Tree
 """The equation that computes a variable, or its constant value, or None for an input."""
@@ -309,8 +311,7 @@ class _PatternRewrite:
         self._graphs[key] = graph
         for equation in graph.equations:
             replacement = self._find(graph, equation)
-            # Our own models choose their kernels themselves.
-            if replacement and PACKAGE + "models" not in caller_of(equation):
+            if replacement and not stays_as_written(equation, around):
                 self._notes.append(self._tried(replacement, equation, around))
         return graph
 
@@ -332,6 +333,12 @@ class _PatternRewrite:
         if isinstance(replacement, Costly) and replacement.subject:
             return _with_warning(note, replacement, miss)
         return note
+
+
+def stays_as_written(equation: JaxprEqn, around: Nesting) -> bool:
+    """Returns whether `equation`, or a call `around` it, lies in the scope `AS_WRITTEN`."""
+    calls = [call for _, call in around]
+    return any(AS_WRITTEN in jax_internals.scopes_of(each) for each in (equation, *calls))
 
 
 def _check_place(first: JaxprEqn, around: Nesting) -> None:

@@ -10,7 +10,7 @@ import pytest
 from flax import nnx
 
 from research import ComputeConfig, MeshConfig, TransformerConfig
-from research.learner.rewrites import WHOLE_HEAD, notes_of
+from research.learner.rewrites import notes_of
 from research.losses import CrossEntropy
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
@@ -276,10 +276,10 @@ def test_our_loss_on_a_model_of_the_user_runs_in_chunks(mesh):
     assert "chunks of tokens" in learner.notes[-1].text
 
 
-def test_our_transformer_gets_a_note_if_its_loss_takes_no_chunks():
+def test_our_transformer_gets_chunks_with_any_loss():
     class OwnLoss(CrossEntropy):
         pass
 
     learner = learner_of(TransformerConfig(layers=1, width=8, heads=2, max_logits=100))
-    assert not notes_of(learner, CrossEntropy(), rows=64)
-    assert [note.text for note in notes_of(learner, OwnLoss(), rows=64)] == [WHOLE_HEAD]
+    [note] = notes_of(learner, OwnLoss(), rows=64)
+    assert "chunks of tokens" in note.text
