@@ -82,7 +82,7 @@ from research.models import (
 )
 from research.models.classifiers import BertConfig, ImageNetResNetConfig, ViTConfig
 from research.models.huggingface import HuggingFace
-from research.models.wrapping.compute import ComputeConfig
+from research.models.wrapping.compute import ComputeConfig, in_one_place, shares_settings
 from research.models.wrapping.lora import Head, LoRA
 from research.optimizers import (
     LAMB,
@@ -300,6 +300,10 @@ class Experiment:
             object.__setattr__(self, each.name, expand_homes(value))
         if isinstance(self.model, HuggingFace):
             self._take_apart(self.model)
+        if isinstance(self.compute, ComputeConfig):  # `check` reports anything else
+            model, compute = in_one_place(self.model, self.compute)
+            object.__setattr__(self, "model", model)
+            object.__setattr__(self, "compute", compute)
         has_clients = isinstance(self.data, TreeData) and self.data.has_clients
         if has_clients and getattr(self.algorithm, "partition", None) == IID():  # the default
             algorithm = with_settings(self.algorithm, {"partition": Natural()}, "algorithm")
@@ -455,7 +459,8 @@ class Experiment:
         self._check_objective()
         self.algorithm.check(self.mesh, self.optimizer, self.data.batch)
         _ = self.batch_sizes, self._steps()
-        computes = self.compute.runs_blocks or self.compute.dtype or self.compute.memory_gb
+        lacks_remat = self.compute.memory_gb and not shares_settings(self.model)
+        computes = self.compute.runs_blocks or self.compute.dtype or lacks_remat
         if computes and is_shipped(type(self.model)):
             raise UserError(
                 f"--compute is for a model of your own, and --model is {option_name(self.model)}: "

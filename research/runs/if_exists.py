@@ -13,6 +13,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, print_summary
 from research.hosts.group.processes import is_first, on_process_0
+from research.models.wrapping.compute import shares_settings
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.remote_runs import working_folder
 from research.runs.preparation.chosen_plan import before_choice
@@ -40,7 +41,9 @@ def as_repeated(
     if given.sharding.plan is not None:
         given = before_choice(given).replace({"compute.memory_gb": None})
     elif budget is not None:  # the run has stored the remat of a budget, maybe for another mesh
-        given = given.replace({"compute.memory_gb": None, "compute.remat": saved.compute.remat})
+        stated = saved.model if shares_settings(saved.model) else saved.compute
+        remat = stated.remat  # type: ignore[union-attr]
+        given = given.replace({"compute.memory_gb": None, "compute.remat": remat})
     if all(_differences(with_absolute_paths(given), stored) for stored in versions):
         # A run stores what the open settings have meant, such as the noise for a budget.
         earliest = versions[min(1, len(steps))]

@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass, replace
-from typing import Literal, Self
+from typing import ClassVar, Literal, Self
 
 from research.base.configuration import NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
 from research.errors import UserError
@@ -10,19 +10,21 @@ from research.models.kernels.elementwise import ActivationName
 from research.models.model import DropoutRate
 from research.models.specification import Specification
 from research.parallel.kernels.float8 import SMALLEST
+from research.parallel.layer_stacks.remat import Level
 
 LOW_FREQUENCY, HIGH_FREQUENCY = 1.0, 4.0
 """Turns over the trained context below which Llama 3 scales a rotary frequency as a whole, and
 above which not at all."""
 
-Remat = Literal[
-    "none", "full", "dots", "dots_without_batch", "attention", "attention_output", "narrow_dots"
-]
+Remat = Literal[Level, "attention"]
 
 
 @dataclass(frozen=True)
 class TransformerSettings:
     """The options of `TransformerConfig`, and the sizes that follow from them."""
+
+    shares_compute_settings: ClassVar[bool] = True
+    """Whether --compute.remat and --compute.max-logits set the fields with these names."""
 
     layers: PositiveInt = 4
     """Number of layers, each with attention and an MLP."""
@@ -136,13 +138,13 @@ class TransformerSettings:
     AMX (None: --model.dtype)."""
 
     remat: Remat = "none"
-    """Results that the backward pass recomputes to save memory. full: all; dots: all but matmuls;
-    dots_without_batch: all but matmuls with weights; attention: only the attention scores. Above
-    1,024 tokens, those are never saved. attention_output and narrow_dots: as in --compute.remat."""
+    """Another name of --compute.remat: the results that the backward pass recomputes. full: all;
+    dots: all but matmuls; dots_without_batch: all but matmuls with weights; attention: only the
+    attention scores. Above 1,024 tokens, those are never saved."""
 
     max_logits: PositiveInt = 2**29
-    """Number of logits that a device holds at most. With more, the head and the cross-entropy run
-    on chunks of tokens, with the same result."""
+    """Another name of --compute.max-logits: the number of logits that a device holds at most. With
+    more, the head and the loss run on chunks of tokens, with the same result."""
 
     unroll: PositiveInt = 1
     """Layers per iteration of the loop over layers. More may be faster, but take longer to

@@ -27,6 +27,7 @@ import jax.numpy as jnp
 from jax.experimental.layout import Layout, with_layout_constraint
 
 from research.models.decoder.config import TransformerSettings
+from research.models.wrapping.compute import shares_settings
 from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
 from research.parallel.spmd.compilation import processor
 from research.parallel.spmd.layout import is_split
@@ -44,7 +45,7 @@ def with_chosen_matmuls(model: Any, mesh: jax.sharding.Mesh) -> Any:
     Only a single device gets bfloat16. Its rounding enlarges the differences between meshes, beyond
     what the law of layouts allows for gradients.
     """
-    if not isinstance(model, TransformerSettings) or model.products != "auto":
+    if not shares_settings(model) or model.products != "auto":
         return model
     is_one_cpu = mesh.devices.flat[0].platform == "cpu" and mesh.size == 1
     if is_one_cpu and not BFLOAT16_INSTRUCTIONS.isdisjoint(processor().split()):

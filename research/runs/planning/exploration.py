@@ -14,6 +14,7 @@ from research.cost.topology import devices_of
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.system.hardware import GPUS
+from research.models.wrapping.compute import shares_settings
 from research.parallel.spmd.mesh import AXES
 from research.runs.planning.inspect import inspect_experiment, setting_texts, traced_run
 from research.runs.planning.inspect_jit import inspect_jit
@@ -147,7 +148,8 @@ class Candidate(Plan):
         own, mesh = self.experiment, {a: n for a, n in self.division.mesh.items() if n > 1}
         names = "blocks", "schedule", "rounds", "recompute", "skip_idle"
         found = {name: getattr(own.pipeline, name) for name in names}
-        stated = own.model if is_shipped(type(own.model)) else own.compute
+        has_own_options = is_shipped(type(own.model)) or shares_settings(own.model)
+        stated = own.model if has_own_options else own.compute
         found |= {name: getattr(stated, name, None) for name in ("remat", "dtype")}
         found |= {"zero": self.zero, "microbatches": self.division.microbatches}
         if own.sharding.shard_over_context:

@@ -37,6 +37,7 @@ from research.hosts.group.processes import barrier, is_first
 from research.hosts.system.hardware import Hardware, hardware_of, peak_flops
 from research.learner.findings import doubts_about_modes, unreached
 from research.models.specification import Specification
+from research.models.wrapping.compute import shares_settings
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import HloProgram, parse
 from research.parallel.spmd.compilation import compile_program
@@ -143,7 +144,7 @@ def inspect_on(
 
 def _choices(experiment: Experiment, step: Step) -> Choices:
     """Returns the settings of `experiment` that a suggestion may change."""
-    if is_shipped(type(model := experiment.model)):
+    if is_shipped(type(model := experiment.model)) or shares_settings(model):
         section = "model"
         remat = getattr(model, "remat", None)
         may_recompute = remat is not None

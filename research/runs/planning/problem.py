@@ -24,6 +24,7 @@ from research.learner import Batch
 from research.learner.objectives import totals_of
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module
+from research.models.wrapping.compute import shares_settings
 from research.models.wrapping.lora import AdaptedModel
 from research.models.wrapping.pipeline_stages import user_class
 from research.models.wrapping.tracing import Inputs, trace_of
@@ -123,7 +124,7 @@ def defaults_of(experiment: Experiment) -> Values:
     defaults: Values = {f"mesh.{axis}": size for axis, size in asdict(MeshConfig()).items()}
     defaults |= {"sharding.zero": None, "sharding.shard_over_context": None}
     defaults["optimizer.microbatches"] = 1
-    if not is_shipped(type(experiment.model)):
+    if not (is_shipped(type(experiment.model)) or shares_settings(experiment.model)):
         return defaults | {"compute.remat": None}
     for field in fields(experiment.model):  # type: ignore[arg-type]
         if field.name == "remat":
@@ -168,9 +169,8 @@ def settings_of(experiment: Experiment, plan: Plan) -> Values:
     if plan.context > 1 and experiment.sharding.shard_over_context is None:
         wanted["sharding.shard_over_context"] = True
     if plan.remat is not None:
-        wanted["model.remat" if is_shipped(type(experiment.model)) else "compute.remat"] = (
-            plan.remat
-        )
+        section = "model" if "model.remat" in defaults_of(experiment) else "compute"
+        wanted[f"{section}.remat"] = plan.remat
     return {path: value for path, value in wanted.items() if value != value_of(experiment, path)}
 
 

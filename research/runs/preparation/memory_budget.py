@@ -7,6 +7,7 @@ import jax
 from jax.stages import Compiled
 
 from research.experiment import Experiment
+from research.models.wrapping.compute import shares_settings
 from research.parallel.compiling.memory_budget import level_within
 from research.parallel.layer_stacks.remat import Level
 from research.parallel.spmd.compilation import compile_program
@@ -26,6 +27,8 @@ def setup_within_budget(
 
     @cache
     def setup_with(level: Level | None) -> RunSetup:
+        if level is None and shares_settings(experiment.model):
+            level = "none"  # or the remat that a run has stored would stay
         return build(experiment.replace({"compute.remat": level, "compute.memory_gb": None}))
 
     level = level_within(budget, lambda level: largest_step(setup_with(level)))

@@ -1,0 +1,99 @@
+"""A copy of our decoder in a user's folder gets the program of the original, and its rewrites."""
+
+import importlib
+from pathlib import Path
+
+import jax
+import pytest
+
+from research import ComputeConfig, Experiment, MeshConfig, TransformerConfig
+from research.learner.rewrites import notes_of
+from research.models import decoder
+from tests.laws.models import SMALL, Case
+from tests.laws.run import RELATIVE, Run
+
+TEXT = SMALL["text"]
+FEW_LOGITS = 5 * 80
+"""Logits of 5 tokens, so that every device has several chunks."""
+
+
+@pytest.fixture
+def copied(tmp_path, monkeypatch):
+    """Returns a function that gives a case a copy of the decoder, with some texts replaced."""
+    package = tmp_path / f"decoder_of_{tmp_path.name}"
+    package.mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def copy(case: Case, edits: dict[str, str] | None = None) -> Case:
+        for file in Path(decoder.__file__).parent.glob("*.py"):
+            source = file.read_text(encoding="utf-8").replace(decoder.__name__, package.name)
+            for old, new in (edits or {}).items():
+                source = source.replace(old, new)
+            (package / file.name).write_text(source, encoding="utf-8")
+        config = importlib.import_module(f"{package.name}.transformer").TransformerConfig
+        return Case(config(**vars(case.model)), case.data)
+
+    return copy
+
+
+def lowered(run: Run) -> str:
+    with jax.set_mesh(run.mesh):
+        return run.training.lower().as_text()
+
+
+@pytest.mark.parametrize(
+    ("changes", "mesh", "zero"),
+    [
+        ({"max_logits": FEW_LOGITS, "dtype": "bfloat16"}, MeshConfig(data=1, fsdp=2), 1),
+        pytest.param(
+            {"max_logits": FEW_LOGITS, "experts": 2},
+            MeshConfig(data=1, expert=2, context=2, tensor=2),
+            None,
+            marks=pytest.mark.exhaustive,
+        ),
+        pytest.param({"products": "auto"}, MeshConfig(), None, marks=pytest.mark.exhaustive),
+    ],
+    ids=["zero", "experts", "products"],
+)
+def test_a_copy_has_the_program_of_the_original(changes, mesh, zero, copied):
+    case = TEXT.with_model(**changes)
+    original, copy = (lowered(Run(each, mesh, zero=zero)) for each in (case, copied(case)))
+    is_same = original == copy  # pytest would take minutes to show their difference
+    assert is_same
+
+
+def test_chunks_keep_a_change_of_the_head(copied):
+    plain = 'return constrain(logits, "batch"'
+    case = copied(TEXT, {plain: 'return constrain(5 * jnp.tanh(9 * logits), "batch"'})
+    whole, chunks = Run(case), Run(case.with_model(max_logits=FEW_LOGITS))
+    [note] = chunks.functions.single.notes
+    assert "chunks of tokens" in note.text
+    totals = []
+    for run in (whole, chunks):
+        run.state = whole.init()
+        totals.append(run.totals())
+    assert totals[1] == pytest.approx(totals[0], rel=RELATIVE)
+
+
+def test_plain_attention_in_a_copy_gets_a_kernel(copied):
+    def notes(case: Case) -> list[str]:
+        learner = Run(case).functions.single
+        return [note.text for note in notes_of(learner, learner.loss, rows=1)]
+
+    long = TEXT.with_data(context=1100, batch=1)
+    plain = "jax.nn.dot_product_attention(query, key, value, is_causal=True)"
+    edits = {
+        "self._attend(query, key, value, layer, documents, mask)": plain,
+        "jax.named_scope(AS_WRITTEN)": 'jax.named_scope("plain")',
+    }
+    assert notes(long) == []
+    assert notes(copied(long, edits)) == ["attention runs blockwise, with its own operations"]
+
+
+@pytest.mark.parametrize(("name", "value"), [("remat", "deep_dots"), ("max_logits", 100)])
+def test_a_setting_of_the_model_is_another_name_of_that_of_compute(name, value, copied):
+    for model in (TransformerConfig(), copied(TEXT).model):
+        experiment = Experiment(model, compute=ComputeConfig(**{name: value}))
+        experiment.check()
+        assert experiment == Experiment(model).replace({f"model.{name}": value})
+        assert experiment.replace({f"model.{name}": getattr(model, name)}) == Experiment(model)
