@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from research.cost.planner.search import Plan, Planning
 from research.cost.topology import devices_of
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
-from research.hosts.system.hardware import GPUS
+from research.hosts.system.hardware import GPUS, Hardware
 from research.models.wrapping.compute import shares_settings
 from research.parallel.spmd.mesh import AXES
 from research.runs.planning.inspect import inspect_experiment, setting_texts, traced_run
@@ -183,23 +184,43 @@ class Ranking(Planning):
         return as_html(report(self, 10, in_notebook=True))
 
 
+def _also_for_losses(of_experiment: Callable[..., Ranking]) -> Callable[..., Ranking]:
+    """A loss is followed by its arguments, where an experiment is followed by its hardware."""
+
+    @wraps(of_experiment)
+    def plan(*arguments: Tree, **named: Tree) -> Ranking:
+        first = arguments[0] if arguments else named.get("experiment")
+        if isinstance(first, Experiment):
+            return of_experiment(*arguments, **named)
+        if not callable(first) or len(arguments) < 3:
+            raise UserError(
+                "`plan` takes an Experiment, or a loss with its weights and its batch: write "
+                'plan(loss, weights, batch, hardware="h100", devices=8)'
+            )
+        return _plan_of_loss(*arguments, **named)
+
+    return plan
+
+
+@_also_for_losses
 def plan(
-    experiment: Experiment | Callable[..., Tree],
-    *arguments: Tree,
+    experiment: Experiment,
     hardware: str = "h200",
     devices: int | None = None,
+    *,
     network: float | None = None,
     compile: int = 0,
     **settings: Tree,
 ) -> Ranking:
     """Returns the meshes and settings that fit on some accelerators, fastest first.
 
+    In the place of an experiment, it also takes a loss with its arguments, as `research.shard`
+    does: `plan(loss, weights, batch, hardware="h100", devices=8)`. Shapes suffice.
+
     Args:
-        experiment: what to train, or a loss as `research.shard` takes it.
-        *arguments: the weights, the batch and any further arguments of a loss, as arrays or shapes.
-            After an experiment, they are `hardware` and `devices`.
+        experiment: what to train.
         hardware: a GPU or TPU such as h100, or the file of `research doctor --json`.
-        devices: their number (None: as in that file, or else in the experiment's mesh).
+        devices: their number (None: as in that file, or else in the experiment's mesh, or 1).
         network: the bandwidth between hosts, in Gbit/s for each GPU (None: the usual one).
         compile: how many of the best plans to compile (0: none for our transformer, else 4).
         **settings: further arguments of `research.shard` for a loss, such as `has_aux` or `dtype`.
@@ -223,35 +244,11 @@ def plan(
         >>> ranking[0].experiment.mesh.named_devices
         8
     """
-    is_loss = not isinstance(experiment, Experiment)
-    if is_loss and not (callable(experiment) and len(arguments) >= 2):
-        raise UserError(
-            "`plan` takes an Experiment, or a loss with its weights and its batch: write "
-            'plan(loss, weights, batch, hardware="h100", devices=8)'
-        )
-    if not is_loss and (settings or len(arguments) > 2):
+    if settings:
         raise UserError(
             "`plan` takes no settings beside an Experiment: change them with `experiment.replace`"
         )
-    if not is_loss and arguments:
-        hardware = arguments[0]
-        devices = arguments[1] if arguments[1:] else devices
-    rates, reported = hardware_named(str(hardware), network, None)
-    if devices is None:
-        devices = reported or (
-            experiment.mesh.named_devices if isinstance(experiment, Experiment) else 1
-        )
-    devices = normalized(int, devices)  # it may be a number of NumPy
-    for argument, number, least in ("devices", devices, 1), ("compile", compile, 0):
-        if not isinstance(number, int) or number < least:
-            raise UserError(f"{argument}={number!r} must be {least} or more, and a whole number")
-    if compile and hardware not in GPUS:
-        raise UserError(f"compile={compile} is for {', '.join(GPUS)}: leave it out for {hardware}")
-    if not isinstance(experiment, Experiment):
-        name = name_of(rates)
-        return Ranking(
-            **vars(plan_loss(experiment, arguments, settings, rates, name, devices, compile))
-        )
+    rates, devices = _machine(hardware, devices, network, compile, experiment.mesh.named_devices)
     if compile and network is not None:
         raise UserError(
             "compile= reads an experiment's programs on the usual network: leave one out"
@@ -263,3 +260,33 @@ def plan(
     bar(1, 1, f"ranked in {found.seconds:.1f} s")
     new = [Candidate(**vars(p), experiment=with_options(experiment, p)) for p in found.plans]
     return replace(Ranking(**vars(found)), plans=tuple(new))
+
+
+def _plan_of_loss(
+    loss: Callable[..., Tree],
+    *arguments: Tree,
+    hardware: str = "h200",
+    devices: int | None = None,
+    network: float | None = None,
+    compile: int = 0,
+    **settings: Tree,
+) -> Ranking:
+    rates, devices = _machine(hardware, devices, network, compile, usual_devices=1)
+    found = plan_loss(loss, arguments, settings, rates, name_of(rates), devices, compile)
+    return Ranking(**vars(found))
+
+
+def _machine(
+    hardware: str, devices: int | None, network: float | None, compile: int, usual_devices: int
+) -> tuple[Hardware, int]:
+    """Returns the hardware and the number of devices. Raises UserError for a wrong argument."""
+    rates, reported = hardware_named(str(hardware), network, None)
+    if devices is None:
+        devices = reported or usual_devices
+    count = normalized(int, devices)  # it may be a number of NumPy
+    for argument, number, least in ("devices", count, 1), ("compile", compile, 0):
+        if not isinstance(number, int) or number < least:
+            raise UserError(f"{argument}={number!r} must be {least} or more, and a whole number")
+    if compile and hardware not in GPUS:
+        raise UserError(f"compile={compile} is for {', '.join(GPUS)}: leave it out for {hardware}")
+    return rates, count
