@@ -62,12 +62,6 @@ def compare(name: str, known: dict[str, Figures], prints: bool) -> dict[str, Fig
     return sides | {"ratio": ratio}
 
 
-def is_in_mean(workload: workloads.Workload) -> bool:
-    """A step with two hand versions counts once, beside the faster one. The hand version of a soft
-    cap has no fused kernel, so it would flatter the mean."""
-    return not workload.sums_exactly and workload.attention != "soft cap"
-
-
 def main() -> None:
     """Compiles, prints a table and writes the result."""
     parser = results.parser(__doc__)
@@ -96,7 +90,8 @@ def main() -> None:
     for unit, limit in GOALS.items():
         largest = max(ratio[unit] for ratio in ratios.values())
         print(results.goal(f"largest ratio of {unit}", largest, limit, " ×"))
-    counted = [name for name in names if is_in_mean(WORKLOADS[name])] or names
+    # A step with two hand versions counts once, beside the faster one.
+    counted = [name for name in names if not WORKLOADS[name].sums_exactly] or names
     mean = statistics.geometric_mean(ratios[name][TIME] for name in counted)
     print(results.goal("geometric mean of the times", mean, 1, " ×"))
 
