@@ -1,6 +1,7 @@
 """`open_run`: any state and any position come back, and a mistake leaves the folder whole."""
 
 import contextlib
+import os
 import signal
 import weakref
 from functools import partial
@@ -422,8 +423,9 @@ def test_a_signal_that_kills_the_workers_of_a_loader_loses_no_step(is_fetching, 
             [worker] = batches._workers
             signal.raise_signal(signal.SIGTERM)
             worker.kill()
-            worker.join()
+            os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOWAIT)
             if is_fetching:
+                os.write(batches._data_queue._writer.fileno(), b"\0")  # a batch was half written
                 list(batches)
         return count + 1
 

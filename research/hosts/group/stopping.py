@@ -5,9 +5,11 @@ import itertools
 import json
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
+from types import FrameType
 from typing import NamedTuple
 
 from research.hosts.group import processes
@@ -22,6 +24,9 @@ BY_BREAK = "the loop has ended early"
 
 AGREEMENT_SECONDS = 60
 """Time that the processes have to agree on the step at which they stop."""
+
+WORKER_CHECK_SECONDS = 0.5
+"""Time between two checks for dead workers, while a run that has got a signal waits for a batch."""
 
 
 class PhaseStopped(BaseException):
@@ -84,13 +89,51 @@ class _Listeners:
                 previous.update(listeners.previous)
 
     def _on_signal(self, number: int) -> None:
-        # A scheduler signals the workers of a DataLoader too. PyTorch's handler would raise an
-        # error in the middle of the step, which needs no worker to finish.
         if has_loader_workers():
-            muted = signal.signal(signal.SIGCHLD, lambda *_: None)
-            self.handlers.callback(signal.signal, signal.SIGCHLD, muted)
+            self.handlers.enter_context(_dead_workers_end_only_a_fetch())
         for function in list(self.functions):
             function(number)
+
+
+@contextlib.contextmanager
+def _dead_workers_end_only_a_fetch() -> Iterator[None]:
+    """Delays PyTorch's error for a dead worker until the loop waits for a batch.
+
+    A scheduler signals the workers of a DataLoader too, and a step needs no worker to finish. But
+    a fetch needs that error: it would wait forever for the rest of a batch that was half written.
+    """
+    main_thread = threading.get_ident()
+    is_over = threading.Event()
+
+    def on_child(number: int, frame: FrameType | None) -> None:
+        if callable(check_workers) and _is_fetching(frame):
+            check_workers(number, frame)
+
+    def interrupt_fetches() -> None:  # a worker may have died before the fetch
+        while not is_over.wait(WORKER_CHECK_SECONDS):
+            if _is_fetching(sys._current_frames().get(main_thread)):
+                signal.pthread_kill(main_thread, signal.SIGCHLD)
+
+    check_workers = signal.getsignal(signal.SIGCHLD)
+    signal.signal(signal.SIGCHLD, on_child)
+    thread = threading.Thread(target=interrupt_fetches, name="loader workers", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+        signal.signal(signal.SIGCHLD, check_workers)
+
+
+def _is_fetching(frame: FrameType | None) -> bool:
+    """Returns whether the stack of a frame is within `next` of a DataLoader."""
+    while frame is not None:
+        is_of_loader = frame.f_globals.get("__name__") == "torch.utils.data.dataloader"
+        if is_of_loader and frame.f_code.co_name == "__next__":
+            return True
+        frame = frame.f_back
+    return False
 
 
 def has_loader_workers() -> bool:
