@@ -197,8 +197,8 @@ def _lines(groups: Sequence[RunGroup], names: list[str], setting: str) -> Lines:
         method = variant if is_line else describe(group, names)
         repeats[point := (method, describe(group, [setting]))] += 1
         methods[method, repeats[point]].append(group)
-    named = [({*map(_variant, own)}, own) for own in methods.values()]
-    lines, texts = [(min(found) if len(found) == 1 else "", own) for found, own in named], []
+    lines = [(_variant_of_line(own, names), own) for own in methods.values()]
+    texts = []
     for variant, (group, *_) in lines:
         differing = differences([own[0] for name, own in lines if name == variant or not variant])
         shown = [name for name in differing if name in names and name != "history"]
@@ -213,6 +213,15 @@ def _lines(groups: Sequence[RunGroup], names: list[str], setting: str) -> Lines:
             text if text and texts.count(text) == 1 else other_name(own) for text, own in pairs
         ]
     return [*zip(texts, curves, strict=True)]
+
+
+def _variant_of_line(groups: Sequence[RunGroup], names: list[str]) -> str:
+    """Returns the variant of all these groups. If the lines differ in a user's `code`, their
+    settings would be paths and digests, so they get what the names of their variants share."""
+    variants = {*map(_variant, groups)}
+    if len(variants) == 1:
+        return variants.pop()
+    return _shared_name(groups) if "code" in names and all(variants) else ""
 
 
 def _shared_name(groups: Sequence[RunGroup]) -> str:

@@ -169,6 +169,17 @@ def test_a_branch_is_drawn_with_its_parent_while_that_exists(make_run, capsys):
     assert "the parent of cool" in capsys.readouterr().err
 
 
+def test_methods_with_other_code_have_their_names_in_the_legend(make_run):
+    for (name, code), rate in itertools.product(
+        {"Ours": "a" * 64, "Base": "b" * 64}.items(), (1, 2)
+    ):
+        experiment = Experiment().replace(learning_rate=rate, steps=20)
+        identity = json.dumps({"code": code, "given": experiment.to_json()})
+        root = make_run(f"{name},{rate}", experiment, rate, identity_json=identity).parent
+    [axes] = plot_runs(root, over="learning_rate").axes
+    assert {line.get_label() for line in axes.lines} == {"Ours", "Base"}
+
+
 def test_a_study_has_each_method_over_a_setting_and_at_its_best_rate(make_run, capsys):
     """The loss is 2.5 + seed + 32 / width, plus the distance from the method's best rate."""
     for name, width, rate, seed in itertools.product(("plain", "local"), (16, 32), (1, 2), (0, 1)):
