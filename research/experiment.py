@@ -287,6 +287,8 @@ class Experiment:
             optimizer = FinishedOptimizer(optimizer)
         object.__setattr__(self, "optimizer", as_optimizer(optimizer))
         base: object = self.mup
+        if base is None:
+            object.__setattr__(self, "mup", MuP())
         if isinstance(base, Experiment):
             own = base.objective if isinstance(base.objective, TreeLoss) else None
             object.__setattr__(self, "mup", MuP(base_model=base.model, base_objective=own))

@@ -1,8 +1,11 @@
 """The settings of μP in an experiment. `research/optimizers/mup/` has the rules."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from numbers import Integral
 
 from research.base.configuration import PositiveInt
+from research.errors import UserError
 from research.learner.placed_model import ModelConfig
 from research.losses import ObjectiveFunction
 from research.optimizers.mup.parametrization import MuonScale, Role
@@ -49,6 +52,14 @@ class MuP:
     muon: MuonScale | None = None
     """Factor of the updates in a Muon that your function returns. shape: the default of
     optax.contrib.muon; rms: with its consistent_rms (None: it is no Muon)."""
+
+    def __post_init__(self) -> None:
+        fix = "give `base` only sizes, as in {'width': 128}, or give another model as `base_model`"
+        if not isinstance(self.base, Mapping):
+            raise UserError(f"the base of μP is a {type(self.base).__name__}: {fix}")
+        for name, size in self.base.items():
+            if isinstance(size, bool) or not isinstance(size, Integral):
+                raise UserError(f"the base of μP has {name} = {size!r}, which is no size: {fix}")
 
     @property
     def is_on(self) -> bool:

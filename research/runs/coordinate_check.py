@@ -146,7 +146,8 @@ def coordinate_check(
 
     if steps < 1 or len(sizes) < 2:
         raise UserError(
-            f"a coordinate check needs 1 step and 2 sizes or more, but has {steps} and {len(sizes)}"
+            f"a coordinate check has steps={steps} and {len(sizes)} sizes: give it at least one "
+            "step, and at least two sizes"
         )
     for size in sizes:
         if not (isinstance(size, Mapping | Experiment) or callable(size)):

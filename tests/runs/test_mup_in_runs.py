@@ -142,6 +142,12 @@ def test_sizes_of_the_wrong_kind_name_the_right_one():
         prepare(of_loss(16, mup=MuP(base={"width": 4})))
     with pytest.raises(UserError, match="has 4, but needs settings"):
         research.coordinate_check(of_loss(16), [4, 16])
+    with pytest.raises(UserError, match="bias = False, which is no size: .* `base_model`"):
+        MuP(base={"width": 4, "bias": False})
+
+
+def test_none_switches_mup_off():
+    assert Experiment(mup=MuP(base={"width": 4})).replace(mup=None) == Experiment()
 
 
 class Convolutional(nn.Module):
