@@ -49,6 +49,7 @@ from research.parallel.jaxprs.rewriting import (
     place_of,
     rewritten_program,
 )
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import is_in_own_module
 from research.parallel.microbatches.own_draws import draws_in
 from research.parallel.spmd.layout import (
@@ -299,7 +300,7 @@ def _traced_constraint(
     array: AbstractValue, names: tuple[tuple[int, Name], ...], mesh: AbstractMesh
 ) -> JaxprEqn:
     """All layers repeat a few constraints, so each is traced once for the current `mesh`."""
-    [equation] = jax.make_jaxpr(partial(constrain_only, names=dict(names), pads=True))(array).eqns
+    [equation] = make_jaxpr(partial(constrain_only, names=dict(names), pads=True))(array).eqns
     return equation
 
 
