@@ -22,6 +22,7 @@ PRINTED = {
     "own_loss": r"ratio ([\d.]+)",
     "own_loop": r"median ratio ([\d.]+)",
     "slow_worker": r"one slow: ([\d.]+) gradients/s",
+    "timed_plans": r"largest ratio: ([\d.]+)",
 }
 """Benchmarks without a result file, and a figure that each one prints."""
 
