@@ -805,6 +805,15 @@ class Algorithm:
         """Returns whether its steps depend on `--run.steps`, given its stored `settings`."""
         return False
 
+    def obstacle_to_mup(self) -> str | None:
+        """Returns what it does against the rules of μP, or None if it can follow them."""
+        return None
+
+    def settings_without_mup(self) -> tuple[str, ...]:
+        """Returns the settings, if it has them, that are norms or sizes of gradients. μP has no
+        rule for these."""
+        return "privacy", "clip_norm", "mu", "proximal_weight", "compensation", "q"
+
     def privacy_needs(self) -> PrivacyNeeds:
         """Returns how files must become examples for the ε of this algorithm to hold."""
         return "units" if self.estimates_schema else "none"

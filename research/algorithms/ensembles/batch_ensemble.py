@@ -71,6 +71,10 @@ class BatchEnsemble(SideBySideEnsemble):
     """Training data of each member: all examples (all), a bootstrap sample (bagging), or a separate
     part of the examples (disjoint). The shared weights learn from the data of all members."""
 
+    def obstacle_to_mup(self) -> str:
+        """Returns why it cannot follow μP."""
+        return "adds weights for which μP has no rule"
+
     def build(self, setup: Setup) -> Training:
         models = LinearConfig | MLPConfig | CNNConfig | ResNetConfig | CifarResNetConfig
         model = setup.model.model if isinstance(setup.model, ShardedModel) else setup.model

@@ -58,6 +58,10 @@ class FedCM(LocalStepSettings):
     alpha: PositiveShare = 0.1
     """α: weight of a client's own gradient in a step. The momentum has the rest (1: FedAvg)."""
 
+    def obstacle_to_mup(self) -> str:
+        """Returns why it cannot follow μP."""
+        return "divides updates by one learning rate, but μP gives each weight its own"
+
     def server_state(self, parameters: Tree, num_clients: int) -> Tree:
         """Returns the initial Δ, which the server sends together with x."""
         return zeros_like(parameters)

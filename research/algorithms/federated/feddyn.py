@@ -64,6 +64,10 @@ class FedDyn(LocalStepSettings, AggregationSettings, ClientStorageSettings):
 
     weighs_participation: ClassVar[bool] = True
 
+    def settings_without_mup(self) -> tuple[str, ...]:
+        """Returns them with `alpha`, the weight of a proximal term."""
+        return *super().settings_without_mup(), "alpha"
+
     def client_state(self, parameters: Tree) -> Tree:
         """Returns the initial g_k, which client k keeps between rounds."""
         return zeros_like(parameters)

@@ -67,6 +67,10 @@ class Scaffold(LocalStepSettings, AggregationSettings, ClientStorageSettings):
 
     weighs_participation: ClassVar[bool] = True
 
+    def obstacle_to_mup(self) -> str:
+        """Returns why it cannot follow μP."""
+        return "divides updates by one learning rate, but μP gives each weight its own"
+
     def client_state(self, parameters: Tree) -> Tree:
         """Returns the initial c_i, which client i keeps between rounds."""
         return zeros_like(parameters)

@@ -51,6 +51,12 @@ class DeMo(ReplicatedAlgorithm):
     per_tile: PositiveInt | None = field(default=None, kw_only=True)
     """k: number of frequencies that are sent of each tile, whatever its size (None: the share)."""
 
+    def obstacle_to_mup(self) -> str | None:
+        """Returns why it cannot follow μP, if it takes signs."""
+        if self.signs:
+            return "replaces gradients by their signs, but μP's factors are for gradients"
+        return None
+
     def clips_before_exchange(self) -> bool:
         return True
 

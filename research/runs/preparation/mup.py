@@ -8,7 +8,6 @@ import jax
 from flax import nnx
 from jax.sharding import Mesh
 
-from research.algorithms import BatchEnsemble, DeMo, FedCM, FedDyn, Scaffold
 from research.algorithms.own_loss import TreeModel
 from research.base import Tree
 from research.base.configuration import check_names, option_name
@@ -42,9 +41,6 @@ from research.optimizers.mup.derivation import (
 )
 from research.optimizers.mup.running import RunningMuP
 from research.runs.preparation.derived_settings import computing_model
-
-UNSCALED = "privacy", "clip_norm", "mu", "proximal_weight", "compensation", "q"
-"""Settings of algorithms that are norms or sizes of gradients, for which μP has no rule."""
 
 
 def mup_of(
@@ -164,14 +160,7 @@ def _check_parts(experiment: Experiment) -> None:
     algorithm, name = experiment.algorithm, option_name(experiment.algorithm)
     if experiment.adapter is not None:
         raise UserError("μP has no rules for an --adapter of frozen weights: leave out one of them")
-    reason = None
-    if isinstance(algorithm, Scaffold | FedCM):
-        reason = "divides updates by one learning rate, but μP gives each weight its own"
-    elif isinstance(algorithm, BatchEnsemble):
-        reason = "adds weights for which μP has no rule"
-    elif isinstance(algorithm, DeMo) and algorithm.signs:
-        reason = "replaces gradients by their signs, but μP's factors are for gradients"
-    if reason:
+    if reason := algorithm.obstacle_to_mup():
         raise UserError(f"--algorithm {name} {reason}: leave out --mup, or use another algorithm")
 
     turns = experiment.objective if isinstance(experiment.objective, tuple) else ()
@@ -182,7 +171,7 @@ def _check_parts(experiment: Experiment) -> None:
                 "from ScheduledOptimizer, and define only `transformation`"
             )
 
-    names = (*UNSCALED, "alpha") if isinstance(algorithm, FedDyn) else UNSCALED
+    names = algorithm.settings_without_mup()
     unscaled = [each.replace("_", "-") for each in names if getattr(algorithm, each, None)]
     if unscaled:
         options = listed([f"--algorithm.{each}" for each in unscaled], len(unscaled))
