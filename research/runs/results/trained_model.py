@@ -8,7 +8,7 @@
 
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TypedDict, Unpack, cast
+from typing import Protocol, TypedDict, Unpack, cast
 
 import jax
 import numpy as np
@@ -16,7 +16,6 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.algorithms import Functions
-from research.algorithms.ensembles.engine import EnsembleFunctions
 from research.algorithms.own_loss import TreeModule, Trees
 from research.base import Tree
 from research.base.plain_text import printable
@@ -59,6 +58,14 @@ class RecordOptions(Dialect, total=False):
     missing: Missing | None
     keep: Sequence[str]
     with_targets: bool
+
+
+class _Ensemble(Protocol):
+    """What the functions of an algorithm also have if it trains an ensemble."""
+
+    def predict(self, state: Tree, batch: Tree, /) -> Tree: ...
+
+    def combine(self, outputs: jax.Array, /) -> jax.Array: ...
 
 
 class TrainedModel:
@@ -238,8 +245,8 @@ class TrainedModel:
         return self._functions.is_ensemble
 
     @property
-    def _ensemble(self) -> EnsembleFunctions:
-        return cast(EnsembleFunctions, self._functions)
+    def _ensemble(self) -> _Ensemble:
+        return cast(_Ensemble, self._functions)
 
     def members(self, inputs: Tree) -> np.ndarray:
         """Returns the outputs of an ensemble's members, `[examples, members, ...]`:

@@ -18,6 +18,8 @@ MEASURED = ("measurement", "ours", "unit", "seeds")
 MAX_MEASUREMENTS = 16
 """Largest number of measurements without a verdict that a README lists."""
 
+SPREAD = "After our mean, ± is the standard deviation over seeds."
+
 LONG_LIST = 8
 """Number of rows above which a note does not name them."""
 
@@ -81,7 +83,7 @@ def _about_means(rows: Sequence[Row]) -> list[str]:
     averaged = [row for row in rows if row.ours is not None]
     sentences = []
     if any(row.spread is not None for row in averaged):
-        sentences.append("After our mean, ± is the standard deviation over seeds.")
+        sentences.append(SPREAD)
     conditions = []
     if any(row.diverged for row in averaged):
         conditions.append("did not diverge")
