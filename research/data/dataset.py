@@ -194,7 +194,7 @@ class Dataset:
     """Training, validation and test examples, with their shapes, tokenizer and digest."""
 
     name: str
-    """Its name in the output of a run."""
+    """Name of the data set in the output of a run."""
     train: Source
     """The examples for training."""
     validation: Source

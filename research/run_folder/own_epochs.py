@@ -65,7 +65,7 @@ class _Phase(Enum):
     IN_BATCHES = auto()
     AFTER_BATCHES = auto()
     RECORDED = auto()
-    """It has added an evaluation to its last step, or recorded an epoch without batches."""
+    """The epoch has added an evaluation to its last step, or was recorded without batches."""
 
 
 @dataclasses.dataclass

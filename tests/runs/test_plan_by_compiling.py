@@ -195,7 +195,7 @@ def test_inspect_names_derived_options_stored_scores_and_the_largest_batch(capsy
 
 
 def test_a_long_attention_in_float32_needs_no_room_for_all_its_scores():
-    """They would take 69 GB, and a v5e has 16. The blockwise kernel holds only some."""
+    """The scores would take 69 GB, and a v5e has 16. The blockwise kernel holds only some."""
 
     def loss(weights, x):
         heads = (x @ weights).reshape(1, -1, 4, 64)

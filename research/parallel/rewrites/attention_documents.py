@@ -25,7 +25,7 @@ from research.parallel.rewrites.mask_formulas import Formula
 
 
 class Reading(NamedTuple):
-    """What is known about a mask under some assumptions."""
+    """The facts about a mask under some assumptions."""
 
     hides_all: bool
     shows_band: bool

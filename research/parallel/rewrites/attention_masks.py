@@ -49,7 +49,7 @@ class Masking(NamedTuple):
     """The value of all scores of a query that sees no key (None: every query sees one)."""
     bias: Labelled | None = None
     formulas: tuple[Formula, ...] = ()
-    """What each of the `masks` is made of."""
+    """The formula that computes each of the `masks`."""
     packing: Packing | None = None
     """The documents, if the `masks` only separate these."""
 

@@ -148,6 +148,6 @@ class Shortlist:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Those about the fastest plan."""
+        """The warnings about the fastest plan."""
         inspection = self.inspections.get(self.fitting[0])
         return inspection.warnings if inspection else (NOT_COMPILED,)

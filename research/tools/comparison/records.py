@@ -34,7 +34,7 @@ class Method:
     """A method of training, with its settings."""
 
     name: str
-    """Its name in tables and figures."""
+    """Name of the method in tables and figures."""
     algorithm: Algorithm
     """The algorithm with all settings that are not tuned."""
     optimizer: Optimizer | None = None
@@ -52,7 +52,7 @@ class Size:
     """A model, and how long it is trained."""
 
     name: str
-    """Its name in tables and figures."""
+    """Name of the size in tables and figures."""
     model: ModelConfig
     """The model of this size."""
     steps: int
@@ -78,7 +78,7 @@ class Network:
     """A network between replicas, for estimates of the duration of training."""
 
     name: str
-    """Its name in tables."""
+    """Name of the network in tables."""
     bandwidth: float
     """Bits per second."""
     latency: float

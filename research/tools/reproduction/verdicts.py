@@ -148,7 +148,7 @@ def judge_program(program: OutsideComparison) -> Finding:
 
 
 class _Test(NamedTuple):
-    """What a claim asks of the difference between its left and its right side."""
+    """A claim's condition on the difference between its left and its right side."""
 
     text: str
     start: float

@@ -33,9 +33,9 @@ class Flops(NamedTuple):
 
     narrow: float = 0.0
     wide: float = 0.0
-    """Those with 32 bits."""
+    """FLOPs with 32 bits."""
     attention: float = 0.0
-    """Those in a fused kernel."""
+    """FLOPs in a fused kernel."""
 
 
 class Activations(NamedTuple):
@@ -100,7 +100,7 @@ class Counts:
 
     @cached_property
     def held_bytes(self) -> float:
-        """Those of them that exist whole. A long attention has only one block of its scores."""
+        """The touched bytes that exist whole. A long attention has one block of its scores."""
         scores = (each for each in self.matmuls if each.role == "scores")
         in_blocks = (each for each in scores if each.keys > LONGEST_WHOLE)
         never_whole = sum(
@@ -229,7 +229,7 @@ class Counts:
 
     @cached_property
     def multiplications(self) -> float:
-        """Those of the forward pass as it is written, of which `tensor` splits some."""
+        """The multiplications of the forward pass as written, of which `tensor` splits some."""
         return sum(matmul.multiplications for matmul in self.matmuls)
 
     @cached_property

@@ -42,7 +42,7 @@ class Matmul(NamedTuple):
 
     role: Role
     multiplications: int
-    """Those of the forward pass."""
+    """Number of multiplications in the forward pass."""
     is_masked: bool
     """Whether it belongs to an attention with a mask, which is assumed to hide half of the keys."""
     gradients: int
@@ -180,7 +180,7 @@ class _Softmax(NamedTuple):
 
     first: JaxprEqn
     equations: list[JaxprEqn]
-    """They end with the second matmul of an attention, which logits do not have."""
+    """The equations end with the second matmul of an attention, which logits do not have."""
 
     @property
     def is_attention(self) -> bool:
