@@ -30,7 +30,8 @@ from research.parallel.spmd.compilation import compiler_options
 from research.parallel.spmd.mesh import platform
 
 WORKSPACE_SHARE = 0.25
-"""Share of a GPU's usable memory that the workspace of one kernel may take."""
+"""Share of a GPU's usable memory that the workspace of one kernel may take. The rest is left to the
+weights and activations, whose size a trace can only estimate."""
 
 SWITCHES = (
     "--model.attention xla or --model.expert-kernel xla for our transformer, "

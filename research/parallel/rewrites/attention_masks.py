@@ -36,7 +36,8 @@ from research.parallel.rewrites.patterns import Graph, NearMiss
 LARGEST_SCORE = 2.0**12
 """Bound of the scores that an added mask must absorb in a row that it hides wholly."""
 USUAL_SCORE = 2.0**4
-"""The lower bound with which cuDNN still gets such a mask, and a note. -1e9 in float32 has 32."""
+"""The lower bound with which cuDNN still gets such a mask, and a note. -1e9 in float32 has 32:
+plain JAX rounds larger scores of such a row to multiples of 64, where the kernel ignores them."""
 
 
 class Masking(NamedTuple):

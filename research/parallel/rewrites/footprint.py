@@ -5,6 +5,9 @@ they must not fill a device on which blocks and chunks would fit. So the estimat
 generous, and they get only a share of the rest:
 
     spare = WORKSPACE_SHARE · (usable memory - weights, gradients and optimizer - activations)
+
+Weights and gradients count as unsharded, so a model of 10 billion parameters has no spare memory on
+an H100. Pipeline stages have none either.
 """
 
 import math

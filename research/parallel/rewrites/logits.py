@@ -70,8 +70,8 @@ from research.parallel.spmd.side_by_side import num_side_by_side
 
 NORMALIZER = f"log_normalizer at {PACKAGE}"
 MAX_LOGITS = 2**29
-"""Default number of logits on a device from which a head runs in chunks. Any other limit also holds
-where memory is spare."""
+"""Default number of logits on a device from which a head runs in chunks. They take 2 GB in
+float32, and a step holds three such arrays. Any other limit also holds where memory is spare."""
 COPIES_OF_LOGITS = 3
 """Arrays like the head's result that a step holds at once, with their gradient."""
 MAX_ON_CPUS = 2**24
