@@ -209,7 +209,8 @@ def outer_lists(paths: list[Path], shapes: Shapes) -> list[Repeated]:
 
 def large_layers(found: Iterable[Repeated], shapes: Shapes) -> list[Repeated]:
     """Returns the candidates for the setting `blocks`, largest first. It leaves out layers inside
-    of others, and those that are small beside the largest."""
+    of others, and those with less than a tenth of the largest one's weights. Stages that divided
+    so small a list would replicate nearly the whole model."""
     outer = _outer(_by_size(found, shapes))
     return [layers for layers in outer if 10 * size_of(shapes, layers) >= size_of(shapes, outer[0])]
 

@@ -44,16 +44,21 @@ from research.parallel.pipelines.ticks import Ticks
 from research.parallel.spmd.layout import path_text
 
 UNBALANCED = 4 / 3
-"""Factor over a model of only blocks from which the busiest stage gets a warning."""
+"""Factor over a model of only blocks from which the busiest stage is unbalanced. The model is then
+cut into pieces if `PIECES_PAY`, and gets a warning otherwise."""
 UNBALANCED_PIECES = 1.6
 """Factor over equal pieces from which it gets one. Lockstep costs equal blocks about 1.2."""
 PIECES_PAY = 0.85
-"""Share of a list's work on the busiest stage below which pieces replace an unbalanced list."""
+"""Share of a list's work on the busiest stage below which pieces replace an unbalanced list. The
+same share holds for a stage's weights. Pieces must gain clearly, because they compile more slowly
+and hardly divide the activations."""
 MANY_WEIGHTS = 2**26
 """Number of replicated weights from which their memory counts: 1 GB with gradients and Adam."""
 WORTH_A_SCAN = 0.25
-"""Share of the FLOPs from which remat runs a list in a scan."""
+"""Share of the FLOPs from which remat runs a list in a scan. A model whose list has less is cut
+anywhere, since checkpoints around these blocks would cover little of it."""
 LARGE_STACK = 2**24
+"""Number of weights from which the time to copy a list into a stack may rule out its scan."""
 FEW_USES = 1024
 """Multiplications by each weight at which copying it takes an H100 half as long as they do."""
 NEGLIGIBLE = 0.05

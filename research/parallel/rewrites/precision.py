@@ -49,7 +49,8 @@ _PINNED = "pinned_to_float32"
 STAYS_WIDE = "a matmul stays in float32"
 IN_FLOAT8 = "matmuls in float8"
 SMALLEST_HEAD = 2**14
-"""Number of outputs from which a model's last matmul counts as the head of a language model."""
+"""Number of outputs from which a model's last matmul counts as the head of a language model. Only
+such a head is centered. Vocabularies are usually larger, and the classes of a classifier fewer."""
 _OPEN = (*CALLS, *CONTROL_FLOW, "shard_map")
 """The calls whose matmuls are rewritten. In any other one, the author has chosen the dtypes."""
 
