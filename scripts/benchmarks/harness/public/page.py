@@ -35,12 +35,12 @@ def page_of(stored: dict[str, Tree]) -> str:
     for collection in COLLECTIONS:
         models = [model for model in MODELS if model.startswith(f"{collection}/")]
         title = PINS[collection].split()[0].replace("==", " ")
-        sections.append(f"### {title}\n\n{_rows(results, models, ['right', 'kernels', 'cost'])}")
-    on_cpu = [model for model in MODELS if "cpu" in results.get(model, {})]
+        sections.append(f"### {title}\n\n{_rows(results, models, ['right', 'kernels'])}")
     return Template(TEMPLATE.read_text(encoding="utf-8")).substitute(
         totals=markdown_table(totals(results)),
         models="\n\n".join(sections),
-        cpu=_rows(results, on_cpu, ["cpu"]) if on_cpu else "This was not measured.",
+        cost=_measured_rows(results, "cost"),
+        cpu=_measured_rows(results, "cpu"),
         third=_rows(results, HELD_OUT, OF_A_THIRD),
         failures=failures(results),
         processor=stored["provenance"]["cpu"],
@@ -143,6 +143,12 @@ def _rows(results: Results, models: list[str], measures: list[str]) -> str:
             row += _cells(measure, results.get(model, {}).get(measure))
         rows.append(row)
     return markdown_table(rows)
+
+
+def _measured_rows(results: Results, measure: str) -> str:
+    """Returns the table of a `measure` for those models that have a result."""
+    models = [model for model in MODELS if measure in results.get(model, {})]
+    return _rows(results, models, [measure]) if models else "This was not measured."
 
 
 def failures(results: Results) -> str:
