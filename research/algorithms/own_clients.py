@@ -85,6 +85,13 @@ class FederatedLoop:
     for _ in range(10):
         server = loop.round(server, [batches_of(client) for client in choose_clients()])
     trained = server.parameters
+
+    This class gets no further features. `Experiment.from_loss` trains a loss with every algorithm.
+
+    `init`, `step` and random keys are as in `ReplicatedLoop`. In every round, each client starts
+    from the initial optimizer state, so a schedule restarts. It also gets the later entries of the
+    state anew from `init`. BatchNorm's statistics in the first entry are aggregated, and bypass the
+    `server_optimizer`. A round exhausts iterators, so pass lists or new iterators.
     """
 
     def __init__(

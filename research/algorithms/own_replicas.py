@@ -97,6 +97,30 @@ class ReplicatedLoop:
     for batch in batches:  # of all replicas together
         state, metrics = loop.step(state, batch)
     trained = loop.parameters(state)
+
+    This class gets no further features. `Experiment.from_loss` trains a loss with every algorithm.
+
+    `init(parameters)` returns a tuple that begins with the parameters. `step(state, batch)` returns
+    the next tuple and metrics. Each replica gets a part of a batch's rows, and the metrics are
+    averaged. All algorithms that exchange parameters work, with every compression.
+
+    The first entry may also be a `TrainState`, Linen's variables or a state of NNX. Each replica
+    then keeps its own optimizer state, integers and BatchNorm statistics, and `parameters` averages
+    the statistics. All other floats are exchanged, also statistics under other names than Flax's.
+    So that earlier checkpoints restore, the algorithm keeps an unused state for the optimizer's
+    arrays in that entry: with Adam, DiLoCo stores four more arrays for each parameter. Put the
+    optimizer's state into a later entry to avoid that. Later entries, such as frozen weights, are
+    not exchanged. They are in `state.replicas[0]`, with a row for each replica.
+
+    Each replica gets its own random keys, derived from those in the state. A key from
+    `jax.random.PRNGKey` needs a name that ends in `key` or `rng` for that. A key that `step` closes
+    over is the same for all replicas.
+
+    For a sharded model, give `research.shard` a mesh with the axis `replica`, and create the
+    parameters with `sharded.init` or `sharded.place`. The microbatches and the other axes must
+    divide the rows of one replica. Outside of the loop, `replica` splits the batch as `data` does.
+    Stages may run in lockstep, as in any `jax.jit`. To resume, restore a checkpoint into the result
+    of `init`.
     """
 
     def __init__(
