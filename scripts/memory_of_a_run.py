@@ -5,6 +5,20 @@
 The model has 308 M parameters in 12 blocks, and trains on 4 stages by SGD with momentum. A figure
 is the growth of a process's resident memory in a phase. A tiny run comes first, because libraries
 and the compiler take memory once, whatever the size of the model. Linux only.
+
+On two busy CPU cores, the state has 2.47 GB, so the aim is 1.34 GB for each process. The run uses
+SGD with momentum, whose smaller state makes the aim tighter than Adam's. These are the largest
+growths of a process's resident memory, without the 0.63 GB that libraries and the compiler hold
+after a tiny first run. They vary by about 0.1 GB, because a process keeps freed memory. That of
+training includes gradients, activations and compilation.
+
+    train and save          1.36 GB
+    restore                 0.77 GB
+    restore onto fsdp       1.27 GB
+    evaluate, predict       0.96 GB
+    export                  0.78 GB
+    start from the export   1.18 GB
+    find a NaN              1.28 GB
 """
 
 import argparse

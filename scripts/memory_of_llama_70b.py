@@ -4,6 +4,17 @@
 
 The mesh is stage 4 × fsdp 4 × tensor 4. It needs the extra `gpu-compiler`, and no GPU. A figure is
 the sum of the arrays that the phase holds, and of its program's results and temporary memory.
+
+A GPU of 80 GB needs this much:
+
+    initialize                                             14.4 GB
+    start from weights                                     19.2 GB
+    step with 32 sequences of 4,096 tokens                 29.9 GB
+    resume with another stacking of the layers             18.0 GB
+    evaluate                                                7.4 GB
+    sample                                                  7.8 GB
+    export                                                 10.5 GB
+    forward pass of the search for a NaN, no callbacks     25.6 GB
 """
 
 import argparse

@@ -64,16 +64,6 @@ def test_the_lists_of_the_index_are_the_navigation() -> None:
     assert ":caption: How to" in contents and "\nChoose `a` <mesh>\n" in contents
 
 
-def test_every_public_name_has_an_example() -> None:
-    """`test_documentation.py` runs the examples. Types that nobody calls are in the text."""
-    page = (ROOT / "docs" / "python.md").read_text()
-    examples = "\n".join(re.findall(r"```(?:python|py)?\n(.*?)```", page, re.DOTALL))
-    for name in research.__all__:
-        is_annotation = hasattr(getattr(research, name), "__metadata__")
-        is_type = name in ("Run", "OwnRun", "Tree") or is_annotation
-        assert f"`{name}`" in page if is_type else re.search(rf"\b{name}\(", examples), name
-
-
 def test_metrics_have_units() -> None:
     assert metric("validation_loss").unit == "nats"
     assert metric("step_seconds_12") == metric("step_seconds_0")

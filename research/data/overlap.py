@@ -4,6 +4,10 @@ Examples are compared by hashes of their inputs and targets. A continuous text h
 examples, so its held-out passages are searched at every token of the training text (Rabin-Karp).
 Splits are read in a fixed shuffled order, up to a limit. For texts and arrays, that is a number of
 tokens or examples, so all machines count alike. Other sources can be slow, and get a limited time.
+
+The limits are about 17 million training tokens, or up to 260,000 examples in memory. A passage has
+`--data.context` tokens, and at least 50, so a copied document that is shorter is not found. Packed
+conversations are compared one by one.
 """
 
 import time

@@ -21,6 +21,10 @@ matmul with a parameter is an output layer.
 `at_owners` serves optimizers whose state consists of matrices, such as the preconditioners of SOAP
 and Shampoo. The owner of a matrix keeps all of its state. So a step only sends gradients to the
 owners, and updates back (`research/parallel/weight_rules/optimizer_sharding.py`).
+
+In `research inspect python_stdlib --model.layers 8 --mesh.data 1 --mesh.fsdp 8`, compiled for CPUs,
+a device sends 17.0 MB per step with AdamW, and 18.4 MB with `--optimizer muon`. With optax's Muon,
+which has no owners there, it sends 83.5 MB.
 """
 
 import itertools

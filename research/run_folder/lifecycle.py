@@ -10,6 +10,14 @@
 
 A run ends in this order: it saves, uploads the newest checkpoint first and its outcome last, says
 so, and then calls the program's signal handlers. Until then, only a second Ctrl-C interrupts it.
+
+In a single Python process, a signal after the last step still raises `Preempted`, so that the
+program begins no further run. A run whose folder is moved, deleted or replaced ends at its next
+record or save, and changes nothing in the folder that now has its path.
+
+A run continues or saves without output if that has no reader, as after Ctrl-C in `2>&1 | tee log`.
+If metrics that the disk has refused still wait at the end, the run prints their number. An elastic
+launch ends with status 1 instead, before a snapshot gets ahead of the metrics.
 """
 
 import importlib

@@ -1,4 +1,10 @@
-"""The steps of a restore besides reading a checkpoint: snapshots, leftovers and disk space."""
+"""The steps of a restore besides reading a checkpoint: snapshots, leftovers and disk space.
+
+A checkpoint or a snapshot is left out if the run has since continued from an earlier step. So is a
+snapshot from a launch that the folder does not record, as after an older copy of the folder was
+restored. A run in a bucket uses such a snapshot, because the bucket may lack the newest segment. A
+checkpoint from such a launch is used, with a warning.
+"""
 
 import contextlib
 import os

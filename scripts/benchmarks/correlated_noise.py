@@ -6,6 +6,12 @@
 added or removed. A model depends on the sum of all steps so far. The error is the standard
 deviation of the noise in this sum, as the root mean square over steps, in units of the clipping
 norm. It is computed by formulas: nothing is trained or timed.
+
+At ε = 3, the errors are:
+
+    passes over the data    dp-sgd    dp-ftrl, 16 bands    dp-ftrl, 234 bands
+    1                       6.4       5.2                  3.7
+    10                      23.7      47.4                 18.1
 """
 
 import argparse

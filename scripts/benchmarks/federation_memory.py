@@ -6,6 +6,10 @@ A case is the model's size in MB and the number of sites. The server is `researc
 for two rounds of FedAvg with a checkpoint after each, an evaluation and the delivery of the model.
 The sites are threads with their own connections, which all answer at once with the same update.
 With `--real`, one of them is `research federate join`. Needs Linux.
+
+With `--cases 5x2 5x100 1200x2` on an AMD EPYC, the server's peak for a model of 5 MB is 0.54 GB
+with 2 sites, and 0.69 GB with 100. For a model of 1.2 GB and 2 sites, it is 5.2 GB, and a site's is
+6.6 GB. More than 100 sites are not measured.
 """
 
 import contextlib

@@ -5,6 +5,13 @@
 For each format, a new process predicts for a file, and then for one with five times its records.
 Tables and arrays have 10 numbers in a row, and images 32 × 32 pixels. Workbooks have a twentieth of
 the rows, and folders of images a fortieth. The long line has words, or Chinese without spaces.
+
+With `--rows 2000000`, an AMD EPYC has these peaks:
+
+    predict for 2,000,000 rows           650 MB or less, and at most 23 MB more than for 400,000
+    predict for a workbook               170 bytes more for each cell
+    research tokenize, a line of 11 MB   530 MB, or 720 MB if the line has no spaces
+    --data.source with that line         520 MB, or 1.4 GB without spaces, where it cannot cut
 """
 
 import contextlib

@@ -5,6 +5,9 @@
 Writes a Llama with 4 GB of bfloat16 weights into a temporary folder. The processes hold it as the
 frozen weights of LoRA, sharded over `fsdp`. The goal is at most a process's share plus 1.5 GB. The
 export has float32 weights, so the script needs 12 GB of disk space. It measures on Linux.
+
+On an AMD EPYC, four processes share 4.06 GB of weights, 1.02 GB each. The largest peak of a process
+is 1.40 GB after loading, and 2.07 GB after the export.
 """
 
 import argparse

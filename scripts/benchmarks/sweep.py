@@ -6,6 +6,11 @@ The sweep's last run is also trained alone, with another empty cache. Its time o
 training loop is one start. Goals: the sweep compiles one step, and takes at most 1.25 × the time of
 one start plus its training loops. Both runs must have the same losses. Last, the step is timed
 beside one with constant numbers. This takes about three minutes.
+
+On two cores of an AMD EPYC, with 2 layers of width 64 and 500 steps, the sweep compiles one step
+and takes 134 s. That is 16 % more than one start and the 12 training loops, because each further
+run needs about 1.7 s to read, trace, evaluate and save. Steps are no slower than with constant
+numbers.
 """
 
 import json

@@ -9,6 +9,9 @@ A name takes the place of one of our axes, so the activations are split as the m
 gets an axis of size 1 instead where that is impossible: for a single example, under `vmap`, in a
 pipeline, or if our axis is manual. XLA then derives the sharding from the parameters and the batch.
 The results are the same.
+
+XLA also chooses the sharding of the batch dimension if the module leaves out an earlier axis, such
+as `data` before `fsdp`. If JAX refuses the module's sharding, XLA chooses, and the run warns.
 """
 
 import copy

@@ -4,6 +4,11 @@ Flax has two conventions for training mode, and both work. `module.train()` and 
 switch layers such as Dropout and BatchNorm. And `__call__` may have a flag, whose usual names are
 in `FLAGS`. Behind `**options`, a flag counts if it changes what the traced program does.
 `with_modes` states all other arguments.
+
+Some Linen modules and configs keep their mode in a field. With an objective, evaluation sets that
+field if it switches random numbers or statistics. Training keeps the value that `build` has chosen,
+so a teacher can stay in evaluation mode. But if the whole model is a Linen module whose field has
+its default value, training sets the field too.
 """
 
 import dataclasses

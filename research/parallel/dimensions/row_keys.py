@@ -5,6 +5,9 @@ generator computes entry n of an array from the key and n alone (Salmon et al. 2
 random numbers: as easy as 1, 2, 3*). Such a key also holds the numbers that its rows have in the
 whole batch. For an array with a dimension of examples, it computes only their entries. So noise
 does not depend on how microbatches and devices divide a batch.
+
+Other generators draw the whole array. With `rbg`, so does a `vmap` over keys, because JAX reads
+only the first key.
 """
 
 import math

@@ -16,6 +16,9 @@ splits another dimension there, which `dimensions/along_tokens.py` chooses:
     y = scan(f, x)   ->      x = constrain(x, heads over context)        one all-to-all
                              y = constrain(scan(f, x), the same)
                              y = constrain(y, tokens over context)       and one back
+
+A user's constraint that replicates the tokens also ends these constraints for the values that
+follow from it.
 """
 
 import math

@@ -19,6 +19,14 @@ belongs to one user, and a folder that others could change is not used.
 
 `compute_capability` returns the generation of the GPUs that programs are compiled for. They need
 not be on this machine.
+
+By default, a GPU runs one collective at a time. With
+`XLA_FLAGS=--xla_gpu_experimental_parallel_collective_overlap_limit=2`, it queues a second one. XLA
+then runs some collectives on two streams at once, which could deadlock, and no real GPU has run
+that with Reigen. With JAX 0.12, it lowers the estimate of this step from 622 ms to 589 ms:
+
+    research inspect configs/llama3_8b.py --topology h200:8 --model.unroll 1 --mesh.fsdp 1
+        --mesh.tensor 8 --data.batch 4
 """
 
 import errno

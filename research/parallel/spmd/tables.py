@@ -7,6 +7,10 @@
 The gradients return in the same way. The faster one wins, by the time that `cost/step_time.py`
 gives these messages. A recommender's table may be too large to gather at all, whereas a small
 vocabulary has fewer rows than a device has tokens.
+
+Sending rows wins from about four times as many rows as a device has tokens in a microbatch. Beside
+`tensor` or `expert`, or with weights over `context`, it takes as many rows as all devices have
+tokens. A table that is also the LM head is always gathered.
 """
 
 import math

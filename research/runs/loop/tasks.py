@@ -5,6 +5,9 @@ file before the model has answered. So no process can fail alone while the other
 collective. `research.runs.results.harness` has the model that answers.
 
 `lm_eval` is an extra that takes seconds to import, so the functions import it.
+
+Relative paths in a user's tasks begin at the folder in which `--run.task-folder` was given, also
+after a resume from another one. If a scoring fails, a metric that `--run.keep-best` names is NaN.
 """
 
 import hashlib

@@ -1,4 +1,10 @@
-"""The checks of `research doctor --laws`, named LAW-CASE: small runs on all devices."""
+"""The checks of `research doctor --laws`, named LAW-CASE: small runs on all devices.
+
+layout    the losses and the state of 4 steps on all devices, with those on one device
+resume    steps after a checkpoint and a new compilation, with an unbroken run, bit for bit
+replica   a device's models side by side, with the same models one after another
+time      a data-parallel step of GPT-2 in bfloat16, with our estimate
+"""
 
 import statistics
 import time

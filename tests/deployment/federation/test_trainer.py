@@ -1,6 +1,7 @@
 """A site may compute its local steps by a function of its own, such as one with PyTorch."""
 
 import re
+import runpy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,12 +22,15 @@ from research.deployment.federation.at_site.trainer import check_trainer
 from tests.deployment.federation.test_equality import deploy, run
 
 NAMES = ("east", "north", "south", "west")
-PAGE = Path(__file__).parents[3] / "docs" / "federate.md"
+ROOT = Path(__file__).parents[3]
+PAGE = ROOT / "docs" / "federate.md"
 
 
 def client_of_the_documentation(library: str) -> Any:
-    """Returns the function `train` of the page that uses this library."""
+    """Returns the function `train` that the page shows or links for this library."""
     pytest.importorskip(library, reason=f"trains with {library}, which is not installed")
+    if library == "sklearn":
+        return runpy.run_path(str(ROOT / "scripts" / "sklearn_trainer.py"))["train"]
     blocks = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     [code] = [block for block in blocks if library in block]
     names: dict[str, Any] = {}

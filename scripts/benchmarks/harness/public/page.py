@@ -31,17 +31,16 @@ Results = dict[str, dict[str, Tree]]
 def page_of(stored: dict[str, Tree]) -> str:
     """Returns the Markdown for the content of a result file."""
     results = stored["models"]
-    sections = []
-    for collection in COLLECTIONS:
-        models = [model for model in MODELS if model.startswith(f"{collection}/")]
-        title = PINS[collection].split()[0].replace("==", " ")
-        sections.append(f"### {title}\n\n{_rows(results, models, ['right', 'kernels'])}")
+    passed = [model for model in MODELS if _meets_every_aim(results.get(model, {}))]
+    missed = [model for model in MODELS if model not in passed]
     return Template(TEMPLATE.read_text(encoding="utf-8")).substitute(
         totals=markdown_table(totals(results)),
-        models="\n\n".join(sections),
+        passed=_by_collection(passed),
+        missed=_rows(results, missed, ["right", "kernels"]),
         cost=_measured_rows(results, "cost"),
         cpu=_measured_rows(results, "cpu"),
-        third=_rows(results, HELD_OUT, OF_A_THIRD),
+        traffic=_traffic_on_fsdp(results),
+        right_with_kernels=_count_right_with_kernels(results),
         failures=failures(results),
         processor=stored["provenance"]["cpu"],
         jax=stored["provenance"]["versions"]["jax"],
@@ -83,6 +82,15 @@ def cells_as_text(measure: str, result: Tree) -> str:
 
 def _is_right_and_divided(result: Tree) -> bool:
     return result["verdict"] == "right" and not _undivided(result)
+
+
+def _meets_every_aim(measures: dict[str, Tree]) -> bool:
+    right = measures.get("right")
+    kernels = measures.get("kernels")
+    if right is None or kernels is None or "error" in right or "error" in kernels:
+        return False
+    stores_too_much = kernels["stores_scores"] or kernels["stores_logits"]
+    return _is_right_and_divided(right) and _is_in_cudnn(kernels) and not stores_too_much
 
 
 def _undivided(result: Tree) -> str:
@@ -141,6 +149,35 @@ def _rows(results: Results, models: list[str], measures: list[str]) -> str:
         row = [f"`{model}`" + (" (held out)" if model in HELD_OUT else "")]
         for measure in measures:
             row += _cells(measure, results.get(model, {}).get(measure))
+        rows.append(row)
+    return markdown_table(rows)
+
+
+def _traffic_on_fsdp(results: Results) -> str:
+    """Returns a sentence with the range of the bytes that devices send, relative to the formula."""
+    measured = [measures["fsdp"] for measures in results.values() if "fsdp" in measures]
+    ratios = [each["sent GB"] / each["formula GB"] for each in measured if "error" not in each]
+    if not ratios:
+        return "This was not measured."
+    return f"In {len(ratios)} models, a device sends {min(ratios):.2f} to {max(ratios):.2f} × that."
+
+
+def _count_right_with_kernels(results: Results) -> str:
+    name = "right-with-kernels"
+    measured = [measures[name] for measures in results.values() if name in measures]
+    count = sum(result.get("verdict") == "right" for result in measured)
+    return f"{count} of {len(measured)}"
+
+
+def _by_collection(models: list[str]) -> str:
+    """Returns a table with the names of some `models`, and a row for each collection."""
+    rows = [["collection", "development", "held out"]]
+    for collection in COLLECTIONS:
+        row = [PINS[collection].split()[0].replace("==", " ")]
+        prefix = f"{collection}/"
+        for group in DEVELOPMENT, HELD_OUT:
+            chosen = [model for model in models if model in group and model.startswith(prefix)]
+            row.append(", ".join(model.removeprefix(prefix) for model in chosen))
         rows.append(row)
     return markdown_table(rows)
 
