@@ -221,6 +221,10 @@ def test_the_reference_explains_every_public_name(sections):
     assert not public_paths() - modules - explained
 
 
+def test_no_table_of_the_reference_has_an_empty_cell(sections):
+    assert not [name for name, text in sections.items() if re.search(r"\| +\|$", text, re.M)]
+
+
 def test_the_reference_has_the_arguments_and_an_example_of_what_users_call(sections):
     functions = [name for name in research.__all__ if inspect.isfunction(find(name))]
     assert {"shard", "branch", "export"} <= {*functions}

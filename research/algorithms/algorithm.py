@@ -75,20 +75,28 @@ class Setup(NamedTuple):
     """The settings and the data of a run that an algorithm needs."""
 
     model: ModelConfig
+    """The settings that build the model."""
     data: Dataset
     """The data set that `prepare_data` has returned. If a finished run is only evaluated, it may
     have sizes and shapes without data."""
     optimizer: Optimizer
+    """The settings of the optimizer. With replicas or clients, it takes their local steps."""
     mesh: jax.sharding.Mesh
+    """All devices of the run, with every named axis."""
     steps: int
+    """Number of steps of the whole run, or of rounds in federated learning."""
     batch_size: int
     """`--data.batch`: number of examples in a step, or in a local step of a client or member."""
     seed: int = 0
+    """`--run.seed`: seed of the initialization, and of all random choices that are not secret."""
     pipeline: PipelineConfig = PipelineConfig()
+    """The schedule and the blocks for the mesh's axis `stage`."""
     keys: StepKeys | None = None
     """The secret keys of the run (None: new ones), for private algorithms."""
     loss: Objective = CrossEntropy()
+    """The objective that the run minimizes."""
     after_step: Callable[..., None] | None = None
+    """The user's function that changes the module after each update, if there is one."""
     zero: int = 3
     """Stage of ZeRO."""
     later_batches: tuple[tuple[int, int], ...] = ()
@@ -96,9 +104,11 @@ class Setup(NamedTuple):
     independent_examples: bool | None = None
     """The user's statement about the examples of a batch, if there is one."""
     loss_by_microbatch: bool = False
+    """Whether a loss that may compare examples gets one microbatch at a time."""
     shard_over_context: bool = False
     """Whether `context` shards the weights together with `fsdp`."""
     mup: RunningMuP = NO_MUP
+    """How μP scales the model and its updates. The default scales nothing."""
 
     def learning_rate_schedule(self) -> optax.Schedule:
         """Returns the optimizer's learning rate by step. Raises UserError if it is not known."""

@@ -136,25 +136,28 @@ class ReplicatedLoop:
         shared_keys: bool = False,
         donate: bool = False,
     ):
-        """`mesh` has an axis `replica`, over which replicas are divided (None: as many devices as
-        possible). Its other axes are free for the user's functions. For a step that uses
-        `research.shard`, pass `sharded.mesh`.
+        """For new code, prefer `Experiment.from_loss`, which works with every algorithm.
 
-        `stacks` are the paths, such as `encoder.layers`, below which arrays are [layers, ...]
-        (None: `blocks`, as in versions up to 0.6, with a warning).
+        Args:
+            init: a function of the parameters that returns a replica's state, as a tuple that
+                begins with the parameters.
+            step: a function of that state and a batch that returns the next state and metrics.
+            algorithm: an algorithm that exchanges parameters, such as `DiLoCo`.
+            mesh: a mesh with an axis `replica`, over which replicas are divided (None: as many
+                devices as possible). Its other axes are free for your functions. For a step that
+                uses `research.shard`, pass `sharded.mesh`.
+            stacks: the paths, such as `encoder.layers`, below which arrays are [layers, ...]
+                (None: `blocks`, as in versions up to 0.6, with a warning).
+            optimizer_index: the position of the optimizer's state in the tuple that `init` returns,
+                for algorithms that change it (None: the only state of optax).
+            learning_rate: that of your optimizer, for algorithms that compute with it, such as
+                SlowMo (None: a constant, with a warning).
+            shared_keys: whether all replicas keep the keys of `init`. Otherwise each gets its own.
+            donate: whether a step reuses the memory of the state that it gets, and deletes that
+                state. An interrupt during a step can then lose the training.
 
-        `optimizer_index` is the position of the optimizer's state in the tuple that `init` returns,
-        for algorithms that change it (None: the only state of optax).
-
-        `learning_rate` is that of your optimizer, for algorithms that compute with it, such as
-        SlowMo (None: a constant, with a warning).
-
-        With `shared_keys`, all replicas keep the keys of `init`. Otherwise each gets its own.
-
-        With `donate`, a step reuses the memory of the state that it gets, and deletes that state.
-        An interrupt during a step can then lose the training.
-
-        Raises UserError for an algorithm that needs more than the state after a step.
+        Raises:
+            UserError: if the algorithm needs more than the state after a step.
         """
         _check_algorithm(algorithm)
         prepare_process()

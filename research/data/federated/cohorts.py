@@ -466,8 +466,14 @@ class HeldOut:
     def __init__(
         self, source: Source, clients: Clients, chosen: np.ndarray, rows_per_device: int = 1
     ):
-        """`clients` are those of the split `source`. Only the `chosen` examples are used. A device
-        evaluates `rows_per_device` clients together."""
+        """Finds the chosen examples of each client.
+
+        Args:
+            source: the examples of the split.
+            clients: the indexes of each client's examples in `source`.
+            chosen: the indexes of the examples that are evaluated.
+            rows_per_device: number of clients that a device evaluates together.
+        """
         self._source = source
         is_chosen = np.zeros(len(source), bool)
         is_chosen[chosen] = True
