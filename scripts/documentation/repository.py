@@ -92,7 +92,8 @@ class Repository:
             text, suffix = self._markdown(source, self.pages[path]), ".md"
         else:
             text = list_of_files(source) if source.is_dir() else source.read_text()
-            settings = "---\norphan: true\nnosearch: true\n---\n"
+            is_example = path.startswith("scripts/examples/")  # the only code that a search finds
+            settings = "" if is_example else "---\norphan: true\nnosearch: true\n---\n"
             language = {".py": "python", ".sh": "bash"}.get(source.suffix, "text")
             text, suffix = f"{settings}# `{path}`\n\n`````{language}\n{text}`````\n", ".md"
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -114,6 +115,8 @@ class Repository:
         text = self.with_links(source.read_text(), path, page)
         if path == "docs/index.md":
             return f"{text}\n{table_of_contents(text)}\n"
+        if page.startswith("source/"):  # the README of a linked folder is in no table of contents
+            return f"---\norphan: true\n---\n{text}"
         if path in PAGES_BELOW:
             return f"{text}\n{contents(PAGES_BELOW[path], ':glob:')}\n"
         return text
