@@ -79,6 +79,8 @@ jobs:
           python-version: "3.12"
       - run: make setup PYTHON=python EXTRA='torch ray federate lm-eval remote gpu-compiler sweeps wandb docs'
       - run: make ${{ matrix.target }}
+      - if: matrix.target == 'notebooks'
+        run: .venv/bin/python scripts/compare_notebooks.py build/notebooks/*.ipynb
 
   # The flags that JAX marks as upgrades will become its defaults. Two are left out: JAX cannot yet
   # differentiate a scan with jax_scan3, and jax_disable_bwd_checks only removes checks.
