@@ -98,17 +98,14 @@ class ReplicatedLoop:
         state, metrics = loop.step(state, batch)
     trained = loop.parameters(state)
 
-    This class gets no further features. `Experiment.from_loss` trains a loss with every algorithm.
+    This class gets no further features. Each replica gets a part of a batch's rows, and the metrics
+    are averaged. All algorithms that exchange parameters work, with every compression.
 
-    `init(parameters)` returns a tuple that begins with the parameters. `step(state, batch)` returns
-    the next tuple and metrics. Each replica gets a part of a batch's rows, and the metrics are
-    averaged. All algorithms that exchange parameters work, with every compression.
-
-    The first entry may also be a `TrainState`, Linen's variables or a state of NNX. Each replica
+    The state may also begin with a `TrainState`, Linen's variables or a state of NNX. Each replica
     then keeps its own optimizer state, integers and BatchNorm statistics, and `parameters` averages
     the statistics. All other floats are exchanged, also statistics under other names than Flax's.
     So that earlier checkpoints restore, the algorithm keeps an unused state for the optimizer's
-    arrays in that entry: with Adam, DiLoCo stores four more arrays for each parameter. Put the
+    arrays in this first entry: with Adam, DiLoCo stores four more for each parameter. Put the
     optimizer's state into a later entry to avoid that. Later entries, such as frozen weights, are
     not exchanged. They are in `state.replicas[0]`, with a row for each replica.
 
