@@ -4,9 +4,9 @@
     python scripts/compare_notebooks.py build/notebooks/*.ipynb
 
 It compares the numbers that a cell shows, except for measured times, and the places of the colored
-curves in its pictures. It does not read the labels of axes. A cell with the tag `varies` is left
-out, and counted: give that tag to a cell that shows secret noise or a clock. The exit status is 1
-if an output differs.
+curves in its pictures. It does not read the labels of axes, and a new layout moves all curves. A
+cell with the tag `varies` is left out, and counted: give that tag to a cell that shows secret noise
+or a clock. The exit status is 1 if an output differs.
 """
 
 import argparse
@@ -49,6 +49,7 @@ NOT_RESULTS = re.compile(
     | \d+(?::\d\d)+             # 0:05
     | [\d.,]+\ (?:s\b|\w+/s\b)  # 0.4 s, and 1,564 examples/s
     | -\d{6,}                   # the date or the time in a folder's name
+    | \([0-9a-f]{8}\)           # the random identifier of a run
     | \d+\.py\b                 # the file of a cell
     """,
     re.VERBOSE,

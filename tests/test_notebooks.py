@@ -84,6 +84,7 @@ def status(tmp_path):
         ("compiled in 0.4 s, 5 steps", "compiled in 12.1 s, 5 steps", False),
         ("after 0:02, at 1,564 examples/s", "after 1:13, at 64 examples/s", False),
         ("runs/a-from-60-20261226-204502", "runs/a-from-60-20270103-010101", False),
+        ("a branch (033f0162) at step 60", "a branch (9ab41c07) at step 60", False),
     ],
 )
 def test_a_changed_result_is_stale_but_rounding_and_times_are_not(
