@@ -48,14 +48,24 @@ from hypothesis.internal.conjecture import providers
 
 from research.__main__ import collect_garbage_rarely
 from research.base.cache import cache_folder
+from research.base.paths import PACKAGE
 from research.hosts.system.cpu import create_virtual_devices
+from research.models.wrapping import concrete_values
 from research.parallel.spmd.compilation import optimizations
+from research.parallel.weight_rules import hooks
 from research.runs.storage.metric_names import metric
 
 ROOT = Path(__file__).parents[1]
+TESTS = ROOT / "tests"
 
-# Failing asserts in the helpers of the laws show values, too.
-pytest.register_assert_rewrite("tests.laws")
+# Failing asserts in helpers show values, too. Besides, a run copies all modules of its model's
+# package that Python itself has loaded, and checks them at each load. Those would be all helpers.
+pytest.register_assert_rewrite(*(f"tests.{path.stem}" for path in TESTS.glob("*")))
+
+# Each trace of a model searches the user's modules and their caches. In a checkout, our package and
+# hundreds of tests would count among them.
+USUAL_INSTALLED = hooks.INSTALLED
+hooks.INSTALLED = concrete_values.INSTALLED = (*USUAL_INSTALLED, str(PACKAGE), str(TESTS))
 
 collect_garbage_rarely()
 create_virtual_devices(8)

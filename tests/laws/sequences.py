@@ -47,8 +47,6 @@ import research
 from research.base.private_folders import Trust
 from research.data import ByteTokenizer, load_data, tokenize_documents
 from research.errors import UserError
-from research.models.wrapping import concrete_values
-from research.parallel.weight_rules import hooks
 from research.run_folder.storage import snapshot_files, translation
 from research.run_folder.storage.folder import OUTCOME, RunFolder, complete_steps
 from research.run_folder.storage.remote_runs import steps_at_address
@@ -185,10 +183,6 @@ class World:
         }.items():
             patch.setenv(name, value)
         patch.setattr(Trust, "is_given", True)  # of the code in the bucket
-        # Each trace searches the user's modules, and in a checkout ours would count among them.
-        installed = (*hooks.INSTALLED, str(Path(research.__file__).parent))
-        patch.setattr(hooks, "INSTALLED", installed)
-        patch.setattr(concrete_values, "INSTALLED", installed)
         letters = np.random.default_rng(0).integers(97, 123, 4000).tolist()
         tokenize_documents([bytes(letters).decode()], home / "tokens", ByteTokenizer())
         self.experiment = research.Experiment(

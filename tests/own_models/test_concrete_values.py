@@ -12,12 +12,19 @@ from flax import linen, nnx
 
 from research.errors import UserError
 from research.losses.fit import fitting_loss
+from research.models.wrapping import concrete_values
 from research.models.wrapping.any_module import forward
 from research.models.wrapping.building import abstract_module
+from tests.conftest import USUAL_INSTALLED
 from tests.own_models.axes import TOKENS, VOCABULARY, Built, learner_of, token_batch
 
 N = VOCABULARY
 STREAMS = nnx.Rngs(0)
+
+
+@pytest.fixture(autouse=True)
+def caches_of_tests_are_searched(monkeypatch):
+    monkeypatch.setattr(concrete_values, "INSTALLED", USUAL_INSTALLED)
 
 
 @cache
