@@ -50,7 +50,7 @@ def finish(slurm, run, job):
 
 def test_a_job_loses_a_node_is_stopped_and_continues(slurm):
     """The short form: it does not wait for SLURM to notice the node and the time limit."""
-    run = PacedRun(slurm.machines)
+    run = PacedRun(slurm.machines, steps=50)  # the faults come within about 15 steps
     job = submit(slurm, run)
     assert run.trains_on("n1", "n2", "n3")["mesh"] == "data 3 × fsdp 2"
     assert "cpu=48,mem=12000M" in " ".join(slurm.job(job).values())
