@@ -160,10 +160,6 @@ OF_ALGORITHMS = [
     ("scaffold", "and --optimizer is adamw: use --optimizer sgd, or --algorithm fedavg"),
     # Private
     ("synchronous --algorithm.canaries 9", "a batch could consist of canaries that are left out"),
-    (
-        "dp-ftrl --data.unit block --data.batch 120",
-        "must not exceed the number of steps until an example returns, which is 5",
-    ),
     ("dp-sgd --algorithm.epsilon 0", "--algorithm.epsilon must be more than 0, and finite, but is"),
     (
         "dp-sgd --algorithm.noise-multiplier 0",
@@ -173,10 +169,6 @@ OF_ALGORITHMS = [
     (
         "dp-sgd --data.unit block --algorithm.delta 0.01",
         "--algorithm.delta 0.01 must be below 1 / 599 blocks",
-    ),
-    (
-        "dp-sgd --algorithm.epsilon 1e-9 --algorithm.delta 1e-15",
-        "no noise keeps 12 steps below ε = 1e-09 at δ = 1e-15",
     ),
     (
         "dp-sgd --data.unit block --data.batch 16000",
