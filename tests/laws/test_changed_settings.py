@@ -210,7 +210,6 @@ IN_CI = {
     ("arrays", "data.transform", "resume"),
     ("table", "data.target", "resume"),
     ("table", "data.validation", "branch"),
-    ("fedavg", "algorithm.server_optimizer.learning_rate", "branch"),
 }
 
 
