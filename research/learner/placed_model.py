@@ -54,6 +54,7 @@ from research.parallel.gradients.step import partitionable
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order_for
 from research.parallel.layer_stacks.stored_parameters import Parameter
+from research.parallel.rewrites.cpu_matmuls import FEWEST_WEIGHTS, with_fast_matmuls
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like, whole_on_stages, without_fsdp
 from research.parallel.spmd.layout import (
@@ -75,6 +76,8 @@ class Compiler(Compilation):
     """Whether the model or its loss is a user's, rather than one of this package."""
     splits_convolutions: bool = False
     """Whether the model has convolutions on several devices. A `vmap` gives them groups."""
+    has_slow_matmuls: bool = False
+    """Whether the model is on CPUs, and large enough to gain from `fast_weight_gradients`."""
     may_map: bool = True
     """Whether a program may call the model in a `shard_map`."""
     widens_sums: bool = False
@@ -90,6 +93,8 @@ class Compiler(Compilation):
         """Returns `jax.jit(function, **options)`, for a function that may call the model."""
         if self.has_own_module or self.splits_convolutions:
             function = partitionable(function, self.may_map)
+        elif self.has_slow_matmuls:  # `partitionable` includes this rewrite
+            function = with_fast_matmuls(function)
         function = with_wide_sums(function) if self.widens_sums else function
         function = with_our_axes(function) if self.renames_axes else function
         return ModelProgram(self, _telling_step(function) if self.tells_step else function, options)
@@ -248,6 +253,10 @@ class PlacedModel:
         compiler.has_own_module = not self.structure.is_model
         has_convolution = any(isinstance(node, nnx.Conv) for _, node in nnx.iter_graph(self.shapes))
         compiler.splits_convolutions = has_convolution and self.mesh.size > 1
+        largest = max((x.size for x in jax.tree.leaves(self.structure.parameters)), default=0)
+        is_cpu = self.mesh.devices.flat[0].platform == "cpu"
+        takes_rewrites = getattr(self.shapes, "takes_rewrites", False)
+        compiler.has_slow_matmuls = is_cpu and takes_rewrites and largest >= FEWEST_WEIGHTS
         compiler.may_map = self.mesh.size > 1 or bool(outside)
         compiler.widens_sums = self.compute.dtype is not None
         compiler.renames_axes = bool({"shard_map", "get_abstract_mesh"} & words_in(self.shapes))

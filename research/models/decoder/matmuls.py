@@ -1,10 +1,4 @@
-"""Matmuls of activations and weights, in the forms that XLA computes fastest on CPUs and GPUs.
-
-Only matmuls `[rows, features] × [features, outputs]` are fast on XLA's CPU backend. Two other forms
-are common: `[batch, sequence, features]` on the left, and the gradient of the weights, which sums
-over the rows of both sides. The code here brings them into the fast form by reshaping and
-transposing. A step of a small transformer then takes a quarter less time. Accelerators keep the
-original form.
+"""Matmuls of activations and weights in fewer bits, and the sums that XLA fuses into matmuls.
 
 Processors with AVX512-BF16 or AMX multiply bfloat16 faster than float32. `bfloat16_dot_general`
 rounds both factors to bfloat16 and sums in float32, also for the gradients.
@@ -56,7 +50,7 @@ def with_chosen_matmuls(model: Any, mesh: jax.sharding.Mesh) -> Any:
 def dot_general_of(config: TransformerSettings) -> Callable[..., jax.Array]:
     """Returns the matmul for the linear layers of a transformer."""
     narrow: dict[Any, Any] = {"bfloat16": bfloat16_dot_general, "float8": float8_dot_general}
-    return narrow.get(config.products, dot_general)
+    return narrow.get(config.products, jax.lax.dot_general)
 
 
 def float8_dot_general(left: jax.Array, right: jax.Array, numbers: Any, **_: Any) -> jax.Array:
@@ -64,51 +58,6 @@ def float8_dot_general(left: jax.Array, right: jax.Array, numbers: Any, **_: Any
     check_float8()
     dot = partial(jax.lax.dot_general, dimension_numbers=numbers)
     return in_8_bits(dot, left, right) if is_large(right.shape, numbers[0][1]) else dot(left, right)
-
-
-def dot_general(
-    left: jax.Array, right: jax.Array, dimension_numbers: Any, **settings: Any
-) -> jax.Array:
-    """Replaces `jax.lax.dot_general` in `nnx.Linear` and `nnx.LinearGeneral`, with the same result.
-
-    It changes only the contraction of the last dimensions of `left` with the first of `right`, on a
-    CPU. If the sequence is split, nothing is changed, because merging its rows with those of the
-    batch would send them to other devices.
-    """
-    (left_contracted, right_contracted), (batch_dimensions, _) = dimension_numbers
-    count = len(left_contracted)
-    is_plain = (
-        not batch_dimensions
-        and tuple(left_contracted) == tuple(range(left.ndim - count, left.ndim))
-        and tuple(right_contracted) == tuple(range(count))
-        and all(setting is None for setting in settings.values())
-    )
-    if not is_plain or platform() != "cpu" or is_split("sequence"):
-        return jax.lax.dot_general(left, right, dimension_numbers, **settings)
-    rows, outputs = left.shape[: left.ndim - count], right.shape[count:]
-    inner = math.prod(right.shape[:count])
-    result = _matmul(left.reshape(math.prod(rows), inner), right.reshape(inner, math.prod(outputs)))
-    return result.reshape(*rows, *outputs)
-
-
-@jax.custom_vjp
-def _matmul(left: jax.Array, right: jax.Array) -> jax.Array:
-    return left @ right
-
-
-def _forward(left: jax.Array, right: jax.Array) -> tuple[jax.Array, Factors]:
-    return left @ right, (left, right)
-
-
-def _backward(saved: Factors, gradient: jax.Array) -> Factors:
-    left, right = saved
-    # Without the barrier, XLA would merge the transposition into the matmul again.
-    if 16 * right.shape[1] <= right.shape[0]:  # such as the first matrix of LoRA
-        return gradient @ right.T, (jax.lax.optimization_barrier(gradient.T) @ left).T
-    return gradient @ right.T, jax.lax.optimization_barrier(left.T) @ gradient
-
-
-_matmul.defvjp(_forward, _backward)
 
 
 # Factors in bfloat16 ----------------------------------------------------------------------------
