@@ -21,10 +21,11 @@ import jax.numpy as jnp
 from research.cost import topology
 from research.errors import UserError
 from research.parallel.kernels.attention_choice import Facts, Scores, choose_attention
+from research.parallel.kernels.attention_inputs import Band, Form, Mask, Operands, Terms
 from research.parallel.kernels.choices import TARGET
 from research.parallel.kernels.cudnn_attention import (
     Call,
-    cudnn_attention,
+    _in_one_call,
     deterministic_workspace,
     obstacle_to_cudnn,
     pads_with_mask,
@@ -42,6 +43,13 @@ WITHOUT_DEVICE = "--xla_gpu_cudnn_deviceless_compilation_mode=CUDNN_DEVICELESS_C
 LOADS = re.compile("cu(Func|Kernel|Library|Module)")
 GIVES_HANDLE = re.compile(r"Load(Data|DataEx|FatBinary|FromFile)?$|Get(Function|Kernel|Module)$")
 NO_DRIVER = 34  # CUDA_ERROR_STUB_LIBRARY
+
+
+def in_one_call(query, key, value, mask=None, bias=None, *, is_causal, window=None):
+    """Returns our call of cuDNN, with the arguments of `jax.nn.dot_product_attention`."""
+    form = Form(query.shape[3] ** -0.5, Band(is_causal, window))
+    terms = Terms(None if mask is None else Mask.of(jnp.asarray(mask)), bias=bias)
+    return _in_one_call(form, Operands(query, key, value), terms)
 
 
 def environment_with_driver(folder: Path) -> dict[str, str]:
@@ -110,7 +118,7 @@ def plan_of(
     window = 100 if has_window else None
 
     def loss(*arrays):
-        return cudnn_attention(*arrays, is_causal=is_causal, window=window).sum(dtype=jnp.float32)
+        return in_one_call(*arrays, is_causal=is_causal, window=window).sum(dtype=jnp.float32)
 
     def shape(*sizes, dtype=jnp.bfloat16):
         return jax.ShapeDtypeStruct((2, *sizes), dtype, sharding=jax.P())

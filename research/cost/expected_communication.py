@@ -15,7 +15,8 @@ device sends
                                          one more each for the embedding and the head
     context  m L · (6n - 4) K            a ring of keys and values of K bytes each: both n-1 times
                                          forward and again backward, and their gradients n times
-             m L · 4 (Q + K) (n-1)/n     or an exchange of tokens for heads, with queries of Q bytes
+             m L · 4 (Q + K) (n-1)/n     or an exchange of tokens for heads, for queries of Q bytes;
+                                         a window, or heads that n does not divide, may differ
     expert   m L · 4 E (n-1)/n           E bytes of slots at experts, sent and returned
     stage    m A (S-1)/S / t             in each direction, for S stages and t devices of `tensor`;
              m A (S-1)/S²                in each direction, to share the work of the head
@@ -255,7 +256,7 @@ def _layers(step: Step, passes: Passes) -> Iterator[Expected]:
         unused = is_unused * mlp * passes.ticks_back
         yield from runs.tensor_sums(step.activation, attention, mlp, separate, unused)
     if mesh["context"] > 1:
-        method = model.context_method(platform, mesh["context"] * mesh["tensor"])
+        method = model.context_method(platform)
         heads = math.lcm(model.key_value_heads or model.heads, mesh["tensor"]) // mesh["tensor"]
         heads = math.lcm(heads, mesh["context"]) if method == "all_to_all" else heads
         head = step.tokens * model.size_of_head * step.itemsize

@@ -1,7 +1,6 @@
 """Laws 1 and 4 for the forms of a transformer that only change its speed or its memory: the loss in
 chunks, the forms for GPUs (computed here on a CPU), and matmuls of bfloat16."""
 
-import jax
 import pytest
 
 from research.algorithms import Algorithm, DiLoCo, Synchronous
@@ -9,7 +8,6 @@ from research.cost.expected_communication import expected, traffic
 from research.cost.step import Step
 from research.experiment import MeshConfig, PipelineConfig
 from research.models.decoder import matmuls, transformer
-from research.models.decoder.attention import Attention
 from research.models.kernels import elementwise
 from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.flops import matrix_flops
@@ -29,14 +27,6 @@ def use_forms_for_gpus(monkeypatch: pytest.MonkeyPatch):
     def use() -> None:
         for module in (log_normalizer, matmuls, transformer, elementwise):
             monkeypatch.setattr(module, "platform", lambda: "gpu")
-        # XLA's attention runs where cuDNN's would.
-        attend = jax.nn.dot_product_attention
-        monkeypatch.setattr(Attention, "_implementation", lambda *_: "cudnn")
-        monkeypatch.setattr(
-            jax.nn,
-            "dot_product_attention",
-            lambda *arrays, implementation, **settings: attend(*arrays, **settings),
-        )
 
     return use
 

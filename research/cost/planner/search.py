@@ -324,7 +324,7 @@ def _splits_layers(setting: Setting, mesh: Division) -> bool:
 
 def _splits_model(setting: Setting, mesh: Division) -> bool:
     workload, model = setting.workload, setting.workload.model
-    method = model.context_method(setting.hardware.platform, mesh.context * mesh.tensor)
+    method = model.context_method(setting.hardware.platform)
     chunks = mesh.context * (2 if method == "ring" else 1)
     return (
         setting.rows % mesh.parts_of_batch == 0
@@ -337,7 +337,6 @@ def _splits_model(setting: Setting, mesh: Division) -> bool:
         and (mesh.context == 1 or workload.sequence % chunks == 0)
         and (not model.sequence_parallel or workload.sequence % (mesh.context * mesh.tensor) == 0)
         and (mesh.context == 1 or method == "all_to_all" or model.attention in ("auto", "xla"))
-        and (method != "all_to_all" or model.heads % (mesh.context * mesh.tensor) == 0)
     )
 
 

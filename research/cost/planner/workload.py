@@ -397,7 +397,7 @@ class OwnStep:
     def context_method(self) -> str | None:
         if self.mesh.context == 1:
             return None
-        return self.model.context_method(self.platform, self.mesh.context * self.mesh.tensor)
+        return self.model.context_method(self.platform)
 
     @cached_property
     def attention(self) -> Literal["flash", "whole", "blocks", "ring"]:

@@ -3,7 +3,8 @@
 Vaswani et al. 2017, arXiv:1706.03762; grouped queries: Ainslie et al. 2023, arXiv:2305.13245;
 rotary positions: Su et al. 2021, arXiv:2104.09864.
 
-`kernels/attention_choice.py` chooses the kernel: cuDNN's on GPUs, splash on TPUs, or else XLA's.
+`Attention.attend` is plain JAX. It gets its kernel from the rewrite that every model gets, also
+after you change it: cuDNN's on GPUs, splash on TPUs, or else XLA's. Only a ring does not call it.
 
 `context_method` chooses the method for a sequence that `context` splits. The method determines the
 order of the tokens.
@@ -17,8 +18,9 @@ gather       every device gets all keys and values
 """
 
 import math
+import operator
 from collections.abc import Callable
-from functools import partial
+from functools import partial, reduce
 from typing import Any
 
 import jax
@@ -34,84 +36,69 @@ from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, Transf
 from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
 from research.models.kernels.elementwise import apply_layer
 from research.models.model import positions_in
+from research.parallel.jaxprs.rewriting import Note, warnings_of
 from research.parallel.kernels.attention_choice import (
     FUSED,
     NAMES,
     Facts,
-    KernelName,
     Obstacle,
-    Scores,
-    choose_attention,
     has_fused_kernel,
     split_sequence,
 )
-from research.parallel.kernels.attention_trials import Call
-from research.parallel.kernels.blockwise_attention import (
-    LONGEST_WHOLE,
-    SMALLEST_BLOCK,
-    blockwise_attention,
-    splash_attention,
-    xla_attention,
-)
-from research.parallel.kernels.cudnn_attention import (
-    cudnn_attention,
-    scores_on_device,
-)
+from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE, xla_attention
 from research.parallel.kernels.sharded_attention import (
-    attend_by_heads,
-    attend_locally,
     heads_for_all_devices,
     ring_attention,
     zigzag,
 )
 from research.parallel.layer_stacks.remat import ATTENDED, REPEATS_SCORES
+from research.parallel.rewrites.attention import Layer, with_kernel
 from research.parallel.rewrites.patterns import AS_WRITTEN
-from research.parallel.spmd.compilation import lacks_bfloat16
 from research.parallel.spmd.layout import constrain, num_parts
 from research.parallel.spmd.mesh import platform
 from research.parallel.spmd.sequence_parallel import can_split
 
 
-def choose_kernel(
+def attend_with_kernel(
     config: TransformerSettings,
-    platform: str,
-    call: Call,
-    dtype: jnp.dtype,
-    has_documents: bool = False,
-) -> KernelName:
-    """Returns the kernel for a `call` on the current mesh. See `Facts` for the arguments.
+    attend: Callable[..., jax.Array],
+    query: jax.Array,
+    *others: jax.Array | None,
+) -> jax.Array:
+    """Returns the plain attention `attend(query, *others)`, by the kernel that `config` asks for.
 
     Warns once if `auto` cannot use a fused kernel on an accelerator, for bfloat16 or for a long
     sequence. Raises UserError if the config demands a kernel where it does not apply.
     """
-    parts = num_parts("sequence")
-    layers = 1 if config.remat in ("attention", *REPEATS_SCORES) else config.layers
-    scores = Scores(
-        size=scores_on_device(call) // parts,
-        layers=None if config.attention == "xla" else layers,
-        is_long=call.queries > LONGEST_WHOLE,
-    )
+    keeps_queries_split = num_parts("sequence") > 1 and context_method(config) != "all_to_all"
     wanted = config.attention
-    is_too_short = wanted == "auto" and platform == "tpu" and call.queries < SMALLEST_BLOCK
-    is_split_prompt = wanted in NAMES and parts > 1  # `check_context` refuses this for training
-    if is_too_short or is_split_prompt:
+    if keeps_queries_split and wanted in NAMES:  # a prompt: `check_context` refuses it in training
         wanted = "xla"
-    facts = Facts(
-        call,
-        dtype,
-        platform,
-        scores,
-        is_split=parts > 1,
-        has_documents=has_documents,
-        wanted=wanted,
-    )
-    kernel, obstacle = choose_attention(facts)
-    if obstacle and wanted in NAMES:
-        raise _error(wanted, obstacle)
-    is_missed = dtype == jnp.bfloat16 or (scores.is_long and has_fused_kernel(platform))
-    if obstacle and platform in FUSED and is_missed:
-        _warn(facts.fused, obstacle)
-    return kernel
+    obstacles = list[Obstacle]()
+
+    def on_obstacle(facts: Facts, obstacle: Obstacle) -> None:
+        obstacles.append(obstacle)
+        if wanted in NAMES:
+            raise _error(wanted, obstacle)
+        is_long = facts.scores.is_long and has_fused_kernel(facts.platform)
+        if facts.platform in FUSED and (is_long or query.dtype == jnp.bfloat16):
+            _warn(facts.fused, obstacle)
+
+    count = 1 if config.remat in ("attention", *REPEATS_SCORES) else config.layers
+    layer = Layer(wanted, count, keeps_queries_split, on_obstacle)
+    attended, notes = with_kernel(attend, layer, query, *others)
+    if wanted != "xla" and not obstacles:
+        _report_other_form(wanted, notes)
+    return attended
+
+
+def _report_other_form(wanted: str, notes: list[Note]) -> None:
+    """Raises or warns if somebody has changed the attention into a form that no kernel has."""
+    for note in notes:
+        if wanted in NAMES and NAMES[wanted] not in note.text:
+            raise UserError(f"--model.attention {wanted} does not apply: {note.text}")
+    for warning in warnings_of(notes):
+        warn_once(warning)
 
 
 def _error(kernel: str, obstacle: Obstacle) -> UserError:
@@ -139,19 +126,13 @@ def warn_of_ring(config: TransformerSettings, platform: str) -> None:
 
 def context_method(config: TransformerSettings) -> str:
     """Returns the method for the current mesh."""
-    return config.context_method(platform(), num_parts("sequence") * num_parts("heads"))
+    return config.context_method(platform())
 
 
 def uses_ring(config: TransformerSettings, length: int) -> bool:
     """Returns whether the current mesh computes attention over `length` tokens in a ring."""
     parts = num_parts("sequence")
     return parts > 1 and context_method(config) == "ring" and length % (2 * parts) == 0
-
-
-def exchanges_heads(config: TransformerSettings, length: int) -> bool:
-    """Returns whether the current mesh exchanges `length` tokens for heads."""
-    parts = num_parts("sequence")
-    return parts > 1 and context_method(config) == "all_to_all" and length % parts == 0
 
 
 def token_order(config: TransformerSettings, length: int) -> jax.Array:
@@ -184,12 +165,6 @@ def check_context(config: TransformerSettings, length: int) -> None:
     parts, method = num_parts("sequence"), context_method(config)
     halves = 2 if method == "ring" else 1
     chunks = halves * parts
-    if method == "all_to_all" and parts > 1 and config.heads % (parts * num_parts("heads")):
-        raise UserError(
-            f"--model.context-parallelism all_to_all cannot divide {config.heads} heads over "
-            f"context × tensor = {parts * num_parts('heads')}: use fewer devices along these axes, "
-            "or --model.context-parallelism ring"
-        )
     if config.sequence_parallel and num_parts("heads") > 1 and not can_split(length):
         devices = parts * num_parts("heads")
         raise UserError(
@@ -304,14 +279,40 @@ class Attention(nnx.Module):
             query = rotate(query, positions, frequencies)
             key = rotate(key, positions, frequencies)
         if recent is None:
-            # Outside of this scope, a rewrite chooses the kernel, as for any plain attention.
-            with jax.named_scope(AS_WRITTEN):
-                attended = self._attend(query, key, value, layer, documents, mask)
+            attended = self._attend_on_mesh(query, key, value, layer, documents, mask)
         else:
             attended = recent.attend(query, key, value)
         return apply_layer(self.output, constrain(attended, "batch", "sequence", "heads", None))
 
-    def _attend(
+    def attend(
+        self,
+        window: int | None,
+        query: jax.Array,
+        key: jax.Array,
+        value: jax.Array,
+        has_no_window: jax.Array | None,
+        documents: jax.Array | None,
+        mask: jax.Array | None,
+    ) -> jax.Array:
+        """Returns the attention of whole arrays [batch, sequence, heads, head_dim], in plain JAX.
+
+        `has_no_window` is a scalar that switches the `window` off, if only some layers have it.
+        """
+        masks = [] if mask is None else [mask]
+        if documents is not None:
+            masks.append(documents[:, None, :, None] == documents[:, None, None])
+        reach = None if window is None else (window - 1, 0)
+        if window is not None and has_no_window is not None:
+            tokens = jnp.arange(query.shape[1])
+            is_near = tokens[:, None] - tokens < window
+            masks.append((is_near | has_no_window)[None, None])
+            reach = None
+        visible = reduce(operator.and_, masks) if masks else None
+        return xla_attention(
+            query, key, value, mask=visible, is_causal=self.is_causal, local_window_size=reach
+        )
+
+    def _attend_on_mesh(
         self,
         query: jax.Array,
         key: jax.Array,
@@ -320,72 +321,33 @@ class Attention(nnx.Module):
         documents: jax.Array | None,
         mask: jax.Array | None,
     ) -> jax.Array:
-        parts, (batch, length) = num_parts("sequence"), query.shape[:2]
-        mask_inputs = jnp.asarray(layer), documents, mask
-        if uses_ring(self.config, length):
-            warn_of_ring(self.config, platform())
+        config = self.config
+        parts = num_parts("sequence")
+        batch, length = query.shape[:2]
+        if uses_ring(config, length):
+            warn_of_ring(config, platform())
             key, value = heads_for_all_devices(key), heads_for_all_devices(value)
             earliest = self._earliest(batch, length, layer, documents)
-            return ring_attention(query, key, value, parts, earliest)
-        if exchanges_heads(self.config, length):
-            return attend_by_heads(self._attend_to_all_keys, query, key, value, *mask_inputs)
-        if parts > 1:  # queries stay split over the sequence
+            with jax.named_scope(AS_WRITTEN):
+                return ring_attention(query, key, value, parts, earliest)
+        if parts > 1 and context_method(config) != "all_to_all":
             key, value = gather_sequence(key), gather_sequence(value)
-        return self._attend_to_all_keys(query, key, value, *mask_inputs)
 
-    def _attend_to_all_keys(
-        self,
-        query: jax.Array,
-        key: jax.Array,
-        value: jax.Array,
-        layer: jax.Array,
-        documents: jax.Array | None,
-        mask: jax.Array | None,
-    ) -> jax.Array:
-        window, near = self._hidden(query.shape[1], layer, documents)
-        given = mask
-        if near is not None:
-            mask = near if mask is None else mask & near
-        if platform() == "tpu":  # splash attention needs no array for windows and documents
-            has_mask = given is not None or documents is not None
-            kernel = self._implementation(query, key, has_mask, self.config.window, given is None)
-        else:
-            kernel = self._implementation(query, key, mask is not None, window)
-        if kernel == "splash":
-            return attend_locally(self._splash, query, key, value, layer, documents)
-        if kernel == "blocks":
-            visible = partial(self._visible, query.shape[1])
-            return blockwise_attention(query, key, value, visible, (layer, documents, given))
+        def attend(window: int | None, has_no_window: jax.Array | None = None) -> jax.Array:
+            arrays = query, key, value, has_no_window, documents, mask
+            run = partial(attend_with_kernel, config, partial(self.attend, window))
+            if config.remat == "attention" and length <= LONGEST_WHOLE:
+                return checkpoint_name(jax.checkpoint(run)(*arrays), ATTENDED)
+            return run(*arrays)
 
-        def masked(*arrays: Any) -> jax.Array:
-            if kernel == "cudnn":
-                return cudnn_attention(*arrays, is_causal=self.is_causal, window=window)
-            attend: Callable[..., jax.Array] = jax.nn.dot_product_attention
-            if lacks_bfloat16():
-                attend = xla_attention
-            sizes = (window - 1, 0) if window else None
-            return attend(
-                *arrays[:3], mask=arrays[3], is_causal=self.is_causal, local_window_size=sizes
-            )
-
-        run = partial(attend_locally, masked) if kernel == "cudnn" else masked
-        if self.config.remat == "attention":
-            return checkpoint_name(jax.checkpoint(run)(query, key, value, mask), ATTENDED)
-        return run(query, key, value, mask)
-
-    def _splash(
-        self, query: jax.Array, key: jax.Array, value: jax.Array, layer: jax.Array, documents: Any
-    ) -> jax.Array:
-        def attend(window: int | None) -> jax.Array:
-            causal = self.is_causal
-            return splash_attention(query, key, value, documents, is_causal=causal, window=window)
-
-        window = self.config.window
-        if window is None or self.config.full_attention_every is None:
-            return attend(window)
-        return jax.lax.cond(
-            sees_all(self.config, layer), *(partial(attend, w) for w in (None, window))
-        )
+        if config.window is None or config.window >= length:
+            return attend(None)
+        if config.full_attention_every is None:
+            return attend(config.window)
+        if platform() == "tpu":  # splash attention takes a window, but no mask
+            branches = partial(attend, None), partial(attend, config.window)
+            return jax.lax.cond(sees_all(config, layer), *branches)
+        return attend(config.window, sees_all(config, layer))
 
     def _earliest(
         self, batch: int, length: int, layer: int | jax.Array, documents: jax.Array | None
@@ -399,56 +361,6 @@ class Attention(nnx.Module):
         if window is not None:
             reach = jnp.where(sees_all(self.config, layer), reach, jnp.minimum(reach, window - 1))
         return to_token_order(self.config, jnp.broadcast_to(positions - reach, (batch, length)))
-
-    def _visible(self, length: int, rows: jax.Array, mask_inputs: Any) -> jax.Array:
-        """Returns which of `length` keys the queries at `rows` see, [batch or 1, 1, rows, keys]."""
-        layer, documents, mask = mask_inputs
-        distance = (rows[:, None] - jnp.arange(length))[None, None]
-        visible = (distance >= 0) | (not self.is_causal)
-        if self.config.window is not None:
-            visible &= (distance < self.config.window) | sees_all(self.config, layer)
-        if documents is not None:
-            visible &= documents[:, None, rows, None] == documents[:, None, None]
-        return visible if mask is None else visible & mask[:, :, rows]
-
-    def _hidden(
-        self, length: int, layer: int | jax.Array, documents: jax.Array | None
-    ) -> tuple[int | None, jax.Array | None]:
-        """Returns the window or the mask that hides earlier tokens: those before the window, and
-        those of other documents."""
-        window, mask = self.config.window, None
-        if documents is not None:
-            mask = documents[:, None, :, None] == documents[:, None, None]
-        if window is not None and window < length:
-            if self.config.full_attention_every is None and mask is None:
-                return window, None
-            tokens = jnp.arange(length)
-            is_near = tokens[:, None] - tokens < window
-            near = (is_near | sees_all(self.config, layer))[None, None]
-            mask = near if mask is None else mask & near
-        return None, mask
-
-    def _implementation(
-        self,
-        query: jax.Array,
-        key: jax.Array,
-        has_mask: bool,
-        window: int | None,
-        has_documents: bool = False,
-    ) -> KernelName:
-        batch, length, heads, width = query.shape
-        call = Call(
-            batch=batch,
-            heads=heads,
-            key_heads=key.shape[2],
-            queries=length,
-            keys=key.shape[1],
-            width=width,
-            is_causal=self.is_causal,
-            has_window=window is not None,
-            has_mask=has_mask,
-        )
-        return choose_kernel(self.config, platform(), call, query.dtype, has_documents)
 
 
 class RecentTokens:

@@ -158,7 +158,7 @@ class TransformerSettings:
     """Attention over a sequence that --mesh.context splits. all_to_all: devices exchange tokens for
     heads, and can use flash attention. ring: sends keys and values around a ring; 2 × context must
     divide the sequence. gather: every device gets all keys and values (auto: all_to_all for flash
-    attention, if context × tensor divides the heads, else ring)."""
+    attention, else ring)."""
 
     expert_kernel: Literal["auto", "xla", "pallas"] = "auto"
     """Grouped matmul of experts without a capacity. pallas: JAX's kernels for TPUs, H100 and H200;
@@ -244,12 +244,11 @@ class TransformerSettings:
         """Returns whether these settings ask for the flash attention of a `platform`."""
         return platform != "cpu" and self.dtype == "bfloat16" and self.attention != "xla"
 
-    def context_method(self, platform: str, devices: int) -> str:
-        """Returns `context_parallelism` on a mesh with context × tensor = `devices`, never auto."""
+    def context_method(self, platform: str, devices: int = 1) -> str:
+        """Returns `context_parallelism` on a `platform`, never auto, for any number of devices."""
         if self.context_parallelism != "auto":
             return self.context_parallelism
-        exchanges = self.fuses_attention(platform) and self.heads % devices == 0
-        return "all_to_all" if exchanges else "ring"
+        return "all_to_all" if self.fuses_attention(platform) else "ring"
 
     def loss_chunks(self, tokens: int, vocabulary: int) -> int:
         """Returns the number of chunks for a device's logits [tokens, vocabulary].

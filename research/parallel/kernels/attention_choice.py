@@ -1,4 +1,4 @@
-"""Chooses the kernel of an attention, for our transformer and for the rewrite of a user's model.
+"""Chooses the kernel of an attention.
 
     cudnn, splash     the *fused* kernel of a GPU or a TPU, if nothing rules it out
     blocks            otherwise, if a device has no room for the scores
@@ -35,6 +35,7 @@ from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.side_by_side import is_side_by_side
 
 KernelName = Literal["cudnn", "splash", "blocks", "whole"]
+Wanted = Literal["auto", "xla", "cudnn", "splash"]
 
 FUSED: dict[str, KernelName] = {"gpu": "cudnn", "tpu": "splash"}
 """The flash attention of each platform."""
@@ -92,9 +93,7 @@ class Facts(NamedTuple):
     scores: Scores
     is_split: bool
     """Whether a device has only some tokens of a sequence, also during attention."""
-    has_documents: bool = False
-    """Whether the mask only separates documents, for which splash attention needs no array."""
-    wanted: Literal["auto", "xla", "cudnn", "splash"] = "auto"
+    wanted: Wanted = "auto"
     """A fused kernel that is named gets no trial."""
     misfit: Obstacle | None = None
     """A reason that only the caller knows."""
@@ -138,11 +137,9 @@ def has_fused_kernel(platform: str) -> bool:
 
 def split_sequence() -> Obstacle:
     """Returns the obstacle of a sequence that the current mesh splits."""
-    parts = num_parts("sequence")
     return Obstacle(
-        f"needs whole sequences, but --mesh.context {parts} splits them",
-        f"--model.context-parallelism all_to_all with a multiple of {parts * num_parts('heads')} "
-        "heads",
+        f"needs whole sequences, but --mesh.context {num_parts('sequence')} splits them",
+        "--model.context-parallelism all_to_all",
     )
 
 
@@ -150,6 +147,8 @@ def _misfit(facts: Facts) -> Obstacle | None:
     if FUSED.get(facts.platform) != facts.fused:
         devices = "NVIDIA GPUs" if facts.fused == "cudnn" else "TPUs"
         return Obstacle(f"does not run on a {facts.platform.upper()}", devices)
+    if facts.fused == "cudnn" and not has_fused_kernel("gpu"):
+        return Obstacle("has no flash attention for these GPUs", "NVIDIA GPUs from the A100 on")
     if facts.dtype != jnp.bfloat16:
         return Obstacle(
             f"does not compute in {facts.dtype}",
@@ -158,13 +157,12 @@ def _misfit(facts: Facts) -> Obstacle | None:
         )
     if facts.is_split:
         return split_sequence()
-    of_kernel = _misfit_of_cudnn(facts.call) if facts.fused == "cudnn" else _misfit_of_splash(facts)
-    return of_kernel or facts.misfit
+    of_kernel = _misfit_of_cudnn if facts.fused == "cudnn" else _misfit_of_splash
+    return of_kernel(facts.call) or facts.misfit
 
 
-def _misfit_of_splash(facts: Facts) -> Obstacle | None:
-    call = facts.call
-    if call.has_bias or (call.has_mask and not facts.has_documents):
+def _misfit_of_splash(call: Call) -> Obstacle | None:
+    if call.has_bias or call.has_mask:
         return Obstacle(
             "takes no array as its mask or bias",
             "causal=True or a window instead",
@@ -181,8 +179,6 @@ def _misfit_of_splash(facts: Facts) -> Obstacle | None:
 
 def _misfit_of_cudnn(call: Call) -> Obstacle | None:
     largest = widest_head(compute_capability())
-    if not largest:
-        return Obstacle("has no flash attention for these GPUs", "NVIDIA GPUs from the A100 on")
     given = max(call.width, call.width_of_values)
     is_latent = takes_narrow_values(call.width, call.width_of_values) and not call.is_packed
     if not is_latent and (given % 8 or given > largest):

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from research.base import Tree
 from research.parallel.kernels.attention_choice import NAMES, KernelName
 from research.parallel.kernels.attention_division import Division, attend_divided
-from research.parallel.kernels.attention_inputs import Form, Gathered, Operands, Terms
+from research.parallel.kernels.attention_inputs import Form, Gathered, Mask, Operands, Terms
 from research.parallel.kernels.blockwise_attention import blockwise_attention, splash_attention_with
 from research.parallel.kernels.cudnn_attention import cudnn_attention_with
 from research.parallel.kernels.sharded_attention import attend_locally
@@ -56,7 +56,7 @@ class Kernel:
             of_keys = gathered.positions(gathered.chunks)
             reach = None  # a loop would have to skip the same keys on all devices
 
-        def visible(rows: jax.Array, _: None) -> jax.Array:
+        def visible(rows: jax.Array, mask: Mask | None) -> jax.Array:
             """Returns which keys the queries in these `rows` see: [batch or 1, 1, rows, keys]."""
             shown = jnp.ones((1, 1, len(rows), len(of_keys)), bool)
             if band.is_causal:
@@ -67,7 +67,7 @@ class Kernel:
             return shown
 
         return blockwise_attention(
-            query, key, value, visible, None, scale, reach=reach, cap=cap, sinks=terms.sinks
+            query, key, value, visible, mask, scale, reach=reach, cap=cap, sinks=terms.sinks
         )
 
     def describe(self) -> str:

@@ -8,7 +8,7 @@ square. Every block has whole rows, and its own softmax.
 A loop needs equal shapes in all iterations. So causal attention runs in a few loops, of which each
 reads only the keys up to its last query. Four loops compute 10 of 16 parts of the scores.
 
-`splash_attention` is flash attention on TPUs, by the splash kernels of JAX. Dao et al. 2022,
+`splash_attention_with` is flash attention on TPUs, by JAX's splash kernels. Dao et al. 2022,
 arXiv:2205.14135. The kernels keep no scores in memory, and leave out the blocks of scores that the
 causal mask or a window hides.
 """
@@ -26,8 +26,6 @@ from jax.ad_checkpoint import checkpoint_name
 
 from research.base import Tree
 from research.parallel.kernels.attention_inputs import (
-    Band,
-    Documents,
     Form,
     Gathered,
     Operands,
@@ -264,29 +262,6 @@ LARGEST_BLOCK = 512
 WIDEST_SPLASH_HEAD = 256
 
 
-def splash_attention(
-    query: jax.Array,
-    key: jax.Array,
-    value: jax.Array,
-    documents: jax.Array | None = None,
-    *,
-    is_causal: bool = True,
-    window: int | None = None,
-    scale: float | None = None,
-    interpret: bool = False,
-) -> jax.Array:
-    """Returns the attention of `query` [batch, sequence, heads, head_dim] on one device.
-
-    A token sees only the tokens of its own document in `documents` [batch, sequence], and only the
-    last `window` of them. With `interpret`, the kernels run on any device.
-    """
-    form = Form(query.shape[3] ** -0.5 if scale is None else scale, Band(is_causal, window))
-    terms = Terms()
-    if documents is not None:
-        terms = Terms(documents=Documents(documents, documents, bound=2**31 - 1))
-    return splash_attention_with(form, Operands(query, key, value), terms, interpret=interpret)
-
-
 def splash_attention_with(
     form: Form,
     operands: Operands,
@@ -294,8 +269,11 @@ def splash_attention_with(
     gathered: Gathered | None = None,
     interpret: bool = False,
 ) -> jax.Array:
-    """Returns `splash_attention` with documents or sinks. Causal queries may see `gathered` keys,
-    whose chunks have whole blocks."""
+    """Returns the attention of `operands` [batch, sequence, heads, head_dim] on one device.
+
+    The `terms` may have documents or sinks. Causal queries may see `gathered` keys, whose chunks
+    have whole blocks. With `interpret`, the kernels run on any device.
+    """
     from jax.experimental.pallas.ops.tpu import splash_attention as splash
 
     query, key, value = operands
@@ -396,12 +374,7 @@ def obstacle_to_splash(call: Call) -> str | None:
 def splash_in_trial(
     trial: AttentionTrial, query: jax.Array, key: jax.Array, value: jax.Array, *sinks: jax.Array
 ) -> jax.Array:
-    """Returns the `splash_attention` of a trial."""
-    if trial.has_mask:  # our transformer states its documents so
-        documents = jnp.asarray(trial.documents)
-        return splash_attention(
-            query, key, value, documents, is_causal=trial.is_causal, window=trial.window
-        )
+    """Returns the splash attention of a trial."""
     return trial.call(splash_attention_with, Operands(query, key, value), *sinks)
 
 

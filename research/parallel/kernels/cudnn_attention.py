@@ -38,32 +38,14 @@ LATENT_CUDNN = 91000
 """The first version of cuDNN whose values may be narrower than its keys."""
 
 
-def cudnn_attention(
-    query: jax.Array,
-    key: jax.Array,
-    value: jax.Array,
-    mask: ArrayLike | None = None,
-    bias: jax.Array | None = None,
-    *,
-    is_causal: bool,
-    window: int | None = None,
-    scale: float | None = None,
-) -> jax.Array:
-    """Returns the attention of `query` [batch, sequence, heads, head_dim] on one device.
-
-    `mask` [batch or 1, 1, queries, keys] is false for further keys that a query must not see.
-    `bias` [1, heads, queries, keys] is added to the scores.
-    """
-    form = Form(query.shape[3] ** -0.5 if scale is None else scale, Band(is_causal, window))
-    terms = Terms(None if mask is None else Mask.of(jnp.asarray(mask)), bias=bias)
-    return _in_one_call(form, Operands(query, key, value), terms)
-
-
 def cudnn_attention_with(
     form: Form, operands: Operands, terms: Terms, gathered: Gathered | None = None
 ) -> jax.Array:
-    """Returns `cudnn_attention` with any `terms`, for values of any width. Causal queries may also
-    see `gathered` keys, whose chunks have whole tiles."""
+    """Returns the attention of `operands` [batch, sequence, heads, head_dim] on one device.
+
+    The values may have any width. Causal queries may also see `gathered` keys, whose chunks have
+    whole tiles.
+    """
     assert form.cap is None
     query, key, value = operands
     length = query.shape[1]
@@ -186,7 +168,7 @@ def widest_head(capability: int) -> int:
 
 
 def pads_with_mask(num_keys: int, is_causal: bool) -> bool:
-    """Returns whether `cudnn_attention` needs a mask to hide the key that it adds."""
+    """Returns whether a call of cuDNN needs a mask to hide the key that it adds."""
     return num_keys % 2 == 1 and not is_causal
 
 

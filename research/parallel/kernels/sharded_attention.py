@@ -1,13 +1,9 @@
-"""Attention on a mesh: on each device by itself, after an all-to-all, or as ring attention.
+"""Attention on a mesh: on each device by itself, or as ring attention.
 
 In local attention, each device computes its own examples and heads. cuDNN's attention brings its
 own rule for XLA's partitioner. That rule fails inside a `shard_map` over some of the mesh's axes,
 which microbatches, pipelines and replicas use. A `shard_map` over all other axes needs no rule.
 Kernels from Pallas have no rule at all.
-
-If `context` splits the sequence over n devices, an all-to-all gives each of them all tokens of 1/n
-of the heads, and another one returns the result. A device sends (n-1)/n of its queries, keys,
-values and results, and as much for their gradients.
 
 Ring attention: causal attention over a sequence that is split over devices.
 
@@ -108,24 +104,6 @@ def specs_of_masks(mask_inputs: Tree, batch_axes: Name) -> Tree:
         return P(batch_axes) if differs_by_example else P()
 
     return jax.tree.map(spec_of, mask_inputs)
-
-
-def attend_by_heads(attend: Callable[..., jax.Array], *arguments: Tree) -> jax.Array:
-    """Returns `attend_locally` for a split sequence. `attend` gets all tokens of some heads."""
-    num_devices = num_parts("sequence")
-
-    def with_all_tokens(x: jax.Array) -> jax.Array:
-        # [batch, sequence / n, heads, head_dim] -> [batch, sequence, heads / n, head_dim]
-        x = jnp.repeat(x, _copies_of_heads(x, num_devices), axis=2)
-        return jax.lax.all_to_all(x, "context", split_axis=2, concat_axis=1, tiled=True)
-
-    def on_device(
-        query: jax.Array, key: jax.Array, value: jax.Array, *mask_inputs: jax.Array | None
-    ) -> jax.Array:
-        attended = attend(*map(with_all_tokens, (query, key, value)), *mask_inputs)
-        return jax.lax.all_to_all(attended, "context", split_axis=1, concat_axis=2, tiled=True)
-
-    return attend_locally(on_device, *arguments)
 
 
 def heads_for_all_devices(x: jax.Array) -> jax.Array:

@@ -34,10 +34,12 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, jaxprs_in_params
+from jax.extend.core import JaxprEqn, jaxpr_as_fun, jaxprs_in_params
 
+from research.base import Tree
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.rewriting import JAX, equations_of, shape_of
+from research.parallel.jaxprs.rewriting import JAX, Note, equations_of, rewritten_program, shape_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.attention_choice import (
     NAMES,
     NO_BIAS,
@@ -45,6 +47,7 @@ from research.parallel.kernels.attention_choice import (
     Facts,
     Obstacle,
     Scores,
+    Wanted,
     choose_attention,
     has_fused_kernel,
 )
@@ -82,12 +85,14 @@ from research.parallel.rewrites.hidden_rows import result_of_hidden_rows
 from research.parallel.rewrites.mask_formulas import arrays_of_leaves, inputs_of, mask_of
 from research.parallel.rewrites.masks import repeats
 from research.parallel.rewrites.patterns import (
+    AS_WRITTEN,
     Costly,
     Fallback,
     Graph,
     NearMiss,
     Replacement,
     is_call_of,
+    replacing,
     sums_products,
 )
 from research.parallel.rewrites.tiling import Region
@@ -104,6 +109,18 @@ WITHOUT_KERNEL = "without a fused kernel, because"
 ABSORBING_MASK = "add `jnp.finfo(dtype).min` to hidden scores, or select with `jnp.where`"
 
 
+class Layer(NamedTuple):
+    """The wishes and facts of a layer that has its own attention rewritten: `with_kernel`."""
+
+    wanted: Wanted
+    count: int
+    """Number of such layers whose scores would be in memory together."""
+    keeps_queries_split: bool
+    """Whether it has gathered the keys over `context`, so that no tokens are exchanged."""
+    on_obstacle: Callable[[Facts, Obstacle], None]
+    """Gets the reason if the attention has no fused kernel. It may warn or raise."""
+
+
 class AttentionOptions(NamedTuple):
     """The settings of the rewrite, which `order.py` takes from those of a run or of `shard`."""
 
@@ -113,9 +130,40 @@ class AttentionOptions(NamedTuple):
     """Whether float32 is rounded to bfloat16 for a fused kernel. See `ComputeConfig`."""
     has_remat: bool = False
     """Whether the layers will get a checkpoint that saves no scores."""
+    layer: Layer | None = None
+    """The layer, if the program is only its attention and so shows nothing of the step."""
+
+    @property
+    def wanted(self) -> Wanted:
+        return self.layer.wanted if self.layer else "auto"
+
+    @property
+    def divides(self) -> bool:
+        """Whether the kernel divides the attention over `context`."""
+        return is_split("sequence") and not (self.layer and self.layer.keeps_queries_split)
 
 
 DEFAULTS = AttentionOptions()
+
+
+def with_kernel(
+    attend: Callable[..., jax.Array], layer: Layer, query: jax.Array, *others: Tree
+) -> tuple[jax.Array, list[Note]]:
+    """Returns the plain attention `attend(query, *others)` after this rewrite, and its notes.
+
+    A layer that calls this keeps its kernel also where no front end rewrites the model, as under
+    a bare `jax.jit`. `query` is [batch, tokens, heads, features].
+    """
+    options = AttentionOptions(layer=layer)
+    notes = list[Note]()
+    if query.shape[1] <= _longest_plain_sequence(options):
+        return attend(query, *others), notes
+    program = make_jaxpr(attend)(query, *others)
+    rewrite = replacing("attention", partial(find_attention, options=options), notes)
+    attend_by_kernel = jaxpr_as_fun(rewritten_program(program, rewrite))
+    with jax.named_scope(AS_WRITTEN):  # a front end must not search it again
+        (attended,) = attend_by_kernel(*jax.tree.leaves((query, others)))
+    return attended, notes
 
 
 def find_attention(
@@ -135,7 +183,7 @@ def find_attention(
     is_squeezed = all(isinstance(e, JaxprEqn) and e.primitive.name == "squeeze" for e in origins)
     if not (batch_axes or is_squeezed):
         return None
-    if not _has_more_tokens(first, _longest_plain_sequence()):
+    if not _has_more_tokens(first, _longest_plain_sequence(options)):
         return None
     readers = graph.large_readers(first)
     if any(id(reader) in graph.edits for reader in readers):
@@ -174,10 +222,12 @@ def _has_more_tokens(first: JaxprEqn, count: int) -> bool:
     return sum(size > count for size in shape(first.outvars[0])[len(batch_axes) :]) >= 2
 
 
-def _longest_plain_sequence() -> int:
+def _longest_plain_sequence(options: AttentionOptions) -> int:
     """Returns the number of tokens up to which no kernel is worth it."""
-    if is_split("sequence"):
+    if options.divides:
         return 1  # only a kernel exchanges tokens for heads
+    if options.wanted in NAMES or (options.layer and platform() == "gpu"):
+        return 1  # the layer is known to be an attention, so no other matmul gets a note
     # A fused kernel gains from one block of tokens on, and the blockwise one only from several.
     return LONGEST_WHOLE if platform() == "cpu" else BLOCK - 1
 
@@ -214,8 +264,10 @@ def _scores(graph: Graph, region: Region, options: AttentionOptions) -> Scores:
     first = region.equations[0]
     count = num_side_by_side() * region.size // _num_devices()
     is_long = _has_more_tokens(first, LONGEST_WHOLE)
-    if options.is_portable or platform() == "cpu":
+    if options.is_portable or platform() == "cpu" or options.wanted == "xla":
         return Scores(count, layers=None, is_long=is_long)
+    if options.layer:
+        return Scores(count, options.layer.count, is_long)
     layers = graph.footprint.layers_like(first, options.has_remat)
     return Scores(count, layers, is_long, graph.footprint.spare_bytes(options.has_remat))
 
@@ -353,32 +405,48 @@ def _choose_kernel(
 
     Raises NearMiss if the user's own equations are best. `_replace` may still run them in blocks.
     """
-    _check_arithmetic(match)
+    if options.layer is None:  # a layer's matmuls have only the default precision of the process
+        _check_precision(match)
+    if match.dtype not in DTYPES:
+        raise NearMiss(f"no kernel computes in {match.dtype}", "compute it in bfloat16")
     weights = match.softmax.weights
     band = match.masking.band
     form = Form(weights.scale, band, weights.cap)
     call = _call(match)
-    in_blocks = divide(call, band, is_fused=False)
+    in_blocks = divide(call, band, is_fused=False) if options.divides else None
     # The tokens of a short attention, as in Swin's windows, are rarely those that `context` splits.
-    if in_blocks and in_blocks.by_heads().is_padded and min(call.queries, call.keys) < BLOCK:
+    is_short = min(call.queries, call.keys) < BLOCK and options.layer is None
+    if in_blocks and in_blocks.by_heads().is_padded and is_short:
         raise NearMiss("it is short, and `context` does not divide its heads or its tokens")
 
     misfit = _misfit(graph, match, scores, options)
-    for division, on_device in _fused_forms(match, scores.is_long):
-        facts = Facts(on_device, match.dtype, platform(), scores, is_split=False, misfit=misfit)
+    is_undivided = is_split("sequence") and not options.divides
+    for division, on_device in _fused_forms(match, scores.is_long, options.divides):
+        facts = Facts(
+            on_device,
+            match.dtype,
+            platform(),
+            scores,
+            is_split=is_undivided,
+            wanted=options.wanted,
+            misfit=misfit,
+        )
         name, obstacle = choose_attention(facts)
-        if obstacle is None:
+        if name in NAMES:
             return _Choice(Kernel(name, form, division), on_device.is_packed)
 
-    assert obstacle is not None
-    miss = _miss(facts, obstacle)
-    needs_kernel = name == "blocks" or is_split("sequence")  # only a kernel divides the attention
+    if options.layer and obstacle:
+        options.layer.on_obstacle(facts, obstacle)
+    miss = _miss(facts, obstacle or Obstacle("is switched off"))
+    needs_kernel = name == "blocks" or options.divides  # only a kernel divides the attention
     if not (needs_kernel and _gains_from_blocks(match, scores.is_long)):
         raise miss
     return _Choice(Kernel("blocks", form, in_blocks), miss=miss)
 
 
-def _fused_forms(match: _Match, is_long: bool) -> Iterator[tuple[Division | None, Call]]:
+def _fused_forms(
+    match: _Match, is_long: bool, divides: bool
+) -> Iterator[tuple[Division | None, Call]]:
     """Yields the divisions for a fused kernel, with the call on each device, the best one first.
 
     The later ones ask less of the kernel, and so may pass a trial that an earlier one has failed.
@@ -389,7 +457,7 @@ def _fused_forms(match: _Match, is_long: bool) -> Iterator[tuple[Division | None
     if match.masking.packing is not None:
         calls.insert(0, calls[0]._replace(has_mask=False, is_packed=True))
     for call in calls:
-        best = divide(call, band, is_fused=True)
+        best = divide(call, band, is_fused=True) if divides else None
         for division in [best, best.by_heads()] if best and best.is_balanced else [best]:
             on_device = division.on_device() if division else call
             if call.has_mask and chunk_for_mask(on_device.queries, band):
@@ -409,16 +477,14 @@ def _miss(facts: Facts, obstacle: Obstacle) -> NearMiss:
     return NearMiss(reason, obstacle.edit or f"use {obstacle.remedy}")
 
 
-def _check_arithmetic(match: _Match) -> None:
-    """Raises NearMiss if every kernel would change the precision or the dtype of the matmuls."""
+def _check_precision(match: _Match) -> None:
+    """Raises NearMiss if every kernel would change the precision of the matmuls."""
     matmuls = match.softmax.equations[0], match.softmax.equations[-1]
     if not all(matmul.params["precision"] in PRECISIONS for matmul in matmuls):
         raise NearMiss(
             "it states a precision of its own",
             "leave out `precision` and `jax_default_matmul_precision` for its matmuls",
         )
-    if match.dtype not in DTYPES:
-        raise NearMiss(f"no kernel computes in {match.dtype}", "compute it in bfloat16")
 
 
 def _gains_from_blocks(match: _Match, is_long: bool) -> bool:

@@ -15,6 +15,7 @@ from research.models import Specification, TransformerConfig
 from research.models.decoder import attention
 from research.models.kernels import elementwise
 from research.parallel.kernels import blockwise_attention
+from research.parallel.rewrites import attention as rewrite
 from research.parallel.spmd.mesh import MeshConfig
 from research.runs.planning.inspect import inspect_experiment
 
@@ -53,10 +54,11 @@ def test_blocks_have_the_outputs_and_gradients_of_all_scores(function, mesh, mon
         return jax.jit(jax.value_and_grad(lambda x: jnp.sum(jnp.sin(function(x)))))
 
     expected = compiled()(x)
-    monkeypatch.setattr(attention, "LONGEST_WHOLE", 4)
+    monkeypatch.setattr(rewrite, "LONGEST_WHOLE", 4)
     monkeypatch.setattr(blockwise_attention, "BLOCK", 4)  # does not divide the sequence
     config = MeshConfig(**mesh)
     with jax.set_mesh(config.build(jax.devices("cpu")[: config.named_devices])):
+        assert "while" in compiled().lower(x).as_text()  # the loop over blocks
         result = compiled()(x)
     for leaf, other in zip(result, expected, strict=True):
         np.testing.assert_allclose(leaf, other, rtol=1e-4, atol=1e-4)  # sums in another order

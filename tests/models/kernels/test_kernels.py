@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from research.parallel.kernels import grouped_matmul
-from research.parallel.kernels.blockwise_attention import _computed_blocks, splash_attention
+from research.parallel.kernels.attention_inputs import Band, Documents, Form, Operands, Terms
+from research.parallel.kernels.blockwise_attention import _computed_blocks, splash_attention_with
 from research.parallel.kernels.choices import TARGET, KernelChoices
 from research.parallel.kernels.custom_kernels import difference, stated_work
 from research.parallel.kernels.grouped_matmul import TILES, Kernel, difference_from_numpy, megablox
@@ -16,6 +17,14 @@ from research.parallel.spmd.compilation import HOPPER
 
 BFLOAT16 = 2**-8
 """Each result is summed in float32, and rounded once."""
+
+
+def splash_attention(query, key, value, documents, is_causal, window, interpret=False):
+    form = Form(query.shape[3] ** -0.5, Band(is_causal, window))
+    terms = Terms()
+    if documents is not None:
+        terms = Terms(documents=Documents(documents, documents, bound=2**31 - 1))
+    return splash_attention_with(form, Operands(query, key, value), terms, interpret=interpret)
 
 
 @pytest.mark.parametrize("kernel", [TILES, megablox(interpret=True)], ids=["tiles", "megablox"])

@@ -13,6 +13,7 @@ from pathlib import Path
 import jax
 import jax.numpy as jnp
 import pytest
+from flax import nnx
 
 import research
 from research.errors import RunError, UserError
@@ -72,14 +73,22 @@ def test_a_fault_after_the_agreement_names_the_switches():
 
 
 def test_our_transformer_tries_splash_attention_on_a_tpu(monkeypatch, capsys):
-    interpreted = partial(blockwise_attention.splash_attention, interpret=True)
-    call = cudnn_attention.Call(1, 4, 2, 128, 128, 16, True, has_window=True, has_mask=True)
-    arguments = research.TransformerConfig(), "tpu", call, jnp.dtype(jnp.bfloat16)
-    assert our_attention.choose_kernel(*arguments, has_documents=True) == "blocks"
+    config = research.TransformerConfig(
+        width=64, heads=4, key_value_heads=2, window=32, dtype="bfloat16"
+    )
+    layer = our_attention.Attention(config, nnx.Rngs(0))
+
+    def traced():
+        attend = jax.make_jaxpr(lambda x, documents: layer(x, documents=documents))
+        return str(attend(jnp.zeros((1, 128, 64)), jnp.zeros((1, 128), int)))
+
+    monkeypatch.setattr(rewrite, "platform", lambda: "tpu")
+    assert "pallas_call" not in traced()
     assert "splash attention (heads of width 16" in capsys.readouterr().err  # on no CPU
     choices._fault_on_device.cache_clear()
-    monkeypatch.setattr(blockwise_attention, "splash_attention", interpreted)
-    assert our_attention.choose_kernel(*arguments, has_documents=True) == "splash"
+    interpreted = partial(blockwise_attention.splash_attention_with, interpret=True)
+    monkeypatch.setattr(blockwise_attention, "splash_attention_with", interpreted)
+    assert "pallas_call" in traced()
 
 
 def test_a_loss_runs_in_blocks_if_cudnn_is_refused(monkeypatch, capsys):
@@ -106,7 +115,7 @@ def test_a_resumed_run_keeps_its_kernels(monkeypatch, tmp_path, capsys):
         calls.append(operands.query.shape)
         return jax.nn.dot_product_attention(*operands, is_causal=form.band.is_causal)
 
-    for module in (our_attention, kernels):
+    for module in (rewrite, kernels):
         monkeypatch.setattr(module, "platform", lambda: "gpu")
     model = research.TransformerConfig(layers=1, width=16, heads=2, dtype="bfloat16")
     experiment = research.Experiment(model, research.TextConfig(context=8, batch=8))

@@ -21,13 +21,13 @@ from research.layers import SelfAttention
 from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.choices import TARGET
-from research.parallel.kernels.cudnn_attention import Call, cudnn_attention, obstacle_to_cudnn
+from research.parallel.kernels.cudnn_attention import Call, obstacle_to_cudnn
 from research.parallel.rewrites.attention import find_attention
 from research.parallel.rewrites.patterns import replacing
 from research.parallel.spmd.side_by_side import side_by_side
 from research.runs.preparation.setup import RunSetup
 from research.tools.cli.options import override
-from tests.absent_driver import HAS_CUDNN, environment_with_driver
+from tests.absent_driver import HAS_CUDNN, environment_with_driver, in_one_call
 from tests.absent_gpus import on_absent_gpu
 
 needs_compiler = pytest.mark.skipif(
@@ -75,7 +75,7 @@ def test_added_keys_change_no_result(is_causal, monkeypatch):
     mask = (random.random((1, 1, 64, 64)) < 0.5) | np.eye(64, dtype=bool)
     mask[0, 0, 0] = is_causal
     found, expected = (
-        attend(*arrays, mask=mask, is_causal=is_causal) for attend in (cudnn_attention, plain)
+        attend(*arrays, mask=mask, is_causal=is_causal) for attend in (in_one_call, plain)
     )
     np.testing.assert_allclose(found, expected, atol=1e-6)  # float32
 

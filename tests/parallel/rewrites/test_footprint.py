@@ -5,11 +5,11 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 import pytest
+from flax import nnx
 
 from research import TransformerConfig
-from research.models.decoder.attention import choose_kernel
-from research.parallel.jaxprs.rewriting import with_rewrites
-from research.parallel.kernels.attention_trials import Call
+from research.models.decoder.attention import Attention
+from research.parallel.jaxprs.rewriting import equations_of, with_rewrites
 from research.parallel.kernels.choices import TARGET
 from research.parallel.rewrites.logits import MAX_LOGITS
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
@@ -76,10 +76,12 @@ def test_long_scores_leave_a_full_device_alone(weights, form):
 
 @pytest.mark.parametrize(("remat", "kernel"), [("none", "blocks"), ("full", "whole")])
 def test_our_transformer_counts_its_layers_too(remat, kernel):
-    config = TransformerConfig(layers=8, remat=remat)
-    call = Call(64, HEADS, HEADS, 512, 512, 8, is_causal=True, has_window=False, has_mask=False)
+    config = TransformerConfig(layers=8, width=HEADS * 8, heads=HEADS, remat=remat)
+    layer = Attention(config, nnx.Rngs(0))
     with on_absent_gpu("h100"), TARGET.changed(absent_memory=MEMORY):
-        assert choose_kernel(config, "gpu", call, jnp.dtype(jnp.float32)) == kernel
+        program = jax.make_jaxpr(layer)(array(64, 512, config.width, dtype=jnp.float32))
+    has_loop = any(each.primitive.name == "scan" for each in equations_of(program.jaxpr))
+    assert has_loop == (kernel == "blocks")
 
 
 TERMS = {

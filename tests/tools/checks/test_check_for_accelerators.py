@@ -16,9 +16,9 @@ from research.data import shapes_only
 from research.errors import UserError
 from research.experiment import Experiment, ImagesConfig, TextConfig, TransformerConfig
 from research.hosts.group.log import warn_once
-from research.models.decoder.attention import choose_kernel
+from research.models.decoder.attention import Attention
 from research.parallel.kernels import blockwise_attention, grouped_matmul
-from research.parallel.kernels.attention_trials import Call
+from research.parallel.rewrites import attention as attention_rewrite
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.side_by_side import side_by_side
 from research.runs.planning.inspect import inspect_experiment
@@ -159,13 +159,17 @@ def test_an_h100_keeps_cudnn_for_wide_heads_and_masks(capsys):
         ("tpu", "h100", "bfloat16", "on a TPU"),
     ],
 )
-def test_cudnn_needs_bfloat16_on_a_recent_gpu(platform, gpu, dtype, reason):
-    call = Call(1, 2, 2, 16, 16, 16, is_causal=True, has_window=False, has_mask=False)
-    dtype = np.dtype(dtype)
-    with on_absent_gpu(gpu):
-        assert choose_kernel(MODEL, platform, call, dtype) == "whole"  # too short for splash
-        with pytest.raises(UserError, match=reason):
-            choose_kernel(replace(MODEL, attention="cudnn"), platform, call, dtype)
+def test_cudnn_needs_bfloat16_on_a_recent_gpu(platform, gpu, dtype, reason, monkeypatch):
+    def traced(attention):
+        layer = Attention(replace(MODEL, dtype=dtype, attention=attention), nnx.Rngs(0))
+        with on_absent_gpu(gpu):
+            return str(jax.make_jaxpr(layer)(np.zeros((1, 16, MODEL.width), np.float32)))
+
+    monkeypatch.setattr(attention_rewrite, "platform", lambda: platform)
+    plain = traced("auto")  # too short for splash
+    assert "attention_fwd" not in plain and "pallas_call" not in plain and "scan" not in plain
+    with pytest.raises(UserError, match=reason):
+        traced("cudnn")
 
 
 @pytest.mark.parametrize("options", [PRIVATE, f"{VMAP} --mesh.expert 2"], ids=["private", "vmap"])
@@ -188,8 +192,27 @@ def test_a_ring_says_that_it_has_no_flash_attention(capsys):
     assert "__cudnn$" not in lowered("h100:2", "--mesh.context 2")
     assert "use --model.context-parallelism all_to_all" in capsys.readouterr().err
     assert "__cudnn$" in lowered("h100:2", "--mesh.context 2 --model.context-parallelism auto")
-    with pytest.raises(UserError, match="cannot divide 2 heads over context × tensor = 4"):
-        lowered("h100:4", "--mesh.context 4 --model.context-parallelism all_to_all")
+    more_devices_than_heads = "--mesh.context 4 --model.context-parallelism auto --data.context 512"
+    assert "__cudnn$" in lowered("h100:4", more_devices_than_heads)
+
+
+def test_our_packed_documents_need_no_array_of_tokens_by_tokens():
+    program = lowered("h100:1", "--model.separator 10 --data.context 2048")
+    assert "__cudnn$" in program and "2048x2048" not in program
+
+
+def test_a_changed_copy_of_our_attention_keeps_a_kernel():
+    class WithSinks(Attention):
+        def attend(self, window, query, key, value, *_):
+            scores = jax.numpy.einsum("bqhd,bkhd->bhqk", query, key).astype(np.float32)
+            sinks = jax.numpy.zeros((*scores.shape[:3], 1))
+            weights = jax.nn.softmax(jax.numpy.concatenate([scores, sinks], -1))[..., :-1]
+            return jax.numpy.einsum("bhqk,bkhd->bqhd", weights.astype(value.dtype), value)
+
+    layer = WithSinks(MODEL, nnx.Rngs(0))
+    with on_absent_gpu("h100"):
+        program = str(jax.make_jaxpr(layer)(np.zeros((1, 256, MODEL.width), np.float32)))
+    assert "attention_fwd" in program and "256,256]" not in program
 
 
 def test_mapped_experts_multiply_each_row_by_its_own_weights(monkeypatch):
