@@ -82,10 +82,7 @@ def test_plain_attention_in_a_copy_gets_a_kernel(copied):
 
     long = TEXT.with_data(context=1100, batch=1)
     plain = "jax.nn.dot_product_attention(query, key, value, is_causal=True)"
-    edits = {
-        "self._attend(query, key, value, layer, documents, mask)": plain,
-        "jax.named_scope(AS_WRITTEN)": 'jax.named_scope("plain")',
-    }
+    edits = {"self._attend_on_mesh(query, key, value, layer, documents, mask)": plain}
     assert notes(long) == []
     assert notes(copied(long, edits)) == ["attention runs blockwise, with its own operations"]
 

@@ -8,6 +8,7 @@ import pytest
 import research
 from research.data import shapes_only
 from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.rewrites import cpu_matmuls
 from research.parallel.rewrites.cpu_matmuls import with_fast_matmuls
 from research.runs.preparation.setup import RunSetup
 
@@ -51,11 +52,16 @@ def test_any_loss_gets_it():
     assert barriers(sharded.jit(sharded.value_and_grad).trace(w, x).jaxpr) == 1
 
 
-def test_our_transformer_gets_it_in_a_run():
+def test_our_transformer_gets_it_in_a_run(monkeypatch):
     model = research.TransformerConfig(layers=1, width=64)
     experiment = research.Experiment(model, research.TextConfig(context=256, batch=8))
     data = shapes_only(experiment.data.specification(), "tokens", 4096)
-    setup = RunSetup(experiment, experiment.mesh.build(jax.devices()), data)
-    with jax.set_mesh(setup.mesh):
-        program = setup.training.lower().as_text()
-    assert program.count("optimization_barrier") == 7  # six layers and the head
+
+    def barriers_of_run():
+        setup = RunSetup(experiment, experiment.mesh.build(jax.devices()), data)
+        with jax.set_mesh(setup.mesh):
+            return setup.training.lower().as_text().count("optimization_barrier")
+
+    with_rewrite = barriers_of_run()
+    monkeypatch.setattr(cpu_matmuls, "FEWEST_ROWS", 10**9)
+    assert with_rewrite - barriers_of_run() == 7  # six layers and the head
