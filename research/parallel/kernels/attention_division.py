@@ -106,6 +106,8 @@ class Division:
     query_groups: int
     is_fused: bool
     """Whether the kernel has tiles, and skips the scores outside of the band."""
+    tensor: int = 1
+    """Number of devices along `tensor`. The mesh inside of a `shard_map` no longer shows it."""
 
     @property
     def devices(self) -> int:
@@ -114,7 +116,7 @@ class Division:
     @property
     def model_heads(self) -> tuple[int, int]:
         """The model's heads of queries and of keys that `tensor` leaves to a device."""
-        tensor = 1 if self.call.heads % num_parts("heads") else num_parts("heads")
+        tensor = 1 if self.call.heads % self.tensor else self.tensor
         return self.call.heads // tensor, math.lcm(self.call.key_heads, tensor) // tensor
 
     @property
@@ -175,8 +177,8 @@ class Division:
     def on_device(self) -> Call:
         """Returns the call of the kernel. Like any `Call`, it counts the heads along `tensor`."""
         call = self.call._replace(
-            heads=self.heads.query_heads // self.head_groups * num_parts("heads"),
-            key_heads=self.heads.key_heads // self.head_groups * num_parts("heads"),
+            heads=self.heads.query_heads // self.head_groups * self.tensor,
+            key_heads=self.heads.key_heads // self.head_groups * self.tensor,
         )
         if self.query_groups == 1:
             return call
@@ -206,7 +208,7 @@ def divide(call: Call, band: Band, is_fused: bool) -> Division | None:
     device = jax.sharding.get_abstract_mesh().abstract_device
     hardware = hardware_like(platform(), device.device_kind if device else "")
     divisions = [
-        Division(call, band, head_groups, devices // head_groups, is_fused)
+        Division(call, band, head_groups, devices // head_groups, is_fused, num_parts("heads"))
         for head_groups in range(devices, 0, -1)
         if devices % head_groups == 0
     ]

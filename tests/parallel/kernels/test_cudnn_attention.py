@@ -221,3 +221,16 @@ def assert_as_assumed(plan):
     and rounds the lengths up to whole tiles."""
     assert plan["is_chosen"] and "error" not in plan, plan
     assert 0 <= plan["workspace"] - plan["assumed"] <= 5 * plan["queries"] + 0.05 * plan["assumed"]
+
+
+@pytest.mark.parametrize(("heads", "key_heads", "on_device"), [(32, 8, (8, 2)), (8, 1, (2, 1))])
+def test_context_and_tensor_both_divide_the_heads(heads, key_heads, on_device):
+    def attend(query, key):
+        plain = partial(jax.nn.dot_product_attention, query, key, key, is_causal=True)
+        return call_rewritten(plain, replacing("attention", find_attention, []))
+
+    shapes = [jax.ShapeDtypeStruct((1, 4096, n, 64), jnp.bfloat16) for n in (heads, key_heads)]
+    with on_absent_gpu("h100", context=2, tensor=2):
+        equations = equations_of(make_jaxpr(attend)(*shapes).jaxpr)
+    [call] = [each for each in equations if "product_attention_fwd" in each.primitive.name]
+    assert tuple(x.aval.shape[2] for x in call.invars[:2]) == on_device
