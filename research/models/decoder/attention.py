@@ -84,8 +84,8 @@ def attend_with_kernel(
         if facts.platform in FUSED and (is_long or query.dtype == jnp.bfloat16):
             _warn(facts.fused, obstacle)
 
-    count = 1 if config.remat in ("attention", *REPEATS_SCORES) else config.layers
-    layer = Layer(wanted, count, keeps_queries_split, on_obstacle)
+    num_live = 1 if config.remat in ("attention", *REPEATS_SCORES) else config.layers
+    layer = Layer(wanted, num_live, keeps_queries_split, on_obstacle)
     attended, notes = with_kernel(attend, layer, query, *others)
     if wanted != "xla" and not obstacles:
         _report_other_form(wanted, notes)

@@ -113,7 +113,7 @@ class Layer(NamedTuple):
     """The wishes and facts of a layer that has its own attention rewritten: `with_kernel`."""
 
     wanted: Wanted
-    count: int
+    num_live: int
     """Number of such layers whose scores would be in memory together."""
     keeps_queries_split: bool
     """Whether it has gathered the keys over `context`, so that no tokens are exchanged."""
@@ -267,7 +267,7 @@ def _scores(graph: Graph, region: Region, options: AttentionOptions) -> Scores:
     if options.is_portable or platform() == "cpu" or options.wanted == "xla":
         return Scores(count, layers=None, is_long=is_long)
     if options.layer:
-        return Scores(count, options.layer.count, is_long)
+        return Scores(count, options.layer.num_live, is_long)
     layers = graph.footprint.layers_like(first, options.has_remat)
     return Scores(count, layers, is_long, graph.footprint.spare_bytes(options.has_remat))
 

@@ -55,10 +55,11 @@ class _Factor(NamedTuple):
 
     @property
     def is_summed_over_rows(self) -> bool:
-        """Whether it has several summed axes, and all free axes follow them."""
+        """Whether it is [models..., examples, tokens..., features...]. Grouped queries are not."""
         if len(self.summed) < 2 or not self.free:
             return False
-        return max(self.summed) < min(self.free)
+        has_models_first = max(self.batch, default=-1) < min(self.summed)
+        return has_models_first and max(self.summed) < min(self.free)
 
 
 def with_fast_matmuls(step: Callable[..., Tree]) -> Callable[..., Tree]:
