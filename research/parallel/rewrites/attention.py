@@ -589,15 +589,31 @@ def _in_terms_of_kernel(match: _Match, kernel: Kernel, is_packed: bool) -> Calla
         else:
             y = kernel(Operands(q, k, v), terms)
 
-        # [batch, tokens, heads, features] -> an axis for each label -> the axes of the output
-        labels = [label for group in query_groups for label in group if _size(attention, label) > 1]
-        labels.append(VALUE_FEATURES)
-        order = [label for axis in attention.output.axes for label in axis if label in labels]
-        y = y.reshape([_size(attention, label) for label in labels])
-        y = y.transpose([*map(labels.index, order)]).reshape(shape(attention.output.array))
-        return y.astype(shape_of(attention.output.array).dtype)
+        return _in_axes_of_output(attention, y, query_groups)
 
     return attend
+
+
+def _in_axes_of_output(
+    attention: Attention, y: jax.Array, groups: Sequence[list[int]]
+) -> jax.Array:
+    """Returns a kernel's result [batch, tokens, heads, features] as the user's second matmul.
+
+    The output's axes of size 1 are added before the transposition. XLA then cancels it with the
+    user's next one. With a reshape between them, the step would store the result twice.
+    """
+    labels = [label for group in groups for label in group if _size(attention, label) > 1]
+    labels.append(VALUE_FEATURES)
+    sizes = [_size(attention, label) for label in labels]
+    order = []
+    for axis in attention.output.axes:
+        positions = [labels.index(label) for label in axis if label in labels]
+        if not positions:
+            positions = [len(sizes)]
+            sizes.append(1)
+        order += positions
+    output = shape_of(attention.output.array)
+    return y.reshape(sizes).transpose(order).reshape(output.shape).astype(output.dtype)
 
 
 def _attend_with_masks(
