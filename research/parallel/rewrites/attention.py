@@ -12,7 +12,7 @@
     read_terms             finds a band, documents, formulas, a bias    attention_masks.py
     _choose_kernel         states the facts that decide on a kernel     attention_choice.py
     divide                 divides it over `context`                    attention_division.py
-    _in_terms_of_kernel    moves the user's axes to the kernel's, and back
+    _in_terms_of_kernel    moves the user's axes to the kernel's        attention_axes.py
 
 An attention has one of four outcomes. Its note says which:
 
@@ -62,6 +62,7 @@ from research.parallel.kernels.blockwise_attention import (
     sees_any_key,
 )
 from research.parallel.kernels.cudnn_attention import chunk_for_mask, takes_documents
+from research.parallel.rewrites.attention_axes import by_pairs, grouped, in_axes_of_output
 from research.parallel.rewrites.attention_blocks import replace_by_blocks
 from research.parallel.rewrites.attention_masks import (
     LARGEST_SCORE,
@@ -569,17 +570,17 @@ def _in_terms_of_kernel(match: _Match, kernel: Kernel, is_packed: bool) -> Calla
 
     def attend(q: jax.Array, k: jax.Array, v: jax.Array, *others: jax.Array) -> jax.Array:
         # -> [batch, tokens, heads, features]
-        q = _grouped(attention, q, attention.query, [*query_groups, [FEATURES]])
-        k = _grouped(attention, k, attention.key, [*key_groups, [FEATURES]])
-        v = _grouped(attention, v, attention.value, [*key_groups, [VALUE_FEATURES]])
+        q = grouped(attention, q, attention.query, [*query_groups, [FEATURES]])
+        k = grouped(attention, k, attention.key, [*key_groups, [FEATURES]])
+        v = grouped(attention, v, attention.value, [*key_groups, [VALUE_FEATURES]])
         # Keep one copy of each head.
         k, v = (x.reshape(*x.shape[:2], -1, match.copies, x.shape[3])[..., 0, :] for x in (k, v))
         q, k, v = (x.astype(match.dtype) for x in (q, k, v))
         terms = Terms()
         if match.masking.bias is not None:
-            terms = Terms(bias=_by_pairs(attention, others[0], match.masking.bias, attention.batch))
+            terms = Terms(bias=by_pairs(attention, others[0], match.masking.bias, attention.batch))
         elif match.sinks is not None:
-            sinks = _by_pairs(
+            sinks = by_pairs(
                 attention, others[0], match.sinks, [*attention.batch, attention.queries]
             )
             terms = Terms(sinks=sinks[:, :, 0, 0])
@@ -589,31 +590,9 @@ def _in_terms_of_kernel(match: _Match, kernel: Kernel, is_packed: bool) -> Calla
         else:
             y = kernel(Operands(q, k, v), terms)
 
-        return _in_axes_of_output(attention, y, query_groups)
+        return in_axes_of_output(attention, y, query_groups)
 
     return attend
-
-
-def _in_axes_of_output(
-    attention: Attention, y: jax.Array, groups: Sequence[list[int]]
-) -> jax.Array:
-    """Returns a kernel's result [batch, tokens, heads, features] as the user's second matmul.
-
-    The output's axes of size 1 are added before the transposition. XLA then cancels it with the
-    user's next one. With a reshape between them, the step would store the result twice.
-    """
-    labels = [label for group in groups for label in group if _size(attention, label) > 1]
-    labels.append(VALUE_FEATURES)
-    sizes = [_size(attention, label) for label in labels]
-    order = []
-    for axis in attention.output.axes:
-        positions = [labels.index(label) for label in axis if label in labels]
-        if not positions:
-            positions = [len(sizes)]
-            sizes.append(1)
-        order += positions
-    output = shape_of(attention.output.array)
-    return y.reshape(sizes).transpose(order).reshape(output.shape).astype(output.dtype)
 
 
 def _attend_with_masks(
@@ -660,37 +639,3 @@ def _sees_any_key(mask: Mask, num_queries: int, num_keys: int) -> jax.Array:
     if is_split("sequence") and num_queries % num_parts("sequence") == 0:
         return jax.lax.with_sharding_constraint(sees_key, jax.P(jax.P.UNCONSTRAINED, "context"))
     return sees_key
-
-
-def _by_pairs(
-    attention: Attention, array: jax.Array, term: Labelled, repeated: list[int]
-) -> jax.Array:
-    """Returns the `array` of a `term` as [batch, heads, queries, keys]. It has size 1 for the
-    `repeated` labels, along which the program has only broadcast it."""
-    is_repeated_axis = [not {*axis}.isdisjoint(repeated) for axis in term.axes]
-    once = array[tuple(slice(1 if flag else None) for flag in is_repeated_axis)]
-    axes = [tuple(label for label in axis if label not in repeated) for axis in term.axes]
-    full = jnp.broadcast_to(once, [attention.size(axis) for axis in axes])
-    all_heads = attention.heads + attention.group
-    groups = attention.batch, all_heads, [attention.queries], [attention.keys]
-    return _grouped(attention, full, term._replace(axes=axes), groups)
-
-
-def _grouped(
-    attention: Attention, x: jax.Array, operand: Labelled, groups: Sequence[list[int]]
-) -> jax.Array:
-    """Returns the array `x` of an `operand` with one axis for each of some `groups` of labels.
-
-    The groups [b], [q], [h, g], [d] turn [b, h, g, q, d] into [b, q, h·g, d]. A group whose labels
-    the operand lacks gets size 1.
-    """
-    labels = [label for axis in operand.axes for label in axis]
-    present = [[label for label in group if label in labels] for group in groups]
-    x = x.reshape([_size(attention, label) for label in labels])
-    x = x.transpose([labels.index(label) for group in present for label in group])
-    return x.reshape([math.prod(_size(attention, label) for label in group) for group in present])
-
-
-def _size(attention: Attention, label: int) -> int:
-    widths = {FEATURES: attention.width, VALUE_FEATURES: attention.value_width}
-    return widths[label] if label in widths else attention.sizes[label]

@@ -19,11 +19,12 @@ from research.data.overlap import held_out_in_training
 from research.data.schema.stated import without_schema_file
 from research.data.streams import Stream
 from research.errors import UserError
-from research.experiment import ChatConfig, Experiment, TransformerConfig
+from research.experiment import ChatConfig, Experiment
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import barrier, count
 from research.hosts.launcher.supervision import report_phase
 from research.losses import CrossEntropy
+from research.models.wrapping.compute import shares_settings
 from research.parallel.spmd.mesh import AXES
 from research.privacy.clipping import MIXED_EXAMPLES
 from research.privacy.keys import RunSecret
@@ -141,7 +142,7 @@ def without_separator(experiment: Experiment) -> Experiment:
     """Removes a separator from a model for conversations. It could hide a question from its
     answer, since many templates begin every turn with the same token."""
     model = experiment.model
-    has_separator = isinstance(model, TransformerConfig) and model.separator is not None
+    has_separator = shares_settings(model) and vars(model)["separator"] is not None
     if not has_separator or not isinstance(experiment.data, ChatConfig):
         return experiment
     warn_once("--model.separator is ignored: --data chat knows where each conversation begins")

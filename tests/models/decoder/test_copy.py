@@ -7,8 +7,10 @@ import jax
 import pytest
 
 from research import ComputeConfig, Experiment, MeshConfig, TransformerConfig
+from research.experiment import ChatConfig
 from research.learner.rewrites import notes_of
 from research.models import decoder
+from research.runs.preparation.prepare import without_separator
 from tests.laws.models import SMALL, Case
 from tests.laws.run import RELATIVE, Run
 
@@ -94,3 +96,8 @@ def test_a_setting_of_the_model_is_another_name_of_that_of_compute(name, value, 
         experiment.check()
         assert experiment == Experiment(model).replace({f"model.{name}": value})
         assert experiment.replace({f"model.{name}": getattr(model, name)}) == Experiment(model)
+
+
+def test_a_copy_ignores_its_separator_in_conversations_too(copied):
+    model = copied(TEXT.with_model(separator=10)).model
+    assert without_separator(Experiment(model, ChatConfig())).model.separator is None
