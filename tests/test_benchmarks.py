@@ -22,7 +22,6 @@ PRINTED = {
     "own_loss": r"ratio ([\d.]+)",
     "own_loop": r"median ratio ([\d.]+)",
     "slow_worker": r"one slow: ([\d.]+) gradients/s",
-    "timed_plans": r"largest ratio: ([\d.]+)",
 }
 """Benchmarks without a result file, and a figure that each one prints."""
 
@@ -119,6 +118,12 @@ FIGURES = {
             for name, each in CHOSEN.items()
         ),
         "takes {CPU seconds of the choice:.1f} s of CPU time more",
+    ],
+    "copied_decoder": ["takes {workloads/stage/ratio/memory GB:.2f} times the estimated time"],
+    "timed_plans": [
+        "takes at most {models/convolutions/ratio:.2f} times the best",
+        "takes {models/wide MLP/seconds of the choice:.0f} to "
+        "{models/small GPT/seconds of the choice:.0f} s",
     ],
     "beside_plain_jax": [
         "an estimated {mean ratio of times:.2f} times",
