@@ -4,7 +4,7 @@ Vaswani et al. 2017, arXiv:1706.03762; grouped queries: Ainslie et al. 2023, arX
 rotary positions: Su et al. 2021, arXiv:2104.09864.
 
 `Attention.attend` is plain JAX. It gets its kernel from the rewrite that every model gets, also
-after you change it: cuDNN's on GPUs, splash on TPUs, or else XLA's. Only a ring does not call it.
+after you change it: cuDNN's on GPUs, splash on TPUs, or else XLA's. A ring refuses a changed one.
 
 `context_method` chooses the method for a sequence that `context` splits. The method determines the
 order of the tokens.
@@ -32,6 +32,7 @@ from jax.ad_checkpoint import checkpoint_name
 from research.base.configuration import multiples_near
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.models.copies import is_original_attention
 from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerSettings
 from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
 from research.models.kernels.elementwise import apply_layer
@@ -325,6 +326,7 @@ class Attention(nnx.Module):
         parts = num_parts("sequence")
         batch, length = query.shape[:2]
         if uses_ring(config, length):
+            self._check_ring(query, key, value, layer, documents)
             warn_of_ring(config, platform())
             key, value = heads_for_all_devices(key), heads_for_all_devices(value)
             earliest = self._earliest(batch, length, layer, documents)
@@ -348,6 +350,24 @@ class Attention(nnx.Module):
             branches = partial(attend, None), partial(attend, config.window)
             return jax.lax.cond(sees_all(config, layer), *branches)
         return attend(config.window, sees_all(config, layer))
+
+    def _check_ring(
+        self,
+        query: jax.Array,
+        key: jax.Array,
+        value: jax.Array,
+        layer: int | jax.Array,
+        documents: jax.Array | None,
+    ) -> None:
+        """Raises UserError if a copy or a subclass has changed `attend`. A ring ignores it."""
+        config = self.config
+        has_no_window = None if config.full_attention_every is None else sees_all(config, layer)
+        arrays = query, key, value, has_no_window, documents, None
+        if not is_original_attention(self, type(self).attend, config.window, *arrays):
+            raise UserError(
+                "a ring over --mesh.context has its own attention, and would ignore your change of "
+                "`attend`: use --model.context-parallelism all_to_all"
+            )
 
     def _earliest(
         self, batch: int, length: int, layer: int | jax.Array, documents: jax.Array | None

@@ -7,6 +7,7 @@ import jax
 import pytest
 
 from research import ComputeConfig, Experiment, MeshConfig, TransformerConfig
+from research.errors import UserError
 from research.experiment import ChatConfig
 from research.learner.rewrites import notes_of
 from research.models import decoder
@@ -101,3 +102,22 @@ def test_a_setting_of_the_model_is_another_name_of_that_of_compute(name, value, 
 def test_a_copy_ignores_its_separator_in_conversations_too(copied):
     model = copied(TEXT.with_model(separator=10)).model
     assert without_separator(Experiment(model, ChatConfig())).model.separator is None
+
+
+@pytest.mark.parametrize(
+    "edits",
+    [
+        {"query, key, value, mask=visible": "2 * query, key, value, mask=visible"},
+        {"documents[:, None, :, None] == documents": "documents[:, None, :, None] >= documents"},
+    ],
+    ids=["scores", "mask"],
+)
+def test_a_ring_refuses_a_changed_attention(edits, copied):
+    case = copied(TEXT.with_model(separator=10), edits)
+    with pytest.raises(UserError, match="use --model.context-parallelism all_to_all"):
+        lowered(Run(case, MeshConfig(data=1, context=2)))
+
+
+def test_a_ring_takes_an_unchanged_copy(copied):
+    case = copied(TEXT.with_model(separator=10, window=4, full_attention_every=2))
+    assert "while" in lowered(Run(case, MeshConfig(data=1, context=2)))
