@@ -120,6 +120,10 @@ FIGURES = {
         "takes {CPU seconds of the choice:.1f} s of CPU time more",
     ],
     "copied_decoder": ["takes {workloads/stage/ratio/memory GB:.2f} times the estimated time"],
+    "public_on_context": [
+        f"| {{models/{name}/context/sent GB:.1f}} GB | {{models/{name}/ratio of times:.2f}} |"
+        for name in ("tunix.qwen3p5", "tunix.qwen2", "tunix.gemma3", "pdequinox.unet")
+    ],
     "timed_plans": [
         "takes at most {models/convolutions/ratio:.2f} times the best",
         "takes {models/wide MLP/seconds of the choice:.0f} to "
