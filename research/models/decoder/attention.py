@@ -18,9 +18,8 @@ gather       every device gets all keys and values
 """
 
 import math
-import operator
 from collections.abc import Callable
-from functools import partial, reduce
+from functools import partial
 from typing import Any
 
 import jax
@@ -32,10 +31,10 @@ from jax.ad_checkpoint import checkpoint_name
 from research.base.configuration import multiples_near
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.models.copies import is_original_attention
 from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerSettings
 from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
 from research.models.kernels.elementwise import apply_layer
+from research.models.kernels.plain_attention import is_plain_and_causal, plain_attention
 from research.models.model import positions_in
 from research.parallel.jaxprs.rewriting import Note, warnings_of
 from research.parallel.kernels.attention_choice import (
@@ -46,7 +45,7 @@ from research.parallel.kernels.attention_choice import (
     has_fused_kernel,
     split_sequence,
 )
-from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE, xla_attention
+from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.kernels.sharded_attention import (
     heads_for_all_devices,
     ring_attention,
@@ -299,19 +298,8 @@ class Attention(nnx.Module):
 
         `has_no_window` is a scalar that switches the `window` off, if only some layers have it.
         """
-        masks = [] if mask is None else [mask]
-        if documents is not None:
-            masks.append(documents[:, None, :, None] == documents[:, None, None])
-        reach = None if window is None else (window - 1, 0)
-        if window is not None and has_no_window is not None:
-            tokens = jnp.arange(query.shape[1])
-            is_near = tokens[:, None] - tokens < window
-            masks.append((is_near | has_no_window)[None, None])
-            reach = None
-        visible = reduce(operator.and_, masks) if masks else None
-        return xla_attention(
-            query, key, value, mask=visible, is_causal=self.is_causal, local_window_size=reach
-        )
+        mask_inputs = has_no_window, documents, mask
+        return plain_attention(self.is_causal, window, query, key, value, *mask_inputs)
 
     def _attend_on_mesh(
         self,
@@ -363,7 +351,7 @@ class Attention(nnx.Module):
         config = self.config
         has_no_window = None if config.full_attention_every is None else sees_all(config, layer)
         arrays = query, key, value, has_no_window, documents, None
-        if not is_original_attention(self, type(self).attend, config.window, *arrays):
+        if not is_plain_and_causal(self.attend, config.window, *arrays):
             raise UserError(
                 "a ring over --mesh.context has its own attention, and would ignore your change of "
                 "`attend`: use --model.context-parallelism all_to_all"

@@ -107,8 +107,8 @@ def test_a_copy_ignores_its_separator_in_conversations_too(copied):
 @pytest.mark.parametrize(
     "edits",
     [
-        {"query, key, value, mask=visible": "2 * query, key, value, mask=visible"},
-        {"documents[:, None, :, None] == documents": "documents[:, None, :, None] >= documents"},
+        {"window, query, key, value, *mask_inputs": "window, 2 * query, key, value, *mask_inputs"},
+        {"mask_inputs = has_no_window, documents": "mask_inputs = has_no_window, documents // 2"},
     ],
     ids=["scores", "mask"],
 )
