@@ -188,9 +188,13 @@ def known_constants(program: Jaxpr) -> Sequence[Tree]:
 
 
 def _rewritten(value: object, rewrite: Rewrite, outer: Nesting) -> object:
-    """Returns a program, or any parameter of an equation, with the programs in it rewritten."""
+    """Returns a program, or any parameter of an equation, with the programs in it rewritten.
+
+    It returns the same object if nothing changes.
+    """
     if type(value) is tuple:  # the branches of a condition
-        return tuple(_rewritten(branch, rewrite, outer) for branch in value)
+        branches = tuple(_rewritten(branch, rewrite, outer) for branch in value)
+        return branches if any(map(operator.is_not, branches, value)) else value
     # In newer versions of JAX, both classes are one, and a program is its own `jaxpr`.
     if isinstance(value, ClosedJaxpr) and value.jaxpr is not value:
         token = _CLOSED.set((value, *_CLOSED.get()))
@@ -216,13 +220,12 @@ def _rewritten(value: object, rewrite: Rewrite, outer: Nesting) -> object:
 
 def _with_rewritten_bodies(equation: JaxprEqn, rewrite: Rewrite, nesting: Nesting) -> JaxprEqn:
     """Returns a loop or a call with its bodies rewritten, or the same object if none changes."""
-    params = {name: _rewritten(value, rewrite, nesting) for name, value in equation.params.items()}
-    # Tuples are always new objects, so only their elements show a change.
-    after = jax.tree.leaves(params)
-    before = jax.tree.leaves(dict(equation.params))
-    if any(map(operator.is_not, after, before)):
-        return equation.replace(params=params)
-    return equation
+    changed = {}
+    for name, value in equation.params.items():
+        rewritten = _rewritten(value, rewrite, nesting)
+        if rewritten is not value:
+            changed[name] = rewritten
+    return equation.replace(params={**equation.params, **changed}) if changed else equation
 
 
 # Custom derivatives

@@ -8,6 +8,7 @@ user gets a note in both cases. docs/add_rewrite.md has an example.
 from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from dataclasses import dataclass
+from heapq import heappop, heappush
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -101,6 +102,7 @@ class Graph:
         self.opened = {id(equation): _opened(equation, self.shifts) for equation in program.eqns}
         """The equations that stand for each equation of the program."""
         self.equations = [equation for parts in self.opened.values() for equation in parts]
+        self._positions = {id(equation): at for at, equation in enumerate(self.equations)}
         self.edits: dict[int, list[JaxprEqn]] = {}
         """The equations that replace one of these."""
         self.exposed: set[int] = set()
@@ -158,6 +160,10 @@ class Graph:
         """Returns the equation or the constant behind a variable, or None for an input."""
         return atom.val if isinstance(atom, Literal) else self.origins.get(id(atom))
 
+    def position(self, equation: JaxprEqn) -> int:
+        """Returns the index of one of the `equations`."""
+        return self._positions[id(equation)]
+
     def after(
         self, first: JaxprEqn, follows: Callable[[JaxprEqn], bool] = lambda equation: True
     ) -> Iterator[JaxprEqn]:
@@ -168,12 +174,24 @@ class Graph:
         self, first: Sequence[JaxprEqn], follows: Callable[[JaxprEqn], bool] = lambda equation: True
     ) -> Iterator[JaxprEqn]:
         """Yields the equations that come `after` any of the `first` ones."""
-        reached = {id(result) for equation in first for result in equation.outvars}
-        for equation in self.equations:
-            if not reached.isdisjoint(map(id, equation.invars)):
-                if follows(equation):
-                    reached.update(map(id, equation.outvars))
-                yield equation
+        # Only readers are visited. A walk over all equations would be quadratic in the layers.
+        waiting: list[int] = []  # a heap of positions
+        reached: set[int] = set()
+
+        def reach_readers(equation: JaxprEqn) -> None:
+            readers = (reader for result in equation.outvars for reader in self.readers[id(result)])
+            positions = {self.position(reader) for reader in readers if reader is not None}
+            for position in positions - reached:
+                reached.add(position)
+                heappush(waiting, position)
+
+        for equation in first:
+            reach_readers(equation)
+        while waiting:
+            equation = self.equations[heappop(waiting)]
+            if follows(equation):
+                reach_readers(equation)
+            yield equation
 
     def large_readers(self, matmul: JaxprEqn) -> list[JaxprEqn]:
         """Returns all equations that read the result of a `matmul`, directly or through results

@@ -23,7 +23,7 @@ import math
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import compress
+from itertools import compress, takewhile
 from typing import NamedTuple
 
 import jax
@@ -105,15 +105,16 @@ class Region(NamedTuple):
 
         It also has the small values on the way to a reader, such as the maximum of a row.
         """
-        later = [*graph.after_any(matmuls)]
+        last = max(map(graph.position, readers), default=0)
+        later = [*takewhile(lambda each: graph.position(each) < last, graph.after_any(matmuls))]
         between = needed_for(later, [operand for each in readers for operand in each.invars])
-        inside = {*map(id, [*matmuls, *readers, *between])}
-        equations = [equation for equation in graph.equations if id(equation) in inside]
+        inside = {id(equation): equation for equation in [*matmuls, *readers, *between]}
+        equations = sorted(inside.values(), key=graph.position)
         outputs = [
             result
             for equation in equations
             for result in equation.outvars
-            if not {*map(id, graph.readers[id(result)])} <= inside
+            if not {*map(id, graph.readers[id(result)])} <= inside.keys()
         ]
         return cls(equations, outputs, matmuls)
 
