@@ -6,7 +6,7 @@ rounds both factors to bfloat16 and sums in float32, also for the gradients.
 On GPUs, XLA fuses a layer's sums into matmuls: cuBLAS adds an array to a matmul without another
 pass over memory. XLA only finds these cases if they are written as below. On other devices, the
 functions for these sums change nothing. `research inspect --topology h200:1` lists the kernels that
-remain.
+remain. They are no rewrites, because they did not shorten the estimated step of plain Flax models.
 """
 
 import math
