@@ -74,10 +74,12 @@ def attend_with_kernel(
     wanted = config.attention
     if keeps_queries_split and wanted in NAMES:  # a prompt: `check_context` refuses it in training
         wanted = "xla"
-    obstacles = list[Obstacle]()
+    recognized = list[Facts]()
 
-    def on_obstacle(facts: Facts, obstacle: Obstacle) -> None:
-        obstacles.append(obstacle)
+    def on_choice(facts: Facts, obstacle: Obstacle | None) -> None:
+        recognized.append(facts)
+        if obstacle is None:
+            return
         if wanted in NAMES:
             raise _error(wanted, obstacle)
         is_long = facts.scores.is_long and has_fused_kernel(facts.platform)
@@ -85,18 +87,21 @@ def attend_with_kernel(
             _warn(facts.fused, obstacle)
 
     num_live = 1 if config.remat in ("attention", *REPEATS_SCORES) else config.layers
-    layer = Layer(wanted, num_live, keeps_queries_split, on_obstacle)
+    layer = Layer(wanted, num_live, keeps_queries_split, on_choice)
     attended, notes = with_kernel(attend, layer, query, *others)
-    if wanted != "xla" and not obstacles:
+    is_changed = not recognized or len(recognized) < len(notes)
+    if is_changed and wanted != "xla" and query.shape[1] > 1:  # one token needs no kernel
         _report_other_form(wanted, notes)
     return attended
 
 
 def _report_other_form(wanted: str, notes: list[Note]) -> None:
     """Raises or warns if somebody has changed the attention into a form that no kernel has."""
-    for note in notes:
-        if wanted in NAMES and NAMES[wanted] not in note.text:
-            raise UserError(f"--model.attention {wanted} does not apply: {note.text}")
+    if wanted in NAMES:
+        cause = "; ".join(note.text for note in notes) or "`attend` has no softmax of scores"
+        raise UserError(
+            f"--model.attention {wanted} does not apply ({cause}): use --model.attention auto"
+        )
     for warning in warnings_of(notes):
         warn_once(warning)
 

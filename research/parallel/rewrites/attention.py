@@ -118,8 +118,8 @@ class Layer(NamedTuple):
     """Number of such layers whose scores would be in memory together."""
     keeps_queries_split: bool
     """Whether it has gathered the keys over `context`, so that no tokens are exchanged."""
-    on_obstacle: Callable[[Facts, Obstacle], None]
-    """Gets the reason if the attention has no fused kernel. It may warn or raise."""
+    on_choice: Callable[[Facts, Obstacle | None], None]
+    """Gets the facts of each recognized attention, and any reason against the wanted kernel."""
 
 
 class AttentionOptions(NamedTuple):
@@ -142,6 +142,11 @@ class AttentionOptions(NamedTuple):
     def divides(self) -> bool:
         """Whether the kernel divides the attention over `context`."""
         return is_split("sequence") and not (self.layer and self.layer.keeps_queries_split)
+
+    def report(self, facts: Facts, obstacle: Obstacle | None) -> None:
+        """Tells a layer why its attention gets the wanted kernel, or does not."""
+        if self.layer:
+            self.layer.on_choice(facts, obstacle)
 
 
 DEFAULTS = AttentionOptions()
@@ -406,8 +411,7 @@ def _choose_kernel(
 
     Raises NearMiss if the user's own equations are best. `_replace` may still run them in blocks.
     """
-    if options.layer is None:  # a layer's matmuls have only the default precision of the process
-        _check_precision(match)
+    _check_precision(match)
     if match.dtype not in DTYPES:
         raise NearMiss(f"no kernel computes in {match.dtype}", "compute it in bfloat16")
     weights = match.softmax.weights
@@ -434,10 +438,10 @@ def _choose_kernel(
         )
         name, obstacle = choose_attention(facts)
         if name in NAMES:
+            options.report(facts, None)
             return _Choice(Kernel(name, form, division), on_device.is_packed)
 
-    if options.layer and obstacle:
-        options.layer.on_obstacle(facts, obstacle)
+    options.report(facts, obstacle)
     miss = _miss(facts, obstacle or Obstacle("is switched off"))
     needs_kernel = name == "blocks" or options.divides  # only a kernel divides the attention
     if not (needs_kernel and _gains_from_blocks(match, scores.is_long)):
@@ -481,11 +485,20 @@ def _miss(facts: Facts, obstacle: Obstacle) -> NearMiss:
 def _check_precision(match: _Match) -> None:
     """Raises NearMiss if every kernel would change the precision of the matmuls."""
     matmuls = match.softmax.equations[0], match.softmax.equations[-1]
-    if not all(matmul.params["precision"] in PRECISIONS for matmul in matmuls):
+    kept = *PRECISIONS, _default_precision()
+    if not all(matmul.params["precision"] in kept for matmul in matmuls):
         raise NearMiss(
             "it states a precision of its own",
-            "leave out `precision` and `jax_default_matmul_precision` for its matmuls",
+            "leave out `precision` and `jax.default_matmul_precision` for its matmuls",
         )
+
+
+def _default_precision() -> jax.lax.PrecisionLike:
+    """Returns the precision of a matmul that states none, and so of those in our kernels."""
+    vector = jax.ShapeDtypeStruct((1,), jnp.float32)
+    [matmul] = make_jaxpr(jax.lax.dot)(vector, vector).eqns
+    precision: jax.lax.PrecisionLike = matmul.params["precision"]
+    return precision
 
 
 def _gains_from_blocks(match: _Match, is_long: bool) -> bool:

@@ -4,7 +4,9 @@ import importlib
 from pathlib import Path
 
 import jax
+import jax.numpy as jnp
 import pytest
+from flax import nnx
 
 from research import ComputeConfig, Experiment, MeshConfig, TransformerConfig
 from research.errors import UserError
@@ -87,7 +89,7 @@ def test_plain_attention_in_a_copy_gets_a_kernel(copied):
     plain = "jax.nn.dot_product_attention(query, key, value, is_causal=True)"
     edits = {"self._attend_on_mesh(query, key, value, layer, documents, mask)": plain}
     assert notes(long) == []
-    assert notes(copied(long, edits)) == ["attention runs blockwise, with its own operations"]
+    assert notes(copied(long, edits)) == ["attention runs in blocks, causal"]
 
 
 @pytest.mark.parametrize(("name", "value"), [("remat", "deep_dots"), ("max_logits", 100)])
@@ -121,3 +123,23 @@ def test_a_ring_refuses_a_changed_attention(edits, copied):
 def test_a_ring_takes_an_unchanged_copy(copied):
     case = copied(TEXT.with_model(separator=10, window=4, full_attention_every=2))
     assert "while" in lowered(Run(case, MeshConfig(data=1, context=2)))
+
+
+def attention_of_copy(copied, attend: str, **settings):
+    """Returns the program of a copy's attention over 1,100 tokens, whose result is `attend`."""
+    plain = "plain_attention(self.is_causal, window, query, key, value, *mask_inputs)"
+    config = copied(TEXT.with_model(positions="learned", **settings), {plain: attend}).model
+    package = type(config).__module__.removesuffix(".transformer")
+    layer = importlib.import_module(f"{package}.attention").Attention(config, nnx.Rngs(0))
+    return jax.make_jaxpr(layer)(jnp.ones((1, 1100, config.width)))
+
+
+def test_a_copy_keeps_the_precision_that_its_attention_states(copied):
+    scores = "jnp.einsum('bqhd,bkhd->bhqk', query, key, precision='high')"
+    attend = f"jnp.einsum('bhqk,bkhd->bqhd', jax.nn.softmax({scores}), value)"
+    assert "Precision.HIGH," in str(attention_of_copy(copied, attend))
+
+
+def test_a_named_kernel_is_refused_for_an_attention_without_scores(copied):
+    with pytest.raises(UserError, match="no softmax of scores.*--model.attention auto"):
+        attention_of_copy(copied, "jnp.cumsum(key * value, axis=1) * query", attention="cudnn")

@@ -9,7 +9,7 @@ import pytest
 from flax import linen, nnx
 
 from research import MeshConfig
-from research.parallel.jaxprs.rewriting import with_rewrites
+from research.parallel.jaxprs.rewriting import equations_of, with_rewrites
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.rewrites import attention
 from research.parallel.rewrites.patterns import replacing
@@ -222,6 +222,15 @@ def assert_same_results(function, notes, arrays, options=attention.DEFAULTS):
     new = rewritten(function, notes, options)
     for found, expected in zip(results(new), results(function), strict=True):
         np.testing.assert_allclose(found, expected, atol=2e-5)  # sums of float32 in another order
+
+
+def test_a_kernel_keeps_the_default_precision_of_the_process():
+    notes = []
+    with jax.default_matmul_precision("highest"):
+        program = jax.make_jaxpr(rewritten(by_einsum, notes))(*inputs())
+    matmuls = [each for each in equations_of(program.jaxpr) if each.primitive.name == "dot_general"]
+    assert "runs in blocks" in notes[-1].text
+    assert {each.params["precision"] for each in matmuls} == {(jax.lax.Precision.HIGHEST,) * 2}
 
 
 @pytest.mark.parametrize("name", REPLACED)
