@@ -20,7 +20,6 @@ gather       every device gets all keys and values
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -167,7 +166,8 @@ def _permute(x: jax.Array, order: np.ndarray) -> jax.Array:
 
 def check_context(config: TransformerSettings, length: int) -> None:
     """Raises UserError if the current mesh cannot split attention to `length` tokens."""
-    parts, method = num_parts("sequence"), context_method(config)
+    parts = num_parts("sequence")
+    method = context_method(config)
     halves = 2 if method == "ring" else 1
     chunks = halves * parts
     if config.sequence_parallel and num_parts("heads") > 1 and not can_split(length):
@@ -180,12 +180,14 @@ def check_context(config: TransformerSettings, length: int) -> None:
         raise _error(config.attention, split_sequence())
     if parts == 1 or length % chunks == 0:
         return
-    below, above = length - length % chunks, length + chunks - length % chunks
+    below = length - length % chunks
+    above = below + chunks
+    nearest = f"{below} or {above}" if below else f"{above}"
     smaller = math.gcd(parts, length // halves if length % halves == 0 else 1)
     product = f"{parts} × 2 chunks = {chunks}" if halves == 2 else f"{parts}"
     raise UserError(
         f"context {product} does not divide the sequence of {length} tokens: use --data.context "
-        f"{f'{below} or ' if below else ''}{above}, or --mesh.context {smaller}"
+        f"{nearest}, or --mesh.context {smaller}"
     )
 
 
@@ -211,7 +213,8 @@ class Attention(nnx.Module):
     is_causal = True
 
     def __init__(self, config: TransformerSettings, rngs: nnx.Rngs):
-        heads, head_dim = config.heads, config.size_of_head
+        heads = config.heads
+        head_dim = config.size_of_head
         key_value_heads = config.key_value_heads or heads
 
         def projection(heads: int, name: str) -> nnx.LinearGeneral:
@@ -367,7 +370,8 @@ class Attention(nnx.Module):
     ) -> jax.Array | None:
         """Returns the first position that each token sees, [batch, sequence] in the token order of
         the layers (None: position 0 for all)."""
-        window, positions = self.config.window, jnp.arange(length)
+        window = self.config.window
+        positions = jnp.arange(length)
         if documents is None and window is None:
             return None
         reach = positions if documents is None else positions_in(documents)
@@ -388,12 +392,16 @@ class RecentTokens:
         layer: int | jax.Array,
     ):
         """`positions` [batch, new] are those of the new tokens."""
-        self.keys, self.values, self.positions = keys, values, positions
-        self._config, self._layer = config, layer
+        self.keys = keys
+        self.values = values
+        self.positions = positions
+        self._config = config
+        self._layer = layer
 
     def attend(self, query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
         """Returns the output [batch, new, heads, head_dim] of causal attention to all tokens."""
-        self.keys, self.values = self._write(self.keys, key), self._write(self.values, value)
+        self.keys = self._write(self.keys, key)
+        self.values = self._write(self.values, value)
         batch, new, heads, size = query.shape
         groups = self.keys.shape[1]
         query = query.reshape(batch, new, groups, heads // groups, size) / jnp.sqrt(size)
@@ -441,7 +449,7 @@ def rotary_frequencies(config: TransformerSettings, layer: int | jax.Array = 0) 
     half = config.size_of_head // 2
     exponents = -np.arange(half) / half
     turning = config.rope_theta**exponents
-    kept: Any = 0.0
+    kept = np.zeros(half)  # the share of each frequency that is not slowed
     if config.rope_trained_context is not None:
         turns = config.rope_trained_context * turning / (2 * np.pi)
         kept = np.clip((turns - LOW_FREQUENCY) / (HIGH_FREQUENCY - LOW_FREQUENCY), 0, 1)

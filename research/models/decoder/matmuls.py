@@ -49,22 +49,28 @@ def with_chosen_matmuls(model: Any, mesh: jax.sharding.Mesh) -> Any:
 
 def dot_general_of(config: TransformerSettings) -> Callable[..., jax.Array]:
     """Returns the matmul for the linear layers of a transformer."""
-    narrow: dict[Any, Any] = {"bfloat16": bfloat16_dot_general, "float8": float8_dot_general}
-    return narrow.get(config.products, jax.lax.dot_general)
+    if config.products == "bfloat16":
+        return bfloat16_dot_general
+    if config.products == "float8":
+        return float8_dot_general
+    return jax.lax.dot_general
 
 
-def float8_dot_general(left: jax.Array, right: jax.Array, numbers: Any, **_: Any) -> jax.Array:
+def float8_dot_general(
+    left: jax.Array, right: jax.Array, numbers: jax.lax.DotDimensionNumbers, **_: object
+) -> jax.Array:
     """Computes `jax.lax.dot_general` in float8, if the weights `right` are large."""
     check_float8()
     dot = partial(jax.lax.dot_general, dimension_numbers=numbers)
-    return in_8_bits(dot, left, right) if is_large(right.shape, numbers[0][1]) else dot(left, right)
+    (_left, summed), _batch = numbers
+    return in_8_bits(dot, left, right) if is_large(right.shape, summed) else dot(left, right)
 
 
 # Factors in bfloat16 ----------------------------------------------------------------------------
 
 
 def bfloat16_dot_general(
-    left: jax.Array, right: jax.Array, dimension_numbers: Any, **_: Any
+    left: jax.Array, right: jax.Array, dimension_numbers: jax.lax.DotDimensionNumbers, **_: object
 ) -> jax.Array:
     """Contracts the last dimensions of `left` with the first of `right`, both rounded to bfloat16.
 
@@ -72,7 +78,8 @@ def bfloat16_dot_general(
     """
     (contracted, _right), _batch = dimension_numbers
     count = len(contracted)
-    rows, outputs = left.shape[:-count], right.shape[count:]
+    rows = left.shape[:-count]
+    outputs = right.shape[count:]
     inner = math.prod(right.shape[:count])
     merged = rows if is_split("sequence") else (math.prod(rows),)
     factors = left.reshape(*merged, inner), right.reshape(inner, -1)
@@ -80,7 +87,7 @@ def bfloat16_dot_general(
     return result.reshape(*rows, *outputs).astype(left.dtype)
 
 
-def _contract(left: jax.Array, right: jax.Array, axes: Any) -> jax.Array:
+def _contract(left: jax.Array, right: jax.Array, axes: int | tuple[int, int]) -> jax.Array:
     return jnp.tensordot(left, right, axes, preferred_element_type=jnp.float32)
 
 
@@ -96,7 +103,8 @@ def _rounded_forward(left: jax.Array, right: jax.Array) -> tuple[jax.Array, Fact
 
 def _rounded_backward(saved: Factors, gradient: jax.Array) -> Factors:
     # XLA would compute in float32 again with `right.T`, or with only a barrier around `columns`.
-    (left, right), gradient = saved, gradient.astype(jnp.bfloat16)
+    left, right = saved
+    gradient = gradient.astype(jnp.bfloat16)
     columns = jnp.moveaxis(left, -1, 0)
     if platform() == "cpu" and jax.sharding.get_abstract_mesh().size <= 1:  # or XLA would gather
         columns = with_layout_constraint(columns, Layout((0, 1)))

@@ -26,11 +26,12 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import Any, ClassVar
+from typing import ClassVar, TypeVar
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
+from jax.typing import DTypeLike
 
 from research.errors import UserError
 from research.models.decoder.attention import (
@@ -77,6 +78,8 @@ from research.parallel.spmd.sequence_parallel import (
 )
 
 Norm = nnx.LayerNorm | nnx.RMSNorm
+Layer = TypeVar("Layer", bound=nnx.Module)
+BlockCall = Callable[..., tuple[jax.Array, Extras]]
 
 
 @dataclass(frozen=True)
@@ -105,15 +108,20 @@ def build_norm(config: TransformerConfig, rngs: nnx.Rngs) -> Norm:
     """Returns the normalization that `config` selects."""
     # The dimension has the name None, so that the stacked parameter can be split over layers.
     unsplit = {"axes": (None,)}
-    settings: dict[str, Any] = {
-        "epsilon": config.epsilon,
-        "dtype": jnp.dtype(config.dtype),
-        "scale_metadata": unsplit,
-        "rngs": rngs,
-    }
+    dtype = jnp.dtype(config.dtype)
     if config.normalization == "rms":
-        return nnx.RMSNorm(config.width, **settings)
-    return nnx.LayerNorm(config.width, use_bias=config.bias, bias_metadata=unsplit, **settings)
+        return nnx.RMSNorm(
+            config.width, epsilon=config.epsilon, dtype=dtype, scale_metadata=unsplit, rngs=rngs
+        )
+    return nnx.LayerNorm(
+        config.width,
+        epsilon=config.epsilon,
+        dtype=dtype,
+        use_bias=config.bias,
+        scale_metadata=unsplit,
+        bias_metadata=unsplit,
+        rngs=rngs,
+    )
 
 
 def normalize(norm: Norm, x: jax.Array) -> jax.Array:
@@ -126,7 +134,7 @@ def normalize(norm: Norm, x: jax.Array) -> jax.Array:
     return on_rows(lambda x: apply(norm, x), x)
 
 
-def fold_scale(norm: Norm, module: Any, *names: str) -> tuple[Norm, Any]:
+def fold_scale(norm: Norm, module: Layer, *names: str) -> tuple[Norm, Layer]:
     """Returns `norm` without γ, and `module` with γ in its layers `names`, which read the norm.
 
     (γ · x)·W equals x·(γ · W). The gradient of γ then follows from that of the matrices, without a
@@ -183,7 +191,8 @@ class MLP(nnx.Module):
             bias_metadata={"axes": (None,)},
             rngs=rngs,
         )
-        self.activation, self.is_recomputed = config.activation, config.remat in REMAT_POLICIES
+        self.activation = config.activation
+        self.is_recomputed = config.remat in REMAT_POLICIES
 
     def __call__(self, x: jax.Array, training: bool = False) -> jax.Array:
         """Returns the output [batch, sequence, width]. Only a `Mixture` depends on `training`."""
@@ -195,7 +204,7 @@ class MLP(nnx.Module):
         return apply_layer(self.down, hidden)
 
 
-def whole(parameter: nnx.Variable, dtype: Any, rows: int | None = None) -> jax.Array:
+def whole(parameter: nnx.Variable, dtype: DTypeLike, rows: int | None = None) -> jax.Array:
     """Returns the first `rows` of a parameter (None: all) as an array of `dtype`, with whole rows.
 
     If `fsdp` split both the features of a table and the batch, XLA would replicate the activations.
@@ -205,7 +214,7 @@ def whole(parameter: nnx.Variable, dtype: Any, rows: int | None = None) -> jax.A
     return gather_parameter(array.astype(dtype), axes) if axes else array.astype(dtype)
 
 
-def embed_tokens(table: nnx.Variable, tokens: jax.Array, dtype: Any) -> jax.Array:
+def embed_tokens(table: nnx.Variable, tokens: jax.Array, dtype: DTypeLike) -> jax.Array:
     """Returns the rows [batch, sequence, width] of `table` [vocabulary, width] at `tokens`.
 
     With `--mesh.tensor`, each device looks up the tokens of its own part of the vocabulary.
@@ -213,7 +222,7 @@ def embed_tokens(table: nnx.Variable, tokens: jax.Array, dtype: Any) -> jax.Arra
     return take_rows(whole(table, dtype), tokens)
 
 
-def embed_positions(table: nnx.Variable, positions: jax.Array | int, dtype: Any) -> jax.Array:
+def embed_positions(table: nnx.Variable, positions: jax.Array | int, dtype: DTypeLike) -> jax.Array:
     """Returns the rows of `table` [context, width] at `positions` [batch, sequence]. For a number,
     it returns that many first rows, [1, sequence, width].
 
@@ -229,7 +238,7 @@ def embed_positions(table: nnx.Variable, positions: jax.Array | int, dtype: Any)
     return whole(table, dtype, rows=positions)[None]
 
 
-def head_matrix(table: nnx.Variable, dtype: Any, tied: bool = False) -> jax.Array:
+def head_matrix(table: nnx.Variable, dtype: DTypeLike, tied: bool = False) -> jax.Array:
     """Returns the matrix [width, vocabulary] of a head. A `tied` table is that of the tokens."""
     return whole(table, dtype).T if tied else whole(table, dtype)
 
@@ -249,7 +258,8 @@ class Branch:
         self, block: "Block", name: str, keys: jax.Array | None, site: jax.Array, generates: bool
     ):
         """`name` is attention or mlp. `site` is the number of its dropout in the model."""
-        self.norm, self.layer = getattr(block, f"{name}_norm"), getattr(block, name)
+        self.norm = getattr(block, f"{name}_norm")
+        self.layer = getattr(block, name)
         if not generates:  # for a single new token, folding would cost more than it saves
             self.norm, self.layer = fold_scale(self.norm, self.layer, *self.READERS[name])
         self.output_norm = getattr(block, f"{name}_output_norm", None)
@@ -257,7 +267,7 @@ class Branch:
         self.extras = Extras({}, {})
         """The router's losses and statistics, after the call of a mixture."""
 
-    def __call__(self, x: jax.Array, *arguments: Any) -> jax.Array:
+    def __call__(self, x: jax.Array, *arguments: object) -> jax.Array:
         """Returns the update of `x` [batch, sequence, width]. The layer gets the `arguments`."""
         output = self.layer(gather_tokens(normalize(self.norm, x)), *arguments)
         if isinstance(self.layer, Mixture):
@@ -268,7 +278,7 @@ class Branch:
         return self.dropout(output)
 
 
-def with_sequence_parallelism(call: Callable[..., Any]) -> Callable[..., tuple[jax.Array, Extras]]:
+def with_sequence_parallelism(call: BlockCall) -> BlockCall:
     """Returns the `call` of a block, which runs on split tokens if the block's settings say so."""
 
     @wraps(call)
@@ -281,7 +291,9 @@ def with_sequence_parallelism(call: Callable[..., Any]) -> Callable[..., tuple[j
         recent: RecentTokens | None = None,
         documents: jax.Array | None = None,
     ) -> tuple[jax.Array, Extras]:
-        def layer(x: jax.Array, keys: Any, documents: Any) -> tuple[jax.Array, Extras]:
+        def layer(
+            x: jax.Array, keys: jax.Array | None, documents: jax.Array | None
+        ) -> tuple[jax.Array, Extras]:
             return call(block, x, keys, index, training, recent, documents)
 
         if block.sequence_parallel and recent is None and can_split(x.shape[1]):
@@ -302,7 +314,8 @@ class Block(nnx.Module):
         if config.output_norms:
             self.attention_output_norm = build_norm(config, rngs)
             self.mlp_output_norm = build_norm(config, rngs)
-        self.dropout, self.sequence_parallel = config.dropout, config.sequence_parallel
+        self.dropout = config.dropout
+        self.sequence_parallel = config.sequence_parallel
 
     @with_sequence_parallelism
     def __call__(
@@ -437,7 +450,8 @@ class Transformer(Model):
         `embed`, which show where documents begin. Also returns the sum of the layers' extras.
         """
         documents = None if tokens is None else unpack(tokens, self.config.separator)[1]
-        training, keys = keys is not None, self._token_keys(keys, x)
+        training = keys is not None
+        keys = self._token_keys(keys, x)
         with collect_extras() as collector:
             x = self.blocks(x, keys, LayerNumber(first), training, documents=documents)
         return constrain(x, "batch", "sequence", None), collector.extras
