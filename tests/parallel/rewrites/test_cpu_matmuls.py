@@ -1,5 +1,7 @@
 """On CPUs, the gradient of a linear layer over tokens is computed with one factor transposed."""
 
+from functools import partial
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -41,6 +43,31 @@ def test_the_gradients_stay_the_same(formula, inputs, weights, count):
     assert barriers(jax.make_jaxpr(rewritten)(w, x)) == count
     for found, expected in zip(jax.jit(rewritten)(w, x), jax.jit(plain)(w, x), strict=True):
         np.testing.assert_allclose(found, expected, atol=1e-6)  # only the order of sums differs
+
+
+@pytest.mark.exhaustive
+def test_a_matmul_of_any_axes_keeps_its_result():
+    random = np.random.default_rng(0)
+    sizes = dict(zip("cbtfgo", (2, 8, 32, 3, 2, 100), strict=True))
+
+    def axes(free):
+        """Shuffles models, summed axes and free axes among themselves, and at times all of them."""
+        groups = ["c" * has_models, "bt", free]
+        ordered = [letter for group in groups for letter in random.permutation([*group])]
+        return [*random.permutation(ordered)] if random.random() < 0.2 else ordered
+
+    count = 0
+    for _ in range(24):
+        has_models = random.random() < 0.5
+        left, right = map(axes, random.permutation([random.choice(["f", "fg"]), "o"]))
+        summed = [[side.index(letter) for letter in "bt"] for side in (left, right)]
+        batch = [[side.index("c")] if has_models else [] for side in (left, right)]
+        x, y = (normal(*(sizes[letter] for letter in side)) for side in (left, right))
+        plain = partial(jax.lax.dot_general, dimension_numbers=(summed, batch))
+        rewritten = jax.jit(with_fast_matmuls(plain))
+        count += barriers(rewritten.trace(x, y).jaxpr)
+        np.testing.assert_allclose(rewritten(x, y), plain(x, y), atol=2e-4)  # sums of 256 products
+    assert 12 <= count < 24
 
 
 def test_any_loss_gets_it():
