@@ -144,9 +144,9 @@ def own_or_shipped(path: Path) -> Path:
 
 def source_files() -> list[Path]:
     """Returns the Python files of this package, which are the same in a checkout and in a wheel."""
-    examples = PACKAGE / "configs", PACKAGE / "experiments"  # links, but folders in a wheel
-    files = sorted(PACKAGE.rglob("*.py"))
-    return [path for path in files if not any(map(path.is_relative_to, examples))]
+    examples = "configs", "experiments"  # links, but folders in a wheel
+    depth = len(PACKAGE.parts)
+    return sorted(path for path in PACKAGE.rglob("*.py") if path.parts[depth] not in examples)
 
 
 def shipped_configs() -> dict[str, Path]:

@@ -31,6 +31,8 @@ class Hook:
         self._lock = threading.Lock()
         self._num_open = 0  # contexts of `replaced`, in all threads
         self._unrelated: set[str] = set()  # modules of libraries that do not have the function
+        self._loaded: list[str] = []  # all modules at the last search
+        self._candidates: set[str] = set()  # those of them that were not unrelated
 
         @wraps(original)
         def redirected(*arguments: object, **options: object) -> object:
@@ -61,7 +63,12 @@ class Hook:
     def _exchange(self, old: Function, new: Function) -> None:
         """Puts `new` in the place of `old` in all loaded modules that are not excepted."""
         # Other threads may import modules meanwhile, so this reads copies.
-        for module_name in sys.modules.copy().keys() - self._unrelated:
+        loaded = list(sys.modules)
+        if loaded != self._loaded:  # a set of thousands of names is slow, and each trace comes here
+            self._loaded = loaded
+            self._candidates = set(loaded)
+        self._candidates = self._candidates - self._unrelated
+        for module_name in self._candidates:
             module = sys.modules.get(module_name)
             if type(module) is not ModuleType:
                 continue

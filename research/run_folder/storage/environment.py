@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -68,8 +68,12 @@ def _processor() -> str:
     return platform.processor() or platform.machine()
 
 
+@cache
 def _git_commit() -> Json | None:
-    """Returns the commit of the code, and whether files have changed since. None without git."""
+    """Returns the commit of the code, and whether files have changed since. None without git.
+
+    A process keeps the code that it has imported, so all its runs have the same answer.
+    """
     git = partial(_git, Path(__file__).parent)
     try:
         # An environment inside the user's own repository does not have that repository's commit.
