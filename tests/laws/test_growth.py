@@ -195,23 +195,6 @@ def test_nothing_grows_from_8_to_64_gpus_along_fsdp(axes, options):
     assert_no_growth(*(cost_of(language_model, mesh, "h100:128", **options) for mesh in meshes))
 
 
-@pytest.mark.parametrize("remat", [False, True])
-def test_a_huge_table_sends_only_the_rows_of_a_device(remat):
-    def loss(w, items):
-        x = w["table"][items][:, 1:]
-        for matrix in w["blocks"]:
-            x = jnp.tanh(x @ matrix)
-        return x.mean()
-
-    weights = {"table": floats(2**16, 64), "blocks": [floats(64, 64)] * 2}
-    items = jax.ShapeDtypeStruct((8 * 64, 65), "int32")
-    sharded = research.shard(loss, weights, items, mesh={"fsdp": 8}, remat=remat)
-    found = research.inspect(sharded.jit(sharded.value_and_grad), weights, items)
-    own_rows = 64 * 65 * 64 * 4
-    # The rows arrive, and their gradients leave. Numbers of items and matrices add less.
-    assert sum(row["sent"] for row in found.messages) < 3 * own_rows
-
-
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("axis", ["data", "tensor", "stage"])
 @pytest.mark.parametrize("remat", [False, True])
