@@ -121,7 +121,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_a_run_is_trained_evaluated_and_sampled(
-    config: Path, folder: Path, research: Any, metrics: Any
+    config: Path, folder: Path, research: Any, metrics: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The run folder has all files that docs/command_line.md lists."""
     words = ["--cpu-devices", 2, "--run.directory", folder, "--run.steps", 4]
@@ -154,10 +154,12 @@ def test_a_run_is_trained_evaluated_and_sampled(
     assert f"loss {result['loss']:.4f}" in done.stdout
     assert result["step"] == 4 and result["split"] == "validation"
 
-    words = ["--prompt", "Lic", "--tokens", 7, "--temperature", 0]
-    text = research("sample", folder, *words).stdout
+    greedy = ["sample", str(folder), "--prompt", "Lic", "--tokens", "7", "--temperature", "0"]
+    assert main(greedy) == 0
+    text = capsys.readouterr().out
     assert text.startswith("Lic") and len(text) == len("Lic") + 7 + 1
-    assert research("sample", folder, *words, "--seed", 9).stdout == text  # not random
+    assert main([*greedy, "--seed", "9"]) == 0
+    assert capsys.readouterr().out == text  # not random
 
 
 def test_a_closed_output_causes_no_traceback(config: Path, tmp_path: Path, research: Any) -> None:
