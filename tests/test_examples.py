@@ -1,6 +1,6 @@
 """The scripts in `scripts/examples/` learn, and end as their docstrings say.
 
-CI trains all but LoRA briefly on two devices. `make test-all` runs them as a user does.
+CI trains three of them briefly on two devices. `make test-all` runs them as a user does.
 """
 
 import ast
