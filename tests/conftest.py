@@ -95,7 +95,7 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-MODULES_BETWEEN_FULL_SEARCHES = 25
+MODULES_BETWEEN_FULL_SEARCHES = 100
 _started_modules = itertools.count(1)
 
 
