@@ -18,13 +18,15 @@ from research.run_folder.storage.folder import RunFolder
 
 PACKAGES = ("jax", "jaxlib", "flax", "optax", "orbax-checkpoint", "grain", "numpy", "reigen")
 
+_version = cache(version)  # each call reads a package's whole description
+
 
 def versions() -> dict[str, str]:
     """Returns the versions of Python and of the packages that can change a result."""
     found = {"python": platform.python_version()}
     for package in PACKAGES:
         with contextlib.suppress(PackageNotFoundError):
-            found[package] = version(package)
+            found[package] = _version(package)
     return found
 
 
@@ -98,8 +100,8 @@ def record_repository(folder: RunFolder, places: Iterable[Path]) -> Json | None:
         with contextlib.suppress(OSError, subprocess.SubprocessError):
             top = Path(os.fsdecode(_git(place, "rev-parse", "--show-toplevel").rstrip(b"\n")))
             commit = _git(top, "rev-parse", "HEAD").decode().strip()
-            changed = _git(top, "diff", "--name-only", "-z", "HEAD")
-            changed += _git(top, "ls-files", "-z", "--others", "--exclude-standard", "--", *CODE)
+            edited = _git(top, "diff", "--name-only", "-z", "HEAD")
+            new = _git(top, "ls-files", "-z", "--others", "--exclude-standard", "--", *CODE)
             plain = (
                 "--no-ext-diff",
                 "--no-textconv",
@@ -108,9 +110,9 @@ def record_repository(folder: RunFolder, places: Iterable[Path]) -> Json | None:
                 "--dst-prefix=b/",
             )
             (folder.path / PATCH).unlink(missing_ok=True)
-            if patch := _git(top, "diff", *plain, "HEAD", "--", *CODE):
+            if edited and (patch := _git(top, "diff", *plain, "HEAD", "--", *CODE)):
                 (folder.path / PATCH).write_bytes(patch)
-            names = changed.decode(errors="replace").split("\0")[:-1]
+            names = (edited + new).decode(errors="replace").split("\0")[:-1]
             return {"path": str(top), "commit": commit, "changed": names}
     return None
 
