@@ -8,7 +8,8 @@ alone, it may choose the batch, whose bytes grow with the number of devices. The
 those that an expert writes by hand. They leave all other dimensions to XLA, and change no value.
 
 A weight gets no constraint itself. A loop over layers would save its gathered copy for the backward
-pass, whereas XLA gathers it again there.
+pass, whereas XLA gathers it again there. Only the weights of a recurrent layer are gathered before
+its loop, because XLA would gather them and scatter their gradients for every token.
 
 If a scan walks along a split axis, XLA gathers its whole array in every iteration. So `context`
 splits another dimension there, which `dimensions/along_tokens.py` chooses:
@@ -41,7 +42,7 @@ from research.parallel.dimensions.propagation import Places, Propagation, Splits
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import variables
-from research.parallel.dimensions.tokens import Tokens, find_tokens
+from research.parallel.dimensions.tokens import Tokens, find_tokens, walks_along
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import LOOPS
@@ -72,6 +73,8 @@ from research.parallel.spmd.tables import (
 )
 
 READ_WEIGHTS = "dot_general", "conv_general_dilated", "gather"
+MATRICES_OF_A_LAYER = 16
+"""Number of matrices above which a loop runs a whole model, as in decoding. An LSTM has 8."""
 
 Names = Mapping[int, Name]
 """The names of some axes of an array, as `constrain_only` takes them."""
@@ -100,7 +103,7 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
         return _Constraints(body, examples, of_examples, tokens, of_tokens)
 
     def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
-        if equation.primitive.name not in READ_WEIGHTS and token_axis is None:
+        if equation.primitive.name not in (*READ_WEIGHTS, *LOOPS) and token_axis is None:
             return None
         # On another mesh, the user's explicit axes or `shard_map` decide.
         if not is_in_own_module(nesting) or jax_internals.mesh_of(equation) != mesh:
@@ -144,8 +147,8 @@ class _Constraints:
         self._all_examples = of_examples
         self._all_tokens = of_tokens
         # Values that depend on the examples and have no place, such as sorted ones, get none later.
-        mixed = _dependent(program, of_examples)
-        self._examples = _wanted(program, of_examples, examples.count, excluded=mixed)
+        self._dependent = _dependent(program, of_examples)
+        self._examples = _wanted(program, of_examples, examples.count, excluded=self._dependent)
         self._tokens: Places = {}
         self._regions: dict[JaxprEqn, Region] = {}
         if of_tokens:
@@ -181,7 +184,12 @@ class _Constraints:
         region = self._regions.get(original)
         if region and not region.places:
             _warn_of_repeated_work(equation)
-        wanted = self._in_region(equation, region) if region else self._at_weights(equation)
+        if region:
+            wanted = self._in_region(equation, region)
+        elif equation.primitive.name in LOOPS:
+            wanted = self._at_recurrence(equation)
+        else:
+            wanted = self._at_weights(equation)
 
         before: list[JaxprEqn] = []
         operands: dict[Var, Var] = {}
@@ -248,17 +256,47 @@ class _Constraints:
             for result in equation.outvars
             if result in region.places or result in self._all_tokens
         }
-        mesh = jax.sharding.get_abstract_mesh()
-        only_gathers = is_split("embed") and mesh.shape["tensor"] * mesh.shape["expert"] == 1
-        if equation.primitive.name in LOOPS and only_gathers:
-            # XLA would gather the weights of a recurrent layer in every iteration too.
+        if equation.primitive.name not in LOOPS:
+            return wanted
+        for weights in self._weights_of_loop(equation):
+            wanted[weights] = {**_whole(weights), **self._names(weights, region)}
+        if walks_along(equation, splits_of(equation.invars, self._all_tokens)):
+            # XLA also splits what only meets the tokens, such as a padding mask from the lengths.
             [body] = bodies_of(equation)
-            for array in variables(body.split(equation.invars).constants):
-                has_rows = array in self._all_tokens or array in self._examples
-                if isinstance(array.aval, ShapedArray) and shape(array) and not has_rows:
-                    whole: Names = dict.fromkeys(range(len(shape(array))), ())
-                    wanted[array] = {**whole, **self._names(array, region)}
+            for stack in variables(body.split(equation.invars).stacks):
+                if stack not in self._all_tokens:
+                    wanted[stack] = {**self._names(stack, region), 0: ()}
         return wanted
+
+    def _at_recurrence(self, loop: JaxprEqn) -> dict[Var, Names]:
+        """Returns the names that gather the weights of one layer, if a `loop` carries its state."""
+        [body] = bodies_of(loop)
+        if self._all_examples.keys().isdisjoint(loop.outvars[: body.num_carried]):
+            return {}
+        operands = dict(zip(body.jaxpr.invars, body.inputs(loop.invars), strict=True))
+        tables = [operands[table] for table in lookups_in(body.jaxpr, shares=1)]
+        weights = [
+            array
+            for array in self._weights_of_loop(loop)
+            if len(shape(array)) <= 2  # a larger one may be a stack of all layers
+            if array not in self._dependent and array not in tables
+        ]
+        if sum(len(shape(array)) == 2 for array in weights) > MATRICES_OF_A_LAYER:
+            return {}
+        return {array: _whole(array) for array in weights}
+
+    def _weights_of_loop(self, loop: JaxprEqn) -> list[Var]:
+        """Returns the arrays without rows that each iteration reads, if only `fsdp` splits them."""
+        mesh = jax.sharding.get_abstract_mesh()
+        if not is_split("embed") or mesh.shape["tensor"] * mesh.shape["expert"] > 1:
+            return []
+        [body] = bodies_of(loop)
+        return [
+            array
+            for array in variables(body.split(loop.invars).constants)
+            if isinstance(array.aval, ShapedArray) and shape(array)
+            if array not in self._all_tokens and array not in self._examples
+        ]
 
     def _names(self, array: Var, region: Region | None = None) -> Names:
         """Returns the names for the axes of an array, inside of a `region` or outside of all."""
@@ -289,6 +327,10 @@ class _Constraints:
     def _divides(self, array: Var) -> bool:
         axis = self._tokens[array].axis
         return shape(array)[axis] % self._devices(array, axis) == 0
+
+
+def _whole(array: Var) -> Names:
+    return dict.fromkeys(range(len(shape(array))), ())
 
 
 def _constraint(beside: JaxprEqn, names: Names, operand: Var, result: Var) -> JaxprEqn:

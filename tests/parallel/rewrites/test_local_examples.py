@@ -1,6 +1,6 @@
 """Examples get a constraint where their axis is known, and a split table keeps its results."""
 
-from functools import partial
+from functools import partial, reduce
 
 import jax
 import jax.numpy as jnp
@@ -38,19 +38,76 @@ FORMS = {  # a function, and the constrained axes of each matmul's input and res
 }
 
 
-@pytest.mark.parametrize("name", FORMS)
-def test_a_matmul_is_constrained_along_its_examples(name):
-    function, expected = FORMS[name]
+def constraints_of(function, axis="fsdp"):
+    """Returns the specs of the constraints that `function(x, w)` gets on a mesh `axis`."""
+    specs = []
 
     def check(x, w):
         traced = make_jaxpr(jax.named_scope(OWN_MODULE)(lambda: function(x, w)))()
         equations = equations_of(with_local_examples(x, traced))
         constraints = [each for each in equations if each.primitive.name == "sharding_constraint"]
-        specs = [tuple(each.params["sharding"].spec) for each in constraints]
-        assert [spec.index("fsdp") for spec in specs if "fsdp" in spec] == expected
+        specs.extend(tuple(each.params["sharding"].spec) for each in constraints)
 
-    with jax.set_mesh(research.MeshConfig(data=1, fsdp=8).build()):
+    with jax.set_mesh(research.MeshConfig(data=1, **{axis: 8}).build()):
         jax.eval_shape(check, np.ones((SIZE,) * 3), np.ones((SIZE,) * 2))
+    return specs
+
+
+@pytest.mark.parametrize("name", FORMS)
+def test_a_matmul_is_constrained_along_its_examples(name):
+    function, expected = FORMS[name]
+    assert [spec.index("fsdp") for spec in constraints_of(function) if "fsdp" in spec] == expected
+
+
+def repeated(layer, x):
+    return jax.lax.fori_loop(0, 3, lambda _, h: layer(h), x)
+
+
+def with_matrices(count, x, w):
+    matrices = [w + number for number in range(count)]
+    return repeated(partial(reduce, jnp.matmul, matrices), x)
+
+
+def with_stack(x, w):
+    stack = jnp.stack([w, w])
+    return repeated(lambda h: h @ stack[0] @ stack[1], x)
+
+
+def with_sorted_rows(x, w):
+    rows = jnp.sort(x[:, 0], 0)
+    return repeated(lambda h: h @ rows, x)
+
+
+def with_microbatches(x, w):
+    return jax.lax.scan(lambda total, x: (total + (x @ w).sum(), None), 0.0, x.swapaxes(0, 1))
+
+
+LOOPS = {  # a function, and the number of arrays that are gathered before its loop
+    "RNN": (recurrent, 1),
+    "LSTM": (partial(with_matrices, 8), 8),
+    "a whole model": (partial(with_matrices, 17), 0),
+    "a stack of layers": (with_stack, 0),
+    "a table": (lambda x, w: repeated(lambda h: w[h.argmax(-1)], x), 0),
+    "activations": (with_sorted_rows, 0),
+    "microbatches": (with_microbatches, 0),
+}
+
+
+@pytest.mark.parametrize("name", LOOPS)
+def test_only_the_weights_of_a_recurrent_layer_are_gathered_before_a_loop(name):
+    function, count = LOOPS[name]
+    assert sum(not any(spec) for spec in constraints_of(function)) == count
+
+
+def test_a_scan_over_tokens_gets_a_whole_mask_that_is_made_from_lengths():
+    """As in `optax.ctc_loss`. The compiler for GPUs would gather the mask in every iteration."""
+
+    def padded(x, w):
+        mask = jnp.arange(SIZE) < 5
+        stacks = (x @ w).swapaxes(0, 1), mask
+        return jax.lax.scan(lambda h, row: (h + row[0] * row[1], h), x[:, 0], stacks)[1] @ w
+
+    assert (None,) in constraints_of(padded, "context")
 
 
 def test_lookups_on_three_axes_treat_indices_out_of_range_as_jax_does(monkeypatch):
