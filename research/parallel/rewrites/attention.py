@@ -422,7 +422,7 @@ def _choose_kernel(
     # The tokens of a short attention, as in Swin's windows, are rarely those that `context` splits.
     is_short = min(call.queries, call.keys) < BLOCK and options.layer is None
     if in_blocks and in_blocks.by_heads().is_padded and is_short:
-        raise NearMiss("it is short, and `context` does not divide its heads or its tokens")
+        raise NearMiss("it is short, and its heads or tokens would need padding for `context`")
 
     misfit = _misfit(graph, match, scores, options)
     is_undivided = is_split("sequence") and not options.divides

@@ -221,7 +221,7 @@ def _step(
         if name == "concatenate" and (extended := _with_sinks(equation, operands)):
             return extended
         raise NearMiss(
-            "it repeats its scores, or adds more than a column of sinks",
+            "it repeats or pads its scores, as a shift of relative positions does",
             "leave that out if the model allows it",
         )
     kind = SOFTMAX_STEPS.get((name, *(value.kind for value in known)))
@@ -242,7 +242,7 @@ def _step(
         raise NearMiss(f"no kernel computes in {dtype}", "compute it in bfloat16")
     if result is None:
         raise NearMiss(
-            f"it has dropout or another operation on its scores ({name})",
+            f"its scores pass another operation ({name}), as for dropout or a second product",
             "keep only a scale, a soft cap and masks in `jnp.where`, if the model allows it",
         )
     if result.kind in ("max", "shift"):
