@@ -106,7 +106,9 @@ def majority() -> Combination:
 
     def finish(votes: jax.Array) -> jax.Array:
         smoothed = votes + 1 / votes.shape[-1]
-        return jnp.log(smoothed / jnp.sum(smoothed, axis=-1, keepdims=True))
+        # The sum of `smoothed` would round differently, depending on which class has the votes.
+        total = jnp.sum(votes, axis=-1, keepdims=True) + 1
+        return jnp.log(smoothed / total)
 
     return Combination(term, 0.0, jnp.add, finish)
 

@@ -322,9 +322,11 @@ def evaluate_ensemble(
         selected = select(scores, key)
         summary = selected.summary()
         if ood_scores is not None:
-            ood_entropy = select(ood_scores, key).entropy
-            summary["auroc"] = auroc(ood_entropy, selected.entropy)
-            summary["aupr"] = aupr(ood_entropy, selected.entropy)
+            # Equal votes for other classes must tie, but their sums in float64 round differently.
+            ood_entropy = select(ood_scores, key).entropy.astype(np.float32)
+            test_entropy = selected.entropy.astype(np.float32)
+            summary["auroc"] = auroc(ood_entropy, test_entropy)
+            summary["aupr"] = aupr(ood_entropy, test_entropy)
         return summary
 
     numbers = range(len(scores.members.correct))

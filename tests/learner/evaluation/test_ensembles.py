@@ -67,3 +67,22 @@ def test_the_rows_of_the_table() -> None:
 def test_a_split_without_examples_is_an_error() -> None:
     with pytest.raises(RunError, match="has no examples"):
         evaluate_ensemble([], predictions(1), None, stacking=False)
+
+
+@pytest.mark.parametrize("voters", [1, 4, 7])
+def test_equal_votes_for_other_classes_are_equally_uncertain(voters: int) -> None:
+    """Entropy does not depend on the order of the classes, so all pairs tie, and count ½ each."""
+    num_members = 7
+    num_classes = 10
+
+    def votes_for(classes: np.ndarray) -> list[MemberPredictions]:
+        """The first `voters` members choose each example's class, and the others the next one."""
+        dissents = np.arange(num_members) >= voters
+        chosen = (classes + dissents[:, None]) % num_classes  # [members, examples]
+        p = 0.5 * np.eye(num_classes)[chosen] + 0.5 / num_classes
+        return [MemberPredictions(np.log(p).astype(np.float32), classes, np.arange(num_members))]
+
+    test = votes_for(np.arange(5))
+    content = evaluate_ensemble(test, test, votes_for(np.arange(5, 10)), stacking=False)
+    assert content["combinations"]["majority"]["auroc"] == 0.5
+    assert content["combinations"]["majority"]["aupr"] == 0.5
