@@ -126,12 +126,11 @@ def test_a_right_model_counts_only_if_the_axes_divide_its_work(imported):
     facts = [
         {"busiest": 0.63},
         {"busiest": 0.95},
-        {"blocks": "decoder.layers"},
         {"busiest": 0.63, "warnings": ["warning: `tensor` splits only 3% of the weights"]},
     ]
     pairs = zip(imported("harness.public.models").DEVELOPMENT, facts, strict=False)
     results = {model: {"right": {"verdict": "right"} | fact} for model, fact in pairs}
-    assert imported("harness.public.page").totals(results)[1][1].startswith("1 of 4")
+    assert imported("harness.public.page").totals(results)[1][1].startswith("1 of 3")
 
 
 def test_the_page_of_the_architectures_is_that_of_their_results(imported):

@@ -31,14 +31,14 @@ Results = dict[str, dict[str, Tree]]
 def page_of(stored: dict[str, Tree]) -> str:
     """Returns the Markdown for the content of a result file."""
     results = stored["models"]
-    passed = [model for model in MODELS if _meets_every_aim(results.get(model, {}))]
+    passed = [model for model in MODELS if _has_all_kernels(results.get(model, {}))]
     missed = [model for model in MODELS if model not in passed]
     return Template(TEMPLATE.read_text(encoding="utf-8")).substitute(
         totals=markdown_table(totals(results)),
         passed=_by_collection(passed),
-        missed=_rows(results, missed, ["right", "kernels"]),
-        cost=_measured_rows(results, "cost"),
-        cpu=_measured_rows(results, "cpu"),
+        missed=_rows(results, missed, "kernels"),
+        undivided=_misses_on_three_axes(results),
+        cost=_cost_of_kernels(results),
         traffic=_traffic_on_fsdp(results),
         right_with_kernels=_count_right_with_kernels(results),
         failures=failures(results),
@@ -84,19 +84,16 @@ def _is_right_and_divided(result: Tree) -> bool:
     return result["verdict"] == "right" and not _undivided(result)
 
 
-def _meets_every_aim(measures: dict[str, Tree]) -> bool:
-    right = measures.get("right")
+def _has_all_kernels(measures: dict[str, Tree]) -> bool:
     kernels = measures.get("kernels")
-    if right is None or kernels is None or "error" in right or "error" in kernels:
+    if kernels is None or "error" in kernels:
         return False
     stores_too_much = kernels["stores_scores"] or kernels["stores_logits"]
-    return _is_right_and_divided(right) and _is_in_cudnn(kernels) and not stores_too_much
+    return _is_in_cudnn(kernels) and not stores_too_much
 
 
 def _undivided(result: Tree) -> str:
     """Returns the reason why an axis does not divide the work, or an empty text."""
-    if result.get("blocks"):
-        return "only one list is on stages"
     if any("splits only" in warning for warning in result.get("warnings", [])):
         return "an axis splits few weights"
     return "the stages repeat work" if result.get("busiest", 0) > BALANCED else ""
@@ -116,7 +113,7 @@ def _cells(measure: str, result: Tree | None) -> list[str]:
     if "error" in result:
         return ["fails"] * len(COLUMNS[measure])
     if measure == "right":
-        reason = _undivided(result)
+        reason = _undivided(result) if result["verdict"] == "right" else ""
         cell = f"{result['verdict']}, but {reason}" if reason else result["verdict"]
         return [f"{cell} ({result['busiest']:.2f})" if "busiest" in result else cell]
     if measure == "right-with-kernels":
@@ -143,14 +140,37 @@ def _cells(measure: str, result: Tree | None) -> list[str]:
     return cells
 
 
-def _rows(results: Results, models: list[str], measures: list[str]) -> str:
-    rows = [["model", *(column for measure in measures for column in COLUMNS[measure])]]
+def _rows(results: Results, models: list[str], measure: str) -> str:
+    rows = [["model", *COLUMNS[measure]]]
     for model in models:
-        row = [f"`{model}`" + (" (held out)" if model in HELD_OUT else "")]
-        for measure in measures:
-            row += _cells(measure, results.get(model, {}).get(measure))
-        rows.append(row)
+        name = f"`{model}`" + (" (held out)" if model in HELD_OUT else "")
+        rows.append([name, *_cells(measure, results.get(model, {}).get(measure))])
     return markdown_table(rows)
+
+
+def _misses_on_three_axes(results: Results) -> str:
+    """Returns a sentence for each measured model that is not right, or not divided."""
+    sentences = []
+    for model, measures in results.items():
+        right = measures.get("right")
+        if right is not None and ("error" in right or not _is_right_and_divided(right)):
+            [verdict] = _cells("right", right)
+            sentences.append(f'`{model}` has the verdict "{verdict}".')
+    return " ".join(sentences)
+
+
+def _cost_of_kernels(results: Results) -> str:
+    """Returns a sentence with the ranges of memory and time, relative to a step without kernels."""
+    measured = [measures["cost"] for measures in results.values() if "cost" in measures]
+    costs = [cost for cost in measured if "error" not in cost]
+    if not costs:
+        return "This was not measured."
+    memory = [cost["with"]["GB"] / cost["without"]["GB"] for cost in costs]
+    time = [cost["with"]["seconds"] / cost["without"]["seconds"] for cost in costs]
+    return (
+        f"In {len(costs)} such models, a step needs {min(memory):.2f} to {max(memory):.2f} × the "
+        f"memory of one without kernels, and {min(time):.2f} to {max(time):.2f} × its time."
+    )
 
 
 def _traffic_on_fsdp(results: Results) -> str:
@@ -180,12 +200,6 @@ def _by_collection(models: list[str]) -> str:
             row.append(", ".join(model.removeprefix(prefix) for model in chosen))
         rows.append(row)
     return markdown_table(rows)
-
-
-def _measured_rows(results: Results, measure: str) -> str:
-    """Returns the table of a `measure` for those models that have a result."""
-    models = [model for model in MODELS if measure in results.get(model, {})]
-    return _rows(results, models, [measure]) if models else "This was not measured."
 
 
 def failures(results: Results) -> str:
