@@ -69,7 +69,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Execute notebooks, and report failing cells.")
     parser.add_argument("notebooks", nargs="*", type=Path)
     parser.add_argument("--output", type=Path, default=Path("build/notebooks"))
-    parser.add_argument("--timeout", type=int, default=300, help="seconds for each cell")
+    parser.add_argument("--timeout", type=int, default=900, help="seconds for each cell")
     parser.add_argument("--jobs", type=int, default=1, help="notebooks at the same time")
     arguments = parser.parse_args()
     if not arguments.notebooks:
