@@ -76,7 +76,8 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          # Three notebooks train on Python's own source, so their numbers depend on its patch.
+          python-version: "3.12.15"
       - run: make setup PYTHON=python EXTRA='torch ray federate lm-eval remote gpu-compiler sweeps wandb docs'
       - run: make ${{ matrix.target }}
       - if: matrix.target == 'notebooks'
