@@ -242,7 +242,7 @@ def _step(
         raise NearMiss(f"no kernel computes in {dtype}", "compute it in bfloat16")
     if result is None:
         raise NearMiss(
-            f"its scores pass another operation ({name}), as for dropout or a second product",
+            f"it has dropout, a second product or another operation on its scores ({name})",
             "keep only a scale, a soft cap and masks in `jnp.where`, if the model allows it",
         )
     if result.kind in ("max", "shift"):
