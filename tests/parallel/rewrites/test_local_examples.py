@@ -100,7 +100,7 @@ def test_only_the_weights_of_a_recurrent_layer_are_gathered_before_a_loop(name):
 
 
 def test_a_scan_over_tokens_gets_a_whole_mask_that_is_made_from_lengths():
-    """As in `optax.ctc_loss`. The compiler for GPUs would gather the mask in every iteration."""
+    """`optax.ctc_loss` scans over such a mask, which XLA for GPUs would gather for each token."""
 
     def padded(x, w):
         mask = jnp.arange(SIZE) < 5
