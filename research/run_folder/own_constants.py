@@ -5,28 +5,16 @@ takes them from the user's function again, so it would undo any change. A consta
 which `is_same` tells, or be changed in place, which a `Watch` tells.
 """
 
-import random
-import sys
-import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from functools import partial
-from types import FunctionType, MethodType, SimpleNamespace
+from types import FunctionType, MethodType
 from typing import NamedTuple
 
 import jax
 import numpy as np
 
-from research.base import Tree
-
-DEPTH = 6
-"""Number of references that are followed from a constant. They may lead to the whole program."""
-
-Parts = dict[Tree, object]
-"""The values in an object, by their keys, positions or names."""
-
-PLAIN = (type(None), bool, int, float, str, bytes)
+from research.parallel.library.objects import DEPTH, PLAIN, Parts, package_of, parts_of
 
 
 def is_plain(value: object) -> bool:
@@ -43,20 +31,6 @@ def is_immutable(value: object) -> bool:
     return type(value).__hash__ not in (None, object.__hash__)
 
 
-def attributes_of(value: object) -> dict[str, object]:
-    """Returns the attributes of an object, including those in slots."""
-    attributes = {}
-    with suppress(AttributeError):  # `getattr` would ask the array in a variable of NNX
-        attributes.update(object.__getattribute__(value, "__dict__"))
-    for kind in type(value).__mro__:
-        slots = vars(kind).get("__slots__", ())
-        for name in [slots] if isinstance(slots, str) else slots:
-            if not name.startswith("__"):
-                with suppress(AttributeError):  # the slot is empty
-                    attributes[name] = object.__getattribute__(value, name)
-    return attributes
-
-
 def is_same(first: object, second: object, depth: int = 2 * DEPTH) -> bool:
     """Returns whether two constants are equal. A loop may create an equal function in each step."""
     if first is second:
@@ -68,8 +42,8 @@ def is_same(first: object, second: object, depth: int = 2 * DEPTH) -> bool:
             return np.array_equal(first, np.asarray(second))
         if first == second or (first != first and second != second):  # NaN differs from itself
             return True
-    parts = _definition(first) or _parts(first)
-    others = _definition(second) or _parts(second)
+    parts = _definition(first) or parts_of(first)
+    others = _definition(second) or parts_of(second)
     if parts is None or others is None or parts.keys() != others.keys():
         return False
     return all(is_same(parts[key], others[key], depth - 1) for key in parts)
@@ -83,38 +57,9 @@ def _definition(value: object) -> Parts | None:
         closure = [cell.cell_contents for cell in value.__closure__ or ()]
         defaults = value.__defaults__, value.__kwdefaults__
         return {"code": value.__code__, "closure": closure, "defaults": defaults}
-    if callable(value) and _package_of(value) == "jaxlib" and hasattr(value, "__wrapped__"):
+    if callable(value) and package_of(value) == "jaxlib" and hasattr(value, "__wrapped__"):
         return {"jitted": value.__wrapped__}
     return None
-
-
-def _package_of(value: object) -> str:
-    return type(value).__module__.partition(".")[0]
-
-
-def _parts(value: object) -> Parts | None:
-    """Returns the values that an object holds, or None if it is opaque."""
-    if isinstance(value, Mapping):
-        return dict(value)
-    if isinstance(value, list | tuple | deque):
-        return dict(enumerate(value))
-    if isinstance(value, set):
-        return dict.fromkeys(value)
-    if isinstance(value, np.ndarray):
-        return {"values": zlib.crc32(value.tobytes())}
-    if isinstance(value, np.random.Generator):
-        return {"state": value.bit_generator.state}
-    if isinstance(value, np.random.RandomState):
-        return {"state": value.get_state()}
-    if isinstance(value, random.Random):
-        return {"state": hash(value.getstate())}
-    if isinstance(value, partial):
-        return {"func": value.func, "args": value.args, "keywords": value.keywords}
-    # A logger, a mesh or a compiled function changes its caches, and stays the same constant.
-    has_caches = _package_of(value) in (*sys.stdlib_module_names, "jax", "jaxlib", "numpy")
-    if isinstance(value, type) or (has_caches and not isinstance(value, SimpleNamespace)):
-        return None
-    return attributes_of(value)
 
 
 class Watch(NamedTuple):
@@ -133,7 +78,7 @@ class Watch(NamedTuple):
 
     def has_changed(self) -> bool:
         """Returns whether the object was changed in place."""
-        parts = _parts(self.value) or {}
+        parts = parts_of(self.value) or {}
         is_container = isinstance(self.value, Mapping | list | deque | set)
         if is_container and len(parts) != len(self.parts):  # a new attribute may be a cache
             return True
@@ -144,7 +89,7 @@ class Watch(NamedTuple):
 
 def watches(name: str, value: object, seen: set[int], depth: int = DEPTH) -> Iterator[Watch]:
     """Yields a watch for each object in a constant that can change, unless its id was `seen`."""
-    if depth == 0 or id(value) in seen or (parts := _parts(value)) is None:
+    if depth == 0 or id(value) in seen or (parts := parts_of(value)) is None:
         return
     if not is_immutable(value):
         seen.add(id(value))

@@ -15,7 +15,7 @@ from research.hosts.group.log import warn_once
 from research.parallel.compiling import excess_traffic
 from research.parallel.gradients import planned
 from research.parallel.gradients import step as passes
-from research.parallel.library import sharded as library
+from research.parallel.library import mesh_step
 from tests.laws.test_growth import BYTES, TOKENS, WEIGHTS, floats, language_model
 
 X = np.ones((512, 16), "float32")
@@ -27,7 +27,7 @@ def warned(monkeypatch, capsys):
     """Yields a reader of the warnings. No step is too small for them, so that tests can run it."""
     warn_once.cache_clear()
     monkeypatch.setattr(planned, "SMALL_STEP", 0)
-    monkeypatch.setattr(library, "SMALL_STEP", 0)
+    monkeypatch.setattr(mesh_step, "SMALL_STEP", 0)
     monkeypatch.setattr(excess_traffic, "FEW_TEMPORARIES", 0)
     monkeypatch.setattr(excess_traffic, "SMALLEST_EXCESS", 0)
     # A cached program would have the lines of an earlier version of this file.

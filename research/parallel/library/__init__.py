@@ -1,8 +1,9 @@
 """`research.shard`, from the outside in.
 
-shard.py           the function, which checks its arguments           settings.py
+shard.py           the function, which checks its arguments           options.py, settings.py
 choice/            the plan for a loss without a mesh
 sharded.py         the object that it returns
+mesh_step.py       the `jit` of a whole step, also for `research.jit`  step_shardings.py, objects.py
 user_loss.py       the user's function, with its weights in a list    trees.py, explicit_axes.py
 placement.py       the sharding of each weight                        frozen_weights.py
 tree_shardings.py  the shardings of other trees, such as an optimizer's state

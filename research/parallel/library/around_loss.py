@@ -58,27 +58,44 @@ def calls_of_loss(step: Jaxpr) -> int:
     return calls
 
 
-def check_nothing_is_lost(before: list[Tree], after: list[Tree], result: Tree) -> None:
-    """Raises UserError if a step has put new arrays into its arguments, and has not returned them.
-    The leaves of the arguments are given `before` and `after` it."""
-    kept = {id(leaf) for leaf in (*before, *jax.tree.leaves(result))}
-    if any(isinstance(leaf, jax.Array) and id(leaf) not in kept for leaf in after):
-        raise UserError(
-            "the function changes its arguments in place, which a `jit` forgets: return "
-            "them, such as a model and an optimizer of NNX, and pass them to the next call"
-        )
+class Variables:
+    """The NNX variables among the arguments of a step, with their arrays before it."""
+
+    def __init__(self, arguments: Tree):
+        nodes = jax.tree.leaves(arguments, is_leaf=_is_variable)
+        self._variables = [*filter(_is_variable, nodes)]
+        self._before = jax.tree.leaves(self._variables)
+
+    def check_nothing_is_lost(self, result: Tree) -> None:
+        """Raises UserError if the step has changed a variable, and has not returned its array."""
+        kept = {id(leaf) for leaf in (*self._before, *jax.tree.leaves(result))}
+        after = jax.tree.leaves(self._variables)
+        if any(isinstance(leaf, jax.Array) and id(leaf) not in kept for leaf in after):
+            raise UserError(
+                "the function changes its arguments in place, which this `jit` forgets: return "
+                "them, or pass the whole NNX model and optimizer to a step of `research.jit`"
+            )
 
 
-def static_positions(function: Callable[..., Tree], options: dict[str, Tree]) -> set[int]:
-    """Returns the positions of the arguments that the `options` of a `jit` make static."""
-    static = jax.tree.leaves([options.get("static_argnums"), options.get("static_argnames")])
-    names = [*inspect.signature(function).parameters] if static else []
-    return {names.index(each) if each in names else each for each in static}
+def _is_variable(node: object) -> bool:
+    return hasattr(type(node), "get_raw_value")
+
+
+def static_positions(function: Callable[..., Tree], options: dict[str, Tree]) -> set[int | str]:
+    """Returns the positions and the names of the arguments that a `jit`'s `options` make static."""
+    static = {*jax.tree.leaves([options.get("static_argnums"), options.get("static_argnames")])}
+    if not static:
+        return static
+    for position, parameter in enumerate(inspect.signature(function).parameters.values()):
+        has_both = parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+        if has_both and not static.isdisjoint([position, parameter.name]):
+            static |= {position, parameter.name}
+    return static
 
 
 def advice_to_donate(
     step: Traced,
-    static: Container[int],
+    static: Container[int | str],
     shardings_of: Callable[[Tree], Tree],
     least_bytes: int = 1,
 ) -> str | None:

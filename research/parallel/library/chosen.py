@@ -30,15 +30,20 @@ from research.parallel.library.trial_step import TrialStep
 
 
 def with_chosen_plan(
-    problem: Problem, devices: Sequence[jax.Device], timed_batch: Tree | None = None
+    problem: Problem,
+    devices: Sequence[jax.Device],
+    timed_batch: Tree | None = None,
+    caller: str = "shard",
 ) -> Sharded:
-    """Returns the loss with the best plan: by the formulas, or by its time on a `timed_batch`."""
+    """Returns the loss with the best plan: by the formulas, or by its time on a `timed_batch`.
+    It prints that plan in the name of the `caller`."""
     choice = Choice(problem, Machine.of(devices))
     devices = devices[: choice.machine.size]
     estimates = {estimate.plan: estimate for estimate in choice.ranking}
 
     def build(plan: Plan) -> Sharded:
-        return with_plan(problem, plan, devices, _limit(choice, estimates[plan]))
+        limit = _limit(choice, estimates[plan], problem.values.remat, caller)
+        return with_plan(problem, plan, devices, limit)
 
     times: Times = {}
     if timed_batch is not None:
@@ -52,7 +57,7 @@ def with_chosen_plan(
         estimate, sharded = next(choice.built(build))
         best = estimate.plan
         reason = choice.reason_for(estimate)
-    log(f"`shard` chose {best} for {choice.machine}: {reason}")
+    log(f"`{caller}` chose {best} for {choice.machine}: {reason}")
     return sharded
 
 
@@ -68,6 +73,7 @@ def with_plan(
         microbatches=plan.microbatches,
         remat=plan.remat,
         is_chosen=True,
+        keeps_results=problem.values.microbatches is None or plan.stage > 1,
     )
     build = partial(Sharded, problem.loss, settings, problem.parameters, problem.batch)
     if plan.stage > 1:  # only a trace shows whether stages accept all operations of the loss
@@ -81,7 +87,9 @@ def with_plan(
     return build(problem.others, limit)
 
 
-def _limit(choice: Choice, first: Estimate) -> Limit | None:
+def _limit(
+    choice: Choice, first: Estimate, remats: Sequence[str | None], caller: str
+) -> Limit | None:
     """Returns the plans among which the compiled step decides, if the memory is known."""
     machine = choice.machine
     if machine.memory_gb is None:
@@ -89,9 +97,18 @@ def _limit(choice: Choice, first: Estimate) -> Limit | None:
 
     def attempts() -> Iterator[Attempt]:
         yield Attempt(first.plan.remat, first.plan.microbatches)
-        for fallback in choice.fallbacks(first):
-            log(f"the compiled step needs more memory, so `shard` tries {fallback.plan}")
-            yield Attempt(fallback.plan.remat, fallback.plan.microbatches)
+        for plan in fallbacks():
+            log(f"the compiled step needs more memory, so `{caller}` tries {plan}")
+            yield Attempt(plan.remat, plan.microbatches)
+
+    def fallbacks() -> Iterator[Plan]:
+        plan = first.plan
+        for estimate in choice.fallbacks(first):
+            plan = estimate.plan
+            yield plan
+        # A later call may allow no microbatches, as BatchNorm does with `train=True`.
+        if plan.remat != "full" and "full" in remats:
+            yield plan._replace(remat="full")
 
     return Limit(machine.memory_gb, attempts, chosen_for=machine.size)
 

@@ -26,7 +26,7 @@ from research.parallel.jaxprs.widening import Widening, is_narrow, wide_array
 from research.parallel.library.differences import distance, first_differing_array, undecided_arrays
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings
-from research.parallel.library.tree_shardings import TreeShardings
+from research.parallel.library.step_shardings import StepShardings
 from research.parallel.library.trees import ARRAYS, names_of, restore_static
 
 Function = Callable[..., Tree]
@@ -71,12 +71,12 @@ class Pair(NamedTuple):
 
 
 class Model(NamedTuple):
-    """The parts of a `Sharded` that a comparison needs."""
+    """The parts of a sharded step that a comparison needs."""
 
     mesh: Mesh
     jit: Callable[..., Function]
     hide_static: Callable[[Tree], Tree]
-    trees: TreeShardings
+    trees: StepShardings
     tolerance: Tolerance
 
 
@@ -233,7 +233,7 @@ def _called(function: Function, model: Model, call: Call) -> Tree:
     return model.hide_static(function(*arguments, **named))
 
 
-def _with_noisy_weights(call: Call, trees: TreeShardings, noise: float) -> Call:
+def _with_noisy_weights(call: Call, trees: StepShardings, noise: float) -> Call:
     """Returns the arguments with relative `noise` on all floats that belong to a weight."""
     random = np.random.default_rng(0)
 

@@ -96,7 +96,8 @@ class _Place(NamedTuple):
 
 def _places(others: Others, fixed_paths: list[Path]) -> list[_Place]:
     """Returns the place of each leaf of the `others`."""
-    places = [_Place(0, path) for path in fixed_paths]
+    places = [_Place("batch", ()) for _ in jax.tree.leaves(others.rest_of_batch)]
+    places += [_Place(0, path) for path in fixed_paths]
     arguments: list[tuple[int | str, Tree]] = [*enumerate(others.positional, start=1)]
     arguments += sorted(others.named.items())  # in the order of a pytree
     for argument, tree in arguments:

@@ -113,7 +113,7 @@ def _without_carries(
 ) -> dict[Var, Leaf]:
     """Returns the `candidates` without arguments that have a row for each example, such as the
     carry of an RNN."""
-    rows = jax.tree.leaves(example.batch)[0].shape[0]
+    rows = example.rows
     models = {leaf.argument for leaf in candidates.values() if rows not in leaf.shape}
     certain = {variable: leaf for variable, leaf in candidates.items() if leaf.argument in models}
     if len(certain) == len(candidates):

@@ -5,11 +5,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-import jax
-import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from research.base import Tree
 from research.base.configuration import check_range, check_type, field_types, multiples_near
 from research.errors import UserError
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, REPEATS_SCORES
@@ -41,6 +38,10 @@ class Settings:
     shard_over_context: bool = False
     is_chosen: bool = False
     """Whether Reigen has chosen the mesh, and so has weighed what it leaves replicated."""
+    keeps_results: bool = False
+    """Whether Reigen has chosen the microbatches, which then may not change any result."""
+    usual_rows: int | None = None
+    """The size of the batch for which the microbatches are meant (None: that of the example)."""
 
     def __post_init__(self) -> None:
         if not callable(self.pipeline.schedule):
@@ -93,27 +94,20 @@ class Settings:
             bfloat16_attention=self.bfloat16_attention,
         )
 
-    def check_batch(self, batch: Tree, replicas: int = 1) -> None:
-        """Raises UserError unless the microbatches and the devices of so many `replicas` divide
-        the `batch`."""
-        sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
-        if len(sizes) != 1 or () in sizes:
-            raise UserError(
-                f"the batch has the shapes {jax.tree.map(jnp.shape, batch)}, but all its arrays "
-                "need the examples first: pass the others as further arguments of the loss, or "
-                "for packed graphs, stack one pack for each device and `jax.vmap` over the packs"
-            )
-        [(size,)] = sizes
+    def cause_of_uneven_parts(self, rows: int, replicas: int = 1) -> str | None:
+        """Returns the cause and the fix if the microbatches and the devices of so many `replicas`
+        do not divide a batch of so many `rows`."""
         divisors = {"replica": replicas}
         divisors |= {axis: self.mesh.shape[axis] for axis in ("data", "fsdp", "expert")}
         divisors["microbatches"] = self.microbatches
         num_parts = math.prod(divisors.values())
-        if size == 0 or size % num_parts:
-            product = " × ".join(f"{name} {count}" for name, count in divisors.items() if count > 1)
-            raise UserError(
-                f"a batch of {size} examples does not divide over {product or 'one device'}: use "
-                f"{multiples_near(size, num_parts)} examples, and mask any padding in the loss"
-            )
+        if rows % num_parts == 0:
+            return None
+        product = " × ".join(f"{name} {count}" for name, count in divisors.items() if count > 1)
+        return (
+            f"a batch of {rows} examples does not divide over {product}, so it is slower and may "
+            f"need more memory: use {multiples_near(rows, num_parts)} examples"
+        )
 
 
 def check_choice(name: str, value: object, choices: list[object]) -> None:

@@ -3,37 +3,23 @@
 import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Literal, cast
+from dataclasses import fields
+from functools import partial
+from typing import Literal
 
 import jax
-import jax.numpy as jnp
 from jax.sharding import Mesh
 
 from research.base import Tree
-from research.base.spelling import spelled_as_arguments
 from research.errors import UserError
-from research.parallel.compiling.memory_budget import LEVELS, Limit
-from research.parallel.jaxprs.surroundings import Attempt
-from research.parallel.library.choice.choosing import Optimizer, Problem
-from research.parallel.library.choice.plans import REMATS, Open
-from research.parallel.library.chosen import with_chosen_plan
-from research.parallel.library.meshes import as_mesh
-from research.parallel.library.settings import Settings, check_choice
+from research.parallel.library.choice.choosing import Optimizer
+from research.parallel.library.options import ANY_ZERO, Example, Options
 from research.parallel.library.sharded import Sharded
 from research.parallel.library.trees import ARRAYS, shapes_of
-from research.parallel.library.user_loss import KEY_NAMES, UserLoss
+from research.parallel.library.user_loss import KEY_NAMES
 from research.parallel.pipelines.orders import Order
-from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.compilation import prepare_process
-from research.parallel.spmd.layout import Axes, zero_stage
-from research.parallel.weight_rules.sharding_rules import ShardingConfig
-
-
-class _Default(int):
-    """A number that the user has not stated."""
-
-
-_ZERO = cast(Literal[3], _Default(3))
+from research.parallel.spmd.layout import Axes
 
 
 def shard(
@@ -44,7 +30,7 @@ def shard(
     mesh: Mapping[str, int] | Mesh | None = None,
     has_aux: bool = False,
     rules: Mapping[str, Axes | str | None] | None = None,
-    zero: Literal[1, 2, 3] = _ZERO,
+    zero: Literal[1, 2, 3] = ANY_ZERO,
     shard_over_context: bool = False,
     microbatches: int | None = None,
     blocks: str | None = None,
@@ -66,7 +52,7 @@ def shard(
     Args:
         loss: a pure function that returns a scalar, or with `has_aux` a scalar and any arrays.
         parameters: any pytree, as arrays or shapes. Its floats get gradients.
-        batch: any pytree of arrays or shapes [examples, ...].
+        batch: any pytree of arrays or shapes [examples, ...]. Later calls may have any size.
         *others: examples of further arguments, such as a state or frozen weights, which are
             sharded like the parameters. A single key can be left out.
         mesh: the sizes of `data`, `fsdp`, `tensor`, `context`, `expert` and `stage`, and of
@@ -109,7 +95,7 @@ def shard(
         parameters and your step on the mesh.
 
     Raises:
-        UserError: if the loss is no scalar, or if the mesh does not fit the batch or the model.
+        UserError: if the loss is no scalar, or if the mesh does not fit the model.
 
     Example:
         >>> import jax.numpy as jnp
@@ -124,70 +110,49 @@ def shard(
         >>> round(float(value), 4), gradients[0].shape
         (0.2628, (16, 16))
     """
-    if memory_gb is not None and remat not in (None, False):
-        raise UserError("memory_gb chooses remat, but both are given: leave one of them out")
-    check_choice("timed", timed, [False, True])
-    if timed and mesh is not None:
-        raise UserError("timed=True chooses the mesh, but one is given: leave one of them out")
-    policy = "full" if remat is True else remat or None
-    check_choice("zero", zero, [1, 2, 3])
+    options = Options(
+        mesh=mesh,
+        rules=rules,
+        zero=zero,
+        shard_over_context=shard_over_context,
+        microbatches=microbatches,
+        blocks=blocks,
+        remat=remat,
+        dtype=dtype,
+        kernels=kernels,
+        bfloat16_attention=bfloat16_attention,
+        schedule=schedule,
+        rounds=rounds,
+        recompute=recompute,
+        skip_idle=skip_idle,
+        independent_examples=independent_examples,
+        memory_gb=memory_gb,
+        optimizer=optimizer,
+        timed=timed,
+    )
     others = others or _key_for(loss)
     # Shapes suffice, and keep no array alive.
-    shapes: tuple[Tree, Tree, Tree] = jax.tree.map(_as_shape, (parameters, batch, others))
+    example = Example(loss, has_aux, *jax.tree.map(_as_shape, (parameters, batch, others)))
+    if example.user_loss().arguments(example.parameters, example.batch, (), {}).rows == 0:
+        raise UserError("the batch is empty: give `shard` one of the usual size")
 
-    def settings_on(built: Mesh) -> Settings:
-        usual = 2 * built.shape["stage"] if built.shape["stage"] > 1 else 1
-        return Settings(
-            mesh=built,
-            rules=ShardingConfig(rules or {}).parsed_rules(),  # type: ignore[arg-type]
-            zero=zero_stage(int(zero), built, shard_over_context),
-            shard_over_context=shard_over_context,
-            microbatches=usual if microbatches is None else microbatches,
-            remat=policy if memory_gb is None else "full",
-            dtype="bfloat16" if dtype is jnp.bfloat16 else dtype,  # type: ignore[arg-type]
-            kernels=kernels,
-            bfloat16_attention=bfloat16_attention,
-            pipeline=PipelineConfig(schedule, rounds, blocks, recompute, skip_idle),  # type: ignore[arg-type]
-            independent_examples=independent_examples,
-            memory_gb=memory_gb,
-        )
-
-    values = Open(
-        zero=Open().zero if zero is _ZERO else [zero],
-        remat=REMATS if remat is None else [policy],
-        microbatches=microbatches,
-        axes={} if kernels else {"context": 1},  # it needs our kernel for attention
-    )
-
-    def problem_on(device: jax.Device) -> Problem:
-        settings = settings_on(as_mesh({}, [device]))
-        return Problem(UserLoss(loss, has_aux, shapes[0]), *shapes, settings, values, optimizer)
-
-    def on_devices(devices: Sequence[jax.Device] | None, timed_batch: Tree = None) -> Sharded:
-        with spelled_as_arguments():
-            if mesh is None:
-                devices = jax.devices() if devices is None else devices
-                sharded = with_chosen_plan(problem_on(devices[0]), devices, timed_batch)
-            else:
-                settings = settings_on(as_mesh(mesh, devices))
-                user_loss = UserLoss(loss, has_aux, shapes[0])
-                sharded = Sharded(user_loss, settings, *shapes, _limit_of(settings))
+    def on_devices(devices: Sequence[jax.Device] | None, real_batch: Tree = None) -> Sharded:
+        sharded = options.sharded(example, devices, real_batch)
         sharded._on_devices = on_devices
-        sharded._problem_on = problem_on
-        has_free_axis = isinstance(mesh, Mapping) and -1 in mesh.values()
-        sharded._takes_all_devices = mesh is None or has_free_axis
+        sharded._problem_on = partial(options.problem, example)
+        sharded._takes_all_devices = options.takes_all_devices
         return sharded
 
     prepare_process()
     return on_devices(None, batch if timed else None)
 
 
-def _limit_of(settings: Settings) -> Limit | None:
-    """Returns the attempts for a stated budget on a stated mesh, which change only the remat."""
-    if settings.memory_gb is None:
-        return None
-    attempts = [Attempt(level, settings.microbatches) for level in LEVELS]
-    return Limit(settings.memory_gb, lambda: attempts)
+def options_of(**stated: Tree) -> Options:
+    """Returns the `stated` options of `shard`, with its defaults for all others."""
+    defaults = inspect.signature(shard).parameters
+    return Options(
+        **{field.name: defaults[field.name].default for field in fields(Options)} | stated
+    )
 
 
 def _as_shape(leaf: Tree) -> Tree:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cached_property, partial, wraps
+from functools import cached_property, partial
 from typing import NamedTuple
 
 import jax
@@ -12,35 +12,29 @@ from jax.stages import Traced
 
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
-from research.errors import RunError, UserError, located
-from research.hosts.group.log import warn, warn_once
+from research.errors import UserError, located
+from research.hosts.group.log import warn_once
 from research.hosts.system.jax_internals import without_devices
-from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_traced
-from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
-from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
-from research.parallel.dimensions.work import work_of
-from research.parallel.gradients.planned import ALONE
+from research.parallel.compiling.checked_programs import Compilation, is_traced
+from research.parallel.compiling.excess_traffic import Needs
+from research.parallel.compiling.memory_budget import Limit
 from research.parallel.gradients.step import Division, guards
 from research.parallel.jaxprs.rewriting import Note, call_rewritten
-from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost
+from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt
 from research.parallel.layer_stacks.find import Repeated
 from research.parallel.library.around_loss import (
-    LARGE_COPY,
-    advice_to_donate,
     calls_of_loss,
-    check_nothing_is_lost,
     entering_loss,
     leaving_loss,
-    static_positions,
 )
 from research.parallel.library.blocks import FoundBlocks, find_blocks
 from research.parallel.library.choice.choosing import Problem
-from research.parallel.library.comparison import Model, Pair, compare_with_one_device, tolerance_of
+from research.parallel.library.comparison import Pair, tolerance_of
 from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.frozen_layers import frozen_layers
 from research.parallel.library.frozen_weights import Leaf, Weights, find_weights, leaves_of
+from research.parallel.library.mesh_step import MeshStep, StepPlan, agrees, report_slow_batch
 from research.parallel.library.meshes import (
-    LocalArguments,
     clash_with_context,
     mesh_context,
     mesh_of_step,
@@ -55,8 +49,16 @@ from research.parallel.library.sharded_loss import (
     ShardedLoss,
 )
 from research.parallel.library.single_examples import on_devices_when_mapped, split_when_mapped
+from research.parallel.library.step_shardings import StepShardings
 from research.parallel.library.tree_shardings import TreeShardings
-from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of
+from research.parallel.library.trees import (
+    EVERYWHERE,
+    Nesting,
+    hide_static,
+    restore_static,
+    shapes_of,
+    with_contents,
+)
 from research.parallel.library.undivided_work import (
     warning_of_idle_context,
     warning_of_undivided_work,
@@ -66,7 +68,6 @@ from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages
 from research.parallel.pipelines.work import Estimate, PieceShare
-from research.parallel.rewrites.matrix_owners import with_owners
 from research.parallel.rewrites.order import agree_on_kernels, types_of_weights
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like
@@ -113,7 +114,8 @@ class Sharded:
 
         # Trace the loss.
         example = shapes_of(loss.arguments(parameters, batch, others, {}))
-        settings.check_batch(example.batch)
+        rows = example.rows
+        self._rows = rows
         jaxpr = loss.jaxpr(example, self.mesh)
         self._tolerance = tolerance_of(jaxpr, settings)
         if loss.explicit_axes:
@@ -124,7 +126,6 @@ class Sharded:
         leaves = leaves_of(shapes_of((loss.hide_static(parameters), *hide_static(others))))
         self._annotated_names = _names_in_annotations(leaves)
         weights = find_weights(loss, example, leaves, jaxpr, settings)
-        rows = jax.tree.leaves(example.batch)[0].shape[0]
         blocks = find_blocks(weights, settings, loss.has_flat_names, rows)
         placement = Placement(weights, blocks, settings)
         shardings = placement.shardings()
@@ -199,6 +200,8 @@ class Sharded:
             remat=settings.remat,
             notes=self.notes,
             independent_examples=settings.independent_examples,
+            usual_rows=settings.usual_rows or self._rows,
+            keeps_results=settings.keeps_results,
         )
 
     def _passes_here(self) -> ShardedLoss:
@@ -267,24 +270,12 @@ class Sharded:
                 self._warned.add(estimate.line)
                 warn_once(estimate.warning)
 
-    def _warn_of_cost(self, static: set[int], step: Traced) -> None:
-        if sum(map(work_of, step.jaxpr.eqns)) < SMALL_STEP:
-            return
-        if self.mesh.size > 1:
-            warn_of_traffic(step.lower().compile(), self._needs(step))
-        if warning := self._warning_of_copies(step, static):
-            warn_once(warning)
-
     def _needs(self, step: Traced) -> Needs:
         """Returns the sizes that decide what a `step` sends."""
         trained = self._trees.shards
         frozen = [*self._trees.by_name.values()][len(trained) :]
         calls = calls_of_loss(step.jaxpr.jaxpr)
         return Needs(self.mesh.shape, trained, frozen, self._last.microbatches, calls)
-
-    def _warning_of_copies(self, step: Traced, static: set[int]) -> str | None:
-        advice = advice_to_donate(step, static, self.shardings, LARGE_COPY)
-        return advice and f"the step holds its old and its new state at once: {advice}"
 
     # The loss -----------------------------------------------------------------------------------
 
@@ -339,7 +330,8 @@ class Sharded:
         if not jax.sharding.get_abstract_mesh().empty:
             return self._run(call, backward)
         # The transformation may be a `vmap` alone, which would run each operation by itself.
-        return self._jitted_run(onto_devices(self._loss.hide_static(call), self.mesh), backward)
+        hidden = with_contents(self._loss.hide_static(call))
+        return self._jitted_run(onto_devices(hidden, self.mesh), backward)
 
     @cached_property
     def _jitted_run(self) -> Callable[[Tree, bool], Outcome]:
@@ -350,12 +342,16 @@ class Sharded:
         # Libraries such as Diffrax compute constants while they are traced, also on a stage.
         with spelled_as_arguments(), located(), use_abstract_mesh(mesh), without_devices():
             weights, batch, others = jax.tree.map(jnp.asarray, self._loss.arguments(*call))
+            arguments = Arguments(weights, batch, others)
+            if arguments.rows == 0:
+                return self._as_written(backward, *arguments)
             if self._is_single_example(batch):
-                return self._of_single_example(Arguments(weights, batch, others), backward)
+                return self._of_single_example(arguments, backward)
             replicas = 1 if "replica" in mesh.manual_axes else mesh.shape["replica"]
             passes = self._passes_here()
             settings = replace(self._settings, microbatches=passes.division.microbatches)
-            settings.check_batch(batch, replicas)
+            if cause := settings.cause_of_uneven_parts(arguments.rows, replicas):
+                report_slow_batch(cause)
             if [w.shape for w in weights] != [w.shape for w in self._trees.stored]:
                 raise UserError(
                     "the parameters have other shapes than those given to `shard`: call `shard` "
@@ -446,7 +442,7 @@ class Sharded:
         def create(*arguments: Tree) -> Tree:
             return call_with_explicit_axes(as_written, arguments, names=[])
 
-        arguments = hide_static(arguments, frozenset({()}))  # any number may be a size
+        arguments = hide_static(arguments, EVERYWHERE)  # any number may be a size
         # NNX creates an annotated variable only on a mesh that has the names of its annotation.
         mesh = with_axes(self.mesh, self._annotated_names)
         arguments = moved(arguments, self.mesh, mesh)
@@ -500,10 +496,8 @@ class Sharded:
     ) -> Callable[..., Tree]:
         """Returns `jax.jit(function, **options)` on the mesh, or without a function a decorator.
 
-        Its results keep their `shardings`, and the matrices of an optimizer such as Muon get
-        owners. It checks the compiled program for collective-permutes that could deadlock, so that
-        idle stages can skip their passes on every mesh. Its first call warns if the program sends
-        far more than the mesh needs, or if `donate_argnums` would save much memory.
+        It is `research.jit` for a step that calls this loss. It places its arguments, and its
+        results keep their `shardings`. It changes no NNX module in place, so return those.
 
         Args:
             function: your step, which calls `value_and_grad` or the loss.
@@ -516,70 +510,21 @@ class Sharded:
         """
         if function is None:
             return partial(self.jit, **options)
-        program = self._program(self._with_sharded_results(function), options)
-        local_arguments = LocalArguments(self.mesh)
-
-        def on_mesh(method: Callable[..., Tree], /, *arguments: Tree, **named: Tree) -> Tree:
-            call = self._loss.hide_static(arguments), self._loss.hide_static(named)
-            arguments, named = onto_devices(call, self.mesh)
-            with spelled_as_arguments(), mesh_context(self.mesh):
-                return method(*arguments, **named)
-
-        @wraps(function)
-        def step(*arguments: Tree, **named: Tree) -> Tree:
-            if OUTERMOST.value.is_reference:
-                return function(*arguments, **named)
-            # A loop that only prints the results, and passes them back, works under any mesh.
-            if clash := clash_with_context(self.mesh):
-                warn_once(clash)
-            local_arguments.check(arguments, named)
-            return restore_static(on_mesh(program, *arguments, **named))
-
-        step.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]
-        step.trace = partial(on_mesh, program.trace)  # type: ignore[attr-defined]
-        step.check = partial(self._check_step, function, options)  # type: ignore[attr-defined]
+        plan = self._step_plan()
+        step = MeshStep(function, options, lambda _: plan, self._loss.hide_static)
         step.sharded = self  # type: ignore[attr-defined]
-        step.options = options  # type: ignore[attr-defined]
         return step
 
-    def _program(
-        self, function: Callable[..., Tree], options: dict[str, Tree]
-    ) -> CheckedProgram | BudgetedProgram:
-        static = static_positions(function, options)
-        warn_of_cost = partial(self._warn_of_cost, static)
-
-        def program_with(attempt: Attempt | None) -> CheckedProgram:
-            budget = None if attempt is None else Budget(self._compilation, attempt)
-            outermost = Outermost(is_guarded=True, budget=budget)
-            return CheckedProgram(self._compilation, function, {**options}, warn_of_cost, outermost)
-
-        if self._limit is None:
-            return program_with(None)
-        fix_for = partial(advice_to_donate, static=static, shardings_of=self.shardings)
-        return BudgetedProgram(self._limit, program_with, fix_for)
-
-    def _with_sharded_results(self, function: Callable[..., Tree]) -> Callable[..., Tree]:
-        """Returns `function` for trees without static leaves, with constraints on its results."""
-
-        def constrained(array: jax.Array, sharding: NamedSharding) -> jax.Array:
-            if sharding is self._trees.unknown:  # XLA chooses, as for per-example outputs
-                return array
-            return jax.lax.with_sharding_constraint(array, sharding)
-
-        def as_written(arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
-            arguments, named = restore_static((arguments, named))
-            before = jax.tree.leaves((arguments, named))
-            result = self._loss.hide_static(function(*arguments, **named))
-            check_nothing_is_lost(before, jax.tree.leaves((arguments, named)), result)
-            return jax.tree.map(constrained, result, self._trees.of(result))
-
-        @wraps(function)
-        def traced(*arguments: Tree, **named: Tree) -> Tree:
-            rewrites = guards(may_map=self.mesh.size > 1, is_finished=OUTERMOST.value.is_guarded)
-            owners = partial(with_owners, self._trees.shards)
-            return call_rewritten(partial(as_written, arguments, named), *rewrites, finish=owners)
-
-        return traced
+    def _step_plan(self) -> StepPlan:
+        """Returns the plan of a step around this loss."""
+        return StepPlan(
+            shardings=StepShardings(self.mesh, [self._trees], self._rows),
+            compilation=self._compilation,
+            tolerance=self._tolerance,
+            limit=self._limit,
+            needs=self._needs,
+            notes=self.notes,
+        )
 
     def check(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> bool:
         """Compares the loss, its further results and its gradients with plain JAX on one device.
@@ -613,30 +558,8 @@ class Sharded:
             return by_name(*self._as_written(True, *arguments))
 
         call = (parameters, batch, *others), named
-        return self._agrees(Pair(on_mesh, plain, call, options={}, updates_state=False))
-
-    def _check_step(
-        self,
-        function: Callable[..., Tree],
-        options: dict[str, Tree],
-        /,
-        *arguments: Tree,
-        **named: Tree,
-    ) -> bool:
-        kept = {name: value for name, value in options.items() if not name.startswith("donate_")}
-        return self._agrees(Pair(function, function, (arguments, named), kept, updates_state=True))
-
-    def _agrees(self, pair: Pair) -> bool:
-        model = Model(self.mesh, self.jit, self._loss.hide_static, self._trees, self._tolerance)
-        verdict = compare_with_one_device(pair, model)
-        mixing = ""
-        if places := [note.place for note in self.notes if note.text == ALONE]:
-            mixing = f", and from {places[0]} on, {ALONE}: use microbatches=1 to compare"
-        if verdict.fault:
-            raise RunError(f"on {describe(self.mesh)}, the {verdict.fault}{mixing}")
-        if verdict.doubt:
-            warn(f"`check` cannot decide on {describe(self.mesh)}, because {verdict.doubt}{mixing}")
-        return verdict.doubt is None
+        pair = Pair(on_mesh, plain, call, options={}, updates_state=False)
+        return agrees(pair, self._step_plan(), self._loss.hide_static)
 
 
 class _Results(NamedTuple):

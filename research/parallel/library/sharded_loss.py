@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from research.base import Tree
+from research.base.configuration import divisors
 from research.parallel.gradients.accumulation import batch_gradient
 from research.parallel.gradients.planned import (
     OfPart,
@@ -38,14 +39,14 @@ from research.parallel.library.frozen_layers import FrozenLayers
 from research.parallel.library.trees import LAYERS, Nesting, abstract_value
 from research.parallel.library.user_loss import Arguments, Others, UserLoss
 from research.parallel.microbatches.phases import Plan
-from research.parallel.microbatches.planning import Request, plan_for
+from research.parallel.microbatches.planning import NoPlan, Request, plan_for
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.order import RewriteSettings, types_of_weights
 from research.parallel.spmd.fsdp import placed_like, whole_parameters
-from research.parallel.spmd.layout import fsdp_axes, num_parts
+from research.parallel.spmd.layout import constrain_only, fsdp_axes, num_parts
 
 NO_BUFFERS = ()
 """The passes also serve runs, whose models have buffers. A user's state is among the `others`."""
@@ -83,6 +84,10 @@ class ShardedLoss:
     """The user's statement about operations that may mix examples. Inside the network, each
     microbatch computes them alone: with a warning for None, and silently for True. False also
     divides those after the network, such as a contrastive loss."""
+    usual_rows: int
+    """The size of the batch for which the microbatches were stated or chosen."""
+    keeps_results: bool
+    """Whether a trace gets microbatches only if they have the results of the whole batch."""
 
     def __call__(
         self, backward: bool, weights: list[jax.Array], batch: Tree, others: Others
@@ -93,9 +98,29 @@ class ShardedLoss:
         arguments of the loss, such as a key, a state or frozen weights.
         """
         batch = jax.tree.map(sharded_as_batch, batch)
+        others = others._replace(rest_of_batch=jax.tree.map(_by_rows, others.rest_of_batch))
         arguments = Arguments(placed_like(weights, self.stored), batch, others)
         divided = replace(self, division=self._division_for(arguments))
-        return divided._run(arguments, backward)
+        return divided._for_batch(arguments.rows)._run(arguments, backward)
+
+    def _for_batch(self, rows: int) -> "ShardedLoss":
+        """Returns the loss with microbatches that divide these `rows`, and fit the usual memory.
+
+        Four devices and four microbatches of 2048 examples have 128 on a device at a time:
+
+            1000 examples    2 microbatches, in which each device has 125
+            1001 examples    11 microbatches of 91, all of which each device may have to hold
+        """
+        devices = num_parts("batch")
+        usual = self.division.microbatches
+        if rows % (devices * usual) == 0 or usual == 1:
+            return self
+        on_device = max(self.usual_rows // (devices * usual), 1)
+        share = rows if rows % devices else rows // devices
+        count = next(count for count in divisors(share) if share // count <= on_device)
+        division = replace(self.division, microbatches=count)
+        # A schedule is made for one number of microbatches.
+        return replace(self, division=division, stages=None, keeps_results=True)
 
     def _division_for(self, arguments: Arguments) -> Division:
         """Returns the division for the dtypes of a call, which may differ from the example's.
@@ -126,6 +151,8 @@ class ShardedLoss:
             return self._at_once(arguments, backward)
         request = self._request(arguments)
         plan = plan_for(request)
+        if isinstance(plan, Plan) and self.keeps_results and plan.alone_from is not None:
+            plan = NoPlan(plan.alone_from)
         if isinstance(plan, Plan):
             return self._in_parts(request, plan, arguments, backward)
 
@@ -148,11 +175,13 @@ class ShardedLoss:
             aux = jax.lax.stop_gradient(aux)
             return loss, (loss, aux)  # the one term, and the report
 
-        num_rows = len(jax.tree.leaves(arguments.batch)[0])
+        examples = arguments.batch
+        if arguments.rows % num_parts("batch"):
+            examples = jax.tree.map(lambda x: constrain_only(x, {0: "batch"}, pads=True), examples)
         frozen = self.frozen_layers(arguments.others)
         # Without a plan, nothing proves that the examples do not mix.
         model = self._summed_function(of_batch, frozen, is_separable=False)
-        batch = with_row_numbers(arguments.batch, num_rows)
+        batch = with_row_numbers(examples, arguments.rows)
         return self._sum(model, arguments.weights, batch, backward, is_separable=False)
 
     def of_example(self, weights: list[jax.Array], batch: Tree, others: Others) -> Outcome:
@@ -206,6 +235,8 @@ class ShardedLoss:
             warn_of_mixing(plan.alone_from)
         frozen = self.frozen_layers(arguments.others)
         is_separable = plan.alone_from is None  # no layer mixes the examples of a microbatch
+        if arguments.rows % request.devices:  # a device then has no examples of its own
+            is_separable = False
 
         def add_up(of_part: OfPart, batch: Batch, backward: bool) -> Outcome:
             model = self._summed_function(of_part, frozen, is_separable)
@@ -273,6 +304,11 @@ class ShardedLoss:
         )
         stacked = placed_like(summed.gradients, division.shards)
         return Outcome(summed.report, _as_list(self.nesting, stacked, weights))
+
+
+def _by_rows(array: jax.Array) -> jax.Array:
+    """Splits a further set of examples, such as the boundary points of a physics-informed loss."""
+    return sharded_as_batch(array) if array.ndim > 1 else array
 
 
 def _as_list(nesting: Nesting, stacked: Tree, weights: list[jax.Array]) -> list[jax.Array]:

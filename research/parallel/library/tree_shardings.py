@@ -78,6 +78,10 @@ class TreeShardings:
 
         return jax.tree.map(like_a_weight, shapes, shardings)
 
+    def trains(self, path: Path, shape: Shape) -> bool:
+        """Returns whether an array at this `path` has the name and shape of a trained weight."""
+        return known_end(path, shape, self._shard_at) is not None
+
     def _hides_paths(self, shapes: Tree, shardings: Tree) -> bool:
         """Returns whether a tree has the shapes of all weights, but not under their paths. The
         state of `jax.example_libraries.optimizers` is a flat list, for example."""
@@ -111,7 +115,7 @@ class TreeShardings:
         """Returns the arrays of `tree` on their devices. It must have no static leaves."""
         shardings = self.of(tree)
         self._warn_of_unknown_matrix(tree, shardings)
-        return jax.tree.map(_on_devices, tree, shardings)
+        return jax.tree.map(on_devices, tree, shardings)
 
     def _warn_of_unknown_matrix(self, tree: Tree, shardings: Tree) -> None:
         if all(weight.sharding.is_fully_replicated for weight in self._stored_at.values()):
@@ -156,7 +160,8 @@ class TreeShardings:
         return without_fsdp(stored) if self._zero < 3 else stored
 
 
-def _on_devices(leaf: Tree, sharding: NamedSharding) -> jax.Array:
+def on_devices(leaf: Tree, sharding: NamedSharding) -> jax.Array:
+    """Returns `leaf` with this `sharding`. All processes must have the same values."""
     if isinstance(leaf, jax.core.Tracer):
         # Inside a loop over replicas, the mesh has a manual axis, and a spec refers to that mesh.
         has_mesh = not jax.sharding.get_abstract_mesh().empty

@@ -1,6 +1,6 @@
 """A user's trees: their static leaves, their paths, and how stages and scans get their layers."""
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from operator import getitem
@@ -13,14 +13,37 @@ from research.base import Tree
 from research.parallel.layer_stacks.find import Repeated
 from research.parallel.layer_stacks.paths import Path, ends_of, nested
 from research.parallel.layer_stacks.stacks import Stack, is_below
+from research.parallel.library.objects import contents_of
 
 ARRAYS = jax.Array | jax.ShapeDtypeStruct | np.ndarray | np.generic
+EVERYWHERE: frozenset[Path] = frozenset({()})
+"""The `static_paths` with which `hide_static` hides all numbers."""
 
 
 @jax.tree_util.register_static
 @dataclass(frozen=True)
 class _Static:
     value: object
+    contents: Hashable = ()
+    """All else that tells two programs apart, such as the fields of the `value` at a call."""
+
+
+def as_static(value: object) -> Tree:
+    """Returns a tree without leaves that JAX compares as it does a static argument."""
+    return _Static(value, contents=type(value))
+
+
+def with_contents(tree: Tree) -> Tree:
+    """Returns a `tree` from `hide_static` that JAX traces again if a static object changes."""
+
+    def with_fields(node: Tree) -> Tree:
+        return _Static(node.value, contents_of(node.value)) if _is_static(node) else node
+
+    return jax.tree.map(with_fields, tree, is_leaf=_is_static)
+
+
+def _is_static(node: object) -> bool:
+    return isinstance(node, _Static)
 
 
 def hide_static(tree: Tree, static_paths: frozenset[Path] = frozenset()) -> Tree:
@@ -42,11 +65,11 @@ def restore_static(tree: Tree, as_none: bool = False) -> Tree:
     """Inverts `hide_static`, or puts None in the place of the static leaves."""
 
     def restore(node: Tree) -> Tree:
-        if not isinstance(node, _Static):
+        if not _is_static(node):
             return node
         return None if as_none else node.value
 
-    return jax.tree.map(restore, tree, is_leaf=lambda node: isinstance(node, _Static))
+    return jax.tree.map(restore, tree, is_leaf=_is_static)
 
 
 def names_of(path: Path) -> Path:

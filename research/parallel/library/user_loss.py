@@ -4,6 +4,7 @@ loss(parameters, batch, *others, **named)      as the user calls it, with any py
 loss(weights, batch, others) -> (scalar, aux)  `weights` is the list of arrays with gradients
 """
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import compress
@@ -38,6 +39,8 @@ class Others(NamedTuple):
 
     structure: Tree
     """The treedef of the parameters."""
+    rest_of_batch: Tree
+    """The batch with None for its examples, if it also has arrays of other sizes. Else None."""
     fixed: list[Tree]
     """The arrays among the parameters that get no gradient, such as integers."""
     positional: tuple[Tree, ...]
@@ -50,6 +53,17 @@ class Arguments(NamedTuple):
     weights: list[Tree]
     batch: Tree
     others: Others
+
+    @property
+    def rows(self) -> int:
+        """The number of examples. Raises UserError if no array of the batch has any."""
+        shapes = [jnp.shape(leaf) for leaf in jax.tree.leaves(self.batch)]
+        if not shapes or not shapes[0]:
+            raise UserError(
+                f"the batch has the shapes {shapes}, but needs an array with the examples first: "
+                "pass your data after the parameters, and all else as further arguments"
+            )
+        return shapes[0][0]
 
 
 class UserLoss:
@@ -89,8 +103,9 @@ class UserLoss:
                 f"{len(self.is_weight)}: call `shard` again for another model"
             )
         fixed = [*compress(arrays, self._is_fixed)]
-        others = Others(structure, fixed, tuple(positional), dict(named))
-        return Arguments([*compress(arrays, self.is_weight)], batch, hide_static(others))
+        examples, rest = _examples_and_rest(batch)
+        others = Others(structure, rest, fixed, tuple(positional), dict(named))
+        return Arguments([*compress(arrays, self.is_weight)], examples, hide_static(others))
 
     def like_parameters(self, weights: Sequence[Tree]) -> Tree:
         """Returns a value for each weight in the tree of the parameters, and None for the rest."""
@@ -115,6 +130,8 @@ class UserLoss:
         self, weights: list[jax.Array], batch: Tree, others: Others
     ) -> tuple[jax.Array, Tree]:
         others = restore_static(others)
+        if others.rest_of_batch is not None:
+            batch = _whole_batch(batch, others.rest_of_batch)
         # The scope tells later passes which equations the user has written.
         with jax.named_scope(OWN_MODULE), user_constraints():
             arrays = self._joined(weights, others.fixed)
@@ -154,6 +171,38 @@ class UserLoss:
         with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
             program = make_jaxpr(scalar)(*shapes)
             return with_scanned_stacks(program, program.jaxpr.invars).jaxpr
+
+
+def _examples_and_rest(batch: Tree) -> tuple[Tree, Tree]:
+    """Returns the arrays of a `batch` that the passes divide, and its other leaves or None.
+
+    The first size with the most entries counts the examples. A physics-informed loss may get:
+
+        (inside[512, 3], boundary[384, 3], 0.1)    ->    (inside, None, None), (None, boundary, 0.1)
+    """
+
+    def first_size(leaf: Tree) -> int | None:
+        return leaf.shape[0] if isinstance(leaf, ARRAYS) and leaf.shape else None
+
+    entries = Counter[int | None]()
+    for leaf in jax.tree.leaves(batch):
+        size = first_size(leaf)
+        entries[size] += -1 if size is None else leaf.size
+    if len(entries) < 2:
+        return batch, None
+    [(rows, _)] = entries.most_common(1)
+    examples = jax.tree.map(lambda leaf: leaf if first_size(leaf) == rows else None, batch)
+    rest = jax.tree.map(lambda leaf: None if first_size(leaf) == rows else leaf, batch)
+    return examples, rest
+
+
+def _whole_batch(examples: Tree, rest: Tree) -> Tree:
+    """Inverts `_examples_and_rest`."""
+
+    def either(example: Tree, other: Tree) -> Tree:
+        return other if example is None else example
+
+    return jax.tree.map(either, examples, rest, is_leaf=lambda node: node is None)
 
 
 def _warn_of_lost_changes(arguments: tuple[Tree, ...], before: list[Tree], result: Tree) -> None:

@@ -20,7 +20,6 @@ from research.hosts.system.hardware import GPUS, Hardware
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.jaxprs.rewriting import warnings_of
-from research.parallel.library.around_loss import static_positions
 from research.parallel.library.sharded import Sharded
 from research.parallel.library.trees import ARRAYS, restore_static
 from research.parallel.spmd.compilation import compile_program
@@ -116,7 +115,7 @@ def inspect_sharded(
     inspection, program, sent = read_step(compiled, sharded.mesh, weights, *parts, hardware)
     traced = step.trace(*restore_static(arguments))
     slow += excess_traffic(program, sharded._needs(traced))
-    if warning := sharded._warning_of_copies(traced, static_positions(step, step.options)):
+    if warning := step.warning_of_copies(sharded._step_plan(), traced):
         slow.append(warning)
 
     rows = _rows_of_batch(sharded, others)

@@ -84,7 +84,7 @@ class Choice:
         self._example = shapes_of(
             loss.arguments(problem.parameters, problem.batch, problem.others, {})
         )
-        settings.check_batch(self._example.batch)
+        self._values = problem.values
         leaves = leaves_of(
             shapes_of((loss.hide_static(problem.parameters), *hide_static(problem.others)))
         )
@@ -105,7 +105,7 @@ class Choice:
     def _counts(self, rounds: bool) -> Counts:
         return Counts(
             self._weights,
-            rows=jax.tree.leaves(self._example.batch)[0].shape[0],
+            rows=self._example.rows,
             has_flat_names=self._problem.loss.has_flat_names,
             rounds=rounds,
             fuses=self._problem.settings.kernels and not self._hardware.is_cpu,
@@ -113,7 +113,7 @@ class Choice:
 
     def _ranked(self) -> list[Estimate]:
         """The proof takes seconds, so it runs only if a plan with microbatches would win."""
-        plans = [*plans_for(self.counts, self.machine.size, self._problem.values)]
+        plans = [*plans_for(self.counts, self.machine.size, self._values)]
         formulas = partial(Formulas, self.counts, self._hardware, self._state_factor)
         ranking = formulas().ranked(plans)
         best = next(filter(self._fits, ranking), ranking[0])
@@ -152,10 +152,13 @@ class Choice:
         if stated := " × ".join(f"{axis} {n}" for axis, n in values.axes.items() if n > 1):
             cause += f" beside {stated}"
             fix = f"state other axes, or {fix}"
-        if not (usable and machine.may_idle):
+        if usable and machine.may_idle and not values.needs_all_devices:
+            warn_once(f"only {usable} devices work, because {cause}: {fix}")
+            return usable
+        if not values.may_be_uneven:
             raise UserError(f"{cause}: {fix}, and mask any padding in the loss")
-        warn_once(f"only {usable} devices work, because {cause}: {fix}")
-        return usable
+        self._values = values._replace(rows=math.lcm(rows, count * (values.microbatches or 1)))
+        return count
 
     def _check_state(self) -> None:
         memory_gb = self.machine.memory_gb
@@ -302,6 +305,8 @@ class Choice:
         """The proof follows single examples, so it holds for any number of microbatches."""
         settings = self._problem.settings
         if settings.independent_examples is False:
+            return _Parts(are_exact=False)
+        if self.counts.rows < 2:
             return _Parts(are_exact=False)
         count = divisors(self.counts.rows)[1]
         # Layers after the parts are exact, but not once remat or stages make blocks of them.

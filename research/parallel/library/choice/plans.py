@@ -74,6 +74,10 @@ class Open(NamedTuple):
     """The stated sizes of mesh axes."""
     rows: int | None = None
     """The number that a plan must divide, if the batches have several sizes."""
+    may_be_uneven: bool = False
+    """Whether the devices may get unequal shares of the batch, if no plan divides it."""
+    needs_all_devices: bool = False
+    """Whether no device may idle, because the arrays lie on all of them already."""
 
 
 def plans_for(counts: Counts, devices: int, values: Open) -> Iterator[Plan]:

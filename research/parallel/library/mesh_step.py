@@ -1,0 +1,352 @@
+"""`jax.jit` for a user's whole step on a mesh. `research.jit` and `Sharded.jit` both return it.
+
+A call hides its static leaves, asks for its plan, places its arrays, and runs the plan's program.
+That program has the guards and the owners of matrices, and is checked for deadlocks and memory.
+"""
+
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from functools import cache, partial, update_wrapper, wraps
+from types import MethodType
+from typing import NamedTuple
+
+import jax
+from jax.sharding import Mesh, NamedSharding
+from jax.stages import Lowered, Traced
+from jax.tree_util import PyTreeDef
+
+from research.base import Tree
+from research.base.scoped import Scoped
+from research.base.spelling import spelled_as_arguments
+from research.errors import RunError
+from research.hosts.group.log import warn, warn_once
+from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_inner
+from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
+from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
+from research.parallel.dimensions.work import work_of
+from research.parallel.gradients.planned import ALONE
+from research.parallel.gradients.step import guards
+from research.parallel.jaxprs.rewriting import Note, call_rewritten
+from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost
+from research.parallel.library.around_loss import (
+    LARGE_COPY,
+    Variables,
+    advice_to_donate,
+    static_positions,
+)
+from research.parallel.library.comparison import (
+    Call,
+    Function,
+    Model,
+    Pair,
+    Tolerance,
+    compare_with_one_device,
+)
+from research.parallel.library.meshes import (
+    LocalArguments,
+    clash_with_context,
+    mesh_context,
+    onto_devices,
+)
+from research.parallel.library.step_shardings import Form, StepShardings
+from research.parallel.library.trees import ARRAYS, as_static, restore_static, with_contents
+from research.parallel.rewrites.matrix_owners import with_owners
+from research.parallel.spmd.mesh import describe
+
+SLOW_CALLS = 4
+"""Number of calls with a slow size of the batch from which a step may warn."""
+SLOW_SHARE = 0.25
+"""Share of all calls that they must exceed. The short last batch of each epoch stays below it."""
+MANY_PROGRAMS = 8
+"""Number of programs for the same shapes from which a step warns of its static values."""
+
+Hide = Callable[[Tree], Tree]
+"""Returns an argument or a result without its static leaves."""
+
+
+class Signature(NamedTuple):
+    """All that tells the programs of a step apart."""
+
+    structure: PyTreeDef
+    """The tree of the positional and the named arguments, with their static values."""
+    forms: tuple[Form, ...]
+
+
+class Flat(NamedTuple):
+    """The arguments of a call as a list."""
+
+    signature: Signature
+    leaves: list[Tree]
+
+    @classmethod
+    def of(cls, call: Call) -> "Flat":
+        leaves, structure = jax.tree.flatten(call)
+        return cls(Signature(structure, tuple(map(Form.of, leaves))), leaves)
+
+    def call(self, leaves: Sequence[Tree] | None = None) -> Call:
+        """Returns the arguments, or a call of their structure with other `leaves`."""
+        return self.signature.structure.unflatten(self.leaves if leaves is None else leaves)
+
+
+def _as_it_is(function: Callable[[Call], Tree], call: Call) -> Tree:
+    return function(call)
+
+
+@dataclass(frozen=True, eq=False)
+class StepPlan:
+    """How a step runs on its mesh. With several losses, the settings are those of the largest."""
+
+    shardings: StepShardings
+    compilation: Compilation
+    tolerance: Tolerance
+    limit: Limit | None = None
+    needs: Callable[[Traced], Needs] | None = None
+    """Returns the sizes that decide what the traced step has to send."""
+    notes: list[Note] = field(default_factory=list)
+    trace: Callable[[Callable[[Call], Tree], Call], Tree] = _as_it_is
+    """`trace(function, call)` runs the user's code, in whatever context the plan needs."""
+
+    @property
+    def mesh(self) -> Mesh:
+        return self.shardings.mesh
+
+
+class _Findings(NamedTuple):
+    """The list in which a loss tells its step why the traced batch is slow."""
+
+    slow_batches: list[str] | None = None
+
+
+_FINDINGS = Scoped(_Findings())
+
+
+def report_slow_batch(cause: str) -> None:
+    """Tells the step that is being traced. It warns if calls with these shapes keep coming."""
+    if (causes := _FINDINGS.now.slow_batches) is not None:
+        causes.append(cause)
+
+
+class _Prepared(NamedTuple):
+    """What a step keeps for the calls of one signature."""
+
+    plan: StepPlan
+    program: CheckedProgram | BudgetedProgram
+    targets: list[NamedSharding | None]
+    """The sharding of each argument's leaves."""
+
+
+class MeshStep:
+    """A `function` that runs by the plan that `plan_for` gives for its arguments."""
+
+    def __init__(
+        self,
+        function: Function,
+        options: dict[str, Tree],
+        plan_for: Callable[[Flat], StepPlan],
+        hide: Hide,
+    ):
+        """The `options` are those of `jax.jit`."""
+        update_wrapper(self, function, updated=())
+        self.options = options
+        self._function = function
+        self._plan_for = plan_for
+        self._hide = hide
+        self._static = static_positions(function, options)
+        self._program_of = cache(self._program)
+        self._local_arguments = cache(LocalArguments)
+        self._known: dict[Signature, _Prepared] = {}
+        self._slow_batches: dict[Hashable, str] = {}
+        self._num_calls = 0
+        self._num_slow_calls = 0
+
+    def __get__(self, instance: object, owner: type | None = None) -> Function:
+        """Makes the step a method, if it is defined in a class."""
+        return self if instance is None else MethodType(self, instance)
+
+    def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
+        if OUTERMOST.value.is_reference:
+            return self._function(*arguments, **named)
+        flat = self.flat(arguments, named)
+        plan, program, targets = self._prepared(flat)
+        # A loop that only prints the results, and passes them back, works under any mesh.
+        if clash := clash_with_context(plan.mesh):
+            warn_once(clash)
+        if is_inner(flat.leaves):
+            call = onto_devices(flat.call(), plan.mesh)
+        else:
+            self._local_arguments(plan.mesh).check(*flat.call())
+            call = flat.call([*map(plan.shardings.place, flat.leaves, targets)])
+        result = _on_mesh(plan.mesh, program, call)
+        self._count(flat.signature)
+        return restore_static(result)
+
+    def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
+        """Returns the program that a call with these arrays or shapes runs, as in `jax.jit`."""
+        prepared, call = self._abstract(arguments, named)
+        return _on_mesh(prepared.plan.mesh, prepared.program.lower, call)
+
+    def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
+        """Returns the same program before it is lowered."""
+        prepared, call = self._abstract(arguments, named)
+        return _on_mesh(prepared.plan.mesh, prepared.program.trace, call)
+
+    def check(self, /, *arguments: Tree, **named: Tree) -> bool:
+        """Compares all results with those of plain JAX on one device, and donates no argument."""
+        kept = {name: each for name, each in self.options.items() if not name.startswith("donate_")}
+        call = self.flat(arguments, named)
+        pair = Pair(self._function, self._function, (arguments, named), kept, updates_state=True)
+        return agrees(pair, self._plan_for(call), self._hide)
+
+    # The arguments ------------------------------------------------------------------------------
+
+    def flat(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Flat:
+        """Returns the arrays of a call. Its static values are in the signature."""
+        static = self._static
+
+        def hidden(argument: Tree, *places: int | str) -> Tree:
+            if not static.isdisjoint(places):
+                return as_static(argument)
+            kinds = {*map(type, jax.tree.leaves(argument))}
+            if all(issubclass(kind, ARRAYS) for kind in kinds):  # this saves most of the time
+                return argument
+            return with_contents(self._hide(argument))
+
+        count = len(arguments)
+        positional = tuple(hidden(each, n, n - count) for n, each in enumerate(arguments))
+        return Flat.of((positional, {name: hidden(each, name) for name, each in named.items()}))
+
+    def _prepared(self, flat: Flat) -> _Prepared:
+        plan = self._plan_for(flat)
+        prepared = self._known.get(flat.signature)
+        if prepared is None or prepared.plan is not plan:
+            arguments, named = flat.call()
+            trees = [*arguments, *(named[name] for name in sorted(named))]
+            targets = [target for tree in trees for target in plan.shardings.targets(tree)]
+            prepared = _Prepared(plan, self._program_of(plan), targets)
+            self._known[flat.signature] = prepared
+            self._warn_of_many_programs(flat.signature)
+        return prepared
+
+    def _abstract(
+        self, arguments: tuple[Tree, ...], named: dict[str, Tree]
+    ) -> tuple[_Prepared, Call]:
+        flat = self.flat(arguments, named)
+        prepared = self._prepared(flat)
+        if is_inner(flat.leaves):
+            return prepared, onto_devices(flat.call(), prepared.plan.mesh)
+        place = prepared.plan.shardings.place_shape
+        return prepared, flat.call([*map(place, flat.leaves, prepared.targets)])
+
+    def _warn_of_many_programs(self, signature: Signature) -> None:
+        if sum(known.forms == signature.forms for known in self._known) == MANY_PROGRAMS:
+            warn_once(
+                f"`{getattr(self, '__name__', 'the step')}` has compiled {MANY_PROGRAMS} times for "
+                "the same shapes, because a static value or a field of an object changes: pass "
+                "what changes as an array, or name an unread object in `static_argnums`"
+            )
+
+    def _count(self, signature: Signature) -> None:
+        """Warns if a size of the batch that the plan does not divide is no exception."""
+        self._num_calls += 1
+        cause = self._slow_batches.get(signature.forms) if self._slow_batches else None
+        if cause is None:
+            return
+        self._num_slow_calls += 1
+        if self._num_slow_calls >= max(SLOW_CALLS, SLOW_SHARE * self._num_calls + 1):
+            self._slow_batches.clear()
+            warn_once(cause)
+
+    # The program --------------------------------------------------------------------------------
+
+    def _program(self, plan: StepPlan) -> CheckedProgram | BudgetedProgram:
+        function = self._with_sharded_results(plan)
+        warn_of_cost = partial(self._warn_of_cost, plan)
+
+        def program_with(attempt: Attempt | None) -> CheckedProgram:
+            budget = None if attempt is None else Budget(plan.compilation, attempt)
+            outermost = Outermost(is_guarded=True, budget=budget)
+            options = {**self.options}
+            return CheckedProgram(plan.compilation, function, options, warn_of_cost, outermost)
+
+        if plan.limit is None:
+            return program_with(None)
+        fix_for = partial(advice_to_donate, static=self._static, shardings_of=plan.shardings.of)
+        return BudgetedProgram(plan.limit, program_with, fix_for)
+
+    def as_written(self, call: Call) -> Tree:
+        """Returns the result of the user's function, for trees without static leaves."""
+        arguments, named = restore_static(call)
+        variables = Variables((arguments, named))
+        result = self._hide(self._function(*arguments, **named))
+        variables.check_nothing_is_lost(result)
+        return result
+
+    def _with_sharded_results(self, plan: StepPlan) -> Function:
+        """Returns the function that JAX traces: guarded, and with constraints on its results."""
+        shardings = plan.shardings
+        shards = [shard for loss in shardings.losses for shard in loss.shards]
+
+        def constrained(call: Call) -> Tree:
+            result = plan.trace(self.as_written, call)
+            leaves, structure = jax.tree.flatten(result)
+            return structure.unflatten(map(_constrained, leaves, shardings.targets(result)))
+
+        @wraps(self._function)
+        def traced(*arguments: Tree, **named: Tree) -> Tree:
+            call = arguments, named
+            rewrites = guards(may_map=plan.mesh.size > 1, is_finished=OUTERMOST.value.is_guarded)
+            owners = partial(with_owners, shards)
+            causes: list[str] = []
+            with _FINDINGS.changed(slow_batches=causes):
+                result = call_rewritten(partial(constrained, call), *rewrites, finish=owners)
+            if causes:
+                self._slow_batches[Flat.of(call).signature.forms] = causes[0]
+            return result
+
+        return traced
+
+    def _warn_of_cost(self, plan: StepPlan, step: Traced) -> None:
+        if sum(map(work_of, step.jaxpr.eqns)) < SMALL_STEP or plan.needs is None:
+            return
+        if plan.mesh.size > 1:
+            warn_of_traffic(step.lower().compile(), plan.needs(step))
+        if warning := self.warning_of_copies(plan, step):
+            warn_once(warning)
+
+    def warning_of_copies(self, plan: StepPlan, step: Traced) -> str | None:
+        """Returns a warning if `donate_argnums` would save the traced `step` much memory."""
+        advice = advice_to_donate(step, self._static, plan.shardings.of, LARGE_COPY)
+        return advice and f"the step holds its old and its new state at once: {advice}"
+
+
+def _on_mesh(mesh: Mesh, method: Function, call: Call) -> Tree:
+    arguments, named = call
+    with spelled_as_arguments(), mesh_context(mesh):
+        return method(*arguments, **named)
+
+
+def _constrained(array: jax.Array, sharding: NamedSharding | None) -> jax.Array:
+    if sharding is None:  # XLA chooses, as for per-example outputs
+        return array
+    return jax.lax.with_sharding_constraint(array, sharding)
+
+
+def agrees(pair: Pair, plan: StepPlan, hide: Hide) -> bool:
+    """Returns whether a `pair` has the same results by this `plan` and on one device.
+
+    Raises RunError with the first array that differs. Warns if it cannot decide.
+    """
+
+    def jit(function: Function, **options: Tree) -> Function:
+        return MeshStep(function, options, lambda _: plan, hide)
+
+    model = Model(plan.mesh, jit, hide, plan.shardings, plan.tolerance)
+    verdict = compare_with_one_device(pair, model)
+    mixing = ""
+    if places := [note.place for note in plan.notes if note.text == ALONE]:
+        mixing = f", and from {places[0]} on, {ALONE}: use microbatches=1 to compare"
+    if verdict.fault:
+        raise RunError(f"on {describe(plan.mesh)}, the {verdict.fault}{mixing}")
+    if verdict.doubt:
+        warn(f"`check` cannot decide on {describe(plan.mesh)}, because {verdict.doubt}{mixing}")
+    return verdict.doubt is None

@@ -1,0 +1,139 @@
+"""Reads the contents of Python objects that are no pytrees, such as an object with settings.
+
+A trace copies their fields into the program. So the program is valid only as long as these stay:
+
+    contents_of(settings)    ->    (Field(("beta",), float, 0.0),)
+    settings.beta = 1.0
+    contents_of(settings)    ->    (Field(("beta",), float, 1.0),)
+"""
+
+import random
+import sys
+import zlib
+from collections import deque
+from collections.abc import Hashable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from types import MethodType, SimpleNamespace
+from typing import NamedTuple
+
+import numpy as np
+
+from research.base import Tree
+
+DEPTH = 6
+"""Number of references that are followed from an object. They may lead to the whole program."""
+LARGE_ARRAY = 2**20
+"""Bytes from which a NumPy array counts by its identity, because each step would read all of it."""
+
+Parts = dict[Tree, object]
+"""The values in an object, by their keys, positions or names."""
+
+PLAIN = (type(None), bool, int, float, str, bytes)
+LIBRARIES = {*sys.stdlib_module_names, "jax", "jaxlib", "numpy"}
+"""The packages whose objects are opaque."""
+
+
+def attributes_of(value: object) -> dict[str, object]:
+    """Returns the attributes of an object, including those in slots."""
+    attributes = {}
+    with suppress(AttributeError):  # `getattr` would ask the array in a variable of NNX
+        attributes.update(object.__getattribute__(value, "__dict__"))
+    for kind in type(value).__mro__:
+        slots = vars(kind).get("__slots__", ())
+        for name in [slots] if isinstance(slots, str) else slots:
+            if not name.startswith("__"):
+                with suppress(AttributeError):  # the slot is empty
+                    attributes[name] = object.__getattribute__(value, name)
+    return attributes
+
+
+def package_of(value: object) -> str:
+    """Returns the package that defines the class of a `value`."""
+    return type(value).__module__.partition(".")[0]
+
+
+def parts_of(value: object) -> Parts | None:
+    """Returns the values that an object holds, or None if it is opaque."""
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, list | tuple | deque):
+        return dict(enumerate(value))
+    if isinstance(value, set):
+        return dict.fromkeys(value)
+    if isinstance(value, np.ndarray):
+        return {"values": zlib.crc32(value.tobytes())}
+    if isinstance(value, np.random.Generator):
+        return {"state": value.bit_generator.state}
+    if isinstance(value, np.random.RandomState):
+        return {"state": value.get_state()}
+    if isinstance(value, random.Random):
+        return {"state": hash(value.getstate())}
+    if isinstance(value, partial):
+        return {"func": value.func, "args": value.args, "keywords": value.keywords}
+    # A logger, a mesh or a compiled function changes its caches, and stays the same constant.
+    has_caches = package_of(value) in LIBRARIES
+    if isinstance(value, type) or (has_caches and not isinstance(value, SimpleNamespace)):
+        return None
+    return attributes_of(value)
+
+
+class Field(NamedTuple):
+    """A value within an object."""
+
+    path: tuple[Hashable, ...]
+    kind: type
+    """Its type, since 1, 1.0 and True are equal for Python, but not for JAX."""
+    value: Hashable
+
+
+class _Identity:
+    """Compares an object by its identity. It keeps the object alive, so no other gets its `id`."""
+
+    def __init__(self, value: object):
+        self._value = value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Identity) and other._value is self._value
+
+    def __hash__(self) -> int:
+        return id(self._value)
+
+
+def contents_of(value: object) -> tuple[Field, ...]:
+    """Returns the present fields of an object, and those of the objects that it holds."""
+    return tuple(_fields(value, path=(), seen=set()))
+
+
+def _fields(value: object, path: tuple[Hashable, ...], seen: set[int]) -> Iterator[Field]:
+    if type(value) in PLAIN or isinstance(value, complex | np.number | np.bool_):
+        yield Field(path, type(value), value)
+        return
+    is_large = isinstance(value, np.ndarray) and value.nbytes > LARGE_ARRAY
+    is_followed = len(path) < DEPTH and id(value) not in seen and not is_large
+    parts = _readable_parts(value) if is_followed else None
+    if parts is None:
+        if path:  # the caller compares the outermost object itself
+            yield Field(path, type(value), _Identity(value))
+        return
+    seen.add(id(value))
+    for key, part in parts.items():
+        yield from _fields(part, (*path, key), seen)
+
+
+def _readable_parts(value: object) -> Parts | None:
+    """Returns `parts_of` an object, and the values that it reads from its class."""
+    if isinstance(value, MethodType):
+        return {"self": value.__self__}
+    classes = value.__mro__ if isinstance(value, type) else type(value).__mro__
+    of_classes = {
+        name: attribute
+        for kind in reversed(classes)
+        if kind.__module__.partition(".")[0] not in LIBRARIES
+        for name, attribute in vars(kind).items()
+        if not name.startswith("_") and not hasattr(attribute, "__get__")
+    }
+    parts = parts_of(value)
+    if parts is None and not of_classes:
+        return None
+    return of_classes | (parts or {})
