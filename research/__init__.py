@@ -90,6 +90,8 @@ if TYPE_CHECKING:
     from research.hosts.system.cpu import create_virtual_devices
     from research.models.wrapping.modes import with_modes
     from research.parallel.library.shard import shard
+    from research.parallel.steps.gradient import grad, value_and_grad
+    from research.parallel.steps.jit import jit
     from research.run_folder.own_run import OwnRun, open_run
     from research.runs.coordinate_check import coordinate_check
     from research.runs.planning.exploration import inspect, plan
@@ -167,8 +169,10 @@ __all__ = [
     "create_virtual_devices",
     "evaluate",
     "export",
+    "grad",
     "harness_model",
     "inspect",
+    "jit",
     "join_processes",
     "load",
     "open_run",
@@ -183,6 +187,7 @@ __all__ = [
     "step_table",
     "sweep",
     "train",
+    "value_and_grad",
     "with_modes",
 ]
 
@@ -228,6 +233,8 @@ _MODULES = {
     "branch": "research.runs.train",
     "resume": "research.runs.train",
     "shard": "research.parallel.library.shard",
+    "jit": "research.parallel.steps.jit",
+    **dict.fromkeys(("grad", "value_and_grad"), "research.parallel.steps.gradient"),
     **dict.fromkeys(("OwnRun", "open_run"), "research.run_folder.own_run"),
     "rewind": "research.runs.rewind",
     "sweep": "research.runs.sweep",

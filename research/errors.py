@@ -118,6 +118,13 @@ def user_place(frames: Iterable[tuple[str, int | None]]) -> str | None:
     return next((f"{file}:{line}" for file, line in frames if not file.startswith(libraries)), None)
 
 
+def place_of_caller() -> str | None:
+    """Returns the line of the user's code that is running."""
+    return user_place(
+        (frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None)
+    )
+
+
 def place_of_error(error: BaseException) -> str | None:
     """Returns the last line of the user's code that ran before `error` was raised."""
     frames = traceback.extract_tb(error.__traceback__)
@@ -139,8 +146,7 @@ def located(kind: type | None = None) -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        callers = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None))
-        error.at(place_of_error(error) or (place_of_class(kind) if kind else user_place(callers)))
+        error.at(place_of_error(error) or (place_of_class(kind) if kind else place_of_caller()))
         raise
 
 

@@ -1,0 +1,229 @@
+"""`research.value_and_grad` and `research.grad`: JAX's functions, which a step can recognize.
+
+A differentiated program has lost its `custom_vjp`, its `stop_gradient` and its checkpoints, and
+microbatches and stages need the loss itself. So the gradient has a name of its own.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from research.base import Tree
+from research.errors import UserError, located
+from research.parallel.library.comparison import Call, Function
+from research.parallel.library.trees import restore_static
+from research.parallel.steps.modules import (
+    after_update,
+    has_modules,
+    hide_settings,
+    is_split_module,
+    modules_of,
+    returning_modules,
+    trained_part,
+)
+
+Objective = Callable[[Tree], tuple[jax.Array, Tree]]
+"""`objective(weights)` returns a loss, and any further results. It closes over all else."""
+Differentiate = Callable[[Objective, Tree], tuple[tuple[jax.Array, Tree], Tree]]
+"""`differentiate(objective, weights)` returns the results of the objective, and its gradients."""
+Argnums = int | object | Sequence[int | object]
+"""Positions of arguments, each of which may be an `nnx.DiffState`."""
+
+DIFFERENTIATE = jax.make_user_context(None)
+"""The `Differentiate` of the step that is being traced, or None for JAX's. JAX keeps the traces of
+inner functions, such as the body of a scan. This value is a part of their keys."""
+
+
+def by_jax(objective: Objective, weights: Tree, **options: bool) -> Tree:
+    """Is the `Differentiate` that runs an objective as it is written."""
+    with DIFFERENTIATE(None):
+        return jax.value_and_grad(objective, has_aux=True, **options)(weights)
+
+
+def value_and_grad(
+    fun: Function | None = None,
+    argnums: Argnums = 0,
+    has_aux: bool = False,
+    holomorphic: bool = False,
+    allow_int: bool = False,
+) -> Function:
+    """Returns a function that computes the value and the gradient of `fun`, as JAX's does.
+
+    Inside `research.jit`, the loss runs on the step's mesh, with its kernels, microbatches,
+    activation checkpointing and pipeline stages. Anywhere else, it runs as it is written.
+
+    It also replaces `nnx.value_and_grad` and `equinox.filter_value_and_grad`. An NNX module gets
+    the gradients of its parameters as a `State`, and keeps what the loss changes in place. Any
+    other leaf that is not a floating-point array gets the gradient None.
+
+    Args:
+        fun: the loss, with any arguments. It may close over its batch, a key or other networks.
+            Without it, the result is a decorator.
+        argnums: the position of the argument to differentiate, or several positions. An
+            `nnx.DiffState` selects other variables than the parameters.
+        has_aux: whether `fun` returns a pair of the loss and any further results.
+        holomorphic: as in JAX. Such a loss is not sharded.
+        allow_int: as in JAX. Such a loss is not sharded.
+
+    Returns:
+        A function with the arguments of `fun`. It returns the result of `fun`, and the gradients.
+
+    Example:
+        >>> import research
+        >>> value, slope = research.value_and_grad(lambda x: x**2)(3.0)
+        >>> float(value), float(slope)
+        (9.0, 6.0)
+    """
+    options = {"holomorphic": holomorphic, "allow_int": allow_int}
+    if fun is None:
+        return partial(value_and_grad, argnums=argnums, has_aux=has_aux, **options)
+    request = _Request(fun, argnums, has_aux, {name: on for name, on in options.items() if on})
+
+    @wraps(fun)
+    def differentiated(*arguments: Tree, **named: Tree) -> Tree:
+        with located():
+            (loss, aux), gradients = _with_modules(request, (arguments, named))
+        return ((loss, aux) if has_aux else loss), gradients
+
+    return differentiated
+
+
+def grad(
+    fun: Function | None = None,
+    argnums: Argnums = 0,
+    has_aux: bool = False,
+    holomorphic: bool = False,
+    allow_int: bool = False,
+) -> Function:
+    """Returns a function that computes the gradient of `fun`, as `jax.grad` does.
+
+    Args:
+        fun: the loss. Without it, the result is a decorator.
+        argnums: as in `research.value_and_grad`.
+        has_aux: whether `fun` returns a pair of the loss and any further results.
+        holomorphic: as in JAX.
+        allow_int: as in JAX.
+
+    Returns:
+        A function that returns the gradients, or with `has_aux` these and the further results.
+
+    Example:
+        >>> import research
+        >>> float(research.grad(lambda x: x**2)(3.0))
+        6.0
+    """
+    options = {"has_aux": has_aux, "holomorphic": holomorphic, "allow_int": allow_int}
+    if fun is None:
+        return partial(grad, argnums=argnums, **options)
+    with_value = value_and_grad(fun, argnums, **options)
+
+    @wraps(fun)
+    def differentiated(*arguments: Tree, **named: Tree) -> Tree:
+        result, gradients = with_value(*arguments, **named)
+        if not has_aux:
+            return gradients
+        _, aux = result
+        return gradients, aux
+
+    return differentiated
+
+
+class _Request(NamedTuple):
+    """The arguments of `value_and_grad`."""
+
+    function: Function
+    argnums: Argnums
+    has_aux: bool
+    rare_options: dict[str, bool]
+    """The options that only JAX's own function has, if they are set."""
+
+    def loss_and_aux(self, *arguments: Tree, **named: Tree) -> tuple[jax.Array, Tree]:
+        result = self.function(*arguments, **named)
+        if not self.has_aux:
+            return result, None
+        if not isinstance(result, tuple | list) or len(result) != 2:
+            raise TypeError(
+                "with has_aux=True, the loss must return a pair, such as `loss, (a, b)`, but it "
+                f"returns {jax.tree.structure(result)}"
+            )
+        loss, aux = result
+        return loss, aux
+
+
+def _with_modules(request: _Request, call: Call) -> Tree:
+    """Returns ((loss, aux), gradients), and updates the NNX modules among the arguments."""
+    if not has_modules(call):
+        return _differentiated(request, request.loss_and_aux, call)
+    pure = returning_modules(request.loss_and_aux)
+
+    def with_modules_in_aux(*arguments: Tree, **named: Tree) -> tuple[jax.Array, Tree]:
+        modules, (loss, aux) = pure(*arguments, **named)
+        return loss, (modules, aux)
+
+    with modules_of(call) as pure_call:
+        (loss, returned), gradients = _differentiated(request, with_modules_in_aux, pure_call)
+        return (loss, after_update(returned)), gradients
+
+
+def _differentiated(request: _Request, function: Function, call: Call) -> Tree:
+    """Returns ((loss, aux), gradients) of a pure `function`, as the step around it wants."""
+    arguments, named = call
+    is_single = not isinstance(request.argnums, Sequence)
+    selectors = request.argnums if isinstance(request.argnums, Sequence) else [request.argnums]
+    chosen = [_Argument(arguments, each, "allow_int" in request.rare_options) for each in selectors]
+
+    def objective(weights: Tree) -> tuple[jax.Array, Tree]:
+        given = [*arguments]
+        for argument, own in zip(chosen, [weights] if is_single else weights, strict=True):
+            given[argument.position] = argument.with_weights(own)
+        return function(*given, **named)
+
+    weights = chosen[0].weights if is_single else tuple(each.weights for each in chosen)
+    if request.rare_options:
+        return by_jax(objective, weights, **request.rare_options)
+    differentiate = DIFFERENTIATE.value or by_jax
+    return differentiate(objective, weights)
+
+
+class _Argument:
+    """An argument that is differentiated, as its `weights` and the rest."""
+
+    def __init__(self, arguments: tuple[Tree, ...], selector: Tree, allows_integers: bool):
+        self.position: int = getattr(selector, "argnum", selector)
+        if not -len(arguments) <= self.position < len(arguments):
+            raise UserError(
+                f"argnums has {self.position}, but the loss gets {len(arguments)} arguments by "
+                "position: pass the weights without a keyword"
+            )
+        self._leaves, self._structure = jax.tree.flatten(hide_settings(arguments[self.position]))
+
+        def of_module(node: Tree) -> Tree:
+            wanted = getattr(selector, "filter", None)
+            return trained_part(node, wanted) if is_split_module(node) else node
+
+        def if_float(number: int) -> int | None:
+            is_float = jnp.issubdtype(jnp.result_type(self._leaves[number]), jnp.inexact)
+            return number if is_float or allows_integers else None
+
+        # A tree of the leaves' numbers shows which leaves a filter of NNX selects.
+        numbers = self._structure.unflatten(range(len(self._leaves)))
+        numbers = jax.tree.map(of_module, numbers, is_leaf=is_split_module)
+        numbers = restore_static(jax.tree.map(if_float, numbers), as_none=True)
+        self._trained: list[int] = jax.tree.leaves(numbers)
+        self.weights = jax.tree.map(self._leaves.__getitem__, numbers)
+        """The floating-point arrays, in the form of their gradients."""
+        if self._leaves and not self._trained:
+            raise TypeError(
+                f"argument {self.position} of the loss has no floating-point weights to "
+                "differentiate: name another one with `argnums`"
+            )
+
+    def with_weights(self, weights: Tree) -> Tree:
+        """Returns the argument with other `weights`."""
+        leaves = [*self._leaves]
+        for number, weight in zip(self._trained, jax.tree.leaves(weights), strict=True):
+            leaves[number] = weight
+        return restore_static(self._structure.unflatten(leaves))

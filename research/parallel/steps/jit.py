@@ -1,0 +1,276 @@
+"""`research.jit`: `jax.jit` for a whole training step, on all devices."""
+
+import inspect
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import fields, replace
+from functools import partial, update_wrapper, wraps
+from types import MethodType
+from typing import NamedTuple
+
+import jax
+from jax.sharding import AbstractMesh, use_abstract_mesh
+from jax.stages import Lowered, Traced
+
+from research.base import Tree
+from research.errors import UserError, located
+from research.hosts.system.jax_internals import is_tracing
+from research.parallel.jaxprs.surroundings import OUTERMOST
+from research.parallel.library.comparison import Function
+from research.parallel.library.mesh_step import Flat, MeshStep, StepPlan
+from research.parallel.library.meshes import as_mesh
+from research.parallel.library.options import Options
+from research.parallel.library.shard import options_of
+from research.parallel.library.trees import EVERYWHERE, hide_static, restore_static
+from research.parallel.library.user_loss import user_constraints
+from research.parallel.spmd.compilation import prepare_process
+from research.parallel.spmd.mesh import AXES, describe
+from research.parallel.steps.modules import (
+    after_update,
+    has_equinox_modules,
+    has_modules,
+    hide_settings,
+    merge_modules,
+    modules_of,
+    returning_modules,
+    split_modules,
+)
+from research.parallel.steps.planner import Planned, Planner
+
+OPTIONS_OF_JAX = [*inspect.signature(jax.jit).parameters][1:]
+OPTIONS_OF_SHARD = [field.name for field in fields(Options)]
+
+
+def jit(fun: Function | None = None, /, **options: Tree) -> "Jit":
+    """Compiles a training step for all your devices, with the results of one device.
+
+    It replaces `jax.jit`, `nnx.jit` and `equinox.filter_jit`. In the step, replace JAX's gradient
+    with `research.value_and_grad` or `research.grad`. The first call finds each loss with its
+    weights and its batch, chooses a plan and prints it. Every call places its own arguments.
+
+    NNX modules, optimizers and metrics change in place. A step without a gradient, such as an
+    evaluation, splits its batch over the mesh on which its weights lie.
+
+    Args:
+        fun: the step. Without it, the result is a decorator.
+        **options: those of `jax.jit`, such as `static_argnums` and `donate_argnums`, and those of
+            `research.shard`, such as `mesh`, `microbatches`, `remat` and `dtype`. Reigen chooses
+            the mesh if you leave it out.
+
+    Returns:
+        The step. It also has `check`, `init`, `lower` and `trace`, and `print` shows its plan.
+
+    Raises:
+        UserError: for an unknown option. The first call raises it if the options do not fit a loss.
+
+    Example:
+        >>> import jax.numpy as jnp
+        >>> import research
+        >>> @research.jit(mesh={"fsdp": -1})
+        ... def step(weights, x):
+        ...     value, gradient = research.value_and_grad(lambda w: ((x @ w) ** 2).mean())(weights)
+        ...     return weights - 0.1 * gradient, value
+        >>> weights, value = step(jnp.eye(16), jnp.ones((32, 16)))
+        >>> float(value)
+        1.0
+    """
+    if unknown := options.keys() - {*OPTIONS_OF_JAX, *OPTIONS_OF_SHARD}:
+        name = min(unknown)
+        fix = "give it to `research.value_and_grad`"
+        if name not in ("has_aux", "argnums"):
+            fix = "use those of `jax.jit` or of `research.shard`"
+        raise UserError(f"`research.jit` has no option `{name}`: {fix}")
+    if options.get("device") or options.get("backend"):
+        raise UserError("`research.jit` runs on a mesh: give it `mesh`, not `device` or `backend`")
+    of_shard = options_of(**{name: options[name] for name in options if name in OPTIONS_OF_SHARD})
+    of_jax = {name: options[name] for name in options if name in OPTIONS_OF_JAX}
+    if fun is None:
+        return partial(jit, **options)  # type: ignore[return-value]
+    return Jit(fun, of_jax, of_shard)
+
+
+class PureCall(NamedTuple):
+    """A call of a step in which nothing changes in place."""
+
+    step: MeshStep
+    arguments: tuple[Tree, ...]
+    named: dict[str, Tree]
+
+
+class Jit:
+    """A step from `research.jit`."""
+
+    def __init__(
+        self,
+        function: Function,
+        of_jax: dict[str, Tree],
+        of_shard: Options,
+        devices: Sequence[jax.Device] | None = None,
+    ):
+        update_wrapper(self, function, updated=())
+        self._function = function
+        self._of_jax = of_jax
+        self._of_shard = of_shard
+        self._devices = devices
+        self._planner = Planner(of_shard, devices)
+        self._has_static_numbers = False
+
+        @wraps(function)
+        def on_our_axes(*arguments: Tree, **named: Tree) -> Tree:
+            with user_constraints():
+                return function(*arguments, **named)
+
+        self._functional = self._mesh_step(on_our_axes, of_jax)
+        if "out_shardings" in of_jax:  # the modules come before the results
+            of_jax = of_jax | {"out_shardings": (None, of_jax["out_shardings"])}
+        self._in_place = self._mesh_step(returning_modules(on_our_axes), of_jax)
+
+    def _mesh_step(self, function: Function, options: dict[str, Tree]) -> MeshStep:
+        def plan_for(call: Flat) -> StepPlan:
+            return self._planner.planned(step.as_written, call).plan
+
+        step = MeshStep(function, options, plan_for, self._hide)
+        return step
+
+    def _hide(self, tree: Tree) -> Tree:
+        return hide_static(tree, EVERYWHERE) if self._has_static_numbers else hide_settings(tree)
+
+    def __get__(self, instance: object, owner: type | None = None) -> Function:
+        """Makes the step a method, if it is defined in a class."""
+        return self if instance is None else MethodType(self, instance)
+
+    def __repr__(self) -> str:
+        """Returns the plan of the last call."""
+        planned = self._planner.last
+        if planned is None:
+            return "a step of `research.jit`, whose first call makes its plan"
+        if planned.main is None:
+            return f"a step without a sharded loss, on {describe(planned.plan.mesh)}"
+        return repr(planned.main)
+
+    def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
+        """Runs the step. A call with new shapes or static values compiles it."""
+        if _is_inside_step():
+            return self._function(*arguments, **named)
+        with self.pure_call(arguments, named) as call:
+            result = call.step(*call.arguments, **call.named)
+            return after_update(result) if call.step is self._in_place else result
+
+    def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
+        """Returns the program that a call with these arrays or shapes runs, as `jax.jit` does."""
+        with self.pure_call(arguments, named) as call:
+            return call.step.lower(*call.arguments, **call.named)
+
+    def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
+        """Returns the same program before it is lowered."""
+        with self.pure_call(arguments, named) as call:
+            return call.step.trace(*call.arguments, **call.named)
+
+    def check(self, /, *arguments: Tree, **named: Tree) -> bool:
+        """Compares all results of a call with those of plain JAX on one device.
+
+        It changes and donates no argument. With fewer than 32 bits or on accelerators, it also runs
+        both programs at full precision.
+
+        Args:
+            *arguments: those of the step, at a size that fits one device.
+            **named: its arguments by name.
+
+        Returns:
+            True if they agree. False, with a warning, if rounding could hide a fault.
+
+        Raises:
+            RunError: with the first array that differs by more than rounding explains.
+        """
+        with self.pure_call(arguments, named) as call:
+            return call.step.check(*call.arguments, **call.named)
+
+    def init(self, create: Callable[[], Tree], /, *arguments: Tree, **named: Tree) -> Tree:
+        """Creates a state on the step's mesh. Each device computes only its own shards.
+
+        Args:
+            create: returns the first argument of the step, such as a `TrainState`. It may also
+                return a tuple of the first few arguments, such as a model and its optimizer.
+            *arguments: the remaining arguments of the step, as arrays or shapes.
+            **named: its arguments by name.
+
+        Returns:
+            The result of `create()`, with the shardings that the step needs.
+        """
+
+        def pure() -> Tree:
+            with user_constraints():
+                return split_modules(create())
+
+        prepare_process()
+        one_device = as_mesh({}, (self._devices or jax.local_devices())[:1])
+        with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(one_device.abstract_mesh):
+            shapes = jax.eval_shape(lambda: hide_settings(pure()))
+        state = merge_modules(restore_static(jax.tree.map(_without_mesh, shapes)))
+        is_spread = isinstance(state, tuple) and not self._binds(state, *arguments, **named)
+        first = state if is_spread else (state,)
+        with self.pure_call((*first, *arguments), named) as call:
+            plan = self.planned(call).plan
+        creation = replace(plan, limit=None, needs=None, trace=lambda step, call: step(call))
+        return merge_modules(MeshStep(pure, {}, lambda _: creation, hide_settings)())
+
+    def _binds(self, /, *arguments: Tree, **named: Tree) -> bool:
+        try:
+            inspect.signature(self._function).bind(*arguments, **named)
+        except TypeError:
+            return False
+        return True
+
+    # For `research.inspect` and `research.plan` -------------------------------------------------
+
+    @contextmanager
+    def pure_call(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Iterator[PureCall]:
+        """Yields a call whose NNX modules are pytrees."""
+        with located():
+            if has_modules((arguments, named)):
+                with modules_of((arguments, named)) as pure:
+                    yield self._first_planned(PureCall(self._in_place, *pure))
+            else:
+                yield self._first_planned(PureCall(self._functional, arguments, named))
+
+    def _first_planned(self, call: PureCall) -> PureCall:
+        """Makes the step's first plan, and learns whether it needs Python's numbers as they are.
+
+        `jax.jit` traces a number, and `equinox.filter_jit` does not. A script does not say which of
+        them it had, but a number that is used as a size fails to trace.
+        """
+        if self._planner.last is not None:
+            return call
+        prepare_process()
+        try:
+            self.planned(call)
+        except (TypeError, IndexError):
+            if self._has_static_numbers or not has_equinox_modules((call.arguments, call.named)):
+                raise
+            self._has_static_numbers = True
+            self.planned(call)
+        return call
+
+    def planned(self, call: PureCall) -> Planned:
+        """Returns the plan for the shapes of a `call`."""
+        flat = call.step.flat(call.arguments, call.named)
+        return self._planner.planned(call.step.as_written, flat)
+
+    @property
+    def options(self) -> Options:
+        """The options of `research.shard` that the user has stated, with the other defaults."""
+        return self._of_shard
+
+    def on_devices(self, devices: Sequence[jax.Device], options: Options | None = None) -> "Jit":
+        """Returns the same step for other `devices`, which may be absent."""
+        return Jit(self._function, self._of_jax, options or self._of_shard, devices)
+
+
+def _is_inside_step() -> bool:
+    """Returns whether another step or a sharded loss is being traced. It plans for both."""
+    has_our_axes = {*AXES} <= {*jax.sharding.get_abstract_mesh().axis_names}
+    return (has_our_axes and is_tracing()) or OUTERMOST.value.is_reference
+
+
+def _without_mesh(array: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(array.shape, array.dtype, weak_type=array.weak_type)

@@ -1,0 +1,153 @@
+"""Passes the modules of NNX and Equinox through a transformation of JAX, as their own ones do.
+
+An NNX module changes in place, which JAX forgets. So it enters as a pytree and leaves as a further
+result, from which Flax updates the caller's object:
+
+    with modules_of(call) as pure_call:                 outside
+        returned = jax.jit(returning_modules(function))(*pure_call)
+        result = after_update(returned)
+
+Neither library is imported here. A user who has such a module has imported it.
+"""
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import wraps
+from typing import NamedTuple
+
+import jax
+from jax.tree_util import DictKey
+
+from research.base import Tree
+from research.parallel.library.trees import EVERYWHERE, hide_static
+
+_TAG = "research"
+"""The name under which Flax remembers the objects between their split and their update."""
+
+
+@jax.tree_util.register_pytree_with_keys_class
+class SplitModule:
+    """An NNX module as a pytree without shared objects. Its arrays keep their paths."""
+
+    def __init__(self, graph: Tree, state: Tree):
+        self.graph = graph
+        self.state = state
+
+    def tree_flatten_with_keys(self) -> tuple[list[tuple[DictKey, Tree]], "_Shell"]:
+        entries = self.state.raw_mapping
+        names = tuple(sorted(entries))
+        return [(DictKey(name), entries[name]) for name in names], _Shell(self.graph, names)
+
+    @classmethod
+    def tree_unflatten(cls, shell: "_Shell", children: Sequence[Tree]) -> "SplitModule":
+        return cls(shell.graph, _nnx().State(dict(zip(shell.names, children, strict=True))))
+
+
+class _Shell(NamedTuple):
+    """A `SplitModule` without its variables."""
+
+    graph: Tree
+    names: tuple[str | int, ...]
+
+
+def _nnx() -> Tree:
+    return sys.modules.get("flax.nnx")
+
+
+def is_split_module(node: object) -> bool:
+    """Returns whether `node` stands for an NNX module."""
+    return isinstance(node, SplitModule)
+
+
+def _is_module(node: object) -> bool:
+    return isinstance(node, _nnx().Pytree)
+
+
+def has_modules(tree: Tree) -> bool:
+    """Returns whether `tree` holds an NNX module, optimizer, metric or `Rngs`."""
+    if _nnx() is None:
+        return False
+    kind = _nnx().Pytree
+    nodes = jax.tree.leaves(tree, is_leaf=lambda node: kind in type(node).__mro__)
+    return any(issubclass(each, kind) for each in {*map(type, nodes)})
+
+
+def split_modules(tree: Tree, tag: str | None = None) -> Tree:
+    """Returns `tree` with a `SplitModule` for each NNX module."""
+    if _nnx() is None:
+        return tree
+    with _nnx().split_context(tag) as context:
+
+        def split(node: Tree) -> Tree:
+            return SplitModule(*context.split(node)) if _is_module(node) else node
+
+        return jax.tree.map(split, tree, is_leaf=_is_module)
+
+
+def merge_modules(tree: Tree, tag: str | None = None, is_inner: bool | None = None) -> Tree:
+    """Inverts `split_modules`."""
+    if _nnx() is None:
+        return tree
+    with _nnx().merge_context(tag, is_inner) as context:
+
+        def merge(node: Tree) -> Tree:
+            return context.merge(node.graph, node.state) if is_split_module(node) else node
+
+        return jax.tree.map(merge, tree, is_leaf=is_split_module)
+
+
+@contextmanager
+def modules_of(call: Tree) -> Iterator[Tree]:
+    """Yields a `call` with split modules. The two following functions need this context."""
+    with _nnx().update_context(_TAG):
+        yield split_modules(call, _TAG)
+
+
+def returning_modules(function: Callable[..., Tree]) -> Callable[..., Tree]:
+    """Returns `function` for split modules. It returns their new states, and its own result."""
+
+    @wraps(function)
+    def pure(*arguments: Tree, **named: Tree) -> Tree:
+        arguments, named = merge_modules((arguments, named), _TAG, is_inner=True)
+        # The modules keep their paths, from which their shardings follow.
+        modules = jax.tree.map(
+            lambda node: node if _is_module(node) else None, (arguments, named), is_leaf=_is_module
+        )
+        return split_modules((modules, function(*arguments, **named)), _TAG)
+
+    return pure
+
+
+def after_update(returned: Tree) -> Tree:
+    """Updates the caller's modules from what such a function has `returned`, and gives its own
+    result."""
+    _, result = merge_modules(returned, _TAG, is_inner=False)
+    return result
+
+
+def trained_part(module: SplitModule, wanted: object | None) -> Tree:
+    """Returns the state of the variables that a filter of NNX selects (None: the parameters)."""
+    return module.state.filter(_nnx().Param if wanted is None else wanted)
+
+
+def _is_equinox_module(node: object) -> bool:
+    return isinstance(node, sys.modules["equinox"].Module)
+
+
+def has_equinox_modules(tree: Tree) -> bool:
+    """Returns whether `tree` holds a module of Equinox."""
+    if "equinox" not in sys.modules:
+        return False
+    return any(map(_is_equinox_module, jax.tree.leaves(tree, is_leaf=_is_equinox_module)))
+
+
+def hide_settings(tree: Tree) -> Tree:
+    """Is `hide_static`, which also hides the numbers in Equinox modules, such as a dropout rate."""
+    if "equinox" not in sys.modules:
+        return hide_static(tree)
+
+    def hide(node: Tree) -> Tree:
+        return hide_static(node, EVERYWHERE) if _is_equinox_module(node) else node
+
+    return hide_static(jax.tree.map(hide, tree, is_leaf=_is_equinox_module))

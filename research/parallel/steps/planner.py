@@ -1,0 +1,311 @@
+"""Makes one plan for all losses of a step, for each shape of its arguments.
+
+The loss with the most work decides, and all others get its mesh and its settings. A mesh that the
+step's arrays already lie on is kept, so steps that share arrays share a mesh.
+"""
+
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+import jax
+from jax.extend.core import Jaxpr
+from jax.sharding import Mesh, NamedSharding
+
+from research.base import Tree
+from research.base.spelling import spelled_as_arguments
+from research.errors import UserError
+from research.hosts.group.log import warn_once
+from research.hosts.system import jax_internals
+from research.parallel.compiling.checked_programs import Compilation, is_traced
+from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.primitives import MATMULS
+from research.parallel.jaxprs.rewriting import equations_of, place_of
+from research.parallel.library.choice.choosing import ADAM_STATE
+from research.parallel.library.choice.plans import MODEL_AXES
+from research.parallel.library.comparison import Call, tolerance_of
+from research.parallel.library.mesh_step import Flat, Signature, StepPlan
+from research.parallel.library.meshes import as_mesh, with_axes
+from research.parallel.library.options import Example, Options
+from research.parallel.library.sharded import Sharded
+from research.parallel.library.step_shardings import Form, StepShardings
+from research.parallel.library.trees import ARRAYS, abstract_value, names_of
+from research.parallel.spmd.layout import constrain_only, path_text
+from research.parallel.spmd.mesh import AXES
+from research.parallel.steps.examples import find_examples
+from research.parallel.steps.gradient import DIFFERENTIATE, Objective, by_jax
+from research.parallel.steps.lifting import Closure, TracedLoss, lifted_loss
+from research.parallel.steps.survey import Loss, Survey, key_of, obstacle_of, survey
+from research.parallel.weight_rules.sharding_rules import matches
+
+UNPLANNED = "unplanned"
+"""An axis of one device that marks the mesh of a step without a loss, such as an evaluation before
+the training. A later step does not have to keep that mesh."""
+
+Step = Callable[[Call], Tree]
+
+
+class Planned(NamedTuple):
+    """The plan of a step for one signature."""
+
+    plan: StepPlan
+    main: Sharded | None
+    """The loss with the most work, if the step has one that can be sharded."""
+    example: Example | None
+    """That loss in the form of `research.shard`."""
+
+
+class Planner:
+    """The plans of one step, with the user's `options`, on some `devices` (None: all)."""
+
+    def __init__(self, options: Options, devices: Sequence[jax.Device] | None = None):
+        self._options = options
+        self._devices = devices
+        self._with_loss: dict[Signature, Planned] = {}
+        self._without_loss: dict[tuple[Signature, Mesh | None], Planned] = {}
+        self._first_of_model: dict[Hashable, Sharded] = {}
+        self.last: Planned | None = None
+
+    def planned(self, step: Step, call: Flat) -> Planned:
+        """Returns the plan of a `step` for the shapes of a `call`."""
+        planned = self._with_loss.get(call.signature)
+        if planned is None:
+            shared = _shared_mesh(call.leaves)
+            planned = self._without_loss.get((call.signature, shared))
+            if planned is None:
+                with spelled_as_arguments():
+                    planned = self._new(step, call, shared)
+                if planned.main is None:
+                    self._without_loss[call.signature, shared] = planned
+                else:
+                    self._with_loss[call.signature] = planned
+        self.last = planned
+        return planned
+
+    def _new(self, step: Step, call: Flat, shared: Mesh | None) -> Planned:
+        known = shared
+        if self._options.mesh is not None:
+            known = as_mesh(self._options.mesh, self._devices)
+        one_device = as_mesh({}, (self._devices or jax.local_devices())[:1])
+        found = survey(step, call, (known or one_device).abstract_mesh)
+
+        losses = [loss for loss in found.losses.values() if loss.obstacle is None]
+        if losses:
+            planned = self._with_losses(found, call, known)
+        else:
+            all_devices = as_mesh({"data": -1}, self._devices)
+            planned = self._as_written(found, call, known or with_axes(all_devices, [UNPLANNED]))
+        for loss in found.losses.values():
+            if loss.obstacle is not None and loss.work:
+                warn_once(f"{loss.place}: this loss {_cost(planned)}, because {loss.obstacle}")
+        if not found.losses and (place := _plain_gradient(found.program)):
+            warn_once(
+                f"{place}: a gradient from JAX {_cost(planned)}: use `research.value_and_grad` or "
+                "`research.grad` in the step"
+            )
+        return planned
+
+    # Steps with losses --------------------------------------------------------------------------
+
+    def _with_losses(self, found: Survey, call: Flat, known: Mesh | None) -> Planned:
+        losses = {key: loss for key, loss in found.losses.items() if loss.obstacle is None}
+        main_key, *other_keys = sorted(losses, key=lambda key: -losses[key].work)
+        examples = {key: _example_of(loss, call) for key, loss in losses.items()}
+
+        example = examples[main_key]
+        if known is not None and self._options.mesh is None:
+            example = example._replace(axes={axis: known.shape[axis] for axis in AXES[1:]})
+        elif other_keys:  # `data` and `fsdp` suit every loss
+            example = example._replace(axes=dict.fromkeys(MODEL_AXES, 1))
+        main = self._main(example, [examples[key] for key in other_keys], known)
+
+        sites = {main_key: _Site(main, losses[main_key].closure)}
+        for key in other_keys:
+            try:
+                sharded = self._beside(main, examples[key])
+            except UserError as error:
+                losses[key].obstacle = str(error)
+            else:
+                sites[key] = _Site(sharded, losses[key].closure)
+
+        trees = [site.sharded._trees for site in sites.values()]
+        shardings = StepShardings(main.mesh, trees, main._rows, _carried(found, call, main.mesh))
+        unsharded = found.losses.keys() - sites.keys()
+        on_mesh = _OnMesh(sites, unsharded, partial(self._beside, main))
+        plan = replace(main._step_plan(), shardings=shardings, trace=on_mesh.trace)
+        return Planned(plan, main, example)
+
+    def _main(self, example: Example, others: Sequence[Example], known: Mesh | None) -> Sharded:
+        """Returns the largest loss. A model keeps its plan for batches of other shapes."""
+        weights, structure = jax.tree.flatten(example.parameters)
+        model = structure, tuple(weight.shape for weight in weights)
+        first = self._first_of_model.get(model)
+        if first is not None:
+            return example.sharded(replace(first._settings, usual_rows=first._rows), first._limit)
+
+        options = self._options
+        if others and options.rules:
+            is_of_others = partial(_is_rule_of_others, example, others)
+            rules = {text: axes for text, axes in options.rules.items() if not is_of_others(text)}
+            options = replace(options, rules=rules)
+        devices = self._devices
+        if known is not None and options.mesh is None:
+            devices = sorted(known.devices.flat, key=lambda device: device.id)
+        sharded = options.sharded(example, devices, example.batch if options.timed else None)
+        self._first_of_model[model] = sharded
+        return sharded
+
+    def _beside(self, main: Sharded, example: Example) -> Sharded:
+        """Returns a further loss with the settings of the `main` one, as far as they fit it."""
+        settings = main._settings
+        rules = self._options.settings_on(main.mesh).rules
+        return example.sharded(
+            replace(
+                settings,
+                rules=[(text, axes) for text, axes in rules if _has_match(example, text)],
+                pipeline=replace(settings.pipeline, blocks=None),
+            ),
+            limit=None,
+        )
+
+    # Steps without a loss -----------------------------------------------------------------------
+
+    def _as_written(self, found: Survey, call: Flat, mesh: Mesh) -> Planned:
+        """Returns the plan that splits the batch, and leaves all else to XLA."""
+        inputs = found.program.invars
+        examples = find_examples(found.program, inputs)
+        axes = [examples.axes.get(variable) if examples else None for variable in inputs]
+
+        def trace(step: Step, call: Call) -> Tree:
+            leaves, structure = jax.tree.flatten(call)
+            with DIFFERENTIATE(None):
+                return step(structure.unflatten(map(_split_along, leaves, axes)))
+
+        rows = examples.rows if examples else None
+        plan = StepPlan(
+            shardings=StepShardings(mesh, [], rows, _carried(found, call, mesh)),
+            compilation=Compilation(),
+            tolerance=tolerance_of(found.program, self._options.settings_on(mesh)),
+            trace=trace,
+        )
+        return Planned(plan, main=None, example=None)
+
+
+class _Site(NamedTuple):
+    """A loss of the survey, on the mesh."""
+
+    sharded: Sharded
+    closure: Closure
+
+
+class _OnMesh:
+    """Is the `Differentiate` of a planned step."""
+
+    def __init__(
+        self,
+        sites: dict[Hashable, _Site],
+        unsharded: set[Hashable],
+        shard: Callable[[Example], Sharded],
+    ):
+        """`shard` serves a loss that the survey has not seen, because it depends on the mesh."""
+        self._sites = sites
+        self._unsharded = unsharded
+        self._shard = shard
+
+    def trace(self, step: Step, call: Call) -> Tree:
+        with DIFFERENTIATE(self):
+            return step(call)
+
+    def __call__(self, objective: Objective, weights: Tree) -> Tree:
+        loss = TracedLoss(objective, weights)
+        key = key_of(loss)
+        if key in self._unsharded or obstacle_of(loss) is not None:
+            return by_jax(objective, weights)
+        site = self._sites.get(key)
+        batch = loss.batch()
+        others = loss.others(site.closure if site else Closure())
+        with DIFFERENTIATE(None):
+            sharded = site.sharded if site else self._shard(_example(weights, batch, others))
+            (value, computed), gradients = sharded.value_and_grad(
+                jax.tree.map(jax.numpy.asarray, weights), batch, *others
+            )
+        return (value, loss.aux(computed)), gradients
+
+
+def _example(weights: Tree, batch: Tree, others: tuple[Tree, ...]) -> Example:
+    def as_shape(leaf: Tree) -> Tree:
+        return abstract_value(leaf) if isinstance(leaf, ARRAYS | float) else leaf
+
+    shapes = jax.tree.map(as_shape, (weights, batch, others))
+    return Example(lifted_loss, True, *shapes, caller="research.jit")
+
+
+def _example_of(loss: Loss, call: Flat) -> Example:
+    """Returns a `loss` in the form of `research.shard`, with the size of the step's state."""
+    example = _example(loss.traced.weights, loss.batch, loss.traced.others(loss.closure))
+    weights = jax.tree.leaves(example.parameters)
+    shapes = {weight.shape for weight in weights}
+    like_weights = [form for form in call.signature.forms if form.shape in shapes]
+    factor = _bytes(like_weights) / max(_bytes(weights), 1) - 1
+    # A step that only returns gradients has its optimizer elsewhere.
+    return example._replace(state_factor=factor if factor > 0 else ADAM_STATE)
+
+
+def _bytes(arrays: Sequence[Form | jax.ShapeDtypeStruct]) -> int:
+    return sum(jax.ShapeDtypeStruct(x.shape, x.dtype).size * x.dtype.itemsize for x in arrays)
+
+
+def _has_match(example: Example, pattern: str) -> bool:
+    """Returns whether a rule names a trained or a frozen array of a loss."""
+    trees = example.parameters, *example.others
+    paths = (path for tree in trees for path, _ in jax.tree.leaves_with_path(tree))
+    return any(matches(pattern, path_text(names_of(path))) for path in paths)
+
+
+def _is_rule_of_others(example: Example, others: Sequence[Example], pattern: str) -> bool:
+    return not _has_match(example, pattern) and any(_has_match(each, pattern) for each in others)
+
+
+def _mesh_of(leaf: Tree) -> Mesh | None:
+    sharding = None if is_traced(leaf) else getattr(leaf, "sharding", None)
+    is_named = isinstance(sharding, NamedSharding) and isinstance(sharding.mesh, Mesh)
+    return sharding.mesh if is_named else None  # type: ignore[union-attr]
+
+
+def _shared_mesh(leaves: Sequence[Tree]) -> Mesh | None:
+    """Returns the mesh on which another step, or `research.shard`, has put some of the arrays."""
+    for mesh in filter(None, map(_mesh_of, leaves)):
+        if mesh.axis_names == AXES and mesh.shape["replica"] == 1:
+            return mesh
+    return None
+
+
+def _carried(found: Survey, call: Flat, mesh: Mesh) -> set[Form]:
+    """Returns the forms of the results that may come back in the place of an argument which has no
+    sharding yet."""
+    unplaced = {
+        Form(form.shape, form.dtype)
+        for leaf, form in zip(call.leaves, call.signature.forms, strict=True)
+        if _mesh_of(leaf) is None or (_mesh_of(leaf) != mesh and leaf.sharding.is_fully_replicated)
+    }
+    return unplaced.intersection(found.results)
+
+
+def _split_along(array: jax.Array, axis: int | None) -> jax.Array:
+    return array if axis is None else constrain_only(array, {axis: "batch"}, pads=True)
+
+
+def _plain_gradient(step: Jaxpr) -> str | None:
+    """Returns the line of the largest matmul in a backward pass of JAX's own."""
+    matmuls = (each for each in equations_of(step) if each.primitive.name in MATMULS)
+    backward = [each for each in matmuls if "transpose(" in jax_internals.scopes_of(each)]
+    if not backward:
+        return None
+    return place_of(max(backward, key=work_of)) or "an unknown line"
+
+
+def _cost(planned: Planned) -> str:
+    """Returns what a loss misses that runs as it is written."""
+    text = "gets no kernels, microbatches, remat, dtype or stages"
+    return text if planned.main else f"{text}, and no sharded weights"

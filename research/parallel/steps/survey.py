@@ -1,0 +1,177 @@
+"""Traces a step with shapes alone, to learn its losses before a plan is made.
+
+A closure's arrays have no paths. So the trace marks each of them, and a walk through the program
+follows the step's arguments to these marks, past casts, updates and loops:
+
+    teacher = jax.tree.map(to_bfloat16, state.teacher)
+    research.grad(lambda w: loss(w, teacher))    ->    the origin of each array is in `state`
+"""
+
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from itertools import starmap
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
+from jax.extend.core import Jaxpr, JaxprEqn, Var
+from jax.sharding import AbstractMesh, use_abstract_mesh
+
+from research.base import Tree
+from research.errors import place_of_caller
+from research.parallel.dimensions.rules import shape
+from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.primitives import ELEMENTWISE
+from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.library.comparison import Call
+from research.parallel.library.mesh_step import Flat
+from research.parallel.library.step_shardings import Form
+from research.parallel.library.trees import abstract_value
+from research.parallel.steps.gradient import DIFFERENTIATE, Objective, by_jax
+from research.parallel.steps.lifting import Closure, Origin, TracedLoss
+
+
+@dataclass
+class Loss:
+    """A call of `research.value_and_grad` in a step."""
+
+    traced: TracedLoss
+    place: str
+    """The user's file and line."""
+    obstacle: str | None = None
+    """The reason why it must run as it is written, and what to do."""
+    batch: list[jax.ShapeDtypeStruct] = field(default_factory=list)
+    closure: Closure = field(default_factory=Closure)
+
+    @property
+    def work(self) -> int:
+        return sum(map(work_of, self.traced.jaxpr.eqns))
+
+
+class Survey(NamedTuple):
+    """What one trace shows of a step."""
+
+    program: Jaxpr
+    """The step, in which each loss that can be sharded is left out."""
+    results: list[Form]
+    losses: dict[Hashable, Loss]
+    """The losses by their `key_of`."""
+
+
+def key_of(loss: TracedLoss) -> Hashable:
+    """Returns what a later trace of the same call has in common with this one.
+
+    Two losses with the same key share their shardings, and each keeps its own program.
+    """
+    weights, structure = jax.tree.flatten(loss.weights)
+    return structure, tuple(map(Form.of, weights)), tuple(map(Form.of, loss.closure))
+
+
+def obstacle_of(loss: TracedLoss) -> str | None:
+    """Returns why a `loss` cannot be sharded, and what to do."""
+    if jax.sharding.get_abstract_mesh().manual_axes:
+        return "it lies in a `shard_map`: leave that out"
+    if any(type(effect).__name__ == "NamedAxisEffect" for effect in loss.jaxpr.effects):
+        return "it has a collective over an axis from outside: give it the whole batch instead"
+    if any(isinstance(each.aval, jax.ref.AbstractRef) for each in loss.jaxpr.constvars):
+        return "it closes over a ref: give it the value, and return the new one with `has_aux`"
+    if loss.examples is None:
+        return "few of its matmuls have an axis of examples: give it a whole batch"
+    return None
+
+
+def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Survey:
+    """Returns the losses of a `step` for the shapes of a `call`."""
+    recorder = _Recorder()
+    shapes = [
+        jax.ShapeDtypeStruct(form.shape, form.dtype, weak_type=form.weak_type)
+        for form in call.signature.forms
+    ]
+    # A mesh can only replace one of its own size, or none.
+    with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh), DIFFERENTIATE(recorder):
+        program = make_jaxpr(lambda *leaves: step(call.call(leaves)))(*shapes).jaxpr
+
+    arguments, named = call.call(shapes)
+    structures = [*map(jax.tree.structure, [*arguments, *(named[name] for name in sorted(named))])]
+    places = [(n, leaf) for n, each in enumerate(structures) for leaf in range(each.num_leaves)]
+    marks: dict[str, Origin] = {}
+    _follow(program, [*starmap(Origin, places)], marks)
+    for number, loss in enumerate(recorder.losses.values()):
+        origins = [marks.get(_mark(number, n)) for n in range(len(loss.traced.closure))]
+        loss.closure = Closure(origins, structures)
+    results = [Form(shape(atom), atom.aval.dtype) for atom in program.outvars]  # type: ignore[attr-defined]
+    return Survey(program, results, recorder.losses)
+
+
+class _Recorder:
+    """Is the `Differentiate` of a survey. It notes a loss, and returns only the right types."""
+
+    def __init__(self) -> None:
+        self.losses: dict[Hashable, Loss] = {}
+
+    def __call__(self, objective: Objective, weights: Tree) -> Tree:
+        traced = TracedLoss(objective, weights)
+        key = key_of(traced)
+        place = place_of_caller() or "an unknown line"
+        loss = self.losses.setdefault(key, Loss(traced, place, obstacle_of(traced)))
+        if loss.obstacle is not None:
+            return by_jax(objective, weights)
+        if loss.traced is traced:
+            loss.batch = [*map(abstract_value, traced.batch())]
+
+        number = [*self.losses].index(key)
+        inputs = [
+            checkpoint_name(array, _mark(number, position))
+            for position, array in enumerate(traced.closure)
+            if isinstance(array, jax.core.Tracer)
+        ]
+        gradients, _ = _noting_derivatives(loss)(jax.tree.map(jnp.asarray, weights), inputs)
+        return traced.zeros(), gradients
+
+
+def _noting_derivatives(loss: Loss) -> Callable[[Tree, Tree], Tree]:
+    """Returns an identity that notes if JAX differentiates it, as MAML does with a gradient."""
+    identity = jax.custom_jvp(lambda *arrays: arrays)
+
+    @identity.defjvp
+    def note(arrays: Tree, tangents: Tree) -> Tree:
+        loss.obstacle = "JAX differentiates its gradient: use `research.grad` for the outer loss"
+        return arrays, tangents
+
+    return identity
+
+
+def _mark(loss: int, position: int) -> str:
+    return f"input {position} of loss {loss}"
+
+
+def _follow(
+    program: Jaxpr, inputs: Sequence[Origin | None], marks: dict[str, Origin]
+) -> list[Origin | None]:
+    """Returns the origins of a program's outputs. It adds those of all marked arrays to `marks`."""
+    origins = dict(zip(program.invars, inputs, strict=True))
+
+    def origins_of(atoms: Sequence[object]) -> list[Origin | None]:
+        return [origins.get(atom) if isinstance(atom, Var) else None for atom in atoms]
+
+    for equation in program.eqns:
+        operands = origins_of(equation.invars)
+        if not any(operands):
+            continue
+        for body in bodies_of(equation):
+            results = _follow(body.jaxpr, body.inputs(operands), marks)
+            origins |= zip(equation.outvars, results, strict=True)
+        if equation.primitive.name in ELEMENTWISE:
+            origins[equation.outvars[0]] = _first_of_same_shape(equation, operands)
+        if equation.primitive.name == "name" and operands[0]:
+            marks.setdefault(equation.params["name"], operands[0])
+    return origins_of(program.outvars)
+
+
+def _first_of_same_shape(equation: JaxprEqn, origins: Sequence[Origin | None]) -> Origin | None:
+    """Returns the origin of `weight` for `weight - rate * update`."""
+    pairs = zip(equation.invars, origins, strict=True)
+    alike = (origin for atom, origin in pairs if shape(atom) == shape(equation.outvars[0]))
+    return next(filter(None, alike), None)
