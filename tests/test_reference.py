@@ -11,6 +11,7 @@ from research.runs.storage.metric_names import metric
 from scripts.documentation.algorithms import algorithm_pages
 from scripts.documentation.equations import with_equations
 from scripts.documentation.options import Choices, option_pages
+from scripts.documentation.page_checks import faults_of_site
 from scripts.documentation.repository import Repository, table_of_contents
 from scripts.documentation.settings import type_text
 
@@ -68,3 +69,12 @@ def test_metrics_have_units() -> None:
     assert metric("validation_loss").unit == "nats"
     assert metric("step_seconds_12") == metric("step_seconds_0")
     assert metric("nothing") is None
+
+
+def test_the_check_of_the_site_finds_dead_links_and_options_with_a_dash(tmp_path: Path) -> None:
+    page = '<a href="gone.html">&#8211;algorithm</a> <p>--mesh.data, 3&#8211;5, a&#8211;z</p>'
+    (tmp_path / "index.html").write_text(page)
+    assert list(faults_of_site(tmp_path)) == [
+        "dead link: index.html: gone.html",
+        "a dash instead of two hyphens: index.html: \N{EN DASH}algorithm",
+    ]

@@ -2,7 +2,7 @@
 
 The pages come from `docs/`, from the executed notebooks in `build/notebooks/`, and from the code:
 the Python interface, algorithms, options, metrics and commands. Warnings are errors, and so are
-links that lead nowhere.
+links that lead nowhere, and options that begin with a dash instead of two hyphens.
 """
 
 import argparse
@@ -17,9 +17,9 @@ from sphinx.cmd.build import build_main
 
 from research.errors import UserError
 from scripts.documentation.algorithms import algorithm_pages
-from scripts.documentation.dead_links import dead_links
 from scripts.documentation.interface import interface_pages
 from scripts.documentation.options import Choices, option_pages
+from scripts.documentation.page_checks import faults_of_site
 from scripts.documentation.reference import command_page, metric_page
 from scripts.documentation.repository import ROOT, Repository
 
@@ -54,11 +54,11 @@ def main() -> int:
     settings = ["-c", str(Path(__file__).parent), "-W", "--keep-going", "-q", "-j", "2"]
     if status := build_main([*settings, str(sources), str(options.output)]):
         return status
-    dead = list(dead_links(options.output))
-    for line in dead:
-        print(f"dead link: {line}", file=sys.stderr)
+    faults = list(faults_of_site(options.output))
+    for line in faults:
+        print(line, file=sys.stderr)
     print(f"open {options.output / 'index.html'}")
-    return 1 if dead else 0
+    return 1 if faults else 0
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ html_show_copyright = False
 html_copy_source = False
 
 highlight_language = "text"
+smartquotes = False  # it would turn the two hyphens of an option into a dash
 myst_enable_extensions = ["deflist"]
 myst_heading_anchors = 4
 # `make notebooks` executes notebooks, and reports errors. Warnings of XLA are no part of a lesson.
