@@ -5,6 +5,7 @@ import re
 import shlex
 import sys
 import traceback
+from collections.abc import Sequence
 from importlib import metadata
 
 from research.errors import UserError
@@ -33,11 +34,14 @@ def install_command(extra: str) -> str:
 
     It names the packages and not `reigen[extra]`, which pip would search on PyPI.
     """
+    return pip_install_command(_requirements(extra) or [f".[{extra}]"])
+
+
+def pip_install_command(packages: Sequence[str]) -> str:
+    """Returns a shell command that installs these `packages` for the running interpreter."""
     if importlib.util.find_spec("pip") is None:  # uv creates environments without pip
-        installer = ["uv", "pip", "install", "--python", sys.executable]
-    else:
-        installer = [sys.executable, "-m", "pip", "install"]
-    return shlex.join([*installer, *(_requirements(extra) or [f".[{extra}]"])])
+        return shlex.join(["uv", "pip", "install", "--python", sys.executable, *packages])
+    return shlex.join([sys.executable, "-m", "pip", "install", *packages])
 
 
 def _requirements(extra: str) -> list[str]:

@@ -13,9 +13,10 @@ import re
 import subprocess
 import sys
 from collections.abc import Sequence
+from importlib import metadata
 from importlib.util import find_spec
 
-from research.base.optional_packages import install_command
+from research.base.optional_packages import install_command, pip_install_command
 from research.errors import UserError
 from research.hosts.system.network import host_name
 
@@ -147,10 +148,41 @@ def _way_to_gpus(visible: int) -> str:
         return "leave out --cpu-devices"
     if not visible:
         return f"check {VISIBLE} and `nvidia-smi`, which show none to this process"
+    if mismatch := mismatched_plugin():
+        return mismatch
     if find_spec("jax_plugins") is None:
         command = install_command("cuda13")
         return f"install JAX's support for them with `{command}` (cuda12 for a V100)"
     return "set JAX_PLATFORMS=cuda, and JAX will say why it cannot use them"
+
+
+def mismatched_plugin() -> str | None:
+    """Returns a sentence if JAX may use a CUDA plugin whose version is not that of jaxlib.
+
+    pip leaves such a plugin when it upgrades JAX without the extra for CUDA, as on Colab.
+    """
+    if not _may_use(sys.argv, "cuda", "gpu"):
+        return None
+    jaxlib = _release_of("jaxlib")
+    for extra in ("cuda12", "cuda13"):
+        plugin = _release_of(f"jax-{extra}-plugin")
+        if jaxlib is None or plugin in (None, jaxlib):
+            continue
+        command = pip_install_command([f"jax[{extra}]=={_release_of('jax')}"])
+        return (
+            f"jax-{extra}-plugin has version {plugin}, but must have that of jaxlib, {jaxlib}: "
+            f"run `{command}`, and restart Python"
+        )
+    return None
+
+
+def _release_of(package: str) -> str | None:
+    """Returns an installed version without a suffix such as `.dev1`, which JAX ignores too."""
+    try:
+        version = metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return None
+    return re.split(r"\.?[^\d.]", version)[0]
 
 
 def _counted(gpus: int) -> str:

@@ -47,7 +47,7 @@ from jax.stages import Compiled, Lowered
 
 from research.base.private_folders import check_parents, make_private
 from research.errors import UserError
-from research.hosts.group.log import warn
+from research.hosts.group.log import warn, warn_once
 from research.hosts.group.processes import (
     barrier,
     count,
@@ -55,7 +55,12 @@ from research.hosts.group.processes import (
     is_first,
     rendezvous,
 )
-from research.hosts.system.accelerators import RAISED_SHARE, group_launches, memory_share
+from research.hosts.system.accelerators import (
+    RAISED_SHARE,
+    group_launches,
+    memory_share,
+    mismatched_plugin,
+)
 from research.hosts.system.jax_internals import hash_devices_with
 from research.parallel.spmd import mesh
 
@@ -119,6 +124,8 @@ def enable_compilation_cache(folder: Path) -> None:
 def prepare_process() -> None:
     """Makes the settings without which collectives can hang. Every entry point calls it after the
     processes have connected, and before its first collective. It starts JAX's devices."""
+    if mismatch := mismatched_plugin():  # first, because the start of the devices may fail by it
+        warn_once(mismatch)
     group_launches(jax.default_backend(), jax.local_device_count())
     if _needs_equal_fingerprints():
         # CPU processes deadlock if one has a cached program, or its source files in another place.

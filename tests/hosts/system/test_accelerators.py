@@ -1,16 +1,20 @@
 """Launchers give their processes different GPUs, and a run says if it leaves them unused."""
 
 import os
+import re
 import sys
 
+import jax
 import pytest
 
 from research.deployment.elastic.options import Options
 from research.deployment.elastic.supervisor import launch_elastic
 from research.errors import UserError
 from research.hosts.group.consistency import HostInfo, host_problems
+from research.hosts.group.log import warn_once
 from research.hosts.launcher.launch import launch
 from research.hosts.system import accelerators
+from research.parallel.spmd.compilation import prepare_process
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
@@ -95,6 +99,28 @@ def test_a_run_on_cpus_names_its_unused_gpus(monkeypatch):
     assert accelerators.unused_gpus("cpu") is None
     monkeypatch.setenv("SLURM_GPUS_ON_NODE", "8")
     assert "it has 8 GPUs" in accelerators.unused_gpus("cpu")
+
+
+@pytest.mark.parametrize(
+    ("extra", "plugin", "matches"),
+    [("cuda12", "0.7.2", False), ("cuda13", "0.12.0", False), ("cuda12", "0.12.1.dev3", True)],
+)
+def test_a_plugin_of_another_version_is_named_with_its_repair(
+    extra, plugin, matches, monkeypatch, tmp_path, capsys
+):
+    versions = {"jax": "0.12.1", "jaxlib": "0.12.1", f"jax_{extra}_plugin": plugin}
+    for package, version in versions.items():
+        folder = tmp_path / f"{package}-{version}.dist-info"
+        folder.mkdir()
+        (folder / "METADATA").write_text(f"Name: {package}\nVersion: {version}\n")
+    jax.devices()  # they start with the real installation
+    warn_once.cache_clear()
+    monkeypatch.syspath_prepend(tmp_path)
+
+    prepare_process()  # it warns also if JAX finds the GPUs
+    sentence = rf"{extra}-plugin has version {plugin}, .* 0.12.1: .* 'jax\[{extra}]==0.12.1'`"
+    for text in (capsys.readouterr().err, accelerators.unused_gpus("cpu")):
+        assert bool(re.search(sentence, text)) != matches
 
 
 def test_the_host_that_differs_from_most_is_named():
