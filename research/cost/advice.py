@@ -15,7 +15,6 @@ from research.cost.inspect_program import Choices, Inspection
 from research.cost.planner.time import PlannedTime
 from research.hosts.system.hardware import Hardware, calibrated
 from research.parallel.layer_stacks.remat import REPEATS_MLP
-from research.parallel.spmd.compilation import AMPERE
 
 SMALLEST_GAIN = 0.05
 """Share of a step's time below which a gain is within the error of its estimate."""
@@ -156,8 +155,7 @@ class _Rules:
         return self._waiting("fsdp") * sent / max(sum(row["sent"] for row in rows), 1)
 
     def _bfloat16(self) -> Iterator[Change]:
-        has_cores = self.gpu.cuda is None or self.gpu.cuda.capability >= AMPERE
-        if self.choices.may_narrow and has_cores and self.causes.float32_matmuls:
+        if self.choices.may_narrow and self.gpu.has_bfloat16 and self.causes.float32_matmuls:
             # Each microbatch converts the weights to 16 bits, and their gradients back.
             converting = self._moving(3 * self.memory.gradients * self.choices.microbatches)
             yield Change(

@@ -100,3 +100,9 @@ def test_other_forms_of_a_gpu_have_their_own_peak():
     sparse = {"A100-SXM4-40GB": 624, "A100 80GB PCIe": 624, "H100 PCIe": 1513, "H100 NVL": 1671}
     for name, peak in sparse.items():
         assert peak_flops(f"NVIDIA {name}") == pytest.approx(peak * 1e12 / 2, rel=1e-3)
+
+
+@pytest.mark.parametrize("kind", ["Tesla T4", "Tesla V100-SXM2-32GB", "NVIDIA L40S"])
+def test_reported_gpus_before_the_a100_lack_bfloat16(kind):
+    hardware, _ = hardware_in(report(kind))
+    assert hardware.has_bfloat16 == (kind == "NVIDIA L40S")

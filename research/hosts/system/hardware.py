@@ -60,6 +60,7 @@ class Hardware:
     speed: float = 1.0  # clock under load, relative to that at this power
     usable: float = USABLE  # share of the memory
     assumptions: tuple[str, ...] = ()  # sentences about figures that nobody has measured
+    has_bfloat16: bool = True  # without units for it, `flops` are those of float32
 
     @property
     def platform(self) -> str:
@@ -108,7 +109,16 @@ def _card(
         f"the {name} reaches the same shares of its peak and its links as an A100",
         "a GPU sends 10 Gbit/s to other hosts; see --network",
     )
-    return Hardware(name, "card", *figures, 1.25e9, cuda, power=power, assumptions=assumptions)
+    return Hardware(
+        name,
+        "card",
+        *figures,
+        network=1.25e9,
+        cuda=cuda,
+        power=power,
+        assumptions=assumptions,
+        has_bfloat16=cuda.capability >= _AMPERE.capability,
+    )
 
 
 GPUS = {
@@ -356,6 +366,7 @@ def _unlisted(kind: str, platform: str, flops: float, has_copies: bool) -> Hardw
         cuda=None,
         power=None,
         assumptions=(*HARDWARE[like].assumptions, assumption),
+        has_bfloat16=not kind.startswith("Tesla"),  # NVIDIA's brand before the A100
     )
 
 

@@ -343,7 +343,7 @@ class Choice:
 
     def gain_of_bfloat16(self, chosen: Estimate) -> str:
         """Returns a sentence if bfloat16 would make a step clearly faster."""
-        if self._hardware.is_cpu or self.counts.is_narrow:
+        if self._hardware.is_cpu or not self._hardware.has_bfloat16 or self.counts.is_narrow:
             return ""
         formulas = Formulas(self._counts(rounds=True), self._hardware, self._state_factor)
         gain = chosen.seconds / formulas.estimate(chosen.plan).seconds

@@ -264,7 +264,9 @@ class Formulas:
 
     def _seconds(self, flops: Flops) -> float:
         rates = self._rates
-        return (flops.narrow + 2 * flops.wide) / rates.matmuls + flops.attention / rates.attention
+        cost_of_wide = 2 if self._hardware.has_bfloat16 else 1
+        matmuls = flops.narrow + cost_of_wide * flops.wide
+        return matmuls / rates.matmuls + flops.attention / rates.attention
 
     def _moving(self, plan: Plan, activations: Activations, weights: _Weights) -> float:
         """Returns the seconds in which a device reads and writes its memory."""
