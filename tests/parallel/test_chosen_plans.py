@@ -191,6 +191,28 @@ def test_only_data_crosses_the_slices_of_a_tpu():
     assert plan.stage * plan.data % 2 == 0 and plan.shards > 1
 
 
+@pytest.mark.parametrize(
+    ("kind", "capability", "gains"),
+    [
+        ("Tesla T4", "7.5", False),
+        ("Tesla V100-SXM2-32GB", "7.0", False),
+        ("NVIDIA A10", "8.6", True),
+    ],
+)
+def test_bfloat16_is_advised_only_on_gpus_with_units_for_it(kind, capability, gains):
+    gpu = namedtuple("Gpu", "platform device_kind compute_capability process_index")
+    machine = Machine.of([gpu("gpu", kind, capability, 0)])
+
+    def choice(**options):
+        arguments = loss, blocks(floats, 1024, 4096), floats(16_384, 1024)
+        return Choice(research.shard(*arguments, mesh={}, **options)._problem_on(DEVICE), machine)
+
+    wide = choice()
+    narrow = choice(dtype="bfloat16")
+    assert ("bfloat16" in wide.reason_for(wide.ranking[0])) == gains
+    assert (narrow.ranking[0].parts.matmuls < wide.ranking[0].parts.matmuls) == gains
+
+
 def test_an_axis_that_the_loss_refuses_is_passed_over(capsys):
     """The rule needs a dimension that 8 devices do not divide."""
     weights, x = blocks(floats, 12, 64), floats(2, 12)

@@ -2,6 +2,7 @@
 
 import re
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -9,9 +10,10 @@ from flax import nnx
 
 import research
 from research.errors import UserError
-from research.parallel.compiling.memory_budget import planned_bytes
+from research.parallel.compiling.memory_budget import level_within, planned_bytes
 from tests.own_models.axes import Built, experiment_of
 from tests.own_models.test_unequal_blocks import Network
+from tests.small_devices import refuse_above
 
 WEIGHTS = [(np.ones((4, 64), "f4"), np.ones((64, 4), "f4"))] * 16
 X = np.ones((1024, 4), "f4")
@@ -41,6 +43,28 @@ def test_a_budget_that_cannot_be_met_names_one_that_can():
     with pytest.raises(UserError, match="memory_gb is 1e-06") as error:
         within(1e-6)
     within(float(re.search(r"at least (\S+) GB", str(error.value))[1]))
+
+
+def test_a_step_that_the_compiler_refuses_gets_more_remat(monkeypatch):
+    refuse_above(monkeypatch, 1.5e9 * HIDDEN_GB)
+    assert "remat='dots'" in within(memory_gb=1)
+
+
+@pytest.mark.parametrize(("mesh", "tried"), [({"data": 1}, "any remat"), (None, "every plan")])
+def test_a_step_that_the_compiler_always_refuses_gets_one_sentence(mesh, tried, monkeypatch):
+    refuse_above(monkeypatch, 0)
+    arguments = WEIGHTS[:1], X[:8]
+    sharded = research.shard(loss, *arguments, mesh=mesh, memory_gb=1)
+    with pytest.raises(UserError, match=rf"with {tried} \(XLA:TPU .* space hbm\.\): .*devices"):
+        sharded.jit(sharded.value_and_grad)(*arguments)
+
+
+def test_other_errors_of_the_compiler_end_the_search():
+    def compiled(level):
+        raise jax.errors.JaxRuntimeError("INTERNAL: a fault of XLA")
+
+    with pytest.raises(jax.errors.JaxRuntimeError, match="INTERNAL"):
+        level_within(1, compiled)
 
 
 def deep_network(rngs):

@@ -7,9 +7,12 @@ import pytest
 import research
 from research.deployment.elastic.standby import requirements_of
 from research.errors import UserError
+from research.parallel.compiling.memory_budget import planned_bytes
 from research.parallel.library.choice import timing
 from research.parallel.library.choice.ranking import Formulas
 from research.runs.preparation import chosen_plan
+from research.runs.preparation.memory_budget import largest_step
+from tests.small_devices import refuse_above, report_memory
 
 EXPERIMENT = research.Experiment(
     model=research.MLPConfig(widths=(64,)),
@@ -75,6 +78,28 @@ def test_a_compiled_step_that_does_not_fit_gives_way(use_devices, monkeypatch, c
     chosen = research.prepare(experiment.replace(settings)).experiment
     assert chosen.optimizer.microbatches > 1
     assert "needs too much memory with --mesh.data 1\n" in capsys.readouterr().out
+
+
+def test_a_step_that_the_compiler_refuses_gives_way(use_devices, monkeypatch):
+    def loss(weights, x):
+        return (jax.nn.gelu(x @ weights) ** 2).mean()
+
+    use_devices(1)
+    refuse_above(monkeypatch, 1024 * 256 * 4)
+    experiment = research.Experiment.from_loss(loss, np.ones((4, 256)), np.ones((1024, 4)))
+    settings = {"sharding.plan": "estimated", "compute.memory_gb": 1.0}
+    chosen = research.prepare(experiment.replace(settings)).experiment
+    assert (chosen.optimizer.microbatches, chosen.compute.remat) != (1, None)
+
+
+def test_a_resume_keeps_a_plan_that_fits_only_before_the_rounding(use_devices, monkeypatch):
+    use_devices(1)
+    first = research.prepare(EXPERIMENT.replace(batch=256))
+    needed = planned_bytes(largest_step(first))
+    # The step takes 96 % of the device and other arrays 2 %, so a new plan would get 95 %.
+    limit = needed / 0.96
+    report_memory(monkeypatch, limit, lambda device: 0.02 * limit)
+    assert research.prepare(first.experiment).experiment == first.experiment
 
 
 def test_other_algorithms_are_refused():

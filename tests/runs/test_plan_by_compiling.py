@@ -14,12 +14,17 @@ import research
 from research import Experiment, TextConfig
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS
+from research.parallel.library.choice.choosing import Choice
+from research.parallel.library.choice.machine import Machine
 from research.runs.planning.inspect import inspect_experiment
 from research.runs.planning.plan import plan_experiment, with_options
+from research.runs.planning.plan_by_compiling import Shortlist
+from research.runs.plots.console import ProgressBar
 from research.runs.plots.inspection import print_inspection
 from research.runs.plots.planning import print_planning
 from research.tools.cli.options import override
 from tests.own_models import unet
+from tests.small_devices import refuse_above
 
 needs_compiler = pytest.mark.skipif(not find_spec("jax_plugins"), reason="needs the GPU compiler")
 
@@ -179,6 +184,37 @@ def test_a_state_that_is_too_large_is_not_compiled(capsys):
     with pytest.raises(UserError, match="state need at least"):
         plan(BASE, memory=12 * 256 * 16)
     assert "at most" not in capsys.readouterr().err
+
+
+def test_a_ranking_tries_smaller_plans_as_long_as_the_compiler_refuses():
+    shapes = [jax.ShapeDtypeStruct(shape, "float32") for shape in ((4, 256), (1024, 4))]
+    sharded = research.shard(lambda w, x: jnp.tanh(x @ w).mean(), *shapes, mesh={})
+    choice = Choice(sharded._problem_on(jax.devices()[0]), Machine.absent(GPUS["h100"], 1))
+    tried = []
+
+    def refuse(plan):
+        tried.append(plan)
+        raise jax.errors.JaxRuntimeError("RESOURCE_EXHAUSTED: Ran out of memory")
+
+    with pytest.raises(UserError, match=r"with every plan \(Ran out of memory\)"):
+        Shortlist(choice, str, units=1024).compile(refuse, 1, ProgressBar())
+    assert tried[-1] == min(choice.ranking, key=lambda estimate: estimate.bytes).plan != tried[0]
+
+
+@needs_compiler
+@pytest.mark.exhaustive
+def test_a_plan_that_the_compiler_refuses_is_left_out(monkeypatch):
+    refuse_above(monkeypatch, 4 * 2048 * 64 * 256)  # the logits
+    planning = plan(BASE.replace(model=Config(is_wide=True), batch=2048), num_compiled=1)
+    assert planning.plans[0].division.microbatches > 1
+    assert any("Ran out of memory" in reason for reason in planning.left_out.values())
+
+
+@pytest.mark.parametrize(("name", "has_units"), [("t4", False), ("l4", True)])
+def test_a_plan_selects_bfloat16_only_on_gpus_with_units_for_it(name, has_units):
+    hardware = replace(GPUS[name], name="a GPU without a compiler")
+    planning = plan_experiment(BASE, hardware, 1, 5e4)
+    assert ("bfloat16" in planning.plans[0].options) == has_units
 
 
 def test_inspect_names_derived_options_stored_scores_and_the_largest_batch(capsys):

@@ -1,10 +1,15 @@
-"""Finds the fastest settings with which a compiled step fits into a budget of memory."""
+"""Finds the fastest settings with which a compiled step fits into a budget of memory.
+
+The GPU's compiler returns a program of any size, but the TPU's raises an error for one that exceeds
+the chip. Every search for memory counts that as an attempt that does not fit.
+"""
 
 import math
 from collections.abc import Callable, Hashable, Iterable
-from functools import cache
-from typing import NamedTuple, cast
+from functools import cache, partial
+from typing import NamedTuple, TypeVar, cast
 
+from jax.errors import JaxRuntimeError
 from jax.stages import Compiled, Lowered, Traced
 
 from research.base import Tree
@@ -24,6 +29,8 @@ LEVELS: tuple[Level | None, ...] = (
 )
 """The values of `remat` that a budget tries. Each saves a part of what the one before it saves."""
 
+Result = TypeVar("Result")
+
 
 def planned_bytes(compiled: Compiled) -> int:
     """Returns the memory of a device for a program's arguments, results and temporary arrays."""
@@ -31,6 +38,46 @@ def planned_bytes(compiled: Compiled) -> int:
     assert planned is not None
     results = planned.output_size_in_bytes - planned.alias_size_in_bytes
     return planned.argument_size_in_bytes + results + planned.temp_size_in_bytes
+
+
+class Refusal(NamedTuple):
+    """The answer of a compiler to a program that exceeds the device's memory."""
+
+    reason: str
+
+
+def unless_refused(compile_step: Callable[[], Result]) -> Result | Refusal:
+    """Returns the result of `compile_step`, or the compiler's refusal for lack of memory."""
+    try:
+        return compile_step()
+    except (JaxRuntimeError, UserError) as error:
+        # `inspect` has already turned the compiler's error into a sentence.
+        original = error.__cause__ if isinstance(error, UserError) else error
+        if not (isinstance(original, JaxRuntimeError) and "RESOURCE_EXHAUSTED" in str(original)):
+            raise
+        # A list of the largest arrays follows the first line.
+        first_line = str(original).strip().splitlines()[0]
+        return Refusal(first_line.removeprefix("RESOURCE_EXHAUSTED: ")[:300])
+
+
+class Need(NamedTuple):
+    """The memory that a step needs on a device."""
+
+    gb: float
+    """It is infinite if the compiler has refused the step."""
+    refusal: Refusal | None = None
+
+    @classmethod
+    def of(cls, compile_step: Callable[[], Compiled]) -> "Need":
+        compiled = unless_refused(compile_step)
+        if isinstance(compiled, Refusal):
+            return cls(math.inf, compiled)
+        return cls(planned_bytes(compiled) / 1e9)
+
+    @classmethod
+    def least(cls, needs: Iterable["Need"]) -> "Need":
+        """Returns the smallest need. Of refusals it is the last, since a search ends smallest."""
+        return min(reversed(list(needs)), key=lambda need: need.gb)
 
 
 class Limit(NamedTuple):
@@ -56,28 +103,40 @@ def first_within(
 ) -> Attempt:
     """Returns the first attempt that fits. Raises UserError with the least memory that one needs,
     and with the `first_fix` if there is one."""
-    least = math.inf
+    needs = []
     for attempt in limit.attempts():
-        least = min(least, planned_bytes(compiled(attempt)) / 1e9)
-        if least <= limit.memory_gb:
+        need = Need.of(partial(compiled, attempt))
+        if need.refusal is None and need.gb <= limit.memory_gb:
             return attempt
-    fix = first_fix()
-    first = f"{fix}, " if fix else ""
+        needs.append(need)
+    least = Need.least(needs)
+    fix = unless_refused(first_fix)  # the trace of a pipeline may compile it
+    first = f"{fix}, " if isinstance(fix, str) else ""
     if limit.chosen_for is not None:
         if has_arguments():
             first += "name your `optimizer` if its state is larger than Adam's, "
-        raise too_large(least, limit.memory_gb, limit.chosen_for, first)
+        raise fits_no_plan(least, limit.memory_gb, limit.chosen_for, first)
+    if least.refusal is not None:  # a larger budget would not help
+        raise UserError(
+            f"the step exceeds a device's memory with any remat ({least.refusal.reason}): "
+            f"{first}use more {setting('optimizer.microbatches')} or devices"
+        )
     raise UserError(
-        f"{setting('compute.memory_gb')} is {limit.memory_gb:g}, but {_needs(least)} with any "
+        f"{setting('compute.memory_gb')} is {limit.memory_gb:g}, but {_needs(least.gb)} with any "
         f"remat: {first}allow that much, or use more {setting('optimizer.microbatches')} or devices"
     )
 
 
-def too_large(least_gb: float, memory_gb: float, devices: int, first_fix: str = "") -> UserError:
+def fits_no_plan(least: Need, memory_gb: float, devices: int, first_fix: str = "") -> UserError:
     """Returns the error for a step that fits no plan on so many `devices`."""
-    fewest = math.ceil(devices * least_gb / memory_gb)
+    if least.refusal is not None:
+        return UserError(
+            f"the step exceeds a device's memory with every plan ({least.refusal.reason}): "
+            f"{first_fix}use a smaller batch, or more devices than {devices}"
+        )
+    fewest = math.ceil(devices * least.gb / memory_gb)
     return UserError(
-        f"{_needs(least_gb)}, which may use {memory_gb:.3g} GB: {first_fix}use a smaller batch, or "
+        f"{_needs(least.gb)}, which may use {memory_gb:.3g} GB: {first_fix}use a smaller batch, or "
         f"at least {fewest} devices"
     )
 

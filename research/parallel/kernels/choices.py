@@ -21,10 +21,12 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
+from research.base import Tree
 from research.base.scoped import Scoped
 from research.errors import RunError
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import count, gather_from_processes, index
+from research.hosts.system.device_memory import fullest_device, smallest_limit
 from research.parallel.kernels.custom_kernels import TOLERANCE
 from research.parallel.spmd.compilation import compiler_options
 from research.parallel.spmd.mesh import platform
@@ -71,14 +73,24 @@ class KernelChoices:
     is_agreed: bool = False
     """Whether other processes rely on these decisions."""
 
+    def limit_workspace(self, mesh: Mesh, arguments: Tree = ()) -> None:
+        """Sets `max_workspace` by the memory that is free beside the step's `arguments`, unless it
+        is set. All later traces use this figure, whatever the devices hold by then."""
+        if self.max_workspace is not None:
+            return
+        self.max_workspace = max_workspace()
+        memory = fullest_device(mesh.devices.flat, arguments)
+        if memory is not None and WORKSPACE_SHARE * memory.usable < self.max_workspace:
+            self.max_workspace = WORKSPACE_SHARE * memory.usable
+            jax.clear_caches()  # earlier traces have used the other limit
+
     def agree(self, trace: Callable[[], object], mesh: Mesh) -> None:
         """Runs the trials of the model that `trace` traces, and adopts the faults of all processes.
 
         All processes of `mesh` must call it. A process with other devices of its own stays alone.
         """
+        self.limit_workspace(mesh)
         trace()
-        if self.max_workspace is None:
-            self.max_workspace = max_workspace()
         if count() == 1 or len({device.process_index for device in mesh.devices.flat}) < count():
             return
         texts = gather_from_processes("kernels", json.dumps([self.faults, self.max_workspace]))
@@ -142,7 +154,7 @@ def max_workspace() -> float:
         return choices.max_workspace
     memory = TARGET.now.absent_memory
     if memory is None and has_devices():
-        memory = (jax.local_devices()[0].memory_stats() or {}).get("bytes_limit")
+        memory = smallest_limit(jax.local_devices())
     return math.inf if memory is None else WORKSPACE_SHARE * memory
 
 

@@ -37,7 +37,8 @@ def with_chosen_plan(
 ) -> Sharded:
     """Returns the loss with the best plan: by the formulas, or by its time on a `timed_batch`.
     It prints that plan in the name of the `caller`."""
-    choice = Choice(problem, Machine.of(devices))
+    arguments = problem.parameters, problem.batch, problem.others
+    choice = Choice(problem, Machine.of(devices, arguments))
     devices = devices[: choice.machine.size]
     estimates = {estimate.plan: estimate for estimate in choice.ranking}
 

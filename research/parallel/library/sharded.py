@@ -154,7 +154,7 @@ class Sharded:
         self._fallback = (
             None if blocks.fallback is None else self._passes_for(blocks.fallback, weights)
         )
-        if settings.kernels and self.mesh.is_multi_process:
+        if settings.kernels:
             agree_on_kernels(self._compilation, self.mesh, settings.rewrites, loss, *example)
 
     def _passes_for(self, repeated: Repeated | None, weights: Weights) -> ShardedLoss:

@@ -160,8 +160,9 @@ def agree_on_kernels(
     loss: Callable[..., Tree],
     *shapes: Tree,
 ) -> None:
-    """Tries the kernels that the rewrites give to `loss(weights, ...)`, for arguments with these
-    `shapes`. All processes of `mesh` must call it, and then avoid the same kernels."""
+    """Limits the memory of the kernels that the rewrites give to `loss(weights, ...)`, for
+    arguments with these `shapes`. All processes of `mesh` must call it. If there are several, they
+    try the kernels now, and then avoid the same ones."""
 
     def forward(weights: Tree, *others: Tree) -> None:
         notes = list[Note]()
@@ -169,6 +170,9 @@ def agree_on_kernels(
         with_rewrites(partial(loss, weights, *others), weights, rewrites, notes)
 
     with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
-        if platform() != "cpu":
-            with compilation.tracing():
+        if platform() == "cpu":
+            return
+        with compilation.tracing():
+            compilation.kernels.limit_workspace(mesh, shapes)
+            if mesh.is_multi_process:
                 compilation.kernels.agree(partial(jax.eval_shape, forward, *shapes), mesh)

@@ -48,6 +48,7 @@ from research.models import TransformerConfig
 from research.models.frozen import is_frozen
 from research.models.specification import Specification
 from research.models.wrapping.lora import AdaptedModel, LoRA
+from research.parallel.compiling.memory_budget import Refusal, unless_refused
 from research.parallel.kernels.attention_choice import FUSED
 from research.parallel.library.choice.choosing import Choice, Problem
 from research.parallel.library.choice.machine import Machine
@@ -200,7 +201,8 @@ def _shortlist(
     stated = replace(experiment, mesh=MeshConfig(**kept))
     tokens = data.specification.shape[0] if data.unit == "tokens" else 1
     with absent_devices(name, count) as devices:
-        stated, problem, precision = _in_bfloat16(stated, data, (devices or jax.devices())[0])
+        first = (devices or jax.devices())[0]
+        stated, problem, precision = _in_bfloat16(stated, data, first, hardware)
         choice = Choice(problem, Machine.absent(hardware, count))
 
         def options(plan: ChosenPlan) -> str:
@@ -222,12 +224,13 @@ def _shortlist(
 
 
 def _in_bfloat16(
-    experiment: Experiment, data: Dataset, device: jax.Device
+    experiment: Experiment, data: Dataset, device: jax.Device, hardware: Hardware
 ) -> tuple[Experiment, Problem, Values]:
-    """Returns `experiment` with bfloat16 if its model accepts that, its problem, and the change."""
+    """Returns `experiment` with bfloat16, its problem, and the change. The dtype stays if the model
+    refuses bfloat16, or if the `hardware` has no units for it."""
     path = "model.dtype" if is_shipped(type(experiment.model)) else "compute.dtype"
     precision: Values = {path: "bfloat16"}
-    if experiment.compute.dtype is None:
+    if experiment.compute.dtype is None and hardware.has_bfloat16:
         with suppress(Exception):  # a user's code may refuse a dtype in any way
             rounded = experiment.replace(precision)
             return rounded, problem_of(rounded, data, device), precision
@@ -248,15 +251,24 @@ def compiled_plans(experiment: Experiment, plans: Sequence[Plan], hardware: str)
     Raises UserError if none fits, or if the compiler is not installed.
     """
 
-    def compiled(plan: Plan) -> Plan:
+    def compiled(plan: Plan) -> Plan | Refusal:
         planned = with_options(experiment, plan)
-        inspection = inspect_experiment(planned, f"{hardware}:{plan.division.devices}")
+        topology = f"{hardware}:{plan.division.devices}"
+        inspection = unless_refused(lambda: inspect_experiment(planned, topology))
+        if isinstance(inspection, Refusal):
+            return inspection
         assert inspection.time is not None, "the hardware is known"
         return corrected(plan, inspection.memory, inspection.time, counts_of(inspection, planned))
 
     devices_of(f"{hardware}:{plans[0].division.devices}")  # loads the compiler for all threads
     with spinner("compiling"), ThreadPoolExecutor(COMPILING_THREADS) as threads:
-        results = list(threads.map(compiled, plans))
+        outcomes = list(threads.map(compiled, plans))
+    results = [outcome for outcome in outcomes if not isinstance(outcome, Refusal)]
+    if not results:
+        raise UserError(
+            f"no plan of --compile {len(plans)} fits, because the compiler finds each too large "
+            f"for the {hardware}: compile more plans, or use more --devices"
+        )
     usable = GPUS[hardware].usable_memory
     if (missing := min(plan.memory.total for plan in results) - usable) > 0:
         raise UserError(

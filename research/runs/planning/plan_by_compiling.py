@@ -4,9 +4,11 @@ Formulas rank the plans of any loss from one trace. For GPUs, the figures of the
 from their compiled steps. If none of those fits, plans with ever less memory follow.
 """
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, takewhile
 
 import jax
@@ -20,7 +22,7 @@ from research.cost.planner.workload import Division
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS
-from research.parallel.compiling.memory_budget import too_large
+from research.parallel.compiling.memory_budget import Need, Refusal, fits_no_plan, unless_refused
 from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.plans import Plan
 from research.parallel.library.choice.ranking import Estimate
@@ -61,6 +63,8 @@ class Shortlist:
     """Number of the tokens or examples in a step."""
     plans: dict[Figures, Plan] = field(default_factory=dict)
     inspections: dict[Figures, Inspection] = field(default_factory=dict)
+    refusals: dict[Plan, Refusal] = field(default_factory=dict)
+    """The plans that are too large for the compiler, and so have no figures."""
 
     def estimate(self) -> None:
         """Lists the best plans with the figures of the formulas."""
@@ -74,16 +78,22 @@ class Shortlist:
     def compile(self, inspect: Callable[[Plan], Inspection], count: int, bar: ProgressBar) -> None:
         """Lists `count` plans with the figures of their steps, and more if none of these fits."""
 
+        def inspect_unless_refused(plan: Plan) -> Inspection | Refusal:
+            return unless_refused(partial(inspect, plan))
+
         def progress(estimate: Estimate) -> Estimate:
-            done = len(self.plans)
+            done = len(self._tried)
             bar(done, max(count, done + 1), self.options(estimate.plan))
             return estimate
 
         choice = self.choice
         smaller = takewhile(lambda _: not self.fitting, choice.ever_smaller())
-        wanted = chain(takewhile(lambda _: len(self.plans) < count, choice.shortlist()), smaller)
-        new = (estimate for estimate in wanted if estimate.plan not in self.plans.values())
-        for estimate, inspection in choice.built(inspect, map(progress, new)):
+        wanted = chain(takewhile(lambda _: len(self._tried) < count, choice.shortlist()), smaller)
+        new = (estimate for estimate in wanted if estimate.plan not in self._tried)
+        for estimate, inspection in choice.built(inspect_unless_refused, map(progress, new)):
+            if isinstance(inspection, Refusal):
+                self.refusals[estimate.plan] = inspection
+                continue
             assert inspection.time is not None, "the hardware is known"
             pipeline = inspection.pipeline
             idle = pipeline.bubble if pipeline and not pipeline.skips_idle else 0
@@ -113,8 +123,13 @@ class Shortlist:
 
     def _check(self) -> None:
         if not self.fitting:
-            least = min(plan.memory.total for plan in self.plans)
-            raise too_large(least / 1e9, self._usable / 1e9, self.choice.machine.size)
+            needs = [Need(plan.memory.total / 1e9) for plan in self.plans]
+            needs += [Need(math.inf, refusal) for refusal in self.refusals.values()]
+            raise fits_no_plan(Need.least(needs), self._usable / 1e9, self.choice.machine.size)
+
+    @property
+    def _tried(self) -> list[Plan]:
+        return [*self.plans.values(), *self.refusals]
 
     @property
     def _usable(self) -> float:
@@ -136,12 +151,14 @@ class Shortlist:
     def left_out(self) -> dict[str, str]:
         """The reason why a plan is not listed, by its options."""
         reasons = {self.options(plan): why for plan, why in self.choice.refused.items()}
+        for refused, refusal in self.refusals.items():
+            reasons[self.options(refused)] = f"the step exceeds a device's memory: {refusal.reason}"
         for plan in self.plans.keys() - self.fitting:
             reasons[plan.options] = (
                 f"the step needs {plan.memory.total / 1e9:,.1f} GB on a device, but "
                 f"{self._usable / 1e9:.1f} GB are usable"
             )
-        others = len(self.choice.ranking) - len(self.plans) - len(self.choice.refused)
+        others = len(self.choice.ranking) - len(self._tried) - len(self.choice.refused)
         if others:
             reasons[f"{others:,} further plans"] = "the formulas rank them lower"
         return reasons

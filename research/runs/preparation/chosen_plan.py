@@ -15,7 +15,7 @@ from research.base import Tree
 from research.data import Dataset
 from research.experiment import Experiment
 from research.hosts.group.log import log
-from research.parallel.compiling.memory_budget import planned_bytes, too_large
+from research.parallel.compiling.memory_budget import Need, fits_no_plan
 from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Plan
@@ -69,7 +69,9 @@ def setup_with_chosen_plan(
     earlier = [
         each for each in candidates if search.options(each.plan) == experiment.sharding.chosen
     ]
-    if earlier and search.fits(earlier[0].plan):
+    # The rounding of the free memory must not cost a resume its plan. A stated budget is exact.
+    tolerance_gb = choice.machine.rounded_off_gb if stated.compute.memory_gb is None else 0.0
+    if earlier and search.fits(earlier[0].plan, tolerance_gb):
         return search.setup(earlier[0].plan)
 
     times = search.times() if stated.sharding.plan == "timed" and may_time else {}
@@ -95,7 +97,7 @@ class _Search:
         self._devices = devices
         self._build = build
         self.setup = cache(self._setup)
-        self._needed_gb: dict[Plan, float] = {}
+        self._needs: dict[Plan, Need] = {}
 
     def options(self, plan: Plan) -> str:
         return options_of(settings_of(self._stated, plan))
@@ -107,13 +109,16 @@ class _Search:
         experiment.check()
         return self._build(experiment, experiment.mesh.build(self._devices))
 
-    def fits(self, plan: Plan) -> bool:
+    def fits(self, plan: Plan, tolerance_gb: float = 0.0) -> bool:
         """Returns whether the compiled step fits. Any step does if the memory is unknown."""
         memory_gb = self._choice.machine.memory_gb
-        if memory_gb is not None and plan not in self._needed_gb:
+        if memory_gb is None:
+            return True
+        if plan not in self._needs:
             choose_kernels(self.setup(plan))
-            self._needed_gb[plan] = planned_bytes(largest_step(self.setup(plan))) / 1e9
-        return memory_gb is None or self._needed_gb[plan] <= memory_gb
+            self._needs[plan] = Need.of(partial(largest_step, self.setup(plan)))
+        need = self._needs[plan]
+        return need.refusal is None and need.gb <= memory_gb + tolerance_gb
 
     def first_that_fits(self) -> Estimate:
         choice = self._choice
@@ -123,7 +128,7 @@ class _Search:
             log(f"the compiled step needs too much memory with {self.options(estimate.plan)}")
         machine = choice.machine
         assert machine.memory_gb is not None
-        raise too_large(min(self._needed_gb.values()), machine.memory_gb, machine.size)
+        raise fits_no_plan(Need.least(self._needs.values()), machine.memory_gb, machine.size)
 
     def times(self) -> dict[Plan, float]:
         """Returns the times of the best few plans that fit."""

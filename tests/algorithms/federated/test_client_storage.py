@@ -39,6 +39,7 @@ from tests.algorithms.federated.tiny import (
     setup,
     training,
 )
+from tests.small_devices import report_memory
 
 pytestmark = pytest.mark.usefixtures("optimized")
 
@@ -175,15 +176,16 @@ def test_client_states_start_with_given_parameters() -> None:
 def test_auto_storage_depends_on_the_memory_of_a_device(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    rows = training(SCAFFOLD).functions.abstract_state.clients
+    state = training(SCAFFOLD).functions.abstract_state
     size = CLIENTS * 4 * 18
-    assert fits_on_device(rows)  # the memory of a CPU is not known
+    assert fits_on_device(state)  # the memory of a CPU is not known
     for limit, kind in ((4 * size, FederatedFunctions), (4 * size - 4, HostStorageFunctions)):
-        monkeypatch.setattr(
-            "research.algorithms.federated.engine.client_storage.memory_of",
-            lambda device, limit=limit: limit,
-        )
+        report_memory(monkeypatch, limit)
         assert type(build(SCAFFOLD).functions) is kind
+    # Other arrays leave too little of a large device.
+    report_memory(monkeypatch, 10**9, lambda device: 10**9 - size)
+    monkeypatch.setattr(jax, "live_arrays", list)  # the states of earlier tests
+    assert type(build(SCAFFOLD).functions) is HostStorageFunctions
 
 
 def test_an_error_names_the_option_and_a_fix(monkeypatch: pytest.MonkeyPatch) -> None:

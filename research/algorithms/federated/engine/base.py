@@ -261,13 +261,13 @@ class ClientStorageSettings(FederatedAlgorithm):
 
     client_storage: Literal["device", "host", "auto"] = "auto"
     """Memory for the states of the clients: device (split over --mesh.replica), host, or auto (host
-    if they take more than a quarter of a device's memory)."""
+    if they take more than a quarter of a device's free memory)."""
 
     def functions(self, setup: Setup) -> FederatedFunctions:
         storage = self.client_storage
         if storage != "host":
             functions = super().functions(setup)
-            if storage == "device" or fits_on_device(functions.abstract_state.clients):
+            if storage == "device" or fits_on_device(functions.abstract_state):
                 return functions
         if count() > 1:
             raise UserError(

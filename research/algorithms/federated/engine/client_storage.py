@@ -24,10 +24,12 @@ from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.engine.round import FederatedState
 from research.base import Tree
+from research.hosts.group import processes
+from research.hosts.system.device_memory import fullest_device
 from research.learner import Batch, StepMetrics
 
 MAX_SHARE_OF_MEMORY = 1 / 4
-"""Share of a device's memory that `auto` uses at most for the states of the clients."""
+"""Share of a device's free memory that `auto` uses at most for the states of the clients."""
 
 
 class HostStorageFunctions(FederatedFunctions):
@@ -130,25 +132,21 @@ def zeros(shape: tuple[int, ...], dtype: Any) -> np.ndarray:
     return np.frombuffer(memory, dtype).reshape(shape)
 
 
-def fits_on_device(client_states: Tree) -> bool:
-    """Returns whether a device's part of the abstract `client_states` takes at most
-    `MAX_SHARE_OF_MEMORY` of its memory. If that memory is not known, the result is True."""
-    leaves = jax.tree.leaves(client_states)
+def fits_on_device(state: FederatedState) -> bool:
+    """Returns whether a device's part of the clients in an abstract `state` takes at most
+    `MAX_SHARE_OF_MEMORY` of its free memory. If that memory is not known, the result is True."""
+    leaves = jax.tree.leaves(state.clients)
     if not leaves:
         return True
     size = sum(
         math.prod(leaf.sharding.shard_shape(leaf.shape)) * leaf.dtype.itemsize for leaf in leaves
     )
-    return size <= MAX_SHARE_OF_MEMORY * memory_of(leaves[0].sharding.mesh.devices.flat[0])
-
-
-def memory_of(device: jax.Device) -> float:
-    """Returns the memory of a device in bytes, or infinity if it is not known, as for a CPU."""
-    try:
-        stats = device.memory_stats() or {}
-    except jax.errors.JaxRuntimeError:  # a device of another machine
-        stats = {}
-    return float(stats.get("bytes_limit", math.inf))
+    memory = fullest_device(leaves[0].sharding.mesh.devices.flat, state)
+    if memory is None:
+        return True
+    # Several processes cannot use the host, and the arrays of one must not make it alone refuse.
+    room = memory.usable if processes.count() == 1 else memory.limit
+    return size <= MAX_SHARE_OF_MEMORY * room
 
 
 def _without_memory(shape: tuple[int, ...], dtype: Any) -> np.ndarray:

@@ -1,13 +1,19 @@
 """Describes the devices for which a plan is chosen, whether they are present or not."""
 
+import json
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 import jax
 
+from research.base import Tree
+from research.base.spelling import setting
+from research.hosts.group.log import log
 from research.hosts.group.processes import gather_from_processes
-from research.hosts.system.hardware import BETWEEN_SLICES, Hardware, hardware_like
+from research.hosts.system.device_memory import DeviceMemory, fullest_device
+from research.hosts.system.hardware import BETWEEN_SLICES, GPUS, Hardware, hardware_like
+from research.parallel.spmd.compilation import AMPERE
 
 
 class Machine(NamedTuple):
@@ -19,24 +25,34 @@ class Machine(NamedTuple):
     kind: str
     """The name of a device, such as `NVIDIA H200`."""
     memory_gb: float | None
-    """The memory that a step can use on each (None: unknown, as on CPUs)."""
+    """The free memory of the fullest one, rounded down (None: unknown, as on CPUs)."""
     may_idle: bool = False
     """Whether a plan may leave some of them out. All processes must take part in a step, and some
     chips of a TPU form no slice."""
+    rounded_off_gb: float = 0.0
+    """The free memory beyond `memory_gb`. A plan that an earlier start has chosen may use it."""
 
     @classmethod
-    def of(cls, devices: Sequence[jax.Device]) -> "Machine":
-        """Returns the machine with these `devices`. All of their processes must call it."""
+    def of(cls, devices: Sequence[jax.Device], arguments: Tree = ()) -> "Machine":
+        """Returns the machine with these `devices`. All of their processes must call it.
+
+        `arguments` are the step's arguments, or their shapes. Their memory counts as free.
+        """
         first = devices[0]
-        hardware = _with_links(hardware_like(first.platform, first.device_kind), devices)
+        hardware = _with_links(_hardware_like(first), devices)
         is_one_process = all(device.process_index == first.process_index for device in devices)
-        return cls(
+        machine = cls(
             hardware,
             size=len(devices),
             kind=first.device_kind,
-            memory_gb=_memory_gb(devices, hardware),
+            memory_gb=None,
             may_idle=is_one_process and first.platform != "tpu",
         )
+        if hardware.is_cpu:
+            return machine
+        memory = _memory(devices, hardware, arguments)
+        rounded_off = memory.free - memory.usable
+        return machine._replace(memory_gb=memory.usable / 1e9, rounded_off_gb=rounded_off / 1e9)
 
     @classmethod
     def absent(cls, hardware: Hardware, count: int) -> "Machine":
@@ -44,6 +60,14 @@ class Machine(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.size} × {self.kind}"
+
+
+def _hardware_like(device: jax.Device) -> Hardware:
+    """Returns the figures of a device. Any NVIDIA GPU before the A100 gets those of a T4."""
+    major = str(getattr(device, "compute_capability", "")).partition(".")[0]
+    if major.isdecimal() and int(major) < AMPERE:
+        return GPUS["t4"]
+    return hardware_like(device.platform, device.device_kind)
 
 
 def _with_links(hardware: Hardware, devices: Sequence[jax.Device]) -> Hardware:
@@ -59,12 +83,19 @@ def _with_links(hardware: Hardware, devices: Sequence[jax.Device]) -> Hardware:
     return hardware
 
 
-def _memory_gb(devices: Sequence[jax.Device], hardware: Hardware) -> float | None:
-    """Returns the memory that JAX may use on each device, or None on CPUs."""
-    if hardware.is_cpu:
-        return None
-    local = [device for device in devices if device in jax.local_devices()]
-    limit = (local[0].memory_stats() or {}).get("bytes_limit") if local else None
-    if limit is None:
-        return hardware.usable_memory / 1e9
-    return min(map(int, gather_from_processes("memory of devices", str(limit)))) / 1e9
+def _memory(devices: Sequence[jax.Device], hardware: Hardware, arguments: Tree) -> DeviceMemory:
+    """Returns the memory of the fullest device of all processes."""
+    local = fullest_device(devices, arguments)
+    if local is None:
+        return DeviceMemory(hardware.usable_memory)
+    texts = gather_from_processes("memory of devices", json.dumps(local))
+    memories = [DeviceMemory(*json.loads(text)) for text in texts]
+    fullest = min(memories, key=lambda memory: memory.free)
+    if fullest.usable < fullest.limit:
+        log(
+            f"other arrays hold {fullest.held / 1e9:.3g} of the {fullest.limit / 1e9:.3g} GB of a "
+            f"device, so a plan gets {fullest.usable / 1e9:.3g} GB unless you state "
+            f"{setting('compute.memory_gb')}: to get more, first delete what no step needs, such "
+            "as an unsharded model"
+        )
+    return fullest

@@ -1,0 +1,91 @@
+"""Reads how much memory the accelerators of this process have left for a training step.
+
+A script may hold other arrays, such as the unsharded model on GPU 0. They leave less for the step.
+The step's own arguments may exist already too, but they are a part of the step's memory.
+"""
+
+import math
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import jax
+
+from research.base import Tree
+
+NEGLIGIBLE = 0.01
+"""Share of a device's memory up to which other arrays are ignored, such as keys or a batch."""
+PARTS = 20
+"""Number of equal parts of a device's memory. A step gets only whole parts."""
+
+
+class DeviceMemory(NamedTuple):
+    """The memory of one device, in bytes."""
+
+    limit: float
+    """All that JAX may allocate."""
+    held: float = 0.0
+    """The arrays that are no arguments of the step."""
+
+    @property
+    def free(self) -> float:
+        """The memory that the other arrays leave. It is positive, so callers may divide by it."""
+        if self.held <= NEGLIGIBLE * self.limit:
+            return self.limit
+        return max(self.limit - self.held, 1.0)
+
+    @property
+    def usable(self) -> float:
+        """The `free` memory, rounded down. Choices read this figure, because a resume is exact only
+        with the same choices, and its other arrays may differ a little."""
+        parts = math.floor(PARTS * self.free / self.limit)
+        return self.limit * parts / PARTS if parts else self.free
+
+
+def smallest_limit(devices: Iterable[jax.Device]) -> float:
+    """Returns the least memory that JAX may allocate on this process's part of the `devices`.
+
+    It is infinite if the memory is unknown, as on CPUs and on absent devices.
+    """
+    return min((memory.limit for memory in _read(devices).values()), default=math.inf)
+
+
+def fullest_device(devices: Iterable[jax.Device], arguments: Tree = ()) -> DeviceMemory | None:
+    """Returns the memory of this process's device with the least room for a step on `devices`.
+
+    `arguments` are the step's arguments, or their shapes. The result is None if the memory is
+    unknown, as on CPUs and on absent devices.
+    """
+    all_devices = set(devices)
+    memories = _read(all_devices)
+    if not memories:
+        return None
+    of_step = _buffers_like(arguments, all_devices)
+    for device, memory in memories.items():
+        held = memory.held - sum(of_step[device].values())
+        memories[device] = memory._replace(held=max(held, 0))
+    return min(memories.values(), key=lambda memory: memory.free)
+
+
+def _read(devices: Iterable[jax.Device]) -> dict[jax.Device, DeviceMemory]:
+    """Returns the memory of the local `devices` that report it. All their arrays count as held."""
+    memories = {}
+    for device in set(devices).intersection(jax.local_devices()):
+        stats = device.memory_stats() or {}
+        if stats.get("bytes_limit"):
+            memories[device] = DeviceMemory(stats["bytes_limit"], stats.get("bytes_in_use", 0))
+    return memories
+
+
+def _buffers_like(arguments: Tree, devices: set[jax.Device]) -> dict[jax.Device, dict[int, int]]:
+    """Returns the size of each buffer of the step's arguments, by its device and its address.
+
+    An array counts as an argument if it is on all `devices`, and has the shape of one. That also
+    finds the optimizer's state, and the state that a notebook's cell is about to replace.
+    """
+    shapes = {getattr(leaf, "shape", None) for leaf in jax.tree.leaves(arguments)}
+    buffers: dict[jax.Device, dict[int, int]] = {device: {} for device in devices}
+    for array in jax.live_arrays():
+        if array.shape in shapes and array.sharding.device_set == devices:
+            for shard in array.addressable_shards:  # several arrays may share a buffer
+                buffers[shard.device][shard.data.unsafe_buffer_pointer()] = shard.data.nbytes
+    return buffers

@@ -1,0 +1,72 @@
+"""A step gets the free memory of its fullest device, and its own arguments count only once."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import research
+from research.hosts.system.device_memory import DeviceMemory, fullest_device
+from research.parallel.library.choice import machine
+from research.parallel.library.choice.machine import Machine
+from research.parallel.rewrites import order
+from tests.small_devices import report_memory
+
+DEVICES = jax.devices()[:2]
+WEIGHT = jax.ShapeDtypeStruct((10, 25), "float32")
+"""It has 1,000 bytes, and no other test's array has its shape."""
+LIMIT = 10_000
+
+
+def loss(weight, x):
+    return jnp.tanh(x @ weight).mean()
+
+
+def bytes_of(arrays, device):
+    shards = (shard for array in arrays for shard in array.addressable_shards)
+    return sum(shard.data.nbytes for shard in shards if shard.device == device)
+
+
+def test_only_arrays_that_are_no_arguments_take_room(monkeypatch):
+    mesh = jax.sharding.Mesh(DEVICES, "fsdp")
+    sharded = jax.NamedSharding(mesh, jax.P("fsdp"))
+    weight = jax.device_put(np.ones(WEIGHT.shape, "float32"), sharded)
+    moment = 2 * weight
+    alias = jax.device_put(weight, sharded, may_alias=True)
+    unsharded = jax.device_put(np.ones(WEIGHT.shape, "float32"), DEVICES[1])
+    examples = jax.device_put(np.ones(100, "float32"), sharded)
+    arrays = [weight, moment, unsharded, examples]
+    report_memory(monkeypatch, LIMIT, lambda device: bytes_of(arrays, device))
+
+    assert alias.is_fully_addressable  # it lives, but takes no memory
+    assert fullest_device(DEVICES, WEIGHT) == DeviceMemory(LIMIT, held=1000 + 200)
+    assert fullest_device(DEVICES).held == 500 + 500 + 1000 + 200
+
+
+@pytest.mark.parametrize(
+    ("held", "usable"),
+    [(0, 10_000), (100, 10_000), (101, 9500), (2100, 7500), (2400, 7500), (9900, 100)],
+)
+def test_small_differences_leave_the_usable_memory_as_it_is(held, usable):
+    assert DeviceMemory(LIMIT, held).usable == usable
+
+
+def test_all_processes_plan_for_the_fullest_device_of_any(monkeypatch):
+    report_memory(monkeypatch, LIMIT)
+    monkeypatch.setattr(machine, "gather_from_processes", lambda _, own: [own, "[10000, 4000]"])
+    assert Machine.of(DEVICES).memory_gb == 6000 / 1e9
+
+
+@pytest.mark.parametrize(("count", "usable"), [(1, LIMIT), (2, LIMIT - 1000)])
+def test_a_plan_and_its_kernels_leave_room_for_an_unsharded_model(
+    count, usable, monkeypatch, capsys
+):
+    weight = jax.device_put(np.ones(WEIGHT.shape, "float32"), DEVICES[0])
+    report_memory(monkeypatch, LIMIT, lambda device: bytes_of([weight], device))
+    monkeypatch.setattr(jax, "devices", lambda *_: DEVICES[:count])
+    monkeypatch.setattr(order, "platform", lambda: "gpu")
+
+    sharded = research.shard(loss, weight, np.ones((2, 10), "float32"))
+    assert sharded._limit.memory_gb == usable / 1e9
+    assert sharded._compilation.kernels.max_workspace == usable / 4
+    assert ("other arrays hold 1e-06 of the 1e-05 GB" in capsys.readouterr().out) == (count == 2)
