@@ -215,6 +215,11 @@ class MeshStep:
         positional = tuple(hidden(each, n, n - count) for n, each in enumerate(arguments))
         return Flat.of((positional, {name: hidden(each, name) for name, each in named.items()}))
 
+    def placed_shapes(self, /, *arguments: Tree) -> tuple[Tree, ...]:
+        """Returns the `arguments`, with sharded shapes for those that a call would move."""
+        _, (placed, _) = self._abstract(arguments, {})
+        return restore_static(placed)
+
     def _prepared(self, flat: Flat) -> _Prepared:
         plan = self._plan_for(flat)
         prepared = self._known.get(flat.signature)

@@ -33,6 +33,7 @@ from research.parallel.steps.modules import (
     merge_modules,
     modules_of,
     returning_modules,
+    shapes_on_no_mesh,
     split_modules,
 )
 from research.parallel.steps.planner import Planned, Planner
@@ -116,14 +117,14 @@ class Jit:
         self._has_static_numbers = False
 
         @wraps(function)
-        def on_our_axes(*arguments: Tree, **named: Tree) -> Tree:
+        def step(*arguments: Tree, **named: Tree) -> Tree:
             with user_constraints():
                 return function(*arguments, **named)
 
-        self._functional = self._mesh_step(on_our_axes, of_jax)
+        self._functional = self._mesh_step(step, of_jax)
         if "out_shardings" in of_jax:  # the modules come before the results
             of_jax = of_jax | {"out_shardings": (None, of_jax["out_shardings"])}
-        self._in_place = self._mesh_step(returning_modules(on_our_axes), of_jax)
+        self._in_place = self._mesh_step(returning_modules(step), of_jax)
 
     def _mesh_step(self, function: Function, options: dict[str, Tree]) -> MeshStep:
         def plan_for(call: Flat) -> StepPlan:
@@ -206,7 +207,7 @@ class Jit:
         one_device = as_mesh({}, (self._devices or jax.local_devices())[:1])
         with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(one_device.abstract_mesh):
             shapes = jax.eval_shape(lambda: hide_settings(pure()))
-        state = merge_modules(restore_static(jax.tree.map(_without_mesh, shapes)))
+        state = shapes_on_no_mesh(merge_modules(restore_static(shapes)))
         is_spread = isinstance(state, tuple) and not self._binds(state, *arguments, **named)
         first = state if is_spread else (state,)
         with self.pure_call((*first, *arguments), named) as call:
@@ -270,7 +271,3 @@ def _is_inside_step() -> bool:
     """Returns whether another step or a sharded loss is being traced. It plans for both."""
     has_our_axes = {*AXES} <= {*jax.sharding.get_abstract_mesh().axis_names}
     return (has_our_axes and is_tracing()) or OUTERMOST.value.is_reference
-
-
-def _without_mesh(array: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct(array.shape, array.dtype, weak_type=array.weak_type)

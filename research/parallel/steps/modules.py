@@ -20,7 +20,7 @@ import jax
 from jax.tree_util import DictKey
 
 from research.base import Tree
-from research.parallel.library.trees import EVERYWHERE, hide_static
+from research.parallel.library.trees import ARRAYS, EVERYWHERE, abstract_value, hide_static
 
 _TAG = "research"
 """The name under which Flax remembers the objects between their split and their update."""
@@ -129,6 +129,15 @@ def after_update(returned: Tree) -> Tree:
 def trained_part(module: SplitModule, wanted: object | None) -> Tree:
     """Returns the state of the variables that a filter of NNX selects (None: the parameters)."""
     return module.state.filter(_nnx().Param if wanted is None else wanted)
+
+
+def shapes_on_no_mesh(tree: Tree) -> Tree:
+    """Returns a copy of `tree` with a shape for each array. Shared variables stay shared."""
+
+    def as_shape(leaf: Tree) -> Tree:
+        return abstract_value(leaf) if isinstance(leaf, ARRAYS) else leaf
+
+    return merge_modules(jax.tree.map(as_shape, split_modules(tree)))
 
 
 def _is_equinox_module(node: object) -> bool:

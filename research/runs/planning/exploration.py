@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +17,12 @@ from research.experiment import Experiment, MeshConfig
 from research.hosts.system.hardware import GPUS, Hardware
 from research.models.wrapping.compute import shares_settings
 from research.parallel.spmd.mesh import AXES
+from research.parallel.steps.jit import Jit
 from research.runs.planning.inspect import inspect_experiment, setting_texts, traced_run
 from research.runs.planning.inspect_jit import inspect_jit
-from research.runs.planning.inspect_shard import inspect_step
+from research.runs.planning.inspect_shard import inspect_step, inspect_whole_step
 from research.runs.planning.plan import hardware_named, name_of, plan_experiment, with_options
-from research.runs.planning.plan_of_loss import plan_loss
+from research.runs.planning.plan_of_loss import plan_loss, problem_of_loss, problem_of_step
 from research.runs.plots.console import ProgressBar, as_html
 from research.runs.plots.inspection import InspectionView
 from research.runs.plots.inspection_comparison import Compared, MeshComparison
@@ -37,8 +38,8 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
     """Compiles a training step without running it, and returns its placement and its cost.
 
     Args:
-        target: an `Experiment`, a `Run`, or a function from `sharded.jit` or `jax.jit`. A list
-            of experiments, runs or results of `inspect` returns a comparison.
+        target: an `Experiment`, a `Run`, or a step from `research.jit`, `sharded.jit` or
+            `jax.jit`. A list of experiments, runs or results of `inspect` returns a comparison.
         *arguments: those of this function, as arrays or shapes. For `jax.jit`, their shardings
             name the mesh, and the first one counts as the parameters.
         topology: GPUs or TPUs such as h100:8 or v5e:2x4, which need not exist. It also applies
@@ -81,6 +82,8 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
     before = jax.config.values[LINES_IN_KEY]
     jax.config.update(LINES_IN_KEY, True)  # a cached program would have the lines of an older file
     try:
+        if isinstance(target, Jit):
+            return inspect_whole_step(target, arguments, topology)
         if hasattr(target, "sharded"):
             return inspect_step(target, arguments, topology)
         if is_step:
@@ -192,7 +195,7 @@ def _also_for_losses(of_experiment: Callable[..., Ranking]) -> Callable[..., Ran
         first = arguments[0] if arguments else named.get("experiment")
         if isinstance(first, Experiment):
             return of_experiment(*arguments, **named)
-        if not callable(first) or len(arguments) < 3:
+        if not isinstance(first, Jit) and (not callable(first) or len(arguments) < 3):
             raise UserError(
                 "`plan` takes an Experiment, or a loss with its weights and its batch: write "
                 'plan(loss, weights, batch, hardware="h100", devices=8)'
@@ -215,7 +218,8 @@ def plan(
     """Returns the meshes and settings that fit on some accelerators, fastest first.
 
     In the place of an experiment, it also takes a loss with its arguments, as `research.shard`
-    does: `plan(loss, weights, batch, hardware="h100", devices=8)`. Shapes suffice.
+    does: `plan(loss, weights, batch, hardware="h100", devices=8)`. Shapes suffice. A step
+    from `research.jit` is followed by its own arguments: `plan(step, state, batch, devices=8)`.
 
     Args:
         experiment: what to train.
@@ -272,7 +276,10 @@ def _plan_of_loss(
     **settings: Tree,
 ) -> Ranking:
     rates, devices = _machine(hardware, devices, network, compile, usual_devices=1)
-    found = plan_loss(loss, arguments, settings, rates, name_of(rates), devices, compile)
+    problem_on = partial(
+        problem_of_step if isinstance(loss, Jit) else problem_of_loss, loss, arguments
+    )
+    found = plan_loss(problem_on, settings, rates, name_of(rates), devices, compile)
     return Ranking(**vars(found))
 
 

@@ -17,6 +17,7 @@ from research.base import Tree
 from research.cost.inspect_program import read_step, slow_types
 from research.cost.topology import compiling_for
 from research.errors import UserError, in_one_line
+from research.parallel.library.mesh_step import MeshStep
 from research.parallel.library.meshes import with_axes
 from research.parallel.library.trees import ARRAYS, names_of
 from research.parallel.spmd.compilation import compile_program
@@ -35,9 +36,9 @@ def inspect_jit(
     stated = _mesh_of(arguments)
     if topology is not None:
         with compiling_for(topology) as devices:
-            return _inspect(step, arguments, _on_devices(stated, devices))
+            return inspect_on_mesh(step, arguments, _on_devices(stated, devices))
     mesh = stated if isinstance(stated, Mesh) else _on_devices(stated, jax.devices())
-    return _inspect(step, arguments, mesh)
+    return inspect_on_mesh(step, arguments, mesh)
 
 
 def _mesh_of(arguments: Tree) -> Mesh | AbstractMesh:
@@ -65,7 +66,11 @@ def _on_devices(mesh: Mesh | AbstractMesh, devices: Sequence[jax.Device]) -> Mes
     return Mesh(grid, mesh.axis_names, mesh.axis_types)
 
 
-def _inspect(step: Wrapped, arguments: tuple[Tree, ...], mesh: Mesh) -> ShardInspection:
+def inspect_on_mesh(
+    step: Wrapped | MeshStep, arguments: tuple[Tree, ...], mesh: Mesh
+) -> ShardInspection:
+    """Returns the cost of `step(*arguments)` on a `mesh` that has the axes of their shardings."""
+
     def placed(leaf: Tree, default: jax.P | None = None) -> Tree:
         if not isinstance(leaf, ARRAYS):
             return leaf

@@ -1,4 +1,4 @@
-"""The cost of a step from the `jit` of `research.shard`, on its own devices or on absent ones."""
+"""The cost of a step from `research.jit` or `Sharded.jit`, on its own devices or on absent ones."""
 
 import math
 import time
@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 import jax
+from jax.sharding import AbstractMesh, Mesh
 
 from research.base import Tree
 from research.communication.message import Expected
@@ -32,7 +33,10 @@ from research.parallel.spmd.layout import (
     fsdp_axes,
 )
 from research.parallel.spmd.mesh import describe
+from research.parallel.steps.jit import Jit
+from research.parallel.steps.modules import shapes_on_no_mesh
 from research.runs.planning.inspect import setting_texts
+from research.runs.planning.inspect_jit import inspect_on_mesh
 from research.runs.plots.inspection import ShardInspection
 
 
@@ -42,17 +46,45 @@ def inspect_step(step: Any, arguments: tuple[Tree, ...], topology: str | None) -
     sharded: Sharded = step.sharded
     if topology is None:
         return inspect_sharded(step, sharded, arguments)
-    name, count = topology.partition(":")[0], len(devices_of(topology))
     if not sharded._takes_all_devices:
-        if sharded.mesh.size > count:
-            raise UserError(
-                f"the step has the mesh {describe(sharded.mesh)}, but topology={topology!r} has "
-                f"{count} devices: name at least {sharded.mesh.size}"
-            )
-        topology = f"{name}:{sharded.mesh.size}" if name in GPUS else topology
+        topology = _topology_for(sharded.mesh, topology)
     with compiling_for(topology) as devices, _moved(sharded, devices):
         moved_step = sharded.jit(step.__wrapped__, **step.options)
         return inspect_sharded(moved_step, sharded, arguments, is_moved=True)
+
+
+def inspect_whole_step(
+    step: Jit, arguments: tuple[Tree, ...], topology: str | None
+) -> ShardInspection:
+    """Is `inspect_step` for a step from `research.jit`."""
+    if topology is None:
+        return _inspect_planned(step, arguments)
+    stated = step.options.mesh
+    if stated is not None and not step.options.takes_all_devices:
+        sizes = stated.shape if isinstance(stated, Mesh) else stated
+        topology = _topology_for(AbstractMesh(tuple(sizes.values()), tuple(sizes)), topology)
+    with compiling_for(topology) as devices:
+        return _inspect_planned(step.on_devices(devices), shapes_on_no_mesh(arguments))
+
+
+def _inspect_planned(step: Jit, arguments: tuple[Tree, ...]) -> ShardInspection:
+    with step.pure_call(arguments, {}) as call:
+        planned = step.planned(call)
+        if planned.main is None:
+            return inspect_on_mesh(call.step, call.arguments, planned.plan.mesh)
+        return inspect_sharded(call.step, planned.main, call.step.placed_shapes(*call.arguments))
+
+
+def _topology_for(mesh: Mesh | AbstractMesh, topology: str) -> str:
+    """Returns the part of a `topology` that a stated `mesh` uses."""
+    name = topology.partition(":")[0]
+    count = len(devices_of(topology))
+    if mesh.size > count:
+        raise UserError(
+            f"the step has the mesh {describe(mesh)}, but topology={topology!r} has "
+            f"{count} devices: name at least {mesh.size}"
+        )
+    return f"{name}:{mesh.size}" if name in GPUS else topology
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import jax
 
@@ -13,12 +13,13 @@ from research.cost.planner.search import Plan as Figures
 from research.cost.planner.search import Planning
 from research.errors import UserError
 from research.hosts.system.hardware import Hardware
-from research.parallel.library.choice.choosing import Choice
+from research.parallel.library.choice.choosing import Choice, Problem
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Plan
 from research.parallel.library.chosen import with_plan
-from research.parallel.library.shard import shard
+from research.parallel.library.shard import options_of, shard
 from research.parallel.library.trial_step import TrialStep
+from research.parallel.steps.modules import shapes_on_no_mesh
 from research.runs.planning.inspect_shard import inspect_sharded
 from research.runs.planning.plan import check_hosts
 from research.runs.planning.plan_by_compiling import COMPILED, Shortlist, absent_devices
@@ -40,16 +41,45 @@ class LossCandidate(Figures):
         return f"<Candidate {self.options}>"
 
 
-def plan_loss(
+def problem_of_loss(
     loss: Callable[..., Tree],
     arguments: tuple[Tree, ...],
+    settings: dict[str, Tree],
+    device: jax.Device,
+) -> Problem:
+    """Returns the problem of `shard(loss, *arguments, **settings)` for devices like this one."""
+    return shard(loss, *arguments, mesh=_mesh_of(device), **settings)._problem_on(device)
+
+
+def problem_of_step(
+    step: Tree, arguments: tuple[Tree, ...], settings: dict[str, Tree], device: jax.Device
+) -> Problem:
+    """Returns the problem of the largest loss in a `step` from `research.jit`, without its mesh."""
+    options = options_of(**vars(step.options) | settings | {"mesh": None, "timed": False})
+    on_one_device = step.on_devices([device], replace(options, mesh=_mesh_of(device)))
+    with on_one_device.pure_call(shapes_on_no_mesh(arguments), {}) as call:
+        example = on_one_device.planned(call).example
+    if example is None:
+        raise UserError(
+            "the step has no loss to plan for: use `research.value_and_grad` in it, or give it to "
+            "`research.inspect`"
+        )
+    return options.problem(example, device)
+
+
+def _mesh_of(device: jax.Device) -> jax.sharding.Mesh:
+    return jax.make_mesh((1,), ("data",), devices=[device])
+
+
+def plan_loss(
+    problem_on: Callable[[dict[str, Tree], jax.Device], Problem],
     settings: dict[str, Tree],
     hardware: Hardware,
     name: str,
     count: int,
     num_compiled: int,
 ) -> Planning:
-    """Returns the best plans of `shard(loss, *arguments, **settings)` on `count` devices.
+    """Returns the best plans of `problem_on(settings, device)` on `count` devices.
 
     Raises UserError if none fits.
     """
@@ -62,10 +92,7 @@ def plan_loss(
         )
     with absent_devices(name, count) as devices, spelled_as_arguments():
         first = (devices or jax.local_devices())[0]
-        on_one_device = shard(
-            loss, *arguments, mesh=jax.make_mesh((1,), ("data",), devices=[first]), **settings
-        )
-        problem = on_one_device._problem_on(first)
+        problem = problem_on(settings, first)
         choice = Choice(problem, Machine.absent(hardware, count))
 
         def inspect(plan: Plan) -> Inspection:

@@ -1,0 +1,437 @@
+"""A step from `research.jit` has the results of the same step in plain JAX on one device.
+
+Each step here is written once, for a namespace that has `jit`, `value_and_grad` and `grad`.
+"""
+
+import re
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import linen as nn
+from flax import nnx
+from flax.training import train_state
+
+import research
+from research.errors import RunError, UserError
+from research.hosts.group.log import warn_once
+from research.parallel.library.sharded_loss import ShardedLoss
+
+RANDOM = np.random.default_rng(0)
+KEY = jax.random.key(0)
+STAGES = {"mesh": {"stage": 2, "fsdp": 2}}
+
+
+def new(*shape):
+    return RANDOM.normal(0, 0.3, shape).astype("float32")
+
+
+WEIGHTS = [{"up": new(8, 12), "down": new(12, 8)} for _ in range(2)]
+TEACHER = [{"a": new(8, 12), "b": new(12, 8)} for _ in range(2)]
+X = new(16, 8)
+
+
+@pytest.fixture(autouse=True)
+def all_warnings():
+    warn_once.cache_clear()
+
+
+def assert_close(found, expected):
+    """Sums over devices have another order, which changes the last bits of float32."""
+    jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-5), found, expected)
+
+
+def network(weights, x):
+    for block in weights:
+        up, down = (block["up"], block["down"]) if "up" in block else (block["a"], block["b"])
+        x = x + jnp.tanh(x @ up) @ down
+    return x
+
+
+def loss(weights, x):
+    return (network(weights, x) ** 2).mean()
+
+
+def descend(weights, gradients):
+    return jax.tree.map(lambda weight, gradient: weight - 0.1 * gradient, weights, gradients)
+
+
+def sgd(lib, weights, x):
+    value, gradients = lib.value_and_grad(loss)(weights, x)
+    return descend(weights, gradients), value
+
+
+def compared(function, *arguments, **options):
+    """Returns our step for `function(lib, *arguments)`, after it has had plain JAX's results."""
+    step = research.jit(partial(function, research), **options)
+    assert_close(step(*arguments), jax.jit(partial(function, jax))(*arguments))
+    return step
+
+
+def compilations(caplog, name):
+    return caplog.text.count(f"Finished XLA compilation of jit({name})")
+
+
+# States -------------------------------------------------------------------------------------------
+
+
+class Normalized(nn.Module):
+    @nn.compact
+    def __call__(self, x):
+        x = nn.BatchNorm(use_running_average=False)(nn.Dense(16, use_bias=False)(x))
+        return nn.Dense(8)(nn.Dropout(0.2, deterministic=False)(nn.relu(x)))
+
+
+class State(train_state.TrainState):
+    statistics: dict
+
+
+@pytest.mark.parametrize("options", [{}, {"mesh": {"fsdp": 2}, "zero": 1}], ids=str)
+def test_a_train_state_with_batch_norm_and_a_carried_key_compiles_once(options, caplog):
+    def results(lib, jit):
+        @jit
+        def train_step(state, batch, key):
+            key, dropout = jax.random.split(key)
+            batch["x"] = batch["x"] * 2
+
+            def loss(params):
+                variables = {"params": params, "batch_stats": state.statistics}
+                y, changed = state.apply_fn(
+                    variables, batch["x"], mutable="batch_stats", rngs={"dropout": dropout}
+                )
+                return ((y - batch["x"]) ** 2).mean(), changed["batch_stats"]
+
+            (value, statistics), grads = lib.value_and_grad(loss, has_aux=True)(state.params)
+            return state.apply_gradients(grads=grads, statistics=statistics), key, value
+
+        variables = jax.jit(Normalized().init)(KEY, X)
+        state = State.create(
+            apply_fn=Normalized().apply,
+            params=variables["params"],
+            statistics=variables["batch_stats"],
+            tx=optax.sgd(0.1, momentum=0.9),
+        )
+        key = jax.random.key(1)
+        for _ in range(3):
+            state, key, value = train_step(state, {"x": X}, key)
+        return state.params, state.statistics, value
+
+    expected = results(jax, jax.jit)
+    with jax.log_compiles():
+        found = results(research, research.jit(donate_argnums=0, **options))
+    assert_close(found, expected)
+    assert compilations(caplog, "train_step") == 1
+
+
+class Tied(nnx.Module):
+    def __init__(self, rngs):
+        self.layers = nnx.List([nnx.Linear(8, 8, rngs=rngs) for _ in range(2)])
+        self.dropout = nnx.Dropout(0.2, rngs=rngs)
+        self.head = nnx.Linear(8, 8, rngs=rngs)
+        self.again = self.head
+
+    def __call__(self, x):
+        for layer in self.layers:
+            x = x + self.dropout(nnx.tanh(layer(x)))
+        return self.again(self.head(x))
+
+
+def model_and_optimizer():
+    model = Tied(nnx.Rngs(0))
+    return model, nnx.Optimizer(model, optax.sgd(0.1, momentum=0.9), wrt=nnx.Param)
+
+
+def nnx_step(lib, model, optimizer, metric, x):
+    value, gradients = lib.value_and_grad(lambda model: (model(x) ** 2).mean())(model)
+    optimizer.update(model, gradients)
+    metric.update(values=value)
+
+
+@pytest.mark.parametrize("options", [{}, STAGES], ids=str)
+def test_nnx_objects_change_in_place_also_after_an_evaluation(options, caplog):
+    def results(lib, jit):
+        def train(model, optimizer, metric, x):
+            nnx_step(lib, model, optimizer, metric, x)
+
+        step = jit(train)
+        evaluate = lib.jit(lambda model, metric, x: metric.update(values=model(x).mean()))
+        model, optimizer = model_and_optimizer()
+        metric = nnx.metrics.Average()
+        evaluate(model, metric, X)
+        for _ in range(2):
+            step(model, optimizer, metric, X)
+            evaluate(model, metric, X)
+        assert model.again is model.head
+        return nnx.state(model, nnx.Param), metric.compute(), optimizer.step[...]
+
+    expected = results(nnx, nnx.jit)
+    with jax.log_compiles():
+        assert_close(results(research, research.jit(**options)), expected)
+    assert compilations(caplog, "train") == 1
+
+
+def test_a_filter_of_nnx_selects_the_gradients():
+    model, _ = model_and_optimizer()
+    model.eval()
+    only_head = nnx.DiffState(0, nnx.PathContains("again"))
+
+    def gradient(lib, model):
+        return lib.grad(lambda model: model(X).sum(), argnums=only_head)(model)
+
+    assert_close(research.jit(partial(gradient, research))(model), gradient(nnx, model))
+
+
+def test_a_large_state_is_created_in_shards():
+    step = research.jit(partial(nnx_step, research), mesh={"fsdp": 4})
+    model, optimizer = step.init(model_and_optimizer, nnx.metrics.Average(), X)
+    assert model.again is model.head
+    assert model.head.kernel[...].addressable_shards[0].data.size == 8 * 8 / 4
+    moments = jax.tree.leaves(optimizer.opt_state)
+    assert not any(moment.sharding.is_fully_replicated for moment in moments if moment.ndim == 2)
+    expected, _ = model_and_optimizer()
+    assert_close(nnx.state(model, nnx.Param), nnx.state(expected, nnx.Param))
+
+
+# What a loss closes over --------------------------------------------------------------------------
+
+
+def distill(lib, weights, frozen, x):
+    teacher = jax.tree.map(lambda w: jax.lax.stop_gradient(w) * 1.0, frozen["teacher"])
+    return lib.grad(lambda w: ((network(w, x) - network(teacher, x)) ** 2).mean())(weights)
+
+
+def test_a_teacher_keeps_its_paths_for_rules():
+    rules = {"teacher.*.a": (None, "fsdp"), "teacher.*.b": (None, None)}
+    step = compared(distill, WEIGHTS, {"teacher": TEACHER}, X, mesh={"fsdp": 2}, rules=rules)
+    (_, frozen, _), _ = step.lower(WEIGHTS, {"teacher": TEACHER}, X).compile().input_shardings
+    assert frozen["teacher"][1]["a"].spec == jax.P(None, "fsdp")
+    assert frozen["teacher"][1]["b"].is_fully_replicated
+
+
+def from_a_data_set(lib, weights, key):
+    data = jnp.asarray(np.tile(X, (4, 1))) * 2
+    indices = jax.random.randint(key, (16,), 0, len(data))
+    return lib.grad(lambda w: loss(w, data[indices]))(weights)
+
+
+def drawn_inside(lib, weights, key):
+    return lib.grad(lambda w: loss(w, jax.random.normal(key, (16, 8))))(weights)
+
+
+def time_major(lib, weights, key):
+    x = jax.random.normal(key, (3, 16, 8))
+
+    def recurrent(weights):
+        last, _ = jax.lax.scan(lambda h, row: (network(weights, h + row), None), x[0], x)
+        return (last**2).mean()
+
+    return lib.grad(recurrent)(weights)
+
+
+@pytest.mark.parametrize("function", [from_a_data_set, drawn_inside, time_major])
+def test_the_examples_are_found_wherever_they_come_from(function, capsys):
+    step = compared(function, WEIGHTS, KEY, mesh={"data": 2}, microbatches=2)
+    assert "f32[4,12]" in str(step.trace(WEIGHTS, KEY).jaxpr)  # of 16 examples, a quarter
+    assert not capsys.readouterr().err
+
+
+def test_a_loss_takes_derivatives_of_its_own_and_has_two_sets_of_points():
+    def physics(lib, weights, inside, boundary):
+        def residual(weights):
+            slopes = jax.vmap(lib.grad(lambda x: network(weights, x).sum()))(inside)
+            return (slopes**2).mean() + loss(weights, boundary)
+
+        return lib.value_and_grad(residual)(weights)
+
+    compared(physics, WEIGHTS, X, X[:6], mesh={"fsdp": 4})
+
+
+# What lies around the loss ------------------------------------------------------------------------
+
+
+def gan(lib, networks, x, key):
+    noise = jax.random.normal(key, x.shape)
+
+    def of_critic(critic):
+        return loss(critic, x) - loss(critic, network(networks["generator"], noise))
+
+    critic = descend(networks["critic"], lib.grad(of_critic)(networks["critic"]))
+    gradients = lib.grad(lambda w: loss(critic, network(w, noise)))(networks["generator"])
+    return {"critic": critic, "generator": descend(networks["generator"], gradients)}
+
+
+def test_both_networks_of_a_gan_are_sharded():
+    networks = {"critic": WEIGHTS, "generator": TEACHER}
+    step = compared(gan, networks, X, KEY, mesh={"fsdp": 4})
+    results = jax.tree.leaves(step(networks, X, KEY))
+    assert not any(weight.sharding.is_fully_replicated for weight in results)
+
+
+def test_a_gradient_lies_in_a_scan_within_a_vmap_over_seeds():
+    def seeds(lib, keys):
+        def train(key):
+            return jax.lax.scan(partial(sgd, lib), WEIGHTS, jax.random.normal(key, (2, 16, 8)))
+
+        return jax.vmap(train)(keys)
+
+    step = compared(seeds, jax.random.split(KEY), mesh={"data": 2}, microbatches=2)
+    assert "in 2 microbatches" in repr(step)
+
+
+def test_steps_that_share_arrays_share_a_mesh():
+    weights, _ = research.jit(partial(sgd, research), mesh={"fsdp": 2, "tensor": 2})(WEIGHTS, X)
+    mesh = weights[0]["up"].sharding.mesh
+    gradients = compared(distill, TEACHER, {"teacher": weights}, X)(
+        TEACHER, {"teacher": weights}, X
+    )
+    assert gradients[0]["a"].sharding.mesh == mesh
+    assert research.jit(network)(weights, X).sharding.mesh == mesh
+
+
+def test_an_evaluation_splits_its_batch():
+    outputs = research.jit(network)(WEIGHTS, X)
+    assert_close(outputs, network(WEIGHTS, X))
+    assert outputs.addressable_shards[0].data.shape == (2, 8)
+
+
+def test_arrays_from_other_devices_are_moved():
+    explicit = jax.NamedSharding(jax.make_mesh((2,), ("rows",)), jax.P("rows"))
+    arguments = jax.device_put(WEIGHTS, jax.devices()[3]), jax.device_put(X, explicit)
+    step = research.jit(partial(sgd, research), mesh={"fsdp": 4})
+    assert_close(step(*arguments), sgd(jax, WEIGHTS, X))
+
+
+def test_a_method_has_static_arguments_as_in_jax(caplog):
+    class Trainer:
+        def __init__(self):
+            self.history = []
+
+        @partial(research.jit, static_argnums=0, static_argnames="rows", mesh={"data": 2})
+        def update(self, weights, x, rows):
+            return sgd(research, weights, x[:rows])
+
+    trainer = Trainer()
+    with jax.log_compiles():
+        for rows in (8, 8, 4):
+            trainer.history.append(trainer.update(WEIGHTS, X, rows=rows))
+            assert_close(trainer.history[-1], sgd(jax, WEIGHTS, X[:rows]))
+    assert compilations(caplog, "update") == 2
+
+
+def test_outside_of_a_step_the_gradients_are_those_of_jax():
+    def function(a, b, scale):
+        return (a * b["w"]).sum() * scale, {"name": a}
+
+    for name in ("grad", "value_and_grad"):
+        found, expected = (
+            getattr(lib, name)(function, argnums=(0, 1), has_aux=True)(2.0, {"w": X}, scale=3)
+            for lib in (research, jax)
+        )
+        assert_close(found, expected)
+    assert research.grad(research.grad(jnp.sin))(1.0) == jax.grad(jax.grad(jnp.sin))(1.0)
+
+
+# What runs as it is written -----------------------------------------------------------------------
+
+
+def with_jax_grad(lib, weights, x):
+    return sgd(jax, weights, x)
+
+
+def meta_learning(lib, weights, x):
+    return jax.grad(lambda w: loss(sgd(lib, w, x)[0], x))(weights)
+
+
+def by_example(lib, weights, x):
+    return jax.vmap(lib.grad(loss), (None, 0))(weights, x)
+
+
+def with_collective(lib, weights, x):
+    gradient = lib.grad(lambda w, x: jax.lax.pmean(loss(w, x), "part"))
+    return jax.vmap(gradient, (None, 0), axis_name="part")(weights, x.reshape(2, 8, 8))
+
+
+@pytest.mark.parametrize(
+    ("function", "cause"),
+    [
+        (with_jax_grad, "a gradient from JAX"),
+        (meta_learning, "JAX differentiates its gradient"),
+        (by_example, "axis of examples"),
+        (with_collective, "a collective"),
+    ],
+)
+def test_what_cannot_be_sharded_is_right_and_gets_one_warning(function, cause, capsys):
+    step = compared(function, WEIGHTS, X)
+    step(WEIGHTS, X)
+    [warning] = capsys.readouterr().err.splitlines()
+    assert re.match(r"warning: .*test_jit.py:\d+: .*no sharded weights", warning)
+    assert cause in warning
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (lambda: research.jit(network, has_aux=True), "give it to `research.value_and_grad`"),
+        (lambda: research.jit(research.grad(network))(WEIGHTS, X), "scalar.*return a mean"),
+        (lambda: research.jit(research.grad(loss), remat="all")(WEIGHTS, X), "'all' is unknown"),
+    ],
+)
+def test_a_mistake_gets_one_sentence(make, message):
+    with pytest.raises(UserError, match=message):
+        make()
+
+
+# Sizes, checks and plans --------------------------------------------------------------------------
+
+
+def test_a_short_last_batch_keeps_the_plan(capsys):
+    step = compared(sgd, WEIGHTS, X)
+    for rows in (5, 1):
+        assert_close(step(WEIGHTS, X[:rows]), sgd(jax, WEIGHTS, X[:rows]))
+    output = capsys.readouterr()
+    assert output.out.count("`research.jit` chose") == 1
+    assert not output.err
+
+
+def test_a_step_checks_itself_and_changes_nothing(monkeypatch):
+    model, optimizer = model_and_optimizer()
+    arguments = model, optimizer, nnx.metrics.Average(), X
+    step = research.jit(partial(nnx_step, research), mesh={"fsdp": 2}, donate_argnums=(0, 1))
+    assert step.check(*arguments)
+    assert optimizer.step[...] == 0
+
+    right = ShardedLoss.__call__
+
+    def wrong(*arguments):
+        outcome = right(*arguments)
+        return outcome._replace(gradients=[1.05 * gradient for gradient in outcome.gradients])
+
+    monkeypatch.setattr(ShardedLoss, "__call__", wrong)
+    with pytest.raises(RunError, match="differs"):
+        step.check(*arguments)
+
+
+@pytest.mark.parametrize("options", [{"mesh": {"fsdp": 4}, "remat": True}, STAGES], ids=str)
+def test_a_step_costs_what_it_does_with_shard(options):
+    sharded = research.shard(loss, WEIGHTS, X, **options)
+
+    @sharded.jit
+    def explicit(weights, x):
+        value, gradients = sharded.value_and_grad(weights, x)
+        return descend(weights, gradients), value
+
+    steps = explicit, research.jit(partial(sgd, research), **options)
+    expected, found = (research.inspect(step, WEIGHTS, X) for step in steps)
+    assert (found.memory, found.flops) == (expected.memory, expected.flops)
+    sent = [[(row.kind, row.axes, row.wire) for row in each.traffic] for each in (found, expected)]
+    assert sent[0] == sent[1]
+
+
+def test_a_step_is_planned_for_absent_devices_like_its_loss():
+    step = research.jit(partial(sgd, research))
+    machine = {"hardware": "v5e", "devices": 4}
+    found = research.plan(step, WEIGHTS, X, **machine)
+    assert found[0].shard_arguments == research.plan(loss, WEIGHTS, X, **machine)[0].shard_arguments
