@@ -62,6 +62,25 @@ def compare(name: str, known: dict[str, Figures], prints: bool) -> dict[str, Fig
     return sides | {"ratio": ratio}
 
 
+def compare_front_ends(names: list[str], prints: bool) -> None:
+    """Prints the ratios of a step from `research.jit` to the same one from `shard`."""
+    ratios: dict[str, Figures] = {}
+    for name in names:
+        workload = WORKLOADS[name]
+        if workload.is_run or workload.sums_exactly:  # it has no step of its own
+            continue
+        found, expected = (
+            figures_of(inspect(workload), workload.batch, workload.tokens, prints)
+            for inspect in (steps.by_two_names, steps.by_reigen)
+        )
+        ratios[name] = {unit: found[unit] / value for unit, value in expected.items()}
+        line = ", ".join(f"{ratio:.3f} × {unit}" for unit, ratio in ratios[name].items())
+        print(f"{name}, research.jit ÷ shard: {line}", flush=True)
+    for unit in ("memory GB", TIME):
+        largest = max(ratio[unit] for ratio in ratios.values())
+        print(results.goal(f"largest ratio of {unit}", largest, 1.01, " ×"))
+
+
 def main() -> None:
     """Compiles, prints a table and writes the result."""
     parser = results.parser(__doc__)
@@ -71,9 +90,15 @@ def main() -> None:
     parser.add_argument(
         "--update", action="store_true", help="keep the other workloads of the result file"
     )
+    parser.add_argument(
+        "--front-ends", action="store_true", help="compare research.jit with shard instead"
+    )
     options = parser.parse_args()
     os.environ["XLA_FLAGS"] = os.environ.get("XLA_FLAGS", "") + FASTER_COMPILATION
     names = options.workloads or (["scan-8"] if options.quick else list(WORKLOADS))
+    if options.front_ends:
+        compare_front_ends(names, options.messages)
+        return
     earlier = json.loads(options.hand_from.read_text())["workloads"] if options.hand_from else {}
     provenance = results.provenance()
 

@@ -30,21 +30,16 @@ from research.parallel.library.trial_step import TrialStep
 
 
 def with_chosen_plan(
-    problem: Problem,
-    devices: Sequence[jax.Device],
-    timed_batch: Tree | None = None,
-    caller: str = "shard",
+    problem: Problem, devices: Sequence[jax.Device], timed_batch: Tree | None = None
 ) -> Sharded:
-    """Returns the loss with the best plan: by the formulas, or by its time on a `timed_batch`.
-    It prints that plan in the name of the `caller`."""
+    """Returns the loss with the best plan: by the formulas, or by its time on a `timed_batch`."""
     arguments = problem.parameters, problem.batch, problem.others
     choice = Choice(problem, Machine.of(devices, arguments))
     devices = devices[: choice.machine.size]
     estimates = {estimate.plan: estimate for estimate in choice.ranking}
 
     def build(plan: Plan) -> Sharded:
-        limit = _limit(choice, estimates[plan], problem.values.remat, caller)
-        return with_plan(problem, plan, devices, limit)
+        return with_plan(problem, plan, devices, _limit(problem, choice, estimates[plan]))
 
     times: Times = {}
     if timed_batch is not None:
@@ -58,7 +53,7 @@ def with_chosen_plan(
         estimate, sharded = next(choice.built(build))
         best = estimate.plan
         reason = choice.reason_for(estimate)
-    log(f"`{caller}` chose {best} for {choice.machine}: {reason}")
+    log(f"{_caller(problem)} chose {best} for {choice.machine}: {reason}")
     return sharded
 
 
@@ -88,9 +83,11 @@ def with_plan(
     return build(problem.others, limit)
 
 
-def _limit(
-    choice: Choice, first: Estimate, remats: Sequence[str | None], caller: str
-) -> Limit | None:
+def _caller(problem: Problem) -> str:
+    return "`research.jit`" if problem.loss.is_traced else "`shard`"
+
+
+def _limit(problem: Problem, choice: Choice, first: Estimate) -> Limit | None:
     """Returns the plans among which the compiled step decides, if the memory is known."""
     machine = choice.machine
     if machine.memory_gb is None:
@@ -99,7 +96,7 @@ def _limit(
     def attempts() -> Iterator[Attempt]:
         yield Attempt(first.plan.remat, first.plan.microbatches)
         for plan in fallbacks():
-            log(f"the compiled step needs more memory, so `{caller}` tries {plan}")
+            log(f"the compiled step needs more memory, so {_caller(problem)} tries {plan}")
             yield Attempt(plan.remat, plan.microbatches)
 
     def fallbacks() -> Iterator[Plan]:
@@ -108,7 +105,7 @@ def _limit(
             plan = estimate.plan
             yield plan
         # A later call may allow no microbatches, as BatchNorm does with `train=True`.
-        if plan.remat != "full" and "full" in remats:
+        if plan.remat != "full" and "full" in problem.values.remat:
             yield plan._replace(remat="full")
 
     return Limit(machine.memory_gb, attempts, chosen_for=machine.size)
@@ -119,7 +116,7 @@ def _times(problem: Problem, choice: Choice, devices: Sequence[jax.Device], batc
     memory_gb = choice.machine.memory_gb
 
     def build(plan: Plan) -> TrialStep:
-        log(f"`shard` compiles {plan}, as one of at most {TIMED} plans to time")
+        log(f"{_caller(problem)} compiles {plan}, as one of at most {TIMED} plans to time")
         attempts = [Attempt(plan.remat, plan.microbatches)]
         limit = None if memory_gb is None else Limit(memory_gb, lambda: attempts)
         with silenced():  # the warnings of the fastest plan come when it is built for the user

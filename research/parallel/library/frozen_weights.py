@@ -89,7 +89,8 @@ def find_weights(
             copies[variable] = leaf
         elif _needs_sharding(leaf, settings.rules):
             frozen[variable] = leaf
-    frozen = _without_carries(frozen, loss, example, settings)
+    if not loss.is_traced:
+        frozen = _without_carries(frozen, loss, example, settings)
 
     inputs = dict.fromkeys([*jaxpr.invars[: len(trained)], *frozen, *copies, *jaxpr.invars])
     return Weights(trained, [*frozen.values()], [*copies.values()], jaxpr.replace(invars=[*inputs]))

@@ -85,7 +85,14 @@ class Flat(NamedTuple):
 
     def call(self, leaves: Sequence[Tree] | None = None) -> Call:
         """Returns the arguments, or a call of their structure with other `leaves`."""
-        return self.signature.structure.unflatten(self.leaves if leaves is None else leaves)
+        return jax.tree.unflatten(
+            self.signature.structure, self.leaves if leaves is None else leaves
+        )
+
+    def trees(self) -> list[Tree]:
+        """Returns each argument, in the order of their leaves."""
+        arguments, named = self.call()
+        return [*arguments, *(named[name] for name in sorted(named))]
 
 
 def _as_it_is(function: Callable[[Call], Tree], call: Call) -> Tree:
@@ -159,7 +166,7 @@ class MeshStep:
         self._num_calls = 0
         self._num_slow_calls = 0
 
-    def __get__(self, instance: object, owner: type | None = None) -> Function:
+    def __get__(self, instance: object, owner: type | None = None) -> Tree:
         """Makes the step a method, if it is defined in a class."""
         return self if instance is None else MethodType(self, instance)
 
@@ -224,9 +231,7 @@ class MeshStep:
         plan = self._plan_for(flat)
         prepared = self._known.get(flat.signature)
         if prepared is None or prepared.plan is not plan:
-            arguments, named = flat.call()
-            trees = [*arguments, *(named[name] for name in sorted(named))]
-            targets = [target for tree in trees for target in plan.shardings.targets(tree)]
+            targets = [target for tree in flat.trees() for target in plan.shardings.targets(tree)]
             prepared = _Prepared(plan, self._program_of(plan), targets)
             self._known[flat.signature] = prepared
             self._warn_of_many_programs(flat.signature)
@@ -294,7 +299,9 @@ class MeshStep:
         def constrained(call: Call) -> Tree:
             result = plan.trace(self.as_written, call)
             leaves, structure = jax.tree.flatten(result)
-            return structure.unflatten(map(_constrained, leaves, shardings.targets(result)))
+            return jax.tree.unflatten(
+                structure, map(_constrained, leaves, shardings.targets(result))
+            )
 
         @wraps(self._function)
         def traced(*arguments: Tree, **named: Tree) -> Tree:

@@ -1,6 +1,6 @@
 """The mesh of `research.shard`: built from a user's sizes, and entered from any context."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 
@@ -14,6 +14,9 @@ from research.hosts.group.consistency import first_difference
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import count
 from research.parallel.compiling.checked_programs import is_traced
+from research.parallel.library.explicit_axes import call_with_explicit_axes
+from research.parallel.library.trees import EVERYWHERE, hide_static, restore_static
+from research.parallel.library.user_loss import user_constraints
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
 from research.parallel.weight_rules.axis_names import USUAL_NAMES
 from research.parallel.weight_rules.own_meshes import mesh_outside_of_traces
@@ -63,6 +66,39 @@ def moved(tree: Tree, source: Mesh, target: Mesh) -> Tree:
         return jax.device_put(leaf, NamedSharding(target, sharding.spec))
 
     return tree if source == target else jax.tree.map(move, tree)
+
+
+def create_on(
+    mesh: Mesh,
+    annotated_names: Sequence[str],
+    function: Callable[..., Tree],
+    arguments: tuple[Tree, ...],
+    hide: Callable[[Tree], Tree],
+    shardings_of: Callable[[Tree], Tree],
+) -> Tree:
+    """Returns `function(*arguments)` on a `mesh`, where each device computes only its own shards.
+
+    NNX creates an annotated variable only on a mesh that has the `annotated_names`.
+    """
+
+    def as_written(*arguments: Tree) -> Tree:
+        with user_constraints():
+            return hide(function(*restore_static(arguments)))
+
+    def create(*arguments: Tree) -> Tree:
+        return call_with_explicit_axes(as_written, arguments, names=[])
+
+    arguments = hide_static(arguments, EVERYWHERE)  # any number may be a size
+    named = with_axes(mesh, annotated_names)
+    arguments = moved(arguments, mesh, named)
+    with mesh_context(named):
+        shardings = shardings_of(jax.eval_shape(create, *arguments))
+        shardings = jax.tree.map(lambda sharding: NamedSharding(named, sharding.spec), shardings)
+        result = jax.jit(create, out_shardings=shardings)(*arguments)
+        if is_traced(result):  # a loop over replicas reads the shardings from constraints
+            specs = jax.tree.map(lambda sharding: sharding.spec, shardings)
+            result = jax.lax.with_sharding_constraint(result, specs)
+    return restore_static(moved(result, named, mesh))
 
 
 def mesh_context(mesh: Mesh) -> AbstractContextManager[object]:

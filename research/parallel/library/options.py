@@ -48,11 +48,11 @@ class Example(NamedTuple):
     """Bytes of the optimizer's state for each byte of the weights."""
     axes: Mapping[str, int] = {}
     """The sizes of the mesh axes that a choice must keep."""
-    caller: str = "shard"
-    """The function that the user has called."""
+    is_traced: bool = False
+    """Whether `research.jit` has traced the loss in a step."""
 
     def user_loss(self) -> UserLoss:
-        return UserLoss(self.loss, self.has_aux, self.parameters)
+        return UserLoss(self.loss, self.has_aux, self.parameters, self.is_traced)
 
     def sharded(self, settings: Settings, limit: Limit | None) -> Sharded:
         """Returns the loss with these `settings`."""
@@ -151,7 +151,7 @@ class Options:
             if self.mesh is None:
                 devices = jax.devices() if devices is None else devices
                 problem = self.problem(example, devices[0])
-                sharded = with_chosen_plan(problem, devices, timed_batch, example.caller)
+                sharded = with_chosen_plan(problem, devices, timed_batch)
             else:
                 settings = self.settings_on(as_mesh(self.mesh, devices))
                 sharded = example.sharded(settings, _limit_of(settings))

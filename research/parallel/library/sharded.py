@@ -30,17 +30,14 @@ from research.parallel.library.around_loss import (
 from research.parallel.library.blocks import FoundBlocks, find_blocks
 from research.parallel.library.choice.choosing import Problem
 from research.parallel.library.comparison import Pair, tolerance_of
-from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.frozen_layers import frozen_layers
 from research.parallel.library.frozen_weights import Leaf, Weights, find_weights, leaves_of
 from research.parallel.library.mesh_step import MeshStep, StepPlan, agrees, report_slow_batch
 from research.parallel.library.meshes import (
     clash_with_context,
-    mesh_context,
+    create_on,
     mesh_of_step,
-    moved,
     onto_devices,
-    with_axes,
 )
 from research.parallel.library.placement import Placement
 from research.parallel.library.settings import Settings
@@ -52,7 +49,6 @@ from research.parallel.library.single_examples import on_devices_when_mapped, sp
 from research.parallel.library.step_shardings import StepShardings
 from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import (
-    EVERYWHERE,
     Nesting,
     hide_static,
     restore_static,
@@ -63,7 +59,7 @@ from research.parallel.library.undivided_work import (
     warning_of_idle_context,
     warning_of_undivided_work,
 )
-from research.parallel.library.user_loss import Arguments, Others, UserLoss, user_constraints
+from research.parallel.library.user_loss import Arguments, Others, UserLoss
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages
@@ -434,26 +430,10 @@ class Sharded:
         """
         if OUTERMOST.value.is_reference:
             return function(*arguments)
-
-        def as_written(*arguments: Tree) -> Tree:
-            with user_constraints():
-                return self._loss.hide_static(function(*restore_static(arguments)))
-
-        def create(*arguments: Tree) -> Tree:
-            return call_with_explicit_axes(as_written, arguments, names=[])
-
-        arguments = hide_static(arguments, EVERYWHERE)  # any number may be a size
-        # NNX creates an annotated variable only on a mesh that has the names of its annotation.
-        mesh = with_axes(self.mesh, self._annotated_names)
-        arguments = moved(arguments, self.mesh, mesh)
-        with mesh_context(mesh):
-            shardings = self.shardings(jax.eval_shape(create, *arguments))
-            shardings = jax.tree.map(lambda sharding: NamedSharding(mesh, sharding.spec), shardings)
-            result = jax.jit(create, out_shardings=shardings)(*arguments)
-            if is_traced(result):  # a loop over replicas reads the shardings from constraints
-                specs = jax.tree.map(lambda sharding: sharding.spec, shardings)
-                result = jax.lax.with_sharding_constraint(result, specs)
-        return restore_static(moved(result, mesh, self.mesh))
+        hide = self._loss.hide_static
+        return create_on(
+            self.mesh, self._annotated_names, function, arguments, hide, self.shardings
+        )
 
     def place(self, tree: Tree) -> Tree:
         """Puts existing arrays on the mesh.

@@ -1,6 +1,6 @@
 """A user's trees: their static leaves, their paths, and how stages and scans get their layers."""
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import reduce
 from operator import getitem
@@ -8,6 +8,7 @@ from operator import getitem
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.parallel.layer_stacks.find import Repeated
@@ -24,7 +25,7 @@ EVERYWHERE: frozenset[Path] = frozenset({()})
 @dataclass(frozen=True)
 class _Static:
     value: object
-    contents: Hashable = ()
+    contents: object = ()
     """All else that tells two programs apart, such as the fields of the `value` at a call."""
 
 
@@ -85,7 +86,7 @@ def shapes_of(tree: Tree) -> Tree:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x)), tree)
 
 
-def abstract_value(array: jax.Array) -> jax.ShapeDtypeStruct:
+def abstract_value(array: ArrayLike | jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
     """Returns the shape and the dtype of a traced `array`, which may be weak, without its mesh."""
     aval = jax.typeof(array)
     return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)

@@ -69,7 +69,15 @@ class Arguments(NamedTuple):
 class UserLoss:
     """A user's `function`, for parameters with the structure of the given ones."""
 
-    def __init__(self, function: Callable[..., Tree], has_aux: bool, parameters: Tree):
+    def __init__(
+        self,
+        function: Callable[..., Tree],
+        has_aux: bool,
+        parameters: Tree,
+        is_traced: bool = False,
+    ):
+        self.is_traced = is_traced
+        """Whether the function runs a program with fixed sizes, whose batch is known in full."""
         self._function = function
         self.has_aux = has_aux
         leaves = jax.tree.leaves_with_path(parameters)

@@ -6,7 +6,7 @@ microbatches and stages need the loss itself. So the gradient has a name of its 
 
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -29,15 +29,23 @@ Objective = Callable[[Tree], tuple[jax.Array, Tree]]
 """`objective(weights)` returns a loss, and any further results. It closes over all else."""
 Differentiate = Callable[[Objective, Tree], tuple[tuple[jax.Array, Tree], Tree]]
 """`differentiate(objective, weights)` returns the results of the objective, and its gradients."""
-Argnums = int | object | Sequence[int | object]
-"""Positions of arguments, each of which may be an `nnx.DiffState`."""
+
+
+class DiffState(Protocol):
+    """An argument of which a filter of NNX selects the variables, as `nnx.DiffState` says it."""
+
+    argnum: int
+    filter: object
+
+
+Argnums = int | DiffState | Sequence[int | DiffState]
 
 DIFFERENTIATE = jax.make_user_context(None)
 """The `Differentiate` of the step that is being traced, or None for JAX's. JAX keeps the traces of
 inner functions, such as the body of a scan. This value is a part of their keys."""
 
 
-def by_jax(objective: Objective, weights: Tree, **options: bool) -> Tree:
+def by_jax(objective: Objective, weights: Tree, **options: Tree) -> Tree:
     """Is the `Differentiate` that runs an objective as it is written."""
     with DIFFERENTIATE(None):
         return jax.value_and_grad(objective, has_aux=True, **options)(weights)
@@ -77,7 +85,7 @@ def value_and_grad(
         >>> float(value), float(slope)
         (9.0, 6.0)
     """
-    options = {"holomorphic": holomorphic, "allow_int": allow_int}
+    options: dict[str, Tree] = {"holomorphic": holomorphic, "allow_int": allow_int}
     if fun is None:
         return partial(value_and_grad, argnums=argnums, has_aux=has_aux, **options)
     request = _Request(fun, argnums, has_aux, {name: on for name, on in options.items() if on})
@@ -115,7 +123,11 @@ def grad(
         >>> float(research.grad(lambda x: x**2)(3.0))
         6.0
     """
-    options = {"has_aux": has_aux, "holomorphic": holomorphic, "allow_int": allow_int}
+    options: dict[str, Tree] = {
+        "has_aux": has_aux,
+        "holomorphic": holomorphic,
+        "allow_int": allow_int,
+    }
     if fun is None:
         return partial(grad, argnums=argnums, **options)
     with_value = value_and_grad(fun, argnums, **options)
@@ -192,7 +204,7 @@ class _Argument:
     """An argument that is differentiated, as its `weights` and the rest."""
 
     def __init__(self, arguments: tuple[Tree, ...], selector: Tree, allows_integers: bool):
-        self.position: int = getattr(selector, "argnum", selector)
+        self.position = int(selector.argnum if hasattr(selector, "argnum") else selector)
         if not -len(arguments) <= self.position < len(arguments):
             raise UserError(
                 f"argnums has {self.position}, but the loss gets {len(arguments)} arguments by "
@@ -209,7 +221,7 @@ class _Argument:
             return number if is_float or allows_integers else None
 
         # A tree of the leaves' numbers shows which leaves a filter of NNX selects.
-        numbers = self._structure.unflatten(range(len(self._leaves)))
+        numbers = jax.tree.unflatten(self._structure, range(len(self._leaves)))
         numbers = jax.tree.map(of_module, numbers, is_leaf=is_split_module)
         numbers = restore_static(jax.tree.map(if_float, numbers), as_none=True)
         self._trained: list[int] = jax.tree.leaves(numbers)
@@ -226,4 +238,4 @@ class _Argument:
         leaves = [*self._leaves]
         for number, weight in zip(self._trained, jax.tree.leaves(weights), strict=True):
             leaves[number] = weight
-        return restore_static(self._structure.unflatten(leaves))
+        return restore_static(jax.tree.unflatten(self._structure, leaves))

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import fields, replace
+from dataclasses import fields
 from functools import partial, update_wrapper, wraps
 from types import MethodType
 from typing import NamedTuple
@@ -18,7 +18,7 @@ from research.hosts.system.jax_internals import is_tracing
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.library.comparison import Function
 from research.parallel.library.mesh_step import Flat, MeshStep, StepPlan
-from research.parallel.library.meshes import as_mesh
+from research.parallel.library.meshes import as_mesh, create_on, with_axes
 from research.parallel.library.options import Options
 from research.parallel.library.shard import options_of
 from research.parallel.library.trees import EVERYWHERE, hide_static, restore_static
@@ -37,6 +37,7 @@ from research.parallel.steps.modules import (
     split_modules,
 )
 from research.parallel.steps.planner import Planned, Planner
+from research.parallel.weight_rules.own_meshes import with_names
 
 OPTIONS_OF_JAX = [*inspect.signature(jax.jit).parameters][1:]
 OPTIONS_OF_SHARD = [field.name for field in fields(Options)]
@@ -151,7 +152,7 @@ class Jit:
 
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
         """Runs the step. A call with new shapes or static values compiles it."""
-        if _is_inside_step():
+        if _is_inside_step() or jax.config.jax_disable_jit:
             return self._function(*arguments, **named)
         with self.pure_call(arguments, named) as call:
             result = call.step(*call.arguments, **call.named)
@@ -200,20 +201,23 @@ class Jit:
         """
 
         def pure() -> Tree:
-            with user_constraints():
-                return split_modules(create())
+            return split_modules(create())
+
+        def shapes_with(axes: list[str]) -> Tree:
+            mesh = with_axes(as_mesh({}, (self._devices or jax.local_devices())[:1]), axes)
+            with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
+                return restore_static(jax.eval_shape(lambda: hide_settings(pure())))
 
         prepare_process()
-        one_device = as_mesh({}, (self._devices or jax.local_devices())[:1])
-        with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(one_device.abstract_mesh):
-            shapes = jax.eval_shape(lambda: hide_settings(pure()))
-        state = shapes_on_no_mesh(merge_modules(restore_static(shapes)))
+        annotated_names: list[str] = []
+        with user_constraints():
+            state = shapes_on_no_mesh(merge_modules(with_names(shapes_with, annotated_names)))
         is_spread = isinstance(state, tuple) and not self._binds(state, *arguments, **named)
         first = state if is_spread else (state,)
         with self.pure_call((*first, *arguments), named) as call:
-            plan = self.planned(call).plan
-        creation = replace(plan, limit=None, needs=None, trace=lambda step, call: step(call))
-        return merge_modules(MeshStep(pure, {}, lambda _: creation, hide_settings)())
+            shardings = self.planned(call).plan.shardings
+        created = create_on(shardings.mesh, annotated_names, pure, (), hide_settings, shardings.of)
+        return merge_modules(created)
 
     def _binds(self, /, *arguments: Tree, **named: Tree) -> bool:
         try:

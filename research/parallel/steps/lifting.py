@@ -108,7 +108,7 @@ class TracedLoss:
             inputs[atom] if _is_among(atom, inputs) else next(remaining)  # type: ignore[index]
             for atom in self.jaxpr.outvars[1:]
         ]
-        return restore_static(self._aux_structure.unflatten(leaves))
+        return restore_static(jax.tree.unflatten(self._aux_structure, leaves))
 
     def zeros(self) -> tuple[jax.Array, Tree]:
         """Returns results of the right types, for a trace that is never run."""

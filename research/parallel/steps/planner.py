@@ -4,12 +4,14 @@ The loss with the most work decides, and all others get its mesh and its setting
 step's arrays already lie on is kept, so steps that share arrays share a mesh.
 """
 
+import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 from jax.extend.core import Jaxpr
 from jax.sharding import Mesh, NamedSharding
 
@@ -134,7 +136,7 @@ class Planner:
         unsharded = found.losses.keys() - sites.keys()
         on_mesh = _OnMesh(sites, unsharded, partial(self._beside, main))
         plan = replace(main._step_plan(), shardings=shardings, trace=on_mesh.trace)
-        return Planned(plan, main, example)
+        return Planned(plan, main, examples[main_key])
 
     def _main(self, example: Example, others: Sequence[Example], known: Mesh | None) -> Sharded:
         """Returns the largest loss. A model keeps its plan for batches of other shapes."""
@@ -180,7 +182,7 @@ class Planner:
         def trace(step: Step, call: Call) -> Tree:
             leaves, structure = jax.tree.flatten(call)
             with DIFFERENTIATE(None):
-                return step(structure.unflatten(map(_split_along, leaves, axes)))
+                return step(jax.tree.unflatten(structure, map(_split_along, leaves, axes)))
 
         rows = examples.rows if examples else None
         plan = StepPlan(
@@ -228,7 +230,7 @@ class _OnMesh:
         with DIFFERENTIATE(None):
             sharded = site.sharded if site else self._shard(_example(weights, batch, others))
             (value, computed), gradients = sharded.value_and_grad(
-                jax.tree.map(jax.numpy.asarray, weights), batch, *others
+                jax.tree.map(jnp.asarray, weights), batch, *others
             )
         return (value, loss.aux(computed)), gradients
 
@@ -237,8 +239,15 @@ def _example(weights: Tree, batch: Tree, others: tuple[Tree, ...]) -> Example:
     def as_shape(leaf: Tree) -> Tree:
         return abstract_value(leaf) if isinstance(leaf, ARRAYS | float) else leaf
 
-    shapes = jax.tree.map(as_shape, (weights, batch, others))
-    return Example(lifted_loss, True, *shapes, caller="research.jit")
+    weights, batch, others = jax.tree.map(as_shape, (weights, batch, others))
+    return Example(
+        lifted_loss,
+        has_aux=True,
+        parameters=weights,
+        batch=batch,
+        others=others,
+        is_traced=True,
+    )
 
 
 def _example_of(loss: Loss, call: Flat) -> Example:
@@ -253,7 +262,7 @@ def _example_of(loss: Loss, call: Flat) -> Example:
 
 
 def _bytes(arrays: Sequence[Form | jax.ShapeDtypeStruct]) -> int:
-    return sum(jax.ShapeDtypeStruct(x.shape, x.dtype).size * x.dtype.itemsize for x in arrays)
+    return sum(math.prod(array.shape) * array.dtype.itemsize for array in arrays)
 
 
 def _has_match(example: Example, pattern: str) -> bool:
@@ -269,8 +278,9 @@ def _is_rule_of_others(example: Example, others: Sequence[Example], pattern: str
 
 def _mesh_of(leaf: Tree) -> Mesh | None:
     sharding = None if is_traced(leaf) else getattr(leaf, "sharding", None)
-    is_named = isinstance(sharding, NamedSharding) and isinstance(sharding.mesh, Mesh)
-    return sharding.mesh if is_named else None  # type: ignore[union-attr]
+    if isinstance(sharding, NamedSharding) and isinstance(sharding.mesh, Mesh):
+        return sharding.mesh
+    return None
 
 
 def _shared_mesh(leaves: Sequence[Tree]) -> Mesh | None:

@@ -9,7 +9,6 @@ follows the step's arguments to these marks, past casts, updates and loops:
 
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from itertools import starmap
 from typing import NamedTuple
 
 import jax
@@ -24,6 +23,7 @@ from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import ELEMENTWISE
+from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.comparison import Call
 from research.parallel.library.mesh_step import Flat
@@ -93,15 +93,18 @@ def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Surv
     with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh), DIFFERENTIATE(recorder):
         program = make_jaxpr(lambda *leaves: step(call.call(leaves)))(*shapes).jaxpr
 
-    arguments, named = call.call(shapes)
-    structures = [*map(jax.tree.structure, [*arguments, *(named[name] for name in sorted(named))])]
-    places = [(n, leaf) for n, each in enumerate(structures) for leaf in range(each.num_leaves)]
+    structures: list[Tree] = [*map(jax.tree.structure, call.trees())]
+    inputs = [
+        Origin(argument, leaf)
+        for argument, structure in enumerate(structures)
+        for leaf in range(structure.num_leaves)
+    ]
     marks: dict[str, Origin] = {}
-    _follow(program, [*starmap(Origin, places)], marks)
+    _follow(program, inputs, marks)
     for number, loss in enumerate(recorder.losses.values()):
         origins = [marks.get(_mark(number, n)) for n in range(len(loss.traced.closure))]
         loss.closure = Closure(origins, structures)
-    results = [Form(shape(atom), atom.aval.dtype) for atom in program.outvars]  # type: ignore[attr-defined]
+    results = [Form(each.shape, each.dtype) for each in map(shape_of, program.outvars)]
     return Survey(program, results, recorder.losses)
 
 

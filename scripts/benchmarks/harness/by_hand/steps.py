@@ -1,4 +1,4 @@
-"""A workload's step: by hand, by `research.shard`, and in a run."""
+"""A workload's step: by hand, by `research.shard`, by `research.jit`, and in a run."""
 
 import math
 from collections.abc import Callable
@@ -226,6 +226,27 @@ def by_reigen(workload: Workload) -> Inspection:
         step = sharded.jit(step_with(gradient, workload, optimizer), donate_argnums=0)
         arguments = arguments_of(problem, optimizer, sharded.mesh, sharded.shardings)
         return research.inspect(step, *arguments)
+
+
+def by_two_names(workload: Workload) -> Inspection:
+    """Returns the cost of the same step with `research.jit` and `research.value_and_grad`."""
+    problem = problem_of(workload, by_hand=False)
+    gradient = research.value_and_grad(problem.loss, has_aux=True)
+    if workload.clips_examples:
+        gradient = partial(clipped, gradient)
+    optimizer = optimizer_of(workload, by_hand=False)
+    step = research.jit(
+        step_with(gradient, workload, optimizer),
+        donate_argnums=0,
+        mesh=dict(zip(AXES, workload.mesh.values(), strict=True)),
+        zero=workload.zero,
+        shard_over_context=True,
+        microbatches=workload.microbatches,
+        remat=workload.remat,
+    )
+    state = problem.weights, jax.eval_shape(optimizer.init, problem.weights)
+    arguments = state, problem.batch, problem.frozen, jax.eval_shape(jax.random.key, 0)
+    return research.inspect(step, *arguments, topology=topology_of(workload))
 
 
 class Decoder(nnx.Module):
