@@ -8,9 +8,7 @@ import re
 import subprocess
 import sys
 
-import jax
 import numpy as np
-import optax
 import pytest
 
 from research.tools.cli.main import main
@@ -62,22 +60,12 @@ def assert_step_is_for_gpus(programs, name, count):
 
 @pytest.fixture(scope="module")
 def losses_of_plain_jax():
-    """The example's losses by step, from its lines before `shard` and a loop without Reigen."""
+    """The example's losses by step, with Flax's two names in its step and a plain loop."""
+    definitions = EXAMPLE.partition("with research.open_run")[0]
     names = {}
-    exec(EXAMPLE.partition("sharded = ")[0], names)
-    weights, optimizer = names["weights"], names["optimizer"]
-
-    @jax.jit
-    def step(weights, state):
-        value, gradients = jax.value_and_grad(names["loss"])(weights, names["batch"])
-        updates, state = optimizer.update(gradients, state, weights)
-        return optax.apply_updates(weights, updates), state, value
-
-    state = optimizer.init(weights)
-    losses = {}
-    for number in range(1, 21):
-        weights, state, losses[number] = step(weights, state)
-    return losses
+    exec(re.sub(r"research\.(jit|value_and_grad)", r"nnx.\1", definitions), names)
+    arguments = names["model"], names["optimizer"], names["batch"]
+    return {number: names["step"](*arguments) for number in range(1, 21)}
 
 
 @pytest.mark.parametrize("count", [1, 8])

@@ -29,7 +29,7 @@ from scripts.documentation.docstrings import (
 )
 
 TOPICS = {
-    "own_loop": "shard open_run OwnRun",
+    "own_loop": "jit value_and_grad grad shard open_run OwnRun",
     "runs": "train resume branch rewind Stepper sweep prepare coordinate_check",
     "experiments": "Experiment RunConfig ComputeConfig MuP",
     "devices": "create_virtual_devices join_processes MeshConfig ShardingConfig PipelineConfig "
@@ -54,6 +54,9 @@ TITLES = {
     OTHERS: "Types and other names",
 }
 """The titles of the pages that are not just their names."""
+
+WITH_DESCRIBED_RESULTS = "jit", "shard"
+"""The functions whose results have methods that users call, although they never need the class."""
 
 LINE_LENGTH = 88
 """Characters of a signature above which each parameter gets a line."""
@@ -127,17 +130,16 @@ def _index(by_page: dict[str, list[Entry]]) -> str:
 def _listed_names(entry: Entry) -> Iterator[str]:
     """Yields the name of an entry, and those that users look for within its section."""
     yield entry.name
-    if entry.name == "shard":
-        yield _result_of_shard().__name__
+    if entry.name in WITH_DESCRIBED_RESULTS:
+        yield _result_of(entry).__name__
     if inspect.isclass(entry.value) and not entry.is_constant:
         for name, member in members(entry.value).items():
             if google.parse(docstring_of(member)).examples:
                 yield f"{entry.name}.{name}"
 
 
-def _result_of_shard() -> type:
-    """Returns `Sharded`, whose methods users call, although they never need its name."""
-    return get_type_hints(research.shard)["return"]
+def _result_of(entry: Entry) -> type:
+    return get_type_hints(entry.value)["return"]
 
 
 def _label(name: str) -> str:
@@ -170,10 +172,14 @@ def section(entry: Entry) -> Iterator[str]:
             yield from (f"[Equations and tests](../algorithms/{name}.md)", "")
     if inspect.isclass(entry.value):
         yield from _members(entry.name, entry.value)
-    if entry.name == "shard" and _result_of_shard().__name__ not in research.__all__:
-        result = _result_of_shard()
+    if entry.name in WITH_DESCRIBED_RESULTS:
+        result = _result_of(entry)
         yield from _heading(result.__name__, result.__name__, level=2)
-        yield from (_text(prose(result)), f"[`shard`](#{_label('shard')}) has an example.", "")
+        yield from (
+            _text(prose(result)),
+            f"[`{entry.name}`](#{_label(entry.name)}) has an example.",
+            "",
+        )
         yield from _members(result.__name__, result)
 
 

@@ -507,6 +507,13 @@ def by_shard(drawn):
     return Results(*map(jax.tree.leaves, found), is_whole=whole_matmuls(traced.jaxpr.jaxpr) > 0)
 
 
+def by_jit(drawn):
+    arguments = arguments_of(drawn)
+    step = research.jit(research.value_and_grad(function_of(drawn), has_aux=True), **drawn.options)
+    is_whole = whole_matmuls(step.trace(*arguments).jaxpr.jaxpr) > 0
+    return Results(*map(jax.tree.leaves, jax.device_get(step(*arguments))), is_whole=is_whole)
+
+
 def by_run(drawn):
     """Reads the gradient from one step of SGD."""
     weights, batch, _, _ = arguments_of(drawn)
@@ -518,7 +525,7 @@ def by_run(drawn):
     return Results([loss], [(old - new) / RATE for old, new in pairs])
 
 
-FRONT_ENDS = {"shard": by_shard, "run": by_run}
+FRONT_ENDS = {"shard": by_shard, "jit": by_jit, "run": by_run}
 
 
 def excess(drawn, found, parts):

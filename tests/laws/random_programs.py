@@ -297,7 +297,7 @@ def judge(program):
 
 
 @with_its_lengths
-def judge_library(program):
+def judge_library(program, uses_jit=False):
     """Returns the same for one gradient of `research.shard`, beside that of the whole batch. A loss
     that mixes examples is `refused` if the library warns."""
     has = tuple(each for each in program.idioms if each != "psum")
@@ -333,8 +333,13 @@ def judge_library(program):
     try:
         with contextlib.redirect_stderr(io.StringIO()) as warnings:
             arguments = parameters, batch, statistics
-            sharded = research.shard(loss, *arguments, mesh=mesh, has_aux=True, **options)
-            found = jax.device_get(sharded.value_and_grad(*arguments))
+            if uses_jit:
+                gradient = research.value_and_grad(loss, has_aux=True)
+                step = research.jit(gradient, mesh=mesh, **options)
+            else:
+                sharded = research.shard(loss, *arguments, mesh=mesh, has_aux=True, **options)
+                step = sharded.value_and_grad
+            found = jax.device_get(step(*arguments))
     except UserError as error:
         return "refused", str(error)
     except Exception:
@@ -364,6 +369,7 @@ def main():
     parser.add_argument("--cases", nargs="*", type=Program.parse, default=[])
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--library", action="store_true", help="use research.shard, and no run")
+    parser.add_argument("--jit", action="store_true", help="use research.jit, and no run")
     given, counts = parser.parse_args(), collections.Counter()
     research.create_virtual_devices(8)
     gc.set_threshold(200_000, 50, 100)  # tracing is faster with fewer collections
@@ -371,7 +377,9 @@ def main():
     for program in [*given.cases, *draws]:
         began = time.process_time()
         with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-            own = judge_library if given.library else judge
+            own = (
+                partial(judge_library, uses_jit=given.jit) if given.library or given.jit else judge
+            )
             verdict, detail = own(program)
             if given.shrink and verdict in ("wrong", "crash"):
                 detail += f"; smallest: {smallest(program, verdict, own)}"

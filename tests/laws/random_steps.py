@@ -7,8 +7,8 @@ two calls, every result must have changed as it has in plain JAX on one device.
 
 A step may have a `vmap` over examples or models, a `scan` over steps, an inner `jit`, `cond`, a
 second loss, Adam or Muon, `MultiSteps`, clipping and a moving average. Masks may be empty, and
-weights may start at zero. It runs in `sharded.jit`, `jax.jit` or `nnx.jit`. With `--check`, each
-step of `sharded.jit` must also pass its own `check`.
+weights may start at zero. It runs in `sharded.jit`, `jax.jit` or `nnx.jit`. With `--jit`, it is
+written with `research.jit` instead. With `--check`, each step of ours must also pass its `check`.
 """
 
 import argparse
@@ -261,11 +261,16 @@ def difference(case):
     plain = step_of(case, [jax.value_and_grad(loss, has_aux=True) for loss in losses])
     expected = results_of(jax.jit(plain), start)
 
-    batch = jax.tree.map(lambda array: array[0], calls[0])
-    shards = [research.shard(f, weights, batch, has_aux=True, **case.layout) for f in losses]
-    jit = {"sharded": shards[0].jit, "jax": jax.jit, "nnx": nnx.jit}[case.jit]
-    step = jit(step_of(case, [sharded.value_and_grad for sharded in shards]))
-    placed = shards[0].place(start)
+    if case.jit == "research":
+        gradients = [research.value_and_grad(loss, has_aux=True) for loss in losses]
+        step = research.jit(step_of(case, gradients), **case.layout)
+        placed = start
+    else:
+        batch = jax.tree.map(lambda array: array[0], calls[0])
+        shards = [research.shard(f, weights, batch, has_aux=True, **case.layout) for f in losses]
+        jit = {"sharded": shards[0].jit, "jax": jax.jit, "nnx": nnx.jit}[case.jit]
+        step = jit(step_of(case, [sharded.value_and_grad for sharded in shards]))
+        placed = shards[0].place(start)
     found = results_of(step, placed)
     if "check" in case.habits and not step.check(placed, calls[1]):
         return "`check` cannot decide"
@@ -299,6 +304,7 @@ def main():
     parser.add_argument("count", type=int)
     parser.add_argument("--log", type=Path, required=True, help="a repeated command continues it")
     parser.add_argument("--check", action="store_true", help="also ask each step to check itself")
+    parser.add_argument("--jit", action="store_true", help="write each step with research.jit")
     options = parser.parse_args()
     research.create_virtual_devices(8)
     options.log.touch()
@@ -308,7 +314,9 @@ def main():
         if seed in verdicts:
             continue
         case = draw(seed)
-        if options.check and case.jit == "sharded":
+        if options.jit:
+            case = case._replace(jit="research")
+        if options.check and case.jit in ("sharded", "research"):
             case = case._replace(habits=(*case.habits, "check"))
         with options.log.open("a") as log:
             # This line stays the last one of its seed if the draw hangs or ends the process.

@@ -28,6 +28,12 @@ def test_a_step_has_the_results_of_plain_jax(case):
     assert difference(case) is None
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(150, 200))
+def test_a_step_of_research_jit_has_the_results_of_plain_jax(seed):
+    assert difference(draw(seed)._replace(jit="research")) is None
+
+
 def problem(model):
     numbers = np.random.default_rng(0)
 

@@ -163,7 +163,7 @@ def _judge_usual_batch(sharded: Sharded) -> None:
     """Warns if the plan does not divide the batch for which it was made. An elastic launch gets
     UserError instead, so that it tries fewer processes."""
     cause = sharded._settings.cause_of_uneven_parts(sharded._rows)
-    if cause is None:
+    if cause is None or sharded._rows == 1:  # a `vmap` may add the examples
         return
     if is_elastic():
         raise UserError(cause)

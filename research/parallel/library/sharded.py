@@ -197,7 +197,8 @@ class Sharded:
             notes=self.notes,
             independent_examples=settings.independent_examples,
             usual_rows=settings.usual_rows or self._rows,
-            keeps_results=settings.keeps_results,
+            # A traced loss has fixed sizes, so no microbatch can stand for the batch.
+            keeps_results=settings.keeps_results or self._loss.is_traced,
         )
 
     def _passes_here(self) -> ShardedLoss:

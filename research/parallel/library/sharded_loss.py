@@ -156,7 +156,7 @@ class ShardedLoss:
         if isinstance(plan, Plan):
             return self._in_parts(request, plan, arguments, backward)
 
-        warn_of_whole_batch(plan)
+        warn_of_whole_batch(plan, may_mix=self.keeps_results)
         undivided = replace(self, stages=None, division=replace(self.division, microbatches=1))
         return undivided._at_once(arguments, backward)
 

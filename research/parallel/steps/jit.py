@@ -154,18 +154,18 @@ class Jit:
         """Runs the step. A call with new shapes or static values compiles it."""
         if _is_inside_step() or jax.config.jax_disable_jit:
             return self._function(*arguments, **named)
-        with self.pure_call(arguments, named) as call:
+        with self._pure_call(arguments, named) as call:
             result = call.step(*call.arguments, **call.named)
             return after_update(result) if call.step is self._in_place else result
 
     def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
         """Returns the program that a call with these arrays or shapes runs, as `jax.jit` does."""
-        with self.pure_call(arguments, named) as call:
+        with self._pure_call(arguments, named) as call:
             return call.step.lower(*call.arguments, **call.named)
 
     def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
         """Returns the same program before it is lowered."""
-        with self.pure_call(arguments, named) as call:
+        with self._pure_call(arguments, named) as call:
             return call.step.trace(*call.arguments, **call.named)
 
     def check(self, /, *arguments: Tree, **named: Tree) -> bool:
@@ -184,7 +184,7 @@ class Jit:
         Raises:
             RunError: with the first array that differs by more than rounding explains.
         """
-        with self.pure_call(arguments, named) as call:
+        with self._pure_call(arguments, named) as call:
             return call.step.check(*call.arguments, **call.named)
 
     def init(self, create: Callable[[], Tree], /, *arguments: Tree, **named: Tree) -> Tree:
@@ -214,8 +214,8 @@ class Jit:
             state = shapes_on_no_mesh(merge_modules(with_names(shapes_with, annotated_names)))
         is_spread = isinstance(state, tuple) and not self._binds(state, *arguments, **named)
         first = state if is_spread else (state,)
-        with self.pure_call((*first, *arguments), named) as call:
-            shardings = self.planned(call).plan.shardings
+        with self._pure_call((*first, *arguments), named) as call:
+            shardings = self._planned(call).plan.shardings
         created = create_on(shardings.mesh, annotated_names, pure, (), hide_settings, shardings.of)
         return merge_modules(created)
 
@@ -226,10 +226,10 @@ class Jit:
             return False
         return True
 
-    # For `research.inspect` and `research.plan` -------------------------------------------------
+    # `research.inspect` and `research.plan` use these too ----------------------------------------
 
     @contextmanager
-    def pure_call(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Iterator[PureCall]:
+    def _pure_call(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Iterator[PureCall]:
         """Yields a call whose NNX modules are pytrees."""
         with located():
             if has_modules((arguments, named)):
@@ -248,25 +248,20 @@ class Jit:
             return call
         prepare_process()
         try:
-            self.planned(call)
+            self._planned(call)
         except (TypeError, IndexError):
             if self._has_static_numbers or not has_equinox_modules((call.arguments, call.named)):
                 raise
             self._has_static_numbers = True
-            self.planned(call)
+            self._planned(call)
         return call
 
-    def planned(self, call: PureCall) -> Planned:
+    def _planned(self, call: PureCall) -> Planned:
         """Returns the plan for the shapes of a `call`."""
         flat = call.step.flat(call.arguments, call.named)
         return self._planner.planned(call.step.as_written, flat)
 
-    @property
-    def options(self) -> Options:
-        """The options of `research.shard` that the user has stated, with the other defaults."""
-        return self._of_shard
-
-    def on_devices(self, devices: Sequence[jax.Device], options: Options | None = None) -> "Jit":
+    def _on_devices(self, devices: Sequence[jax.Device], options: Options | None = None) -> "Jit":
         """Returns the same step for other `devices`, which may be absent."""
         return Jit(self._function, self._of_jax, options or self._of_shard, devices)
 

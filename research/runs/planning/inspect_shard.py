@@ -59,17 +59,17 @@ def inspect_whole_step(
     """Is `inspect_step` for a step from `research.jit`."""
     if topology is None:
         return _inspect_planned(step, arguments)
-    stated = step.options.mesh
-    if stated is not None and not step.options.takes_all_devices:
+    stated = step._of_shard.mesh
+    if stated is not None and not step._of_shard.takes_all_devices:
         sizes = stated.shape if isinstance(stated, Mesh) else stated
         topology = _topology_for(AbstractMesh(tuple(sizes.values()), tuple(sizes)), topology)
     with compiling_for(topology) as devices:
-        return _inspect_planned(step.on_devices(devices), shapes_on_no_mesh(arguments))
+        return _inspect_planned(step._on_devices(devices), shapes_on_no_mesh(arguments))
 
 
 def _inspect_planned(step: Jit, arguments: tuple[Tree, ...]) -> ShardInspection:
-    with step.pure_call(arguments, {}) as call:
-        planned = step.planned(call)
+    with step._pure_call(arguments, {}) as call:
+        planned = step._planned(call)
         if planned.main is None:
             return inspect_on_mesh(call.step, call.arguments, planned.plan.mesh)
         return inspect_sharded(call.step, planned.main, call.step.placed_shapes(*call.arguments))

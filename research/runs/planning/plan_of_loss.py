@@ -55,10 +55,10 @@ def problem_of_step(
     step: Tree, arguments: tuple[Tree, ...], settings: dict[str, Tree], device: jax.Device
 ) -> Problem:
     """Returns the problem of the largest loss in a `step` from `research.jit`, without its mesh."""
-    options = options_of(**vars(step.options) | settings | {"mesh": None, "timed": False})
-    on_one_device = step.on_devices([device], replace(options, mesh=_mesh_of(device)))
-    with on_one_device.pure_call(shapes_on_no_mesh(arguments), {}) as call:
-        example = on_one_device.planned(call).example
+    options = options_of(**vars(step._of_shard) | settings | {"mesh": None, "timed": False})
+    on_one_device = step._on_devices([device], replace(options, mesh=_mesh_of(device)))
+    with on_one_device._pure_call(shapes_on_no_mesh(arguments), {}) as call:
+        example = on_one_device._planned(call).example
     if example is None:
         raise UserError(
             "the step has no loss to plan for: use `research.value_and_grad` in it, or give it to "
