@@ -236,11 +236,11 @@ def with_its_lengths(judge):
     """Returns `judge`, in which a program with the idiom `long` gets blocks of three queries."""
 
     @wraps(judge)
-    def patched(program):
+    def patched(program, **options):
         is_long = "long" in program.idioms
         lengths = mock.patch.multiple(attention, LONGEST_WHOLE=models.LENGTH - 1, BLOCK=3)
         with lengths if is_long else contextlib.nullcontext():
-            return judge(program)
+            return judge(program, **options)
 
     return patched
 

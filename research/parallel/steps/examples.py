@@ -9,16 +9,17 @@ The answer only decides about constraints, and about which proof is tried. A wro
 and changes no result.
 """
 
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from jax.extend.core import Jaxpr, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.parallel.dimensions.propagation import Places, Propagation, splits_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.tokens import find_tokens
 from research.parallel.dimensions.work import work_of
 from research.parallel.library.undivided_work import LITTLE_WORK
 
@@ -44,7 +45,16 @@ class _Trial(NamedTuple):
     array: Var
     axis: int
     places: Places
-    work: float
+    matmuls: Counter[JaxprEqn]
+    """The multiplications of each matmul that has this axis."""
+
+    @property
+    def work(self) -> int:
+        return self.matmuls.total()
+
+    @property
+    def rows(self) -> int:
+        return shape(self.array)[self.axis]
 
 
 def find_examples(
@@ -61,27 +71,74 @@ def find_examples(
     operands = (operand for each in program.eqns for operand in variables(each.invars))
     read = [operand for operand in dict.fromkeys(operands) if operand in candidates]
 
-    best = None
-    for arrays, axis in ((read, 0), (computed, 0), (read, 1)):
+    usual = _best_trial(program, read, axis=0, total=total)
+    best = usual if usual and usual.work >= LITTLE_WORK * total else None
+    single = [array for array in read if shape(array)[:1] == (1,)]
+    if _is_single_example(program, single, best, total):
+        return Examples(1, dict.fromkeys(single, 0))
+
+    for arrays, axis in ((computed, 0), (read, 1)):
         least = LITTLE_WORK * total if best is None else CLEARLY_MORE * best.work
-        for trial in _trials(program, arrays, axis) if least <= total else ():
-            if trial.work >= least:
-                best = trial
-                least = trial.work + 1
-            if trial.work >= NEARLY_ALL * total:
-                break
+        unusual = _best_trial(program, arrays, axis, total) if least <= total else None
+        if unusual and unusual.work >= least:
+            best = unusual
+
+    # The examples may get lost in an operation that the table lacks, such as a user's own kernel.
+    if best is None and usual and _reach(program, [usual.array]).work >= NEARLY_ALL * total:
+        best = usual
     return best and _with_companions(program, best, read)
 
 
-def _trials(program: Jaxpr, arrays: Sequence[Var], axis: int) -> Iterator[_Trial]:
+def _best_trial(program: Jaxpr, arrays: Sequence[Var], axis: int, total: int) -> _Trial | None:
+    """Returns the array whose `axis` divides most of the `total` work, if any divides some."""
+    best = None
     for alike in _by_form(arrays):
         sizes = shape(alike[0])
-        if len(sizes) <= axis or sizes[axis] == 0:
+        if len(sizes) <= axis or sizes[axis] < 2:
             continue
         for array in alike[:TRIALS_OF_A_FORM]:
             propagation = Propagation(sizes[axis])
             places = propagation.through(program, {array: Split(axis)})
-            yield _Trial(array, axis, places, _divided_work(propagation, program, places))
+            trial = _Trial(array, axis, places, _divided(propagation, program, places))
+            if trial.work > (best.work if best else 0):
+                best = trial
+            if trial.work >= NEARLY_ALL * total:
+                return best
+    return best
+
+
+def _is_single_example(program: Jaxpr, arrays: list[Var], rival: _Trial | None, total: int) -> bool:
+    """Returns whether `arrays` [1, ...] are the batch. No rule follows an axis of size 1.
+
+    A table [tokens, width] of positions is a `rival`, since its rows reach most matmuls. So is a
+    true batch beside a table [1, tokens, width]. In both cases, the data come earlier.
+    """
+    reach = _reach(program, arrays)
+    if reach.work < NEARLY_ALL * total:
+        return False
+    if rival is None:
+        return True
+    if reach <= _reach(program, [rival.array]):
+        return False
+    tokens = find_tokens(program, arrays)
+    return tokens is not None and tokens.length == rival.rows
+
+
+class _Reach(NamedTuple):
+    """The part of a program that depends on some arrays in any way."""
+
+    work: int
+    num_equations: int
+
+
+def _reach(program: Jaxpr, arrays: Sequence[Var]) -> _Reach:
+    dependent = {*arrays}
+    equations = []
+    for equation in program.eqns:
+        if not dependent.isdisjoint(variables(equation.invars)):
+            dependent.update(equation.outvars)
+            equations.append(equation)
+    return _Reach(sum(map(work_of, equations)), len(equations))
 
 
 def _by_form(arrays: Sequence[Var]) -> list[list[Var]]:
@@ -92,37 +149,46 @@ def _by_form(arrays: Sequence[Var]) -> list[list[Var]]:
     return [*groups.values()]
 
 
-def _divided_work(propagation: Propagation, program: Jaxpr, places: Places) -> int:
-    """Returns the multiplications of the matmuls whose results have rows."""
-    work = 0
+def _divided(propagation: Propagation, program: Jaxpr, places: Places) -> Counter[JaxprEqn]:
+    """Returns the multiplications of each matmul whose result has rows, also in calls and loops."""
+    matmuls = Counter[JaxprEqn]()
     for equation in program.eqns:
         operands = splits_of(equation.invars, places)
         if not any(operands):
             continue
         bodies = propagation.bodies(equation, operands)
         for body, inner in bodies.items():
-            work += equation.params.get("length", 1) * _divided_work(propagation, body, inner)
+            for matmul, work in _divided(propagation, body, inner).items():
+                matmuls[matmul] += equation.params.get("length", 1) * work
         if not bodies and any(result in places for result in equation.outvars):
-            work += work_of(equation)
-    return work
+            matmuls[equation] += work_of(equation)
+    return +matmuls  # without all other operations, whose work is 0
 
 
 def _with_companions(program: Jaxpr, first: _Trial, inputs: Sequence[Var]) -> Examples:
     """Returns the `first` array of a batch with the `inputs` that have its rows too, as labels do.
 
     A bias may have that size by chance. It then puts rows on a second axis of the activations, so
-    that these lose their place.
+    that these lose their place. The texts of CLIP do that to its scores too, but they divide the
+    work of another tower.
     """
-    rows = shape(first.array)[first.axis]
     axes = {first.array: first.axis}
-    propagation = Propagation(rows)
+    places = first.places
+    matmuls = first.matmuls
+    propagation = Propagation(first.rows)
+    groups: list[list[Var]] = []
     for alike in _by_form([array for array in inputs if array is not first.array]):
-        sizes = dict(enumerate(shape(alike[0])))
-        axis = next((axis for axis in (first.axis, 0) if sizes.get(axis) == rows), None)
+        groups += [alike] if len(alike) > TRIALS_OF_A_FORM else [[array] for array in alike]
+    for group in groups:
+        sizes = dict(enumerate(shape(group[0])))
+        axis = next((axis for axis in (first.axis, 0) if sizes.get(axis) == first.rows), None)
         if axis is None:
             continue
-        joined = axes | dict.fromkeys(alike, axis)
-        places = propagation.through(program, {array: Split(joined[array]) for array in joined})
-        if places.items() >= first.places.items():
+        joined = axes | dict.fromkeys(group, axis)
+        new_places = propagation.through(program, {array: Split(joined[array]) for array in joined})
+        new_matmuls = _divided(propagation, program, new_places)
+        if new_places.items() >= places.items() or new_matmuls.keys() - matmuls.keys():
             axes = joined
-    return Examples(rows, axes)
+            places = new_places
+            matmuls = new_matmuls
+    return Examples(first.rows, axes)
