@@ -127,7 +127,7 @@ def with_rewrites(
     had_closures = self_contained is not traced
     if had_closures and not is_changed:
         return function  # which keeps the user's own rules of differentiation
-    obstacle = next(_closed_derivatives(original.jaxpr), None)
+    obstacle = next(closed_derivatives(original.jaxpr), None)
     if obstacle is not None and is_changed:
         # The notes so far report replacements that will not run.
         notes[:] = [_note_of_closure(obstacle, notes)]
@@ -306,12 +306,12 @@ def _taking_closure(
     return function
 
 
-def _closed_derivatives(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
+def closed_derivatives(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
     """Yields the custom derivatives that JAX cannot compute after their trace has ended."""
     for equation in jaxpr.eqns:
         if equation.primitive.name not in CUSTOM:
             for body in jaxprs_in_params(equation.params):
-                yield from _closed_derivatives(body)
+                yield from closed_derivatives(body)
         elif _is_of_user(equation):
             derivative = derivative_of(equation)
             if derivative is None or _closes_over_tracer(derivative):

@@ -9,12 +9,13 @@ from types import MethodType
 from typing import NamedTuple
 
 import jax
-from jax.sharding import AbstractMesh, use_abstract_mesh
+from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from jax.stages import Lowered, Traced
 
 from research.base import Tree
 from research.errors import UserError, located
 from research.hosts.system.jax_internals import is_tracing
+from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.library.comparison import Function
 from research.parallel.library.mesh_step import Flat, MeshStep, StepPlan
@@ -254,6 +255,7 @@ class Jit:
                 raise
             self._has_static_numbers = True
             self._planned(call)
+        _check_refs(call, self._planned(call).plan.mesh)
         return call
 
     def _planned(self, call: PureCall) -> Planned:
@@ -264,6 +266,17 @@ class Jit:
     def _on_devices(self, devices: Sequence[jax.Device], options: Options | None = None) -> "Jit":
         """Returns the same step for other `devices`, which may be absent."""
         return Jit(self._function, self._of_jax, options or self._of_shard, devices)
+
+
+def _check_refs(call: PureCall, mesh: Mesh) -> None:
+    """Raises UserError for a ref on other devices. A copy on the `mesh` would keep its changes."""
+    for leaf in jax.tree.leaves((call.arguments, call.named)):
+        is_ref = isinstance(leaf, jax.Ref) and not is_traced(leaf)
+        if is_ref and leaf.sharding.device_set != {*mesh.devices.flat}:
+            raise UserError(
+                "the step gets a ref, which cannot move to the mesh: pass its value, and return "
+                "the new one"
+            )
 
 
 def _is_inside_step() -> bool:

@@ -8,6 +8,7 @@
 The loss is traced once, and all passes work on that program. So it has fixed sizes.
 """
 
+import copy
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import NamedTuple
@@ -18,15 +19,21 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.errors import UserError
+from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.dimensions import execution
 from research.parallel.dimensions.proof import as_steps
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import Program, variables
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.rewriting import as_function, needed_for, without_closures
+from research.parallel.jaxprs.rewriting import (
+    as_function,
+    closed_derivatives,
+    needed_for,
+    without_closures,
+)
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.explicit_axes import ON_OUR_MESH, call_with_explicit_axes
-from research.parallel.library.trees import hide_static, restore_static
+from research.parallel.library.trees import abstract_value, hide_static, restore_static
 from research.parallel.steps.examples import Examples, find_examples
 from research.parallel.steps.gradient import DIFFERENTIATE, Objective
 
@@ -91,6 +98,38 @@ class TracedLoss:
         """The batch, or None if no axis of the closure divides much of the work."""
         return find_examples(self.jaxpr, self.jaxpr.constvars, [*_prepared_data(self.jaxpr)])
 
+    def has_rule_with_closure(self) -> bool:
+        """Returns whether a custom derivative reads a traced array that is not among its operands.
+        Only the user's own function can then be differentiated, and not its program."""
+        if not any(closed_derivatives(self.jaxpr)):
+            return False
+
+        def loss(weights: list[jax.Array], closure: list[jax.Array]) -> jax.Array:
+            constants = dict(zip(self.jaxpr.constvars, closure, strict=True))
+            jaxpr = self.jaxpr
+            [value] = as_function(jaxpr, jaxpr.eqns, jaxpr.invars, jaxpr.outvars[:1], constants)(
+                *weights
+            )
+            return value
+
+        try:
+            gradient = make_jaxpr(jax.grad(loss))(jax.tree.leaves(self.weights), self.closure)
+        except jax.errors.UnexpectedTracerError:
+            return True
+        return is_traced(gradient.consts)
+
+    def without_tracers(self) -> "TracedLoss":
+        """Returns a copy with shapes in the place of traced arrays, which may outlive the trace."""
+
+        def as_shape(array: Tree) -> Tree:
+            return abstract_value(array) if is_traced(array) else array
+
+        other = copy.copy(self)
+        other.weights = jax.tree.map(abstract_value, self.weights)
+        other.closure = [*map(as_shape, self.closure)]
+        other._program = ClosedJaxpr(self.jaxpr, other.closure)
+        return other
+
     @cached_property
     def _computed(self) -> list[Tree]:
         """The outputs after the loss, without those that are inputs. An NNX module returns all its
@@ -113,7 +152,7 @@ class TracedLoss:
     def zeros(self) -> tuple[jax.Array, Tree]:
         """Returns results of the right types, for a trace that is never run."""
         atoms = [self.jaxpr.outvars[0], *self._computed]
-        loss, *computed = (jax.interpreters.ad.zeros_like_aval(atom.aval) for atom in atoms)
+        loss, *computed = map(_zeros_like, atoms)
         return loss, self.aux(computed)
 
     def _constants(self) -> dict[Var, Tree]:
@@ -146,7 +185,7 @@ class TracedLoss:
             origin = origins.get(variable)
             if variable in self.examples.axes:
                 continue
-            if not isinstance(value, jax.core.Tracer):
+            if not isinstance(value, jax.core.Tracer | jax.ShapeDtypeStruct):
                 constants[variable] = value
             elif origin is None or origin.leaf in by_argument.setdefault(origin.argument, {}):
                 unnamed.append(variable)
@@ -176,6 +215,12 @@ def _check_scalar(loss: Tree) -> None:
     fix = "use has_aux=True" if isinstance(loss, tuple | list) else "return a mean or a sum"
     shapes = jax.tree.map(lambda x: f"{jnp.result_type(x)}{[*jnp.shape(x)]}", loss)
     raise UserError(f"the loss must be a floating-point scalar, but is {shapes}: {fix}")
+
+
+def _zeros_like(atom: Tree) -> jax.Array:
+    if atom.aval.weak_type:
+        return jax.lax.broadcast(atom.aval.dtype.type(0).item(), atom.aval.shape)
+    return jnp.zeros(atom.aval.shape, atom.aval.dtype)
 
 
 def _is_among(atom: object, known: Tree) -> bool:

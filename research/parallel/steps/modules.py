@@ -128,7 +128,7 @@ def after_update(returned: Tree) -> Tree:
 
 def trained_part(module: SplitModule, wanted: object | None) -> Tree:
     """Returns the state of the variables that a filter of NNX selects (None: the parameters)."""
-    return module.state.filter(_nnx().Param if wanted is None else wanted)
+    return _nnx().filter_state(module.state, _nnx().Param if wanted is None else wanted)
 
 
 def shapes_on_no_mesh(tree: Tree) -> Tree:

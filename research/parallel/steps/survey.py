@@ -40,9 +40,9 @@ class Loss:
     traced: TracedLoss
     place: str
     """The user's file and line."""
-    obstacle: str | None = None
+    obstacle: str | None
     """The reason why it must run as it is written, and what to do."""
-    batch: list[jax.ShapeDtypeStruct] = field(default_factory=list)
+    batch: list[jax.ShapeDtypeStruct]
     closure: Closure = field(default_factory=Closure)
 
     @property
@@ -77,6 +77,8 @@ def obstacle_of(loss: TracedLoss) -> str | None:
         return "it has a collective over an axis from outside: give it the whole batch instead"
     if any(isinstance(each.aval, jax.ref.AbstractRef) for each in loss.jaxpr.constvars):
         return "it closes over a ref: give it the value, and return the new one with `has_aux`"
+    if loss.has_rule_with_closure():
+        return "a custom derivative closes over a traced array: pass that array as an argument"
     if loss.examples is None:
         return "few of its matmuls have an axis of examples: give it a whole batch"
     return None
@@ -117,12 +119,14 @@ class _Recorder:
     def __call__(self, objective: Objective, weights: Tree) -> Tree:
         traced = TracedLoss(objective, weights)
         key = key_of(traced)
-        place = place_of_caller() or "an unknown line"
-        loss = self.losses.setdefault(key, Loss(traced, place, obstacle_of(traced)))
+        if key not in self.losses:
+            obstacle = obstacle_of(traced)
+            batch = [] if obstacle else [*map(abstract_value, traced.batch())]
+            place = place_of_caller() or "an unknown line"
+            self.losses[key] = Loss(traced.without_tracers(), place, obstacle, batch)
+        loss = self.losses[key]
         if loss.obstacle is not None:
             return by_jax(objective, weights)
-        if loss.traced is traced:
-            loss.batch = [*map(abstract_value, traced.batch())]
 
         number = [*self.losses].index(key)
         inputs = [

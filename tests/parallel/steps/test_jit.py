@@ -249,6 +249,19 @@ def test_a_loss_takes_derivatives_of_its_own_and_has_two_sets_of_points():
     compared(physics, WEIGHTS, X, X[:6], mesh={"fsdp": 4})
 
 
+def test_any_further_results_come_back_and_no_tracer_leaks():
+    def with_results(lib, weights, x, key):
+        def of_weights(weights):
+            y = network(weights, x)
+            return (y**2).mean(), (y.argmax(-1), x, weights[0], 3, jax.random.split(key)[0])
+
+        gradients, (*results, key) = lib.grad(of_weights, has_aux=True)(weights)
+        return gradients, results, jax.random.key_data(key)
+
+    with jax.checking_leaks():
+        compared(with_results, WEIGHTS, X, KEY, mesh={"data": 2})
+
+
 # What lies around the loss ------------------------------------------------------------------------
 
 
@@ -354,6 +367,13 @@ def with_collective(lib, weights, x):
     return jax.vmap(gradient, (None, 0), axis_name="part")(weights, x.reshape(2, 8, 8))
 
 
+def with_gradient_reversal(lib, weights, x):
+    strength = x.max()
+    reverse = jax.custom_vjp(lambda h: h)
+    reverse.defvjp(lambda h: (h, None), lambda _, cotangent: (-strength * cotangent,))
+    return lib.grad(lambda w: loss(w, reverse(network(w, x))))(weights)
+
+
 @pytest.mark.parametrize(
     ("function", "cause"),
     [
@@ -361,6 +381,7 @@ def with_collective(lib, weights, x):
         (meta_learning, "JAX differentiates its gradient"),
         (by_example, "axis of examples"),
         (with_collective, "a collective"),
+        (with_gradient_reversal, "a custom derivative closes over"),
     ],
 )
 def test_what_cannot_be_sharded_is_right_and_gets_one_warning(function, cause, capsys):
@@ -377,6 +398,7 @@ def test_what_cannot_be_sharded_is_right_and_gets_one_warning(function, cause, c
         (lambda: research.jit(network, has_aux=True), "give it to `research.value_and_grad`"),
         (lambda: research.jit(research.grad(network))(WEIGHTS, X), "scalar.*return a mean"),
         (lambda: research.jit(research.grad(loss), remat="all")(WEIGHTS, X), "'all' is unknown"),
+        (lambda: research.jit(lambda ref: ref[...])(jax.new_ref(jnp.ones(2))), "pass its value"),
     ],
 )
 def test_a_mistake_gets_one_sentence(make, message):
