@@ -8,11 +8,13 @@ its sample, and the losses of the next steps. The archive names no machine, and 
 place of its own path. Its keys protect nothing, and its certificates have expired.
 """
 
+import contextlib
 import datetime
 import hashlib
 import json
 import multiprocessing
 import os
+import runpy
 import shutil
 import socket
 import sys
@@ -162,6 +164,68 @@ def hardest(outputs, batch):
 experiment = Experiment(loss=hardest)
 """
 
+WIDER_ARRAYS = """
+import jax.numpy as jnp
+import numpy as np
+
+from research import Experiment
+
+
+def weights(width):
+    random = np.random.RandomState(width)
+    shapes = {"input": (3, width), "hidden": (width, width), "output": (width, 1)}
+    return {name: random.normal(0, 0.3, shape).astype(np.float32) for name, shape in shapes.items()}
+
+
+def loss(parameters, batch):
+    x, y = batch
+    hidden = jnp.tanh(jnp.tanh(x @ parameters["input"]) @ parameters["hidden"])
+    return jnp.mean(((hidden @ parameters["output"])[:, 0] - y) ** 2)
+
+
+x = np.sin(np.arange(192, dtype=np.float32)).reshape(64, 3)
+narrow = Experiment.from_loss(loss, weights(4), (x, x.sum(axis=1)), batch=8)
+experiment = Experiment.from_loss(loss, weights(16), (x, x.sum(axis=1)), batch=8, mup=narrow)
+"""
+
+LOOP_OVER_EPOCHS = """
+import collections
+
+import jax.numpy as jnp
+import numpy as np
+
+import research
+
+
+class Decay:
+    def __init__(self):
+        self.rate = 1.0
+
+
+def train(directory, fails_at=None):
+    random, decay = np.random.default_rng(0), Decay()
+    history, recent = [], collections.deque(maxlen=2)
+    options = {"config": {"decay": 0.9}, "keep_best": "max:score", "tensorboard": False}
+    with research.open_run(directory, epochs=3, log_every=1, **options) as run:
+        run.register(random=random, decay=decay, history=history, recent=recent)
+        weight = run.restore_or(lambda: jnp.ones(3))
+        first_step = run.step
+        for epoch in run:
+            for example in run.batches(random.permutation(3).tolist()):
+                if run.step == fails_at:
+                    raise InterruptedError
+                decay.rate *= 0.9
+                recent.append(random.normal())
+                weight = weight / 2 + decay.rate * (example + sum(recent))
+                history.append(float(weight.sum()))
+                run.record(weight, loss=sum(history))
+                if run.step == fails_at:
+                    run.save()
+            run.record(weight, score=-epoch)
+    best = research.load(directory, step="best").restore(weight)
+    return {"first_step": first_step, "history": history, "best": best.tolist()}
+"""
+
 
 def write_data() -> None:
     """Writes random tables, and a text of random words."""
@@ -308,6 +372,35 @@ def runs_since_0_10() -> dict[str, Experiment]:
     return {"own-loss": replace(Experiment.load(Path("own_loss.py")), optimizer=ADAM)}
 
 
+def runs_since_0_11(table: Experiment, text: Experiment) -> dict[str, Experiment]:
+    """Returns runs with μP, an outer optimizer, documents, and the tokenizer of an export."""
+    Path("wider.py").write_text(WIDER_ARRAYS)
+    rows = [json.dumps({"text": line}) for line in Path("text.txt").read_text().splitlines()]
+    Path("documents.jsonl").write_text("\n".join(rows) + "\n")
+    wide = replace(text.model, width=16, heads=4)
+    diloco = algorithms.DiLoCo(replicas=2, period=2, outer_optimizer=ADAM)
+    private = replace(text, algorithm=algorithms.DPSGD(noise_multiplier=2.0))
+    return {
+        "mup": replace(text, model=wide, mup=research.MuP(base={"width": 8, "heads": 2})),
+        "mup-arrays": replace(Experiment.load(Path("wider.py")), optimizer=ADAM),
+        "outer-adam": replace(table, algorithm=diloco),
+        "documents": replace(text, data=replace(text.data, source="documents.jsonl")),
+        "private-tokenizer": private.replace({"data.tokenizer": "published"}),
+    }
+
+
+def store_epochs() -> dict[str, Any]:
+    """Stores a user's loop that fails in its second epoch, with its registered objects and its best
+    step. Returns the result of a copy that continues."""
+    Path("epochs.py").write_text(LOOP_OVER_EPOCHS)
+    run_loop = runpy.run_path("epochs.py")["train"]
+    with contextlib.suppress(InterruptedError):
+        run_loop("runs/epochs", fails_at=4)
+    result: dict[str, Any] = run_loop(shutil.copytree("runs/epochs", "copy"))
+    shutil.rmtree("copy")
+    return result
+
+
 def store_loop() -> list[float]:
     """Stores step 2 of a user's own loop, and returns the losses of 5 steps in a copy of it."""
 
@@ -443,15 +536,16 @@ def pack(folder: Path, archive: Path) -> None:
             digests.write_text(digests.read_text().replace(before, after))
     with tarfile.open(archive, "w:xz") as tar:
         for path in sorted(folder.rglob("*")):
-            if not path.is_file() or path.suffix in (".html", ".svg", ".png", ".pyc"):
+            if not path.is_file() or path.suffix in (".html", ".svg", ".png", ".pyc", ".patch"):
                 continue
             if path.name == "environment.json":
                 hidden = {"command": ["research"], "host": "host", "platform": "Linux"}
                 content = json.loads(path.read_text()) | hidden | {"hardware": "1 cpu device"}
+                content["repository"] = None  # a user's own loop records that of this script
                 path.write_text(json.dumps(content, indent=2))
             if path.suffix == ".json":
                 path.write_bytes(path.read_bytes().replace(bytes(folder), b"@FOLDER@"))
-            for place in (folder, RELEASE, Path(sys.prefix)):
+            for place in (folder, RELEASE, Path(__file__).parents[1], Path(sys.prefix)):
                 assert bytes(place) not in path.read_bytes(), f"{path} names {place}"
             member = tarfile.TarInfo(str(path.relative_to(folder)))
             member.size, member.mode = path.stat().st_size, path.stat().st_mode & 0o644
@@ -481,6 +575,9 @@ def main(archive: Path) -> None:
             if hasattr(research, "open_run"):
                 further |= runs_since_0_10()
                 expected["loop"] = {"losses": store_loop()}
+            if hasattr(research, "MuP"):
+                further |= runs_since_0_11(basic["csv"], basic["text"])
+                expected["epochs"] = store_epochs()
             store_digests(archive.name.removesuffix(".tar.xz"))
             store_records(basic["csv"])
             expected["federation"] = store_federation(basic["csv"])

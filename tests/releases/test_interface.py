@@ -15,6 +15,7 @@ from research.compatibility.sections import Section
 from tests.releases import listing
 
 RELEASES = [
+    "095557ba",
     "363e460d",
     "3a5eaf52",
     "4a31950c",

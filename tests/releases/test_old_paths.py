@@ -17,7 +17,7 @@ from tests.releases import listing
 RELEASED = (Path(__file__).parent / "df62713a" / "modules.txt").read_text().split()
 SINCE_0_6 = {
     module
-    for release in ("ad0cfcf8", "e7c29854", "4a31950c", "3a5eaf52", "363e460d")
+    for release in ("ad0cfcf8", "e7c29854", "4a31950c", "3a5eaf52", "363e460d", "095557ba")
     for module in (Path(__file__).parent / release / "modules.txt").read_text().split()
 }
 PUBLIC = {"checks", "comparison", "plots", "secure_aggregation"}

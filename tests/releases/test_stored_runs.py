@@ -3,6 +3,7 @@
 import hashlib
 import json
 import math
+import runpy
 from pathlib import Path
 
 import jax.numpy as jnp
@@ -34,6 +35,7 @@ SINCE_0_4 = ("average", "chat", "private-text")
 SINCE_0_5 = ("hogwild", "short-files", "split-files")
 SINCE_0_6 = ("listed-powersgd", "listed-streaming", "stacked-int8", "initialized")
 SINCE_0_7 = ("scanned-lamb", "scanned-factors", "scanned-groups", "scanned-attack")
+SINCE_0_11 = ("mup", "mup-arrays", "outer-adam", "documents", "private-tokenizer")
 STAGED = ("staged-zb-v", "staged-interleaved")
 """Runs on two stages, whose checkpoints have the layers in another order, or with padding."""
 
@@ -42,6 +44,7 @@ OF_0_7 = (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6, *SINCE_0_7)
 
 # The runs of 3891d6e pass through every migration that those of later releases need.
 RUNS = [
+    *(("095557ba", name) for name in (*OF_0_7, *STAGED, "hardest", "own-loss", *SINCE_0_11)),
     *(("363e460d", name) for name in (*OF_0_7, *STAGED, "hardest", "own-loss")),
     *(("3a5eaf52", name) for name in (*OF_0_7, *STAGED, "hardest")),
     *(("4a31950c", name) for name in (*OF_0_7, *STAGED)),
@@ -88,7 +91,7 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     losses = [record["loss"] for record in records]
     assert len(losses) == 5 and all(map(math.isfinite, losses))
     # The loss of step 3 comes before its update. Other code draws other noise and other samples.
-    is_private = name in ("dp-sgd", "private-text")
+    is_private = name in ("dp-sgd", "private-text", "private-tokenizer")
     same = 2 if is_private or corrected == "scaffold" else 3 if corrected else 5
     same = 3 if had_wrong_groups else same
     assert losses[:same] == pytest.approx(expected["losses"][:same], **CLOSE)
@@ -110,6 +113,7 @@ FORMATS = {
     "4a31950c": 8,
     "3a5eaf52": 9,
     "363e460d": 10,
+    "095557ba": 11,
 }
 """The format of each release's runs. Format 1 has its own tests."""
 
@@ -133,8 +137,11 @@ def test_a_branch_continues_a_run_of_each_format(release, tmp_path, monkeypatch)
     assert stored.items() <= contents(run).items()
 
 
-def test_a_loop_continues_with_its_state_and_its_position(tmp_path):
-    expected, run_folder = unpack("363e460d", tmp_path)["loop"], tmp_path / "runs/loop"
+@pytest.mark.parametrize(
+    "release", ["363e460d", pytest.param("095557ba", marks=pytest.mark.exhaustive)]
+)
+def test_a_loop_continues_with_its_state_and_its_position(release, tmp_path):
+    expected, run_folder = unpack(release, tmp_path)["loop"], tmp_path / "runs/loop"
     random = np.random.default_rng(0)
     with research.open_run(run_folder, 5, random, log_every=1, tensorboard=False) as run:
         state = run.restore_or(lambda: {"weight": jnp.ones(3), "count": 0, "name": "halves"})
@@ -145,6 +152,14 @@ def test_a_loop_continues_with_its_state_and_its_position(tmp_path):
             run.record(state, loss=weight.sum() + state["count"])
     losses = [record["loss"] for record in read(run_folder / "metrics.jsonl")]
     assert losses == pytest.approx(expected["losses"], **CLOSE)
+
+
+def test_a_loop_continues_within_an_epoch_with_its_objects_and_its_best_step(tmp_path):
+    expected = unpack("095557ba", tmp_path)["epochs"]
+    result = runpy.run_path(str(tmp_path / "epochs.py"))["train"](tmp_path / "runs/epochs")
+    assert result["first_step"] == expected["first_step"] == 4
+    assert result["history"] == pytest.approx(expected["history"], **CLOSE)
+    assert result["best"] == pytest.approx(expected["best"], **CLOSE)
 
 
 @pytest.mark.parametrize("name", STAGED)
