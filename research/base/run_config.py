@@ -136,6 +136,10 @@ class RunConfig:
     """Whether you declare that weights without a recorded origin never saw private data: a bare
     file of weights, arrays given to `from_loss`, and arrays that your code brings along."""
 
+    public_tokenizer: bool = False
+    """Whether you declare that a tokenizer from a folder was made without the private data. Bytes,
+    a name on the Hub, and the tokenizer of the initial weights need no declaration."""
+
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch_schedule", as_texts(self.batch_schedule))
         if isinstance(self.tasks, str):  # one name, not its letters

@@ -495,6 +495,15 @@ UNEXAMINED_CODE = (
     "an earlier version did not record whether your code brings weights along (`research evaluate` "
     "checks that)"
 )
+SEEN_BY_TOKENIZER = "the tokenizer was learned from the same data without noise"
+UNKNOWN_TOKENIZER = (
+    "nothing shows that the tokenizer was made without the private data (if it was, declare that "
+    "with --run.public-tokenizer True)"
+)
+COORDINATORS_TOKENIZER = (
+    "nothing shows that the coordinator's tokenizer was made without the private data (a site "
+    "counts only one from the Hub as public)"
+)
 UNKNOWN_TEACHER = "nothing shows how the teacher was trained"
 ONLY_SITES_KNOW = "each site keeps its own ledger: export the model in the folder of a site"
 TRUE_LABELS = "some steps of the student have trained on the private examples"
@@ -513,11 +522,12 @@ OF_STEPS = (BEST_STEP, STOPPED_EARLY, MAYBE_STOPPED_EARLY)
 OF_OWN_CODE = (BROUGHT_WEIGHTS, UNEXAMINED_CODE)
 """Reasons that end when the user declares the weights public."""
 UNKNOWN_ORIGINS = (UNKNOWN_UNIT, UNKNOWN_WEIGHTS, *OF_OWN_CODE, UNKNOWN_TEACHER, ONLY_SITES_KNOW)
-UNPROVEN = (*UNKNOWN_ORIGINS, UNPROVEN_GHOST)
+UNPROVEN = (*UNKNOWN_ORIGINS, UNKNOWN_TOKENIZER, COORDINATORS_TOKENIZER, UNPROVEN_GHOST)
 """Reasons that are a missing proof, and no known fault."""
 OF_ANCESTORS = (PRIVATE_PARENT, SEEN_BY_PARENT, CHOSEN_PARENT, OTHER_UNIT, *UNKNOWN_ORIGINS)
 OF_MODEL = (CROSSED_DEVICES, UNPROVEN_GHOST, UNBOUNDED_INFLUENCE)
-NOT_OF_DATA = (PUBLIC_SEED, CANARIES, *OF_ANCESTORS, *OF_MODEL, *OF_STEPS)
+OF_TOKENIZER = (SEEN_BY_TOKENIZER, UNKNOWN_TOKENIZER, COORDINATORS_TOKENIZER)
+NOT_OF_DATA = (PUBLIC_SEED, CANARIES, *OF_ANCESTORS, *OF_TOKENIZER, *OF_MODEL, *OF_STEPS)
 
 
 def does_not_hold(violations: Sequence[str]) -> str:

@@ -60,13 +60,11 @@ from research.runs.preparation.restore import LoadedRun, loaded_beside, stored_m
 from research.runs.preparation.saved_experiment import CONFIG_FILE, save_experiment, take_over
 from research.runs.preparation.setup import RunSetup, check_trainable
 from research.runs.storage.guarantee import (
-    PUBLIC_ANCESTOR,
-    UNKNOWN_ANCESTOR,
     ancestors_of,
     compare_units,
     is_private,
 )
-from research.runs.storage.origin import Origin
+from research.runs.storage.origin import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Origin
 from research.runs.storage.provenance import identity_of_run
 
 NO_FIXED_ORDER = (

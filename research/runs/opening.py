@@ -110,6 +110,7 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.results.load import Run, forget
 from research.runs.storage.origin import Origin
+from research.runs.storage.tokenizer_origin import tokenizer_origin
 
 
 class New(NamedTuple):
@@ -245,6 +246,7 @@ class Opening:
             remember_config(folder, setup.experiment, self.config)
             # config.json comes last, because it makes the folder a run. All settings are resolved.
             save_experiment(setup.experiment, folder, self.given)
+            tokenizer_origin(folder).write(folder.path)  # which follows from these settings
         barrier("run folder")
         if is_address(place):
             share(folder.path, place)

@@ -68,8 +68,7 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import Run, chosen_step, run_at
 from research.runs.results.trained_model import TrainedModel
-from research.runs.storage.guarantee import UNKNOWN_ANCESTOR
-from research.runs.storage.origin import Origin
+from research.runs.storage.origin import UNKNOWN_ANCESTOR, Origin
 
 if TYPE_CHECKING:
     import pandas

@@ -74,6 +74,9 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     assert {key: results[key] for key in evaluation} == pytest.approx(evaluation, **CLOSE)
     if "sample" in expected:
         assert sample(run, ["the"], 4) == expected["sample"]
+    if name == "private-tokenizer":  # the evaluation corrects the release's verdict
+        assert json.loads(stored.pop(run / "guarantee.json"))["holds"]
+        assert not RunFolder(run).read("guarantee")["holds"]
     assert stored.items() <= contents(run).items()
 
     warn_once.cache_clear()

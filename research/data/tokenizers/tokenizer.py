@@ -282,6 +282,10 @@ class SubwordTokenizer:
         tokens = [self.special("eos_token"), *(tokens if isinstance(tokens, list) else [tokens])]
         return [token for token in tokens if token is not None]
 
+    def vocabulary(self) -> dict[str, int]:
+        """Returns the number of each token, by its text."""
+        return self._tokenizer.get_vocab()
+
     def has_tokens_of(self, other: Tokenizer | None) -> bool:
         """Returns whether each number means the same text to the `other` tokenizer."""
         if not isinstance(other, SubwordTokenizer):

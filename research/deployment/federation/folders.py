@@ -88,6 +88,7 @@ MIN_SITES = 2
 LATER_SETTINGS = (
     ("run", "tokens_per_parameter"),
     ("run", "public_weights"),
+    ("run", "public_tokenizer"),
     ("compute", "memory_gb"),
     ("sharding", "shard_over_context"),
     ("sharding", "plan"),

@@ -45,7 +45,7 @@ from research.deployment.federation.at_site.policy import (
     privacy_of,
     violations_of_schema,
 )
-from research.deployment.federation.base_model import BASE, pins_in
+from research.deployment.federation.base_model import BASE, TOKENIZER, pins_in
 from research.deployment.federation.deployable import (
     BUFFERS,
     MODEL,
@@ -65,7 +65,13 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.privacy import Account, Event
-from research.privacy.accounting import ONLY_SITES_KNOW, OTHER_UNIT, UNKNOWN_WEIGHTS, epsilon_of
+from research.privacy.accounting import (
+    COORDINATORS_TOKENIZER,
+    ONLY_SITES_KNOW,
+    OTHER_UNIT,
+    UNKNOWN_WEIGHTS,
+    epsilon_of,
+)
 from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
 from research.runs.preparation.brought_weights import brings_weights, runs_own_code
 from research.runs.preparation.saved_experiment import SCHEMA, own_source, saved_experiment
@@ -402,9 +408,10 @@ def guarantee_of_member(
     if (folder.path / START).exists():
         epsilon = max(epsilon, _total(folder).of_all(budget.delta)) if is_site else epsilon
         found += _violations_of_start(folder) if is_site else [UNKNOWN_WEIGHTS]
-    base = pins_in(folder.run.read("config")).get(BASE)
-    if is_site and base is not None and not base.name:  # only those of the Hub count as public
-        found.append(UNKNOWN_WEIGHTS)
+    pins = pins_in(folder.run.read("config"))
+    for part, reason in ((BASE, UNKNOWN_WEIGHTS), (TOKENIZER, COORDINATORS_TOKENIZER)):
+        if is_site and part in pins and not pins[part].name:  # only the Hub's count as public
+            found.append(reason)
     has_weights = False
     if runs_own_code(experiment):
         with own_source(folder.run):

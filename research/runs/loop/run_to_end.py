@@ -38,6 +38,7 @@ from research.runs.preparation.summary import (
     print_inferred,
     print_result,
 )
+from research.runs.storage.tokenizer_origin import complete_tokenizer_origin
 
 
 @contextmanager
@@ -54,6 +55,7 @@ def running(
         _print_introduction(setup)
         if restoring:
             complete_brought_weights(folder, setup)
+            complete_tokenizer_origin(folder, setup.experiment.run.public_tokenizer)
             note_faults_of_model(setup, folder)
         report_guarantee(setup.training.account, folder, setup.experiment)
         with naming_changed_state(opening.saved, setup.experiment):

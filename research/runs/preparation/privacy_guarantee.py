@@ -24,9 +24,11 @@ from research.privacy.accounting import (
     PRIVATE_PARENT,
     PUBLIC_SEED,
     SEEN_BY_PARENT,
+    SEEN_BY_TOKENIZER,
     STOPPED_EARLY,
     UNBOUNDED_INFLUENCE,
     UNEXAMINED_CODE,
+    UNKNOWN_TOKENIZER,
     UNKNOWN_UNIT,
     UNKNOWN_WEIGHTS,
     UNPROVEN_GHOST,
@@ -231,6 +233,7 @@ DECLARE_PUBLIC = (
     "create all weights from a random key, or state --run.public-weights True if these arrays "
     "never saw the private data"
 )
+PUBLIC_TOKENIZER = "tokenize by bytes, or with a tokenizer from the Hub"
 FIXES_OF_SETTINGS = {
     PUBLIC_SEED: "leave out --algorithm.seed or --algorithm.privacy.seed",
     CANARIES: "leave out --algorithm.canaries",
@@ -243,6 +246,8 @@ FIXES_OF_SETTINGS = {
     "public, as docs/differential_privacy.md shows)",
     BROUGHT_WEIGHTS: DECLARE_PUBLIC,
     UNEXAMINED_CODE: DECLARE_PUBLIC,
+    SEEN_BY_TOKENIZER: PUBLIC_TOKENIZER,
+    UNKNOWN_TOKENIZER: PUBLIC_TOKENIZER,
     CROSSED_DEVICES: "train with this version from the first step",
     UNPROVEN_GHOST: "train with this version from the first step",
     UNBOUNDED_INFLUENCE: "let the model compute each example alone",

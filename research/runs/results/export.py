@@ -68,6 +68,7 @@ from research.runs.results.sample import has_tokenizer, read_tokenizer
 from research.runs.results.trained_model import TrainedModel
 from research.runs.storage.guarantee import GUARANTEE, published_ancestors
 from research.runs.storage.origin import Origin
+from research.runs.storage.tokenizer_origin import tokenizer_origin
 
 Format = Literal["auto", "huggingface", "jax"]
 Function = Callable[[Any, Any], Any]
@@ -152,6 +153,7 @@ def export(
     if not is_run(destination):  # so that a private run from these weights can be judged
         ancestors = tuple(published_ancestors(folder, loaded.step, step == "best", brings_weights))
         on_process_0(lambda: Origin(takes="weights", ancestors=ancestors).write(destination))
+        on_process_0(lambda: _write_tokenizer_origin(folder, guarantee is not None, destination))
     log(f"exported step {loaded.step} of {folder.path} to {destination}")
     print_guarantee(guarantee)
     _report(problem, is_named)
@@ -194,6 +196,13 @@ def _write_guarantee(guarantee: dict[str, Any] | None, destination: Path) -> Non
         file.unlink(missing_ok=True)
     else:
         write_atomically(file, json.dumps(guarantee, indent=2, ensure_ascii=False) + "\n")
+
+
+def _write_tokenizer_origin(folder: RunFolder, is_private: bool, destination: Path) -> None:
+    origin = tokenizer_origin(folder)
+    if is_private:
+        origin = origin.without_digests_of_data()
+    origin.write(destination)
 
 
 def export_site_model(

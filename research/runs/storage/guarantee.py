@@ -16,10 +16,11 @@ needs none of their folders. Earlier versions could leave some out. Their lists 
 `brought_weights.json` says whether the user's code has brought weights along (`has_any`), and has
 a declaration that came after the training (`are_public`). Earlier versions did not write it. So
 some functions take `brings_weights` from a caller that has examined the code.
+
+`tokenizer_origin.json` says from which text the tokenizer was learned.
 """
 
 import contextlib
-import hashlib
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -29,7 +30,6 @@ from research.base.configuration import has_own_parts
 from research.base.formats import has_unchecked_groups
 from research.base.paths import is_address
 from research.data.dataset import OF_SITES
-from research.data.files.file_digests import HELD_OUT_MARK, PARTIAL
 from research.data.privacy_units import MEMBERS, OTHER_SPLIT
 from research.data.schema import Schema
 from research.errors import UserError
@@ -46,9 +46,11 @@ from research.privacy.accounting import (
     PRIVATE_PARENT,
     PUBLIC_SEED,
     SEEN_BY_PARENT,
+    SEEN_BY_TOKENIZER,
     TRUE_LABELS,
     UNEXAMINED_CODE,
     UNKNOWN_TEACHER,
+    UNKNOWN_TOKENIZER,
     UNKNOWN_UNIT,
     UNKNOWN_WEIGHTS,
     Budget,
@@ -57,7 +59,14 @@ from research.privacy.accounting import (
 )
 from research.privacy.votes import events_of_labels
 from research.run_folder.storage.folder import RunFolder, complete_steps, read_json
-from research.runs.storage.origin import Origin
+from research.runs.storage.data_names import (
+    data_as_ancestor,
+    has_seen,
+    names_of_data,
+    places_of_data,
+)
+from research.runs.storage.origin import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Origin, is_of_run
+from research.runs.storage.tokenizer_origin import learns_tokenizer, tokenizer_origin
 
 GUARANTEE = "guarantee"
 """Name of the JSON file that says whether the ε of a run or an export holds."""
@@ -66,10 +75,6 @@ SECRET = "privacy.key"
 NEVER_CHECKED = "the preprocessing of this run's data was never checked"
 UNCHECKED = f"ε may not hold, because {NEVER_CHECKED}: `research evaluate` checks it"
 
-UNKNOWN_ANCESTOR = {"is_unknown": True}
-"""The entry of `ancestors` for training on data that nothing records."""
-PUBLIC_ANCESTOR = {"is_public": True}
-"""The entry for weights that the user has declared public."""
 BROUGHT_ANCESTOR = {"is_brought": True}
 """The entry for weights that the user's code has brought along."""
 UNEXAMINED_ANCESTOR = {"is_unexamined": True}
@@ -101,6 +106,8 @@ def judge(
     reasons += violations_of_ancestors(folder, brings_weights=brings_weights)
     if _declares_public(folder):
         reasons = [reason for reason in reasons if reason not in OF_OWN_CODE]
+    if UNKNOWN_TOKENIZER in reasons and tokenizer_origin(folder).is_declared:
+        reasons = [reason for reason in reasons if reason != UNKNOWN_TOKENIZER]
     if found is None and not _has_checked_data(folder, config, recorded):
         reasons.append(NEVER_CHECKED)
     elif found is None and recorded is None and not config.get("algorithm", {}).get("privacy"):
@@ -161,10 +168,7 @@ def _as_ancestor(folder: RunFolder, step: int | None, is_best: bool = False) -> 
         return [{"is_private": True, "is_chosen": is_chosen}]
     if _is_of_server(folder):
         return [UNKNOWN_ANCESTOR]
-    if not is_run:
-        return []
-    has_digests = read_json(folder.path / "data.json").get("has_file_digests")
-    return [{"data": _names_of_data(folder)} | ({"has_file_digests": True} if has_digests else {})]
+    return [data_as_ancestor(folder)] if is_run else []
 
 
 def _configs(folder: RunFolder) -> list[dict[str, Any]]:
@@ -199,15 +203,10 @@ def _origins(folder: RunFolder, brings_weights: bool | None = None) -> list[Any]
         origins.append(UNEXAMINED_ANCESTOR)
     elif brings_weights:
         origins.append(BROUGHT_ANCESTOR)
-    if _is_of_run(folder) and _declares_public(folder):
+    if is_of_run(folder) and _declares_public(folder):
         of_code = BROUGHT_ANCESTOR, UNEXAMINED_ANCESTOR
         return [PUBLIC_ANCESTOR if origin in of_code else origin for origin in origins]
     return origins
-
-
-def _is_of_run(folder: RunFolder) -> bool:
-    """Returns whether config.json is that of a run. An export has that of another program."""
-    return all((folder.path / f"{name}.json").exists() for name in ("config", "data"))
 
 
 def _declares_public(folder: RunFolder) -> bool:
@@ -218,7 +217,7 @@ def _declares_public(folder: RunFolder) -> bool:
 def has_brought_weights(folder: RunFolder, visited: tuple[Path, ...] = ()) -> bool | None:
     """Returns whether the user's code has brought weights into a run, or None if only that code can
     tell. For a run of an earlier version, this includes its parents whose folders still exist."""
-    if not _is_of_run(folder):
+    if not is_of_run(folder):
         return False
     if isinstance(recorded := folder.read(BROUGHT, missing_ok=True).get("has_any"), bool):
         return recorded
@@ -249,7 +248,7 @@ def undeclared_parent(folder: RunFolder) -> RunFolder | None:
     start = folder.read("config").get("run", {}).get("initialize_from")
     parent = RunFolder(Path(Origin.read(folder.path).run or start or ""))
     with contextlib.suppress(UserError, OSError):  # a parent that cannot be read proves nothing
-        if parent.path.is_absolute() and _is_of_run(parent):
+        if parent.path.is_absolute() and is_of_run(parent):
             return None if _declares_public(parent) else parent
     return None
 
@@ -317,51 +316,30 @@ def settings_of_unit(config: Mapping[str, Any], unit: str | None) -> list[Any]:
     return settings
 
 
-def _names_of_data(folder: RunFolder, only_trained: bool = False) -> list[str]:
-    """Returns digests of the place of a run's data, of its examples, and of its files' bytes."""
-    data = read_json(folder.path / "data.json")
-    names = [*_places_of_data(folder), data.get("loaded_digest", data.get("digest"))]
-    for word in data.get("raw_digest", "").split():
-        if word != PARTIAL and not (only_trained and word.startswith(HELD_OUT_MARK)):
-            names.append(word.removeprefix(HELD_OUT_MARK))
-    return [_hashed(name) for name in names if name]
-
-
-def _places_of_data(folder: RunFolder) -> list[Any]:
-    settings = folder.read("config").get("data", {})
-    if ":" in settings.get("type", ""):  # the fields of a user's class may mean something else
-        return []
-    return [*map(settings.get, ("path", "source", "name", "train")), *settings.get("sources", ())]
-
-
-def _hashed(name: Any) -> str:
-    return hashlib.sha256(repr(name).encode()).hexdigest()[:16]
-
-
-def _has_seen(ancestor: Mapping[str, Any], names: set[str], places: list[Any]) -> bool:
-    """Returns whether an ancestor has read data with one of these `names` and `places`. Without a
-    digest for each of its files, it may have read all that is below its folder."""
-    paths = [] if ancestor.get("has_file_digests") else [p for p in places if isinstance(p, str)]
-    folders = {_hashed(p[:end]) for p in paths for end, mark in enumerate(p) if mark == "/"}
-    return not (names | folders).isdisjoint(ancestor.get("data", ()))
-
-
 def violations_of_ancestors(
     folder: RunFolder, owner: RunFolder | None = None, brings_weights: bool | None = None
 ) -> list[str]:
-    """Returns why a run's initial weights break ε for its data, or for those of the run `owner`."""
-    if not (ancestors := _origins(folder, brings_weights)):
+    """Returns why a run's initial weights or its tokenizer break ε for its data, or for those of
+    the run `owner`."""
+    ancestors, tokenizer = _origins(folder, brings_weights), tokenizer_origin(folder)
+    if not ancestors and tokenizer.source == PUBLIC_ANCESTOR:
         return []
-    data = {*_names_of_data(owner or folder, only_trained=True)}, _places_of_data(owner or folder)
+    data = {*names_of_data(owner or folder, only_trained=True)}, places_of_data(owner or folder)
+    # A tokenizer that comes with the weights shares their verdict. One that the run has learned
+    # itself is among the couplings of its data.
+    is_judged = tokenizer.source in (PUBLIC_ANCESTOR, *ancestors) or learns_tokenizer(folder)
+    is_seen = not is_judged and has_seen(tokenizer.source or {}, *data)
     applies = {
         PRIVATE_PARENT: any(run.get("is_private") for run in ancestors),
-        SEEN_BY_PARENT: any(_has_seen(run, *data) for run in ancestors),
+        SEEN_BY_PARENT: any(has_seen(run, *data) for run in ancestors),
         CHOSEN_PARENT: any(run.get("is_chosen") for run in ancestors),
         OTHER_UNIT: any(run.get("unit") == "other" for run in ancestors),
         UNKNOWN_UNIT: any(run.get("unit") == "unknown" for run in ancestors),
         UNKNOWN_WEIGHTS: UNKNOWN_ANCESTOR in ancestors,
         BROUGHT_WEIGHTS: BROUGHT_ANCESTOR in ancestors,
         UNEXAMINED_CODE: UNEXAMINED_ANCESTOR in ancestors,
+        SEEN_BY_TOKENIZER: is_seen,
+        UNKNOWN_TOKENIZER: not (is_judged or is_seen or tokenizer.is_declared),
     }
     return [reason for reason in applies if applies[reason]]
 

@@ -7,6 +7,16 @@ from typing import Any, Literal
 from research.errors import UserError
 from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
 
+UNKNOWN_ANCESTOR = {"is_unknown": True}
+"""The entry of `ancestors` for training on data that nothing records."""
+PUBLIC_ANCESTOR = {"is_public": True}
+"""The entry for weights that the user has declared public."""
+
+
+def is_of_run(folder: RunFolder) -> bool:
+    """Returns whether config.json is that of a run. An export has that of another program."""
+    return all((folder.path / f"{name}.json").exists() for name in ("config", "data"))
+
 
 @dataclass(frozen=True)
 class Origin:

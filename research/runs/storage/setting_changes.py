@@ -114,7 +114,8 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
             evaluate_every evaluate_batches tasks task_folder task_examples
             checkpoint_every checkpoint_minutes compress_checkpoints snapshot_every snapshot_seconds
             keep_checkpoints keep_every keep_best
-            compilation_cache deterministic data_threads data_processes public_weights
+            compilation_cache deterministic data_threads data_processes
+            public_weights public_tokenizer
         """,
     },
     START: {"run": "initialize_from new_layers"},

@@ -105,6 +105,7 @@ def tokenize(command: str, parser: Parser, rest: list[str]) -> int:
     from research.data.corpus import tokenize_files
     from research.data.texts.text import pretrained_tokenizer
     from research.data.tokenizers.tokenizer import ByteTokenizer, Tokenizer
+    from research.runs.storage.tokenizer_origin import origin_of_pretrained
 
     if options.tokenizer in ("character", "bpe"):
         raise UserError(
@@ -127,6 +128,7 @@ def tokenize(command: str, parser: Parser, rest: list[str]) -> int:
         count = tokenize_files(
             sources, options.to, tokenizer, options.column, options.workers, report
         )
+    origin_of_pretrained(expand_home(options.tokenizer), tokenizer).write(options.to)
     print(f"{count:,} tokens in {options.to}, written in {time.monotonic() - start:.0f} s")
     print(f"next: research train CONFIG --data tokens --data.sources {options.to}")
     return 0

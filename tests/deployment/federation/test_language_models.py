@@ -35,7 +35,9 @@ from research.deployment.federation.base_model import Pin, write_bases
 from research.deployment.federation.deployable import deployable
 from research.deployment.federation.folders import FederationFolder, accept, submit
 from research.deployment.federation.messages import SiteMessage, decode, to_arrays
+from research.deployment.federation.receipt import guarantee_of_member
 from research.deployment.federation.server_setup import rehearse
+from research.privacy.accounting import COORDINATORS_TOKENIZER
 from tests.deployment.federation.running import NAMES, SECURE, Federation, at, command, power_cut
 
 SITES = NAMES[:3]
@@ -196,6 +198,21 @@ def test_a_later_experiment_continues_the_adapter(prepared, site, texts):
     policy = Policy(accept_experiments=True)
     Site(accept(site, later), texts.files[0], policy=policy, mesh=MeshConfig(data=1))
     command("add", prepared.path, "--site", "west")
+
+
+def test_a_site_vouches_for_no_tokenizer_of_the_coordinator(texts, tmp_path):
+    data = TextConfig(str(texts.files[0]), str(texts.base), context=16, batch=4)
+    privacy = replace(PRIVACY, seed=None)
+    experiment = research.Experiment(
+        model=research.TransformerConfig(layers=1, width=8, heads=1),
+        data=replace(data, files_are_clients=True),
+        algorithm=FedAvg(**OWN, sampling="poisson", weighting="uniform", privacy=privacy),
+        run=research.RunConfig(steps=2, tensorboard=False, public_tokenizer=True),
+        mesh=MeshConfig(data=1),
+    )
+    site = federation_of(texts, tmp_path / "f", experiment).folder("east")
+    violations = guarantee_of_member(site, site.experiment(), 2)["violations"]
+    assert COORDINATORS_TOKENIZER in violations
 
 
 @pytest.fixture(scope="module")
