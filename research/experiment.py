@@ -336,7 +336,8 @@ class Experiment:
             loss: a pure function that returns the mean loss of a batch. It may also have the
                 arguments `key`, `training`, `state` and `frozen`.
             parameters: any pytree, whose floats are trained, or a function of a key that returns
-                one. Only a function gives each seed and each member its own initialization.
+                one. Only a function gives each seed and each member its own initialization, and
+                lets μP set its size.
             examples: a pytree of arrays [examples, ...], of which a batch has some rows. One batch
                 is enough if you give a `Stepper` your own. With a config such as `TextConfig()`,
                 a batch is a dict with `inputs` and `targets`.

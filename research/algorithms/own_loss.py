@@ -219,12 +219,7 @@ class TreeModel:
                 "all members start from the same parameters: give `from_loss` a function of a key "
                 "that returns them, so that each member has its own"
             )
-        weights = self._placed("parameters", functions.single.shapes, functions.single.shards)
-        mup = functions.single.mup.parametrization
-        if weights is None or mup is None:
-            return weights
-        shardings = jax.tree.map(lambda weight: weight.sharding, weights)
-        return jax.jit(lambda given: mup.initialize(given), out_shardings=shardings)(weights)
+        return self._placed("parameters", functions.single.shapes, functions.single.shards)
 
     def place_frozen(self, learner: Learner) -> None:
         """Lets `learner` read the given frozen weights from the host."""

@@ -9,11 +9,14 @@ import numpy as np
 import optax
 import pytest
 from flax import linen as nn
+from flax import nnx
 
 import research
 from research import Experiment, MuP, Stepper, algorithms
 from research.errors import UserError
+from research.hosts.group.log import warn_once
 from research.optimizers import derive_mup
+from research.optimizers.mup.brought import brought_weights
 from research.runs.preparation.prepare import prepare
 from research.tools.cli.options import override
 
@@ -37,6 +40,16 @@ def of_loss(width, **settings):
     return Experiment.from_loss(loss, arrays(width), X, **settings)
 
 
+def drawn(key, width):
+    """Ignores the key of the run, so that a test knows the weights."""
+    shapes = jax.tree.map(np.shape, arrays(width))
+    return {name: jax.random.normal(jax.random.key(0), shapes[name]) for name in shapes}
+
+
+def of_function(width, **settings):
+    return Experiment.from_loss(loss, partial(drawn, width=width), X, **settings)
+
+
 SGD = research.SGD(learning_rate=0.1, schedule="constant", clip=0.1, weight_decay=0.1)
 ONE_STEP = {
     "synchronous": {},
@@ -52,7 +65,7 @@ ONE_STEP = {
 
 @pytest.mark.parametrize("family", ONE_STEP)
 def test_each_family_takes_the_step_of_a_users_loop(family):
-    mup = derive_mup(loss, arrays(16), X, base_weights=arrays(4))
+    mup = derive_mup(loss, arrays(16), X, base_weights=drawn(None, 4))
     optimizer = mup.optimizer(optax.chain(optax.add_decayed_weights(0.1), optax.sgd(0.1)), clip=0.1)
 
     @jax.jit
@@ -63,11 +76,66 @@ def test_each_family_takes_the_step_of_a_users_loop(family):
             weights, optimizer.update(gradients, optimizer.init(weights), weights)[0]
         )
 
-    stepper = Stepper(of_loss(16, mup=of_loss(4), optimizer=SGD, **ONE_STEP[family]))
+    stepper = Stepper(of_function(16, mup=of_function(4), optimizer=SGD, **ONE_STEP[family]))
     stepper.step()
-    for name, expected in after_step(arrays(16)).items():
+    for name, expected in after_step(drawn(None, 16)).items():
         actual = stepper.state.parameters[name].reshape(expected.shape)
         np.testing.assert_allclose(actual, expected, atol=1e-6)  # float32
+
+
+TRAINED = arrays(16)
+
+
+def with_new_head(key):
+    return TRAINED | {"last": jax.random.normal(key, (16, 2))}
+
+
+@pytest.mark.parametrize(
+    ("start", "kept"),
+    [
+        (TRAINED, ["first", "hidden", "last"]),
+        (with_new_head, ["first", "hidden"]),
+        (jax.jit(with_new_head), ["first", "hidden"]),
+    ],
+    ids=["arrays", "function", "jit"],
+)
+def test_weights_that_a_user_brings_stay_as_they_are(start, kept, capsys):
+    warn_once.cache_clear()
+    stepper = Stepper(Experiment.from_loss(loss, start, X, mup=of_function(4)))
+    weights = stepper.trees().parameters
+    assert [name for name in TRAINED if np.array_equal(weights[name], TRAINED[name])] == kept
+    assert "μP keeps the given weights" in capsys.readouterr().err
+    assert stepper.mup.weights["hidden"].update == 1 / 4
+    if "last" not in kept:  # the output layer gets 1/m of the base model's size
+        expected = np.sqrt(np.mean(drawn(None, 4)["last"] ** 2)) / 4
+        assert np.sqrt(np.mean(weights["last"] ** 2)) == pytest.approx(expected, 1e-5)  # float32
+
+
+@dataclass(frozen=True)
+class WithTrainedLayer:
+    width: int = 16
+
+    def build(self, specification, rngs):
+        first = nnx.Linear(3, self.width, rngs=rngs)
+        first.kernel[...] = jnp.asarray(TRAINED["first"][:, : self.width])
+        return nnx.Sequential(first, nnx.Linear(self.width, specification.outputs, rngs=rngs))
+
+
+def test_a_model_that_loads_a_layer_keeps_only_that_one():
+    data = research.ArraysConfig((X, np.arange(8) % 2), validation=0.5, batch=2)
+    experiment = Experiment(model=WithTrainedLayer(), data=data, mup=MuP(base={"width": 4}))
+    weights = prepare(
+        experiment.replace(mesh={"data": 1})
+    ).training.setup.mup.parametrization.weights
+    assert [name for name in weights if weights[name].is_kept] == ["layers/0/kernel"]
+
+
+def test_an_array_of_ones_is_brought_only_beside_trained_weights():
+    def init(key, **loaded):
+        return {"new": jax.random.normal(key, (2,)), "scale": np.ones(2, "float32"), **loaded}
+
+    assert brought_weights(init) == set()
+    assert brought_weights(partial(init, trained=X)) == {"scale", "trained"}
 
 
 def test_at_the_base_width_a_run_equals_one_without_mup():

@@ -81,6 +81,11 @@ class Scaling:
         return self.base_rms * self.multiplier / shrinkage
 
     @property
+    def is_kept(self) -> bool:
+        """Whether only its updates are scaled, because the user has brought its values."""
+        return self.base_rms is None and self != Scaling("fixed")
+
+    @property
     def update(self) -> float:
         """u: factor of Adam's learning rate."""
         return self.multiplier / self.inputs
@@ -257,7 +262,8 @@ class Parametrization:
                 f"μP has other factors for {name_of(path)} than for the layers that are stacked "
                 "with it: give them one role, or leave out --compute.scan and --mesh.stage"
             )
-        return first
+        # A stack has one initial factor, which must not change a trained layer.
+        return next((other for other in others if other.is_kept), first)
 
     def __repr__(self) -> str:
         header = ["weight", "role", "inputs", "outputs", "layers", "multiplier", "initial RMS"]

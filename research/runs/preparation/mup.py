@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields, replace
+from functools import partial
 
 import jax
 from flax import nnx
@@ -10,8 +11,9 @@ from jax.sharding import Mesh
 
 from research.algorithms.own_loss import TreeModel
 from research.base import Tree
-from research.base.configuration import check_names, option_name
+from research.base.configuration import check_names, is_shipped, option_name
 from research.base.plain_text import listed
+from research.data.arrays import InMemory
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn_once
@@ -33,6 +35,7 @@ from research.models.wrapping.concrete_values import NeedsValues, outside_of_tra
 from research.models.wrapping.tracing import outputs_of, trace_of
 from research.optimizers import Optimizer, OwnOptimizer, ScheduledOptimizer
 from research.optimizers.matrix_parameters import grouped_names
+from research.optimizers.mup.brought import brought_weights, keeping
 from research.optimizers.mup.derivation import (
     TracedModel,
     check_alike,
@@ -76,6 +79,11 @@ def mup_of(
         settings.branch_ends or _branch_ends(experiment.model),
         settings.multipliers,
     )
+    given = experiment.model
+    if isinstance(given, TreeModel) and isinstance(given.parameters, InMemory):
+        parametrization = keeping(parametrization, parametrization.weights)
+    elif not is_shipped(type(given)):
+        parametrization = keeping(parametrization, _brought_weights(models[0], specification))
     return RunningMuP(parametrization, settings.muon)
 
 
@@ -142,14 +150,21 @@ def _traced(
     return TracedModel(trace.program.jaxpr, trace.inputs.parameters)
 
 
-def _initial_sizes(model: ModelConfig, specification: Specification) -> dict[str, float]:
-    def traced_weights(key: jax.Array) -> Tree:
-        module = traced_module(model, specification, key, ONE_DEVICE)
-        return nnx.to_pure_dict(Structure(module).parameters)
+def _traced_weights(model: ModelConfig, specification: Specification, key: jax.Array) -> Tree:
+    module = traced_module(model, specification, key, ONE_DEVICE)
+    return nnx.to_pure_dict(Structure(module).parameters)
 
+
+def _brought_weights(model: ModelConfig, specification: Specification) -> set[str]:
+    with outside_of_traces(), suppress(NeedsValues):  # NumPy draws the weights from the key
+        return brought_weights(partial(_traced_weights, model, specification))
+    return set()
+
+
+def _initial_sizes(model: ModelConfig, specification: Specification) -> dict[str, float]:
     with outside_of_traces():
         with suppress(NeedsValues):
-            return initial_sizes(traced_weights)
+            return initial_sizes(partial(_traced_weights, model, specification))
         module = concrete_module(model, specification, lambda: jax.random.key(0))
         weights = nnx.to_pure_dict(Structure(module).parameters)
         return initial_sizes(lambda key: weights)
@@ -180,6 +195,17 @@ def _check_parts(experiment: Experiment) -> None:
 
 def _follows_mup(optimizer: Optimizer) -> bool:
     return type(optimizer).build in (ScheduledOptimizer.build, OwnOptimizer.build)
+
+
+def warn_of_kept_weights(mup: RunningMuP) -> None:
+    """Warns if μP leaves the size of some initial weights as it is. They may be untrained."""
+    weights = {} if mup.parametrization is None else mup.parametrization.weights
+    if kept := [name for name, each in weights.items() if each.is_kept]:
+        warn_once(
+            f"μP keeps the given weights {grouped_names(kept)} as they are, and scales only their "
+            "updates: if they are untrained, create them from the random key, so that μP sets "
+            "their size"
+        )
 
 
 def describe_mup(mup: RunningMuP) -> str:
