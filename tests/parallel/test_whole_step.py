@@ -162,7 +162,7 @@ STACKED = optax.contrib.MuonDimensionNumbers(reduction_axis=1, output_axis=2)
     ids=["listed", "stacked"],
 )
 def test_muon_sends_its_matrices_to_their_owners_and_back(loss, weights, dimensions):
-    """Three layers on four devices need a further matrix of zeros."""
+    """Three layers on four devices need a fourth matrix."""
     sharded = research.shard(loss, weights, X, mesh={"fsdp": 4})
     optimizer = optax.contrib.muon(0.02, muon_weight_dimension_numbers=dimensions)
     gradients = jax.tree.map(lambda w: new(*w.shape), weights)
@@ -173,6 +173,37 @@ def test_muon_sends_its_matrices_to_their_owners_and_back(loss, weights, dimensi
     # The norms of the matrices come before the iteration. They have one number for each.
     large = [(message.kind, message.total) for message in messages if message.payload > 3 * 4]
     assert large == [("all-to-all", 8 * 8 * 4 * 3 / 4)] * 2
+
+
+def orthogonal(w, _):
+    """Iterates up to a tolerance, which a matrix of zeros never reaches."""
+
+    def is_far(x):
+        return jnp.abs(x @ x.T - jnp.eye(8)).max() > 1e-5
+
+    return jax.lax.while_loop(is_far, lambda x: 1.5 * x - x @ x.T @ x / 2, w / jnp.linalg.norm(w))
+
+
+@jax.jit
+def low_rank(w, key):
+    basis, _ = jnp.linalg.qr(w @ jax.random.normal(key, (8, 2)))
+    return basis @ (basis.T @ w)
+
+
+@pytest.mark.parametrize("project", [orthogonal, low_rank])
+def test_an_owner_without_a_matrix_repeats_the_work_of_another(project):
+    def step(weights, key):
+        return [*map(project, weights, jax.random.split(key, 3))]
+
+    weights = [np.eye(8, dtype="float32") + w / 4 for w in (*WEIGHTS, X[:8])]
+    arguments = weights, jax.random.key(0)
+    sharded = research.shard(mean_of_squares, weights, X, mesh={"fsdp": 4})
+    traced = sharded.jit(step).trace(*arguments)
+    shapes = {result.aval.shape for each in traced.jaxpr.eqns for result in each.outvars}
+    assert (4, 8, 8) in shapes  # a matrix for each owner
+    # With zeros, the step would hang instead of failing.
+    assert "pad" not in {each.primitive.name for each in equations_of(traced.jaxpr)}
+    assert_close(traced.lower().compile()(*sharded.place(arguments)), jax.jit(step)(*arguments))
 
 
 # Donation -----------------------------------------------------------------------------------------

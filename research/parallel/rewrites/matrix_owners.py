@@ -250,8 +250,14 @@ def _as_stack(job: _Job, program: Program, padded: int, *operands: jax.Array) ->
 
 
 def _padded(stack: jax.Array, length: int) -> jax.Array:
-    """Returns a `stack` with further matrices of zeros, whose results nobody reads."""
-    return jnp.pad(stack, [(0, length - len(stack)), *[(0, 0)] * (stack.ndim - 1)])
+    """Returns a `stack` with further copies of its last entry, whose results nobody reads.
+
+    The job is only known to work for its own operands. For zeros, an iteration may never end.
+    """
+    if len(stack) == length:
+        return stack
+    copies = jnp.broadcast_to(stack[-1:], (length - len(stack), *stack.shape[1:]))
+    return jnp.concatenate([stack, copies])
 
 
 def _specs_to_owners(stack: jax.Array, spec: jax.P) -> list[jax.P]:
