@@ -64,6 +64,7 @@ from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.library.meshes import OtherMesh, on_mesh, with_axes
 from research.parallel.library.tree_shardings import LARGE_MATRIX
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.rewrites.cpu_convolutions import with_fast_convolutions
 from research.parallel.spmd.compilation import prepare_process
 from research.parallel.spmd.layout import axes_of_spec
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
@@ -190,7 +191,8 @@ class ReplicatedLoop:
         self._whole = NamedSharding(mesh, P())
         self._of_replica: Tree = None
         """The shardings of one replica's state, once `init` has seen placed parameters."""
-        self.step = _LoopStep(Compiler(), self._next, {"donate_argnums": (0,) if donate else ()})
+        options = {"donate_argnums": (0,) if donate else ()}
+        self.step = _LoopStep(Compiler(), with_fast_convolutions(self._next), options)
         """`step(state, batch)` returns the next state, and the metrics averaged over replicas. Each
         replica gets a part of the rows of every array in `batch`."""
         self.parameters = jax.jit(self._mean)

@@ -26,7 +26,6 @@ from research.models.decoder.attention import check_context
 from research.models.decoder.layers import MixtureOfExperts, SelfAttention
 from research.models.decoder.mixture import check_capacity
 from research.models.frozen import FrozenWeights
-from research.models.kernels.convolution import own_forms
 from research.models.model import Model
 from research.models.parameters import describe_parameters, parameter_shardings
 from research.models.specification import Specification
@@ -54,6 +53,7 @@ from research.parallel.gradients.step import partitionable
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order_for
 from research.parallel.layer_stacks.stored_parameters import Parameter
+from research.parallel.rewrites.cpu_convolutions import with_fast_convolutions
 from research.parallel.rewrites.cpu_matmuls import FEWEST_WEIGHTS, with_fast_matmuls
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like, whole_on_stages, without_fsdp
@@ -78,6 +78,8 @@ class Compiler(Compilation):
     """Whether the model has convolutions on several devices. A `vmap` gives them groups."""
     has_slow_matmuls: bool = False
     """Whether the model is on CPUs, and large enough to gain from `fast_weight_gradients`."""
+    has_slow_convolutions: bool = True
+    """Whether a program may have convolutions on CPUs. Their rewrite costs a further trace."""
     may_map: bool = True
     """Whether a program may call the model in a `shard_map`."""
     widens_sums: bool = False
@@ -93,8 +95,9 @@ class Compiler(Compilation):
         """Returns `jax.jit(function, **options)`, for a function that may call the model."""
         if self.has_own_module or self.splits_convolutions:
             function = partitionable(function, self.may_map)
-        elif self.has_slow_matmuls:  # `partitionable` includes this rewrite
-            function = with_fast_matmuls(function)
+        else:  # `partitionable` includes these rewrites
+            function = with_fast_matmuls(function) if self.has_slow_matmuls else function
+            function = with_fast_convolutions(function) if self.has_slow_convolutions else function
         function = with_wide_sums(function) if self.widens_sums else function
         function = with_our_axes(function) if self.renames_axes else function
         return ModelProgram(self, _telling_step(function) if self.tells_step else function, options)
@@ -130,19 +133,17 @@ class ModelProgram(CheckedProgram):
 
     def __call__(self, *arguments: Any) -> Any:
         weights = (self._frozen.values,) if self._has_weights else ()
-        with own_forms(True):
-            return super().__call__(*weights, *arguments)
+        return super().__call__(*weights, *arguments)
 
     def lower(self, *arguments: Any) -> Any:
-        with own_forms(True):
-            if not self._has_weights:
-                return super().lower(*arguments)
-            return _WithWeights(super().lower(self._frozen.abstract, *arguments), self._frozen)
+        if not self._has_weights:
+            return super().lower(*arguments)
+        return _WithWeights(super().lower(self._frozen.abstract, *arguments), self._frozen)
 
     def eval_shape(self, *arguments: Any) -> Any:
         """Returns the shapes of the result."""
         weights = (self._frozen.abstract,) if self._has_weights else ()
-        with own_forms(True), self.tracing():  # a call then reuses this trace
+        with self.tracing():  # a call then reuses this trace
             return self._plain.eval_shape(*weights, *arguments)
 
 
@@ -257,6 +258,9 @@ class PlacedModel:
         is_cpu = self.mesh.devices.flat[0].platform == "cpu"
         takes_rewrites = getattr(self.shapes, "takes_rewrites", False)
         compiler.has_slow_matmuls = is_cpu and takes_rewrites and largest >= FEWEST_WEIGHTS
+        # A user's subclass of `Model` may convolve without `nnx.Conv`.
+        is_built_in = type(self.shapes).__module__.startswith("research.")
+        compiler.has_slow_convolutions = is_cpu and (has_convolution or not is_built_in)
         compiler.may_map = self.mesh.size > 1 or bool(outside)
         compiler.widens_sums = self.compute.dtype is not None
         compiler.renames_axes = bool({"shard_map", "get_abstract_mesh"} & words_in(self.shapes))

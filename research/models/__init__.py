@@ -7,15 +7,12 @@ contains its logical axes, which `research.parallel.spmd.layout` maps to the mes
 
 from research.models.classifiers import BertConfig, ImageNetResNetConfig, ViTConfig
 from research.models.decoder.transformer import Transformer, TransformerConfig
-from research.models.kernels.convolution import register_cpu_rules
 from research.models.model import Extras, Model
 from research.models.small.cnn import CNN, CNNConfig
 from research.models.small.linear_and_mlp import MLP, Linear, LinearConfig, MLPConfig
 from research.models.small.lstm import LSTM, LSTMConfig
 from research.models.small.resnet import CifarResNetConfig, ResNet, ResNetConfig
 from research.models.specification import Specification
-
-register_cpu_rules()
 
 __all__ = [
     "CNN",

@@ -321,25 +321,6 @@ def cudnn_version() -> int:
         return 0
 
 
-def lower_convolution(context: Any, *operands: Any, **settings: Any) -> Any:
-    """Translates a convolution by JAX's own rule for CPUs.
-
-    A public function replaces the rule of a primitive, but none returns the rule that it had.
-    """
-    from jax._src.lax.convolution import _conv_general_dilated_lower as lower
-
-    return lower(context, *operands, **settings, expand_complex_convolutions=True)
-
-
-def lower_pooling_gradient(context: Any, *operands: Any, **settings: Any) -> Any:
-    """Translates the gradient of max pooling by JAX's own rule for CPUs, for the same reason."""
-    from jax._src.lax.windowed_reductions import _select_and_scatter_add_impl as compute
-    from jax.interpreters import mlir
-
-    function = functools.partial(compute, expand_padding=True)
-    return mlir.lower_fun(function, multiple_results=False)(context, *operands, **settings)
-
-
 @functools.cache
 def nest_checkpoint_policies() -> None:
     """Patches nested checkpoints: if the outer policy has a method `within`, then

@@ -1,1 +1,1 @@
-"""Fast or memory-saving forms of attention, convolutions and activations."""
+"""Fast or memory-saving forms of attention and activations."""

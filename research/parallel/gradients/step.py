@@ -57,6 +57,7 @@ from research.parallel.pipelines.piece_stages import Uncut, in_pieces
 from research.parallel.pipelines.pipeline import Batch, on_current_mesh, sums_and_rows, with_rows
 from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.pipelines.stages import Stages
+from research.parallel.rewrites.cpu_convolutions import fast_convolutions
 from research.parallel.rewrites.cpu_matmuls import fast_weight_gradients
 from research.parallel.rewrites.grouped_convolutions import aligned_groups, aligned_when_lowered
 from research.parallel.rewrites.local_examples import with_local_examples, with_local_lookups
@@ -413,8 +414,8 @@ def guards(may_map: bool, is_finished: bool = True) -> list[Rewrite]:
     """Returns the rewrites without which XLA may fail on the current mesh, or be wrong.
 
     It fails at some callbacks, lookups in tables, grouped convolutions and calls of cuDNN. These
-    rewrites repair that, so they have no switch for the user and leave no note. Neither does the
-    one that avoids XLA's slow matmuls on CPUs.
+    rewrites repair that, so they have no switch for the user and leave no note. Neither do
+    those that avoid XLA's slow matmuls and convolutions on CPUs.
     `may_map` allows a `shard_map` around callbacks, which a single device does not need.
     A program `is_finished` if no `vmap` and no derivative can follow.
     """
@@ -431,4 +432,5 @@ def guards(may_map: bool, is_finished: bool = True) -> list[Rewrite]:
         rewrites.append(local_attention)
     if platform() == "cpu":
         rewrites.append(fast_weight_gradients)
+        rewrites.append(fast_convolutions)
     return rewrites

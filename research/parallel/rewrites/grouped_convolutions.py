@@ -13,20 +13,21 @@ XLA aborts too if devices split the rows of a transposed convolution whose paddi
 in U-Nets for periodic fields. So such a convolution computes its first rows, and then drops them.
 
 A user's `vmap` may create the groups after all our passes, under the user's own `jit`. There,
-`aligned_when_lowered` gives each convolution a primitive that survives JAX's transformations.
+`aligned_when_lowered` gives each convolution a stand-in that survives JAX's transformations.
 """
 
 import math
-from collections.abc import Sequence
 from functools import partial
 
 import jax
-from jax.extend.core import JaxprEqn, Primitive
-from jax.interpreters import ad, batching, mlir
+from jax.extend.core import JaxprEqn
+from jax.interpreters import mlir
 
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, inlined
+from research.parallel.jaxprs.stand_ins import StandIn
+from research.parallel.rewrites.cpu_convolutions import fast_convolutions
 
 
 def aligned_groups(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
@@ -120,53 +121,20 @@ def _over_all_or_none(array: jax.Array, summed_axis: int, devices: int) -> jax.A
 
 # Convolutions that JAX may still transform --------------------------------------------------------
 
-_ALIGNED_LATER = Primitive("conv_general_dilated")
-"""JAX's convolution, whose groups are aligned when it is lowered. Passes know it by its name."""
-_convolution = jax.lax.conv_general_dilated_p.bind
+_ALIGNED_LATER = StandIn(jax.lax.conv_general_dilated_p, is_linear=(True, True))
 
 
 def aligned_when_lowered(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
     """Returns a convolution that gets `aligned_groups` after any later `vmap` or derivative."""
-    if equation.primitive is not jax.lax.conv_general_dilated_p:
+    if equation.primitive.name != _ALIGNED_LATER.name:  # an inner program has stand-ins already
         return None
     return [equation.replace(primitive=_ALIGNED_LATER)]
 
 
 def _aligned(x: jax.Array, kernel: jax.Array, **options: object) -> jax.Array:
-    return call_rewritten(partial(_convolution, x, kernel, **options), aligned_groups)
-
-
-def _mapped(
-    _: object, operands: Sequence[jax.Array], axes: Sequence[int | None], **options: object
-) -> tuple[jax.Array, int | None]:
-    if all(axis is None for axis in axes):
-        return _ALIGNED_LATER.bind(*operands, **options), None
-    convolve = jax.vmap(partial(_convolution, **options), tuple(axes))
-    return call_rewritten(partial(convolve, *operands), aligned_when_lowered), 0
-
-
-def _transposed(
-    cotangent: jax.Array, *operands: jax.Array, **options: object
-) -> list[jax.Array | None]:
-    """Returns the cotangent of the one operand in which the convolution is linear here."""
-    [linear] = [n for n, operand in enumerate(operands) if ad.is_undefined_primal(operand)]
-
-    def convolve(operand: jax.Array) -> jax.Array:
-        return _convolution(*operands[:linear], operand, *operands[linear + 1 :], **options)
-
-    transpose = jax.linear_transpose(convolve, operands[linear].aval)
-    cotangent = ad.instantiate_zeros(cotangent)
-    [result] = call_rewritten(partial(transpose, cotangent), aligned_when_lowered)
-    return [result if number == linear else None for number in range(len(operands))]
+    convolve = partial(_ALIGNED_LATER.original.bind, x, kernel, **options)
+    return call_rewritten(convolve, aligned_groups, fast_convolutions)
 
 
 _ALIGNED_LATER.def_impl(_aligned)
-_ALIGNED_LATER.def_effectful_abstract_eval(jax.lax.conv_general_dilated_p.abstract_eval)
 mlir.register_lowering(_ALIGNED_LATER, mlir.lower_fun(_aligned, multiple_results=False))
-batching.fancy_primitive_batchers[_ALIGNED_LATER] = _mapped
-ad.primitive_transposes[_ALIGNED_LATER] = _transposed
-ad.defjvp(
-    _ALIGNED_LATER,
-    lambda tangent, _, kernel, **options: _ALIGNED_LATER.bind(tangent, kernel, **options),
-    lambda tangent, x, _, **options: _ALIGNED_LATER.bind(x, tangent, **options),
-)

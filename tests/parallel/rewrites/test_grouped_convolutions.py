@@ -1,17 +1,21 @@
 """Convolutions that `vmap` gives a group for each example or model are right on a mesh."""
 
-from contextlib import nullcontext
-
 import jax
 import numpy as np
 import pytest
 
 import research
 from research.checks import Trial
-from research.learner import placed_model
 from research.parallel.gradients.step import partitionable
+from research.parallel.rewrites import cpu_convolutions
 from research.tools.checks.trial import first_steps
 from research.tools.cli.options import override
+
+
+@pytest.fixture(autouse=True)
+def convolutions_of_xla(monkeypatch):
+    """Accelerators get XLA's own convolutions. Our forms for CPUs would hide its faults."""
+    monkeypatch.setattr(cpu_convolutions, "_fastest_form", lambda convolution, may_loop: None)
 
 
 def exhaustive(*values):
@@ -103,9 +107,7 @@ MEMBERS = "deep-ensemble --algorithm.members 4 --algorithm.schedule vmap"
     ],
     ids=["private-data", "private-fsdp", "clients", "members"],
 )
-def test_a_run_that_maps_a_cnn_has_the_update_of_one_device(algorithm, axes, monkeypatch):
-    # Accelerators get XLA's own convolutions. Our forms for CPUs would hide its fault.
-    monkeypatch.setattr(placed_model, "own_forms", nullcontext)
+def test_a_run_that_maps_a_cnn_has_the_update_of_one_device(algorithm, axes):
     experiment = research.Experiment(
         model=research.CNNConfig(kind="lenet"),
         data=research.ImagesConfig(name="digits", batch=8),

@@ -54,7 +54,6 @@ from research.learner.gradient_average import without_gradients, zeros_if_fixed
 from research.learner.objectives import totals_of
 from research.losses import Loss, Totals
 from research.losses.loss import divisor
-from research.models.kernels.convolution import patches
 from research.models.model import Extras, Model
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.own_collectives import without_manual_axes
@@ -64,6 +63,7 @@ from research.parallel.dimensions.steps import Value
 from research.parallel.gradients.accumulation import Objective, scattered_once
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
+from research.parallel.rewrites.cpu_convolutions import patches
 from research.parallel.spmd.layout import LAYOUT, into_microbatches
 from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy import ClipFactors, Groups, clip_factors, scaled_sum

@@ -1,4 +1,6 @@
-"""The CPU's forms of convolutions and pooling equal XLA's own, which float64 still gets."""
+"""The CPU's forms of convolutions and pooling equal XLA's own, and every entry point gets them."""
+
+import re
 
 import jax
 import jax.numpy as jnp
@@ -9,9 +11,12 @@ from jax import lax
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.learner.placed_model import Compiler
-from research.models.kernels import convolution
-from research.models.kernels.convolution import patches
+import research
+from research.algorithms import LocalSGD, ReplicatedLoop
+from research.data import shapes_only
+from research.parallel.rewrites import cpu_convolutions
+from research.parallel.rewrites.cpu_convolutions import patches, with_fast_convolutions
+from research.runs.preparation.setup import RunSetup
 
 LAYOUTS = {3: ("NWC", "WIO", "NWC"), 4: ("NHWC", "HWIO", "NHWC"), 5: ("NDHWC", "DHWIO", "NDHWC")}
 IMAGES, KERNEL = (6, 9, 10, 4), (3, 3, 4, 6)
@@ -40,9 +45,7 @@ CASES = {
 @pytest.fixture(autouse=True)
 def short_loops(monkeypatch):
     """Lets a few small images fill a matmul, so that the loops run."""
-    monkeypatch.setattr(convolution, "POSITIONS", 200)
-    with convolution.own_forms(True):
-        yield
+    monkeypatch.setattr(cpu_convolutions, "POSITIONS", 200)
 
 
 def integers(*shape):
@@ -64,11 +67,23 @@ def layer(rank=4, **settings):
     return lambda x, kernel: lax.conv_general_dilated(x, kernel, **settings)
 
 
+def fast(function):
+    return jax.jit(with_fast_convolutions(function))
+
+
 def assert_as_in_xla(function, *arrays):
-    with jax.enable_x64():
-        expected = jax.jit(function)(*(array.astype(np.float64) for array in arrays))
-        expected = jax.device_get(expected)
-    jax.tree.map(np.testing.assert_array_equal, jax.jit(function)(*arrays), expected)
+    jax.tree.map(np.testing.assert_array_equal, fast(function)(*arrays), jax.jit(function)(*arrays))
+
+
+def assert_has_channels_last(lowered):
+    """In a loop, XLA is about 25 times slower for any other layout than channels last."""
+    layouts = set(re.findall(r"dim_numbers = (\[.*?\]), window", lowered.as_text()))
+    assert layouts == {"[b, 0, 1, f]x[0, 1, i, o]->[b, 0, 1, f]"}
+
+
+def assert_has_fast_forms(lowered):
+    assert_has_channels_last(lowered)
+    assert "select_and_scatter" not in lowered.as_text()
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -94,10 +109,26 @@ def test_gradients_of_single_examples_are_equal():
     assert_as_in_xla(function, integers(12, 1, 9, 10, 4), integers(*KERNEL))
 
 
+def test_the_forms_survive_a_later_vmap_and_two_derivatives():
+    def network(x, kernel):
+        y = layer(window_strides=(2, 1), rhs_dilation=(1, 2), feature_group_count=2)(x, kernel)
+        return (nnx.max_pool(y, (2, 2), (2, 2)) ** 2).sum()
+
+    def transformed(gradient):
+        penalty = jax.grad(lambda x, kernel: jnp.abs(gradient(x, kernel)).sum(), (0, 1))
+        return jax.jit(jax.vmap(penalty, (0, None)))
+
+    arrays = integers(2, 1, 5, 4, 4), integers(2, 2, 2, 4)
+    program = transformed(with_fast_convolutions(jax.grad(network, 1)))
+    expected = transformed(jax.grad(network, 1))(*arrays)
+    jax.tree.map(np.testing.assert_array_equal, program(*arrays), expected)
+    assert_has_channels_last(program.lower(*arrays))
+
+
 def test_bfloat16_is_summed_in_float32():
     """A sum in bfloat16 would stop at 256."""
     x, kernel = jnp.ones((512, 16, 16, 1), jnp.bfloat16), jnp.ones((1, 1, 1, 1), jnp.bfloat16)
-    gradient = jax.jit(jax.grad(lambda kernel: layer()(x, kernel).sum()))(kernel)
+    gradient = fast(jax.grad(lambda kernel: layer()(x, kernel).sum()))(kernel)
     assert gradient.dtype == jnp.bfloat16
     assert gradient.item() == 512 * 16 * 16
 
@@ -107,13 +138,12 @@ def test_sharded_examples_are_not_gathered(kind):
     mesh = jax.make_mesh((2,), ("data",), (AxisType.Auto,), devices=jax.devices()[:2])
     x, kernel = integers(8, 9, 10, 4), integers(*KERNEL)
     gradient = jax.grad(lambda x, kernel: (layer()(x, kernel) ** 2).sum(), 1)
-    with jax.enable_x64():
-        expected = np.asarray(gradient(x.astype(np.float64), kernel.astype(np.float64)))
+    expected = np.asarray(jax.jit(gradient)(x, kernel))
     if kind == "manual":
         gradient = jax.shard_map(gradient, in_specs=(P("data"), P()), out_specs=P())
     with jax.set_mesh(mesh):
         x = jax.device_put(x, NamedSharding(mesh, P("data")))
-        compiled = jax.jit(gradient).lower(x, kernel).compile()
+        compiled = fast(gradient).lower(x, kernel).compile()
         np.testing.assert_array_equal(compiled(x, kernel), expected)
     assert "all-gather" not in compiled.as_text()
 
@@ -151,23 +181,22 @@ def test_only_our_programs_for_a_cpu_change():
 
     gradients, x = jax.vmap(jax.grad(loss), (None, 0)), integers(2, *IMAGES)
     for platform in ("cuda", "tpu"):
-        traced = jax.jit(gradients).trace(state, x)
+        traced = fast(gradients).trace(state, x)
         assert counts(traced.lower(lowering_platforms=(platform,))) == (2, 1)
-    with convolution.own_forms(False):
-        assert counts(Compiler().jit(gradients).lower(state, x)) == (1, 0)
-        assert counts(jax.jit(gradients).lower(state, x)) == (2, 1)
+    assert counts(fast(gradients).lower(state, x)) == (1, 0)
+    assert counts(jax.jit(gradients).lower(state, x)) == (2, 1)
 
 
 def test_large_volumes_are_not_copied_for_each_tap():
     x, kernel = jax.ShapeDtypeStruct((2, 1, 96, 96, 96, 8), np.float32), integers(5, 5, 5, 8, 8)
     gradients = jax.vmap(jax.grad(lambda k, x: (layer(5)(x, k) * x).sum()), (None, 0))
-    memory = jax.jit(gradients).lower(kernel, x).compile().memory_analysis()
+    memory = fast(gradients).lower(kernel, x).compile().memory_analysis()
     assert memory.temp_size_in_bytes < 6 * 4 * x.size  # transposed copies of x and of ∂y
 
 
 def test_an_image_smaller_than_its_kernel_uses_matmuls():
     x, kernel, _ = CASES["small image"]
-    lowered = jax.jit(layer()).lower(integers(*x), integers(*kernel))
+    lowered = fast(layer()).lower(integers(*x), integers(*kernel))
     assert "stablehlo.convolution" not in lowered.as_text()
 
 
@@ -176,3 +205,74 @@ def test_patches_are_the_inputs_of_each_output():
     inputs = patches(x, (2, 2), "VALID")
     assert inputs.shape == (1, 2, 3, 4)
     np.testing.assert_array_equal(inputs[0, 1, 2], [6, 7, 10, 11])
+
+
+# Entry points -------------------------------------------------------------------------------------
+
+KERNELS, BATCH = [integers(3, 3, 4, 4)] * 2, integers(4, 8, 8, 4)
+
+
+def loss(kernels, x):
+    for kernel in kernels:
+        x += layer()(x, kernel)
+    return nnx.max_pool(x, (2, 2), (2, 2)).sum()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"mesh": {"data": 1}, "microbatches": 2}, {"mesh": {"data": 2}, "remat": True}],
+    ids=["microbatches", "remat"],
+)
+@pytest.mark.parametrize("is_own_jit", [False, True], ids=["sharded.jit", "jax.jit"])
+def test_shard_gets_them(options, is_own_jit):
+    sharded = research.shard(loss, KERNELS, BATCH, **options)
+    jit = jax.jit if is_own_jit else sharded.jit
+    step = jit(sharded.value_and_grad)
+    arguments = sharded.place(KERNELS), BATCH
+    assert_has_fast_forms(step.lower(*arguments))
+    expected = jax.jit(jax.value_and_grad(loss))(KERNELS, BATCH)
+    jax.tree.map(np.testing.assert_array_equal, step(*arguments), expected)
+
+
+def test_replicas_get_them():
+    def step(state, batch):
+        value, gradients = jax.value_and_grad(loss)(state[0], batch)
+        return (jax.tree.map(jnp.subtract, state[0], gradients),), value
+
+    loop = ReplicatedLoop(lambda kernels: (kernels,), step, LocalSGD(replicas=2))
+    assert_has_fast_forms(loop.step.lower(loop.init(KERNELS), BATCH))
+
+
+def test_a_run_on_one_device_gets_them():
+    images = research.ImagesConfig(name="digits", batch=8)
+    experiment = research.Experiment(research.CNNConfig(kind="lenet"), images)
+    data = shapes_only(images.specification(), "examples", 64)
+    setup = RunSetup(experiment, experiment.mesh.build(jax.devices()[:1]), data)
+    with jax.set_mesh(setup.mesh):
+        assert_has_fast_forms(setup.training.lower())
+
+
+def test_the_loop_of_a_solver_gets_them():
+    def solve(x, kernel):
+        convolve = layer(dimension_numbers=None)  # channels first
+        return jax.scipy.sparse.linalg.cg(lambda x: convolve(x, kernel), x, maxiter=2)[0]
+
+    assert_has_fast_forms(fast(solve).lower(integers(2, 4, 6, 6), integers(4, 4, 3, 3)))
+
+
+@pytest.mark.parametrize("stride", [1, 2])
+def test_they_are_equal_if_context_splits_the_pixels(stride):
+    """With stride 1, the gradient of XLA's own pooling is wrong."""
+
+    def loss(kernel, x):
+        y = layer(feature_group_count=4)(x, kernel)
+        return nnx.max_pool(y, (3, 3), (stride, stride), "SAME").sum()
+
+    kernel, x = integers(3, 3, 1, 4), integers(1, 16, 8, 4)
+    with jax.set_mesh(research.MeshConfig(data=1, context=2).build(jax.devices()[:2])):
+        gradient = with_fast_convolutions(jax.grad(loss))
+        program = jax.jit(gradient, in_shardings=(P(), P(None, "context")))
+        compiled = program.lower(kernel, x).compile()
+        found = compiled(kernel, x)
+    np.testing.assert_array_equal(found, jax.jit(jax.grad(loss))(kernel, x))
+    assert stride == 1 or "all-gather" not in compiled.as_text()
