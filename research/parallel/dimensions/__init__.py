@@ -10,6 +10,7 @@
     propagation.py   only where the rows lie, also after they have mixed
     tokens.py        which axis of a batch has the tokens, and where they lie in all other values
     along_tokens.py  the dimension that devices split instead, where an operation needs all tokens
+    known_splits.py  the operations that XLA computes rightly along a split axis
     work.py          the multiplications of an equation
 
 Two idioms move rows and put them back, which no rule of a single primitive can show:

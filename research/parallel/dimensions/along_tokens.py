@@ -74,7 +74,7 @@ class Regions:
             parts = [*self._parts_of(equation, operands)] if any(operands) else []
             if not parts or any(_stays_with_tokens(*part) for part in parts):
                 self._fixed.add(equation)
-            elif any(self._runs_along(*part) for part in parts):
+            elif any(runs_along(part, self._tokens, splits) for part, splits in parts):
                 self._along.add(equation)
         regions: dict[JaxprEqn, Region] = {}
         for equation in self._program.eqns:
@@ -86,61 +86,11 @@ class Regions:
 
     def _parts_of(self, equation: JaxprEqn, operands: Splits) -> Iterator[tuple[JaxprEqn, Splits]]:
         """Yields the operations on tokens in a call. A loop along the tokens counts as one."""
-        if not bodies_of(equation) or self._runs_along(equation, operands):
+        if not bodies_of(equation) or runs_along(equation, self._tokens, operands):
             yield equation, operands
             return
-        for inner, splits in self._inside(equation, operands):
+        for inner, splits in _inside(equation, self._tokens, operands):
             yield from self._parts_of(inner, splits)
-
-    def _inside(self, call: JaxprEqn, operands: Splits) -> Iterator[tuple[JaxprEqn, Splits]]:
-        for body, places in self._tokens.bodies(call, operands).items():
-            for equation in body.eqns:
-                if any(splits := splits_of(equation.invars, places)):
-                    yield equation, splits
-
-    def _runs_along(self, equation: JaxprEqn, operands: Splits) -> bool:
-        name = equation.primitive.name
-        if name in LOOPS:
-            return walks_along(equation, operands) or self._counts_tokens(equation, operands)
-        split = operands[0]
-        sizes = shape(equation.invars[0])
-        if split is None or len(sizes) < 3:  # such as positions, which XLA may well gather
-            return False
-        if name in CUMULATIVE:
-            return split.axis == equation.params["axis"]
-        if name == "fft":
-            return split.axis >= len(sizes) - len(equation.params["fft_lengths"])
-        # An associative scan is no primitive. It cuts the tokens, and interleaves them again.
-        if name in ("slice", "pad") and shape(equation.outvars[0])[split.axis] != sizes[split.axis]:
-            frames = jax_internals.frames_of(equation)
-            return any(frame.function_name == "associative_scan" for frame in frames)
-        return False
-
-    def _counts_tokens(self, loop: JaxprEqn, operands: Splits) -> bool:
-        """Returns whether a loop reads or writes `x[:, i]`, with another `i` in each iteration."""
-        [body] = bodies_of(loop)
-        inputs = body.jaxpr.invars
-        changing = inputs[len(inputs) - body.num_carried - body.num_stacks :]
-        counters = {array for array in changing if not shape(array)}
-        for equation in body.jaxpr.eqns:
-            if not counters.isdisjoint(variables(equation.invars)):
-                counters.update(result for result in equation.outvars if not shape(result))
-        return any(
-            not counters.isdisjoint(variables(equation.invars))
-            and self._has_window(equation, splits)
-            for equation, splits in self._inside(loop, operands)
-        )
-
-    def _has_window(self, equation: JaxprEqn, operands: Splits) -> bool:
-        """Returns whether an equation, or a call in it, reads or writes only some of the tokens."""
-        name = equation.primitive.name
-        if name in LOOPS:  # it has counters of its own
-            return False
-        if name not in ("dynamic_slice", "dynamic_update_slice"):
-            return any(self._has_window(*inner) for inner in self._inside(equation, operands))
-        split = operands[0]
-        window = equation.outvars[0] if name == "dynamic_slice" else equation.invars[1]
-        return bool(split and shape(window)[split.axis] < shape(equation.invars[0])[split.axis])
 
     def _best_region(self, equation: JaxprEqn) -> Region | None:
         """Returns None for a call without a free dimension, whose body may have regions."""
@@ -149,7 +99,7 @@ class Regions:
         offers = [self._offer(equation, largest, axis) for axis in range(len(shape(largest)))]
         if best := min(filter(None, offers), key=lambda offer: offer.cost, default=None):
             return best.region
-        is_call = not self._runs_along(equation, splits_of(equation.invars, self._places))
+        is_call = not runs_along(equation, self._tokens, splits_of(equation.invars, self._places))
         return None if is_call else Region({equation}, places={})
 
     def _offer(self, equation: JaxprEqn, array: Var, axis: int) -> _Offer | None:
@@ -222,6 +172,62 @@ class Regions:
         crossing = [bool(net & inside and net - inside) for net in nets]
         cost = sum(cost for cost, crosses in zip(costs.values(), crossing, strict=True) if crosses)
         return {equation for equation in zone if nodes[equation] in inside}, cost
+
+
+def _inside(call: JaxprEqn, tokens: Tokens, operands: Splits) -> Iterator[tuple[JaxprEqn, Splits]]:
+    for body, places in tokens.bodies(call, operands).items():
+        for equation in body.eqns:
+            if any(splits := splits_of(equation.invars, places)):
+                yield equation, splits
+
+
+def runs_along(equation: JaxprEqn, tokens: Tokens, operands: Splits) -> bool:
+    """Returns whether an operation needs all tokens, and so gets a region."""
+    name = equation.primitive.name
+    if name in LOOPS:
+        return walks_along(equation, operands) or _counts_tokens(equation, tokens, operands)
+    split = operands[0]
+    sizes = shape(equation.invars[0])
+    if split is None or len(sizes) < 3:  # such as positions, which XLA may well gather
+        return False
+    if name in CUMULATIVE:
+        return split.axis == equation.params["axis"]
+    if name == "fft":
+        return split.axis >= len(sizes) - len(equation.params["fft_lengths"])
+    # An associative scan is no primitive. It cuts the tokens, and interleaves them again.
+    if name in ("slice", "pad") and shape(equation.outvars[0])[split.axis] != sizes[split.axis]:
+        frames = jax_internals.frames_of(equation)
+        return any(frame.function_name == "associative_scan" for frame in frames)
+    return False
+
+
+def _counts_tokens(loop: JaxprEqn, tokens: Tokens, operands: Splits) -> bool:
+    """Returns whether a loop reads or writes `x[:, i]`, with another `i` in each iteration."""
+    [body] = bodies_of(loop)
+    inputs = body.jaxpr.invars
+    changing = inputs[len(inputs) - body.num_carried - body.num_stacks :]
+    counters = {array for array in changing if not shape(array)}
+    for equation in body.jaxpr.eqns:
+        if not counters.isdisjoint(variables(equation.invars)):
+            counters.update(result for result in equation.outvars if not shape(result))
+    return any(
+        not counters.isdisjoint(variables(equation.invars))
+        and _has_window(equation, tokens, splits)
+        for equation, splits in _inside(loop, tokens, operands)
+    )
+
+
+def _has_window(equation: JaxprEqn, tokens: Tokens, operands: Splits) -> bool:
+    """Returns whether an equation, or a call in it, reads or writes only some of the tokens."""
+    name = equation.primitive.name
+    if name in LOOPS:  # it has counters of its own
+        return False
+    if name not in ("dynamic_slice", "dynamic_update_slice"):
+        inside = _inside(equation, tokens, operands)
+        return any(_has_window(inner, tokens, splits) for inner, splits in inside)
+    split = operands[0]
+    window = equation.outvars[0] if name == "dynamic_slice" else equation.invars[1]
+    return bool(split and shape(window)[split.axis] < shape(equation.invars[0])[split.axis])
 
 
 def _stays_with_tokens(equation: JaxprEqn, operands: Splits) -> bool:

@@ -18,6 +18,13 @@ splits another dimension there, which `dimensions/along_tokens.py` chooses:
                              y = constrain(scan(f, x), the same)
                              y = constrain(y, tokens over context)       and one back
 
+XLA computes some operations wrongly along a split axis. So one that `dimensions/known_splits.py`
+does not list gets all tokens. The derivative of a constraint does the same for the backward pass:
+
+    y = max_pool(x)  ->      x = constrain(x, all tokens)                one all-gather
+                             y = constrain(max_pool(x), the same)
+                             y = constrain(y, tokens over context)
+
 A user's constraint that replicates the tokens also ends these constraints for the values that
 follow from it.
 """
@@ -38,14 +45,15 @@ from research.base.spelling import setting
 from research.hosts.group.log import warn_once
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.along_tokens import Region, Regions
+from research.parallel.dimensions.known_splits import crossings_of, whole_axes
 from research.parallel.dimensions.propagation import Places, Propagation, Splits, splits_of
-from research.parallel.dimensions.rules import shape
+from research.parallel.dimensions.rules import rule_of, shape
 from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.tokens import Tokens, find_tokens, walks_along
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import bodies_of
-from research.parallel.jaxprs.primitives import LOOPS
+from research.parallel.jaxprs.primitives import CUSTOM, LOOPS
 from research.parallel.jaxprs.rewriting import (
     Atom,
     Nesting,
@@ -88,7 +96,8 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
     constants = zip(program.jaxpr.constvars, program.consts, strict=True)
     inputs = [variable for variable, value in constants if id(value) in of_batch]
     token_axis = None
-    if is_split("sequence"):
+    has_context = is_split("sequence")
+    if has_context:
         token_axis = find_tokens(program.jaxpr, inputs, num_parts("sequence"), tokens)
     mesh = jax.sharding.get_abstract_mesh()
 
@@ -100,16 +109,23 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
         known = {array: split for array in inputs if (split := examples.along(0, shape(array)))}
         of_examples = examples.through(body, known) if is_split("batch") else {}
         of_tokens = tokens.through(body, token_axis.places) if token_axis else {}
-        return _Constraints(body, examples, of_examples, tokens, of_tokens)
+        return _Constraints(body, examples, of_examples, tokens, of_tokens, has_context)
 
     def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
-        if equation.primitive.name not in (*READ_WEIGHTS, *LOOPS) and token_axis is None:
+        if equation.primitive.name not in (*READ_WEIGHTS, *LOOPS) and not has_context:
             return None
         # On another mesh, the user's explicit axes or `shard_map` decide.
-        if not is_in_own_module(nesting) or jax_internals.mesh_of(equation) != mesh:
+        if jax_internals.mesh_of(equation) != mesh:
+            return None
+        is_of_user = is_in_own_module(nesting)
+        if not (is_of_user or has_context):
             return None
         body, original = nesting[-1]
-        return constraints_in(body, nesting[:-1]).around(equation, original)
+        constraints = constraints_in(body, nesting[:-1])
+        if unknown := constraints.unknown_in(original):
+            _warn_of_unknown_split(unknown)
+            return constraints.with_all_tokens(equation)
+        return constraints.around(equation, original) if is_of_user else None
 
     return rewritten_program(program, rewrite)
 
@@ -141,7 +157,10 @@ class _Constraints:
         of_examples: Places,
         tokens: "_Tokens",
         of_tokens: Places,
+        may_be_split: bool,
     ):
+        """`may_be_split` says whether XLA may split the operations of `program` over `context`."""
+        self._may_be_split = may_be_split
         self._follow_examples = examples
         self._follow_tokens = tokens
         self._all_examples = of_examples
@@ -175,9 +194,58 @@ class _Constraints:
 
         of_examples = in_body(self._follow_examples, self._all_examples)
         of_tokens = in_body(self._follow_tokens, self._all_tokens)
+        may_be_split = self._may_be_split and _is_entered(call) and call not in self._regions
         return _Constraints(
-            body, self._follow_examples, of_examples, self._follow_tokens, of_tokens
+            body, self._follow_examples, of_examples, self._follow_tokens, of_tokens, may_be_split
         )
+
+    def unknown_in(self, equation: JaxprEqn) -> JaxprEqn | None:
+        """Returns the operation that XLA is not known to split rightly, if there is one. That is
+        the `equation` itself, or an operation of its custom derivative."""
+        if not self._may_be_split or equation in self._regions or _is_entered(equation):
+            return None
+        for crossing in crossings_of(equation, self._follow_tokens, self._all_tokens):
+            if not crossing.is_known(num_parts("sequence")):
+                return crossing.equation
+        return None
+
+    def with_all_tokens(self, equation: JaxprEqn) -> list[JaxprEqn]:
+        """Returns an equation between constraints that gather its tokens, and split them again."""
+        rule = rule_of(equation)
+        before: list[JaxprEqn] = []
+        operands = [*equation.invars]
+        for number, operand in enumerate(equation.invars):
+            if not (isinstance(operand, Var) and isinstance(operand.aval, ShapedArray)):
+                continue
+            axes = whole_axes(rule.operands[number]) if rule else []
+            for names in self._way_to_all_tokens(operand, axes):
+                copy = Var(operand.aval)
+                before.append(_constraint(equation, names, operand, copy))
+                operands[number] = operand = copy
+
+        after: list[JaxprEqn] = []
+        results = [*equation.outvars]
+        for number, result in enumerate(equation.outvars):
+            if not isinstance(result.aval, ShapedArray):
+                continue
+            if rule:
+                axes = whole_axes(rule.results[number])
+            else:  # any axis after the examples may have the tokens
+                axes = [] if result in self._all_tokens else [*range(1, len(shape(result)))]
+            for names in self._way_to_all_tokens(result, axes):  # from the last one to the first
+                source = Var(result.aval)
+                after.insert(0, _constraint(equation, names, source, result))
+                results[number] = result = source
+        return [*before, equation.replace(invars=operands, outvars=results), *after]
+
+    def _way_to_all_tokens(self, array: Var, axes: Sequence[int]) -> list[Names]:
+        """Returns the names of the constraints that gather the tokens and some further `axes`."""
+        whole: Names = dict.fromkeys(axes, ())
+        if array not in self._all_tokens:
+            return [whole] if whole else []
+        # The first constraint keeps XLA from gathering the tokens for the operations around it.
+        nowhere = Region(equations=set(), places={})
+        return [self._names(array), {**self._names(array, nowhere), **whole}]
 
     def around(self, equation: JaxprEqn, original: JaxprEqn) -> list[JaxprEqn] | None:
         """Returns an equation with its constraints. The `original` lacks those in its bodies."""
@@ -329,6 +397,11 @@ class _Constraints:
         return shape(array)[axis] % self._devices(array, axis) == 0
 
 
+def _is_entered(equation: JaxprEqn) -> bool:
+    """Returns whether constraints in the bodies of an equation also hold for its derivative."""
+    return bool(bodies_of(equation)) and equation.primitive.name not in CUSTOM
+
+
 def _whole(array: Var) -> Names:
     return dict.fromkeys(range(len(shape(array))), ())
 
@@ -356,6 +429,15 @@ def _warn_of_repeated_work(equation: JaxprEqn) -> None:
         f"the tokens and mixes its channels, so all {parts} devices along `context` repeat it: "
         f"give it {parts} times the examples, or use {setting('mesh.fsdp')} in place of "
         f"{setting('mesh.context')}"
+    )
+
+
+def _warn_of_unknown_split(equation: JaxprEqn) -> None:
+    warn_once(
+        f"{place_of(equation) or 'an unknown line'}: XLA is not known to compute this "
+        f"`{equation.primitive.name}` rightly along a split axis, so all {num_parts('sequence')} "
+        "devices along `context` gather its input and repeat it, which costs time and memory: use "
+        f"{setting('mesh.fsdp')} or {setting('mesh.tensor')} in place of {setting('mesh.context')}"
     )
 
 

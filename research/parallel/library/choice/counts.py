@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import jax
 
-from research.parallel.dimensions.tokens import TokenAxis, find_tokens
+from research.parallel.dimensions.known_splits import Crossing, crossings_in
+from research.parallel.dimensions.tokens import TokenAxis, Tokens, find_tokens
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.layer_stacks.find import Repeated, outer_layers
@@ -238,6 +239,19 @@ class Counts:
         inputs = self._program.invars[len(self.weights) :]
         batch = [array for array in inputs if shape_of(array).shape[:1] == (self.rows,)]
         return find_tokens(self._program, batch)
+
+    def can_split_tokens(self, context: int) -> bool:
+        """Returns whether this size divides the tokens, and XLA is known to be right for it."""
+        if self.tokens is None or self.tokens.length % context:
+            return False
+        return all(crossing.is_known(context) for crossing in self._crossings)
+
+    @cached_property
+    def _crossings(self) -> list[Crossing]:
+        assert self.tokens is not None
+        propagation = Tokens()
+        places = propagation.through(self._program, self.tokens.places)
+        return [*crossings_in(self._program, propagation, places)]
 
     @cached_property
     def attention_bytes(self) -> float:

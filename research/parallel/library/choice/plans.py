@@ -122,7 +122,7 @@ def _sizes(counts: Counts, axis: str, devices: int) -> list[int]:
         if axis == "expert":
             return counts.num_experts % size == 0
         if axis == "context":
-            return counts.tokens is not None and counts.tokens.length % size == 0
+            return counts.can_split_tokens(size)
         return size <= LARGEST_TENSOR and counts.split(size).multiplications > 0
 
     return [size for size in divisors(devices) if size == 1 or splits(size)]
