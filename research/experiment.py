@@ -255,8 +255,8 @@ class Experiment:
 
     independent_examples: bool | None = None
     """Whether the objective of a batch is the sum of those of its single examples. DP-SGD needs
-    that. With False, it sees each microbatch whole (None: it sees the whole batch, also with
-    microbatches and stages)."""
+    that. With False, it sees the whole batch, also with microbatches and stages (None: the same,
+    unless it is a proven sum)."""
 
     loss_by_microbatch: bool = field(
         default=False, kw_only=True, metadata={IF_ABSENT: lambda old: bool(old.get("loss"))}

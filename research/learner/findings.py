@@ -101,13 +101,13 @@ def check_module(learner: Learner) -> None:
 
 
 def _warn_of_statistics(learner: Learner) -> None:
-    is_open = learner.analysis.independent_examples is None and learner.loss.may_compare_examples
+    is_open = not learner.analysis.independent_examples and learner.loss.may_compare_examples
     is_divided = learner.microbatches > 1 and not learner.sees_whole_batch
     if is_open and is_divided and learner.has_batch_statistics:
         warn_once(
             f"the model updates statistics in each microbatch, so {learner.loss.name} also gets "
             "one microbatch at a time, although it may compare examples: state "
-            "--independent-examples True or False, or use --optimizer.microbatches 1"
+            "--independent-examples True if it does not, or use --optimizer.microbatches 1"
         )
 
 

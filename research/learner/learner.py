@@ -278,7 +278,7 @@ class Learner(PlacedModel):
     @property
     def sees_whole_batch(self) -> bool:
         """Whether the proof divides the objective, so that microbatches do not change it."""
-        is_settled = self.analysis.independent_examples is not None or self.loss_by_microbatch
+        is_settled = self.analysis.independent_examples or self.loss_by_microbatch
         if self.microbatches == 1 or is_settled or not self.loss.may_compare_examples:
             return False
         return not self.structure.overwritten(self.abstract_model.buffers)  # as float8's scales are

@@ -364,7 +364,9 @@ def experiment_of(d):
         kind = {"adamw": research.AdamW, "muon": research.Muon, "sgd": research.SGD}[d["optimizer"]]
         rate = 0.2 if d["optimizer"] == "sgd" else 0.01
         optimizer = kind(learning_rate=rate, rate_factors={up: 0} if d["frozen"] else {}, **common)
-    independent = {"independent_examples": d["model"] != "batchnorm"}
+    independent = {"independent_examples": True}
+    if d["model"] == "batchnorm":  # its running statistics then change alike on every mesh
+        independent = {"independent_examples": False, "loss_by_microbatch": True}
     turns = research.Turn(objective, "blocks*"), research.Turn(second_objective, "*embed*")
     if d["model"] == "lora":
         turns = (

@@ -174,7 +174,7 @@ def two_views(model, batch, context):
 
 def test_two_loops_over_stacked_blocks_update_their_statistics_twice():
     model = WithStatistics("Blocks")
-    assert_same_steps(STAGED, model=model, objective=two_views, independent_examples=False)
+    assert_same_steps(STAGED, model=model, objective=two_views, loss_by_microbatch=True)
 
 
 def squares(model, batch, context):
@@ -194,7 +194,7 @@ def contrastive(model, batch, context):
 
 
 def test_an_objective_can_compare_the_examples_of_a_microbatch():
-    stated = {"objective": contrastive, "independent_examples": False}
+    stated = {"objective": contrastive, "loss_by_microbatch": True}
     staged = losses_of(**stated, **STAGED | {"mesh": {"stage": 2, "data": 2}})
     assert staged == pytest.approx(losses_of(**stated), rel=RELATIVE)
 
@@ -226,5 +226,5 @@ def noisy(model, batch, context):
 def test_the_noise_of_an_objective_does_not_force_stages_into_lockstep(capsys):
     warn_once.cache_clear()
     place = STAGED | {"mesh": {"stage": 2, "data": 2}}
-    assert_same_steps(place, objective=noisy, independent_examples=False)
+    assert_same_steps(place, objective=noisy, loss_by_microbatch=True)
     assert "in lockstep" not in capsys.readouterr().err

@@ -73,6 +73,15 @@ def test_microbatches_change_no_loss(model, loss, settings, capsys):
     assert "microbatch" not in capsys.readouterr().err
 
 
+def test_a_statement_of_dependence_keeps_the_loss_of_the_whole_batch():
+    stated = {"objective": contrastive, "independent_examples": False}
+    experiment = experiment_of(EQUAL, mesh=research.MeshConfig(data=1), **stated)
+    stepper = research.Stepper(experiment.replace({"optimizer.microbatches": 4}))
+    total, count, _ = nnx.jit(contrastive)(jax.device_get(stepper.module), token_batch(), None)
+    expected = pytest.approx(float(total / count), rel=1e-5)  # rounding of float32
+    assert stepper.step(token_batch())["loss"] == expected
+
+
 class Normalized(nnx.Module):
     def __init__(self, rngs):
         self.embed = nnx.Embed(256, 8, rngs=rngs)

@@ -445,19 +445,17 @@ def supervised_contrastive(weights, batch, key):
 
 
 @pytest.mark.parametrize("loss", [clip, supervised_contrastive])
-def test_on_request_a_contrastive_loss_sees_one_microbatch_in_one_pass(loss, capsys):
-    def stated(weights, batch, key):
-        parts = [jax.tree.map(lambda x, m=m: x[m::4], batch) for m in range(4)]
-        return sum(loss(weights, part, key) for part in parts) / 4
-
-    assert_close(computed(loss, CLIP, independent_examples=False)[0], plain(stated, CLIP))
+def test_a_statement_of_dependence_keeps_a_contrastive_loss_exact(loss, capsys):
+    assert_close(computed(loss, CLIP, independent_examples=False)[0], plain(loss, CLIP))
     assert capsys.readouterr().err == ""
 
-    def loops(**options):
-        sharded = research.shard(loss, CLIP, BATCH, KEY, mesh={}, microbatches=4, **options)
-        return str(make_jaxpr(sharded.value_and_grad)(CLIP, BATCH, KEY)).count(" scan[")
 
-    assert (loops(independent_examples=False), loops()) == (1, 2)
+def test_a_statement_of_dependence_keeps_the_warning_of_layers_that_mix(capsys):
+    loss = partial(clip, inside=batch_norm)
+    options = {"mesh": {}, "microbatches": 4, "independent_examples": False}
+    sharded = research.shard(loss, CLIP, BATCH, KEY, **options)
+    jax.eval_shape(sharded.value_and_grad, CLIP, BATCH, KEY)
+    assert "the loss may mix examples here" in capsys.readouterr().err
 
 
 def one_by_one(blocks, batch, key):

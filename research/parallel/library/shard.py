@@ -81,8 +81,7 @@ def shard(
         skip_idle: whether an idle stage computes nothing (None: on CPUs, and if `schedule` must).
         independent_examples: what to do with operations that may mix the examples of a batch.
             Inside the network, each microbatch computes them alone, with a warning. True ends
-            that warning. False also lets a contrastive loss see one microbatch at a time, which
-            saves its second forward pass.
+            that warning. False is the same as None: a contrastive loss sees the whole batch.
         memory_gb: a budget for each device, in place of `remat`. A step from `Sharded.jit` gets the
             least recomputation with which it compiles within the budget, and any other gets `full`.
             Without a `mesh`, it replaces the memory of the devices.

@@ -82,8 +82,7 @@ class ShardedLoss:
     """The patterns that the rewrites have replaced or left, in all traces."""
     independent_examples: bool | None
     """The user's statement about operations that may mix examples. Inside the network, each
-    microbatch computes them alone: with a warning for None, and silently for True. False also
-    divides those after the network, such as a contrastive loss."""
+    microbatch computes them alone: silently for True, and otherwise with a warning."""
     usual_rows: int
     """The size of the batch for which the microbatches were stated or chosen."""
     keeps_results: bool
@@ -224,14 +223,13 @@ class ShardedLoss:
             microbatches=self.division.microbatches,
             devices=num_parts("batch"),
             blocks=frozenset(number for number, path in paths if is_below(path, LAYERS)),
-            mixes_alone=self.independent_examples is False,
         )
 
     def _in_parts(
         self, request: Request, plan: Plan, arguments: Arguments, backward: bool
     ) -> Outcome:
         """Runs the loss before, in and after the microbatches, as the `plan` divides it."""
-        if plan.alone_from is not None and self.independent_examples is None:
+        if plan.alone_from is not None and not self.independent_examples:
             warn_of_mixing(plan.alone_from)
         frozen = self.frozen_layers(arguments.others)
         is_separable = plan.alone_from is None  # no layer mixes the examples of a microbatch

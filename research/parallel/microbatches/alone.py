@@ -44,14 +44,13 @@ class Alone:
     """Adds the equations of a function to its `phases`, and takes some of them from the `twin`.
 
     These are the unproven ones among those that compute the variables of the `network`, and all
-    that follow there. With `everywhere`, all others that mix examples run alone too.
+    that follow there.
     """
 
-    def __init__(self, phases: Phases, twin: Traced, network: Container[Var], everywhere: bool):
+    def __init__(self, phases: Phases, twin: Traced, network: Container[Var]):
         self._phases = phases
         self._twin = twin
         self._network = network
-        self._everywhere = everywhere
         self._count = phases.proof.options.count
         self._size = shape(twin.batch[0])[0]
         equations = phases.traced.equations
@@ -105,7 +104,7 @@ class Alone:
         """Returns whether an equation after the network needs rows that cannot be assembled. It can
         stay in the twin if it treats each entry of their axis alone, or only reduces them."""
         lengths = [self._unplaced[v] for v in variables(equation.invars) if v in self._unplaced]
-        may_mix = self._everywhere or any(result in self._network for result in equation.outvars)
+        may_mix = any(result in self._network for result in equation.outvars)
         if not lengths or may_mix or equation.primitive.name == "reshape":
             return False
         twin = self._twin_of(equation)
@@ -123,21 +122,11 @@ class Alone:
         operands = variables(equation.invars)
         if not self._only_in_twin.isdisjoint(operands):
             return True
-        late = steps[-1].equation if steps[-1].is_late else None
-        if any(result in self._network for result in equation.outvars):
-            is_needed_late = late and any(result in self._network for result in late.outvars)
-            if is_needed_late or not self._alone.isdisjoint(operands):
-                return True
-        twin = self._twin_of(equation)
-        if not self._everywhere or twin is None:
+        if not any(result in self._network for result in equation.outvars):
             return False
-        axes = [*map(_differing_axes, equation.outvars, twin.outvars)]
-        if not self._phases.of_batch.isdisjoint(operands) and any(len(own) > 1 for own in axes):
-            return True  # such as a mask of the pairs with the same label
-        reads_rows = late and any(
-            isinstance(self._phases.proof.fact(v), Split) for v in late.invars
-        )
-        return bool(late and (reads_rows or any(axes)))
+        late_results = steps[-1].equation.outvars if steps[-1].is_late else []
+        is_needed_late = any(result in self._network for result in late_results)
+        return is_needed_late or not self._alone.isdisjoint(operands)
 
     def _add_alone(self, equation: JaxprEqn, steps: Sequence[Step]) -> None:
         causes = (fact.cause for fact in steps[-1].results if isinstance(fact, Late))

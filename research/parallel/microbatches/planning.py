@@ -36,8 +36,6 @@ class Request:
     """The number of devices that divide a microbatch."""
     blocks: frozenset[int] = frozenset()
     """The numbers of the weights that only the parts can use, since they lie on stages."""
-    mixes_alone: bool = False
-    """Whether each microbatch also computes alone what mixes examples after the network."""
     needs_whole_twin: bool = True
     """Whether layers run alone only if the loss after them also accepts a microbatch."""
 
@@ -62,14 +60,11 @@ def plan_for(request: Request) -> Plan | NoPlan:
     examples = shape(traced.batch[0])[0]
     first = _proven(traced, Options(examples))
     causes = [fact.cause for fact in first.phases.proof.facts.values() if isinstance(fact, Late)]
-    if not request.mixes_alone:
-        for attempt in _exact_attempts(first, request):
-            if _runs_network_in_parts(attempt, request):
-                return attempt.plan
+    for attempt in _exact_attempts(first, request):
+        if _runs_network_in_parts(attempt, request):
+            return attempt.plan
     if causes and (alone := _alone(first, request)) and _runs_network_in_parts(alone, request):
         return alone.plan
-    if request.mixes_alone and _runs_network_in_parts(first, request):
-        return first.plan
     layers = [step.equation for step in first.phases.layers_in(first.plan.after)]
     return NoPlan(next(iter(causes + layers)) if layers else None)
 
@@ -105,8 +100,6 @@ def _alone(exact: _Attempt, request: Request) -> _Attempt | None:
     traced = exact.plan.traced
     layers = exact.phases.layers_in(exact.plan.after) + _readers_of_blocks(exact, request)
     results = [result for step in layers for result in step.equation.outvars]
-    if request.mixes_alone and _runs_network_in_parts(exact, request):
-        results = []
     upstream = needed_for(traced.equations, results)
     network = {*results, *(v for equation in upstream for v in variables(equation.invars))}
     twin = _twin(request, exact.plan.count // request.microbatches)
@@ -115,7 +108,7 @@ def _alone(exact: _Attempt, request: Request) -> _Attempt | None:
 
     def attempt(options: Options) -> _Attempt | None:
         phases = Phases(traced, options)
-        plan = Alone(phases, twin, network, everywhere=request.mixes_alone).plan()
+        plan = Alone(phases, twin, network).plan()
         # The exact attempt has left all that follows these layers whole, so it met no maximum.
         if plan and options.allows_extremes and _differentiates_extreme(plan):
             return attempt(replace(options, allows_extremes=False))
@@ -157,7 +150,7 @@ def _runs_network_in_parts(attempt: _Attempt, request: Request) -> bool:
         return False
     late_work = sum(map(work_of_step, attempt.phases.layers_in(plan.after)))
     if plan.alone_from is not None:  # its twin has the sizes of one microbatch
-        return late_work == 0 or request.mixes_alone
+        return late_work == 0
     return late_work == 0 or late_work < sum(map(work_of_step, plan.parts.steps))
 
 

@@ -72,7 +72,7 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
 
     # Unless the proof divides the objective, each microbatch has its own penalties and buffers.
     _, penalties = trace.outputs
-    is_settled = experiment.independent_examples is not None or experiment.loss_by_microbatch
+    is_settled = experiment.independent_examples or experiment.loss_by_microbatch
     is_proven = objective.may_compare_examples and not is_settled
     is_sum = not (penalties or objective.needs_whole_batch or any(jax.tree.leaves(trace.changes)))
     settings = Settings(
@@ -85,7 +85,7 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
         kernels=experiment.compute.fused_attention,
         bfloat16_attention=experiment.compute.bfloat16_attention,
         pipeline=experiment.pipeline,
-        independent_examples=experiment.independent_examples if is_proven or is_sum else False,
+        independent_examples=experiment.independent_examples,
         memory_gb=experiment.compute.memory_gb,
     )
     parameters, frozen, buffers, batch, step = trace.inputs
@@ -98,6 +98,7 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
         values=_open_values(experiment)._replace(rows=math.gcd(*sizes)),
         optimizer=None,
         state_factor=_state_factor(experiment),
+        sees_whole_batch=is_proven or is_sum,
     )
 
 

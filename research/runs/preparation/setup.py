@@ -246,7 +246,7 @@ def objective_of(experiment: Experiment, model: Any, specification: Specificatio
     if chosen is None:
         batch_size = max(experiment.batch_sizes.parts.values())
         loss = fitting_loss(experiment.loss, model, specification, stated, batch_size)
-        is_as_stored = experiment.loss_by_microbatch and stated is None
+        is_as_stored = experiment.loss_by_microbatch and not stated
         return _by_microbatch(loss, experiment.optimizer.microbatches) if is_as_stored else loss
 
     def fitted(function: ObjectiveFunction) -> FunctionObjective:

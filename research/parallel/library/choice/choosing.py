@@ -60,6 +60,9 @@ class Problem(NamedTuple):
     optimizer: Optimizer | None
     state_factor: float = ADAM_STATE
     """Bytes of the state for each byte of the trained weights, if no `optimizer` is named."""
+    sees_whole_batch: bool = True
+    """Whether microbatches can give the results of the whole batch. A run may call its objective
+    once for each microbatch, although that is no sum over examples."""
 
 
 class _Parts(NamedTuple):
@@ -304,7 +307,7 @@ class Choice:
     def _parts(self) -> _Parts:
         """The proof follows single examples, so it holds for any number of microbatches."""
         settings = self._problem.settings
-        if settings.independent_examples is False:
+        if not self._problem.sees_whole_batch:
             return _Parts(are_exact=False)
         if self.counts.rows < 2:
             return _Parts(are_exact=False)
