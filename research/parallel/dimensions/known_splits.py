@@ -61,8 +61,14 @@ class _Window(NamedTuple):
         # XLA ends the process for some strides with a dilation.
         if self.dilation > 1 or min(self.stride, self.input_dilation) > 1:
             return False
+        is_aligned = self.is_aligned(parts)
+        if max(self.stride, self.input_dilation) > 2:
+            # JAX 0.10 has wrong gradients of the kernel for other strides of 4.
+            reads_last_row = self.padding[0] <= self.size - self.stride
+            if not (is_aligned and reads_last_row):
+                return False
         shorter, longer = sorted([self.length, self.result_length])
-        shard = (longer if self.is_aligned(parts) else shorter) // parts
+        shard = (longer if is_aligned else shorter) // parts
         return shard >= max(reach, 1)
 
     def is_aligned(self, parts: int) -> bool:
@@ -125,13 +131,19 @@ def _max_pooling(equation: JaxprEqn, axis: int, parts: int) -> bool:
 
 def _pad(equation: JaxprEqn, axis: int, parts: int) -> bool:
     low, high, interior = equation.params["padding_config"][axis]
-    return interior == 0 or (min(low, high) >= 0 and shape(equation.invars[0])[axis] >= parts)
+    if interior == 0:
+        return True
+    is_even = shape(equation.invars[0])[axis] % parts == 0
+    return is_even and min(low, high) >= 0 and low + high == interior
 
 
 def _slice(equation: JaxprEqn, axis: int, parts: int) -> bool:
     """The derivative of a slice with a stride pads the interior."""
     strides = equation.params["strides"]
-    return strides is None or strides[axis] == 1 or shape(equation.outvars[0])[axis] >= parts
+    if strides is None or strides[axis] == 1:
+        return True
+    length = shape(equation.outvars[0])[axis]
+    return length % parts == 0 and length * strides[axis] == shape(equation.invars[0])[axis]
 
 
 def _dynamic_slice(equation: JaxprEqn, axis: int, parts: int) -> bool:
@@ -141,6 +153,11 @@ def _dynamic_slice(equation: JaxprEqn, axis: int, parts: int) -> bool:
     is_update = equation.primitive.name == "dynamic_update_slice"
     window = shape(equation.invars[1] if is_update else equation.outvars[0])
     return isinstance(start, Literal) and 0 <= start.val <= sizes[axis] - window[axis]
+
+
+def _in_equal_shards(equation: JaxprEqn, axis: int, parts: int) -> bool:
+    """JAX 0.10 ends the process at some sorts of unequal shards."""
+    return shape(equation.invars[0])[axis] % parts == 0
 
 
 def _always(equation: JaxprEqn, axis: int, parts: int) -> bool:
@@ -159,8 +176,9 @@ KNOWN: dict[str, Condition] = {
     "dynamic_update_slice": _dynamic_slice,
     "pad": _pad,
     "slice": _slice,
+    "sort": _in_equal_shards,
     **dict.fromkeys(("concatenate", "reshape", "rev", "split", "tile", "unstack"), _always),
-    **dict.fromkeys(("argmax", "argmin", "reduce_prod", "sort", "top_k", "fft"), _always),
+    **dict.fromkeys(("argmax", "argmin", "reduce_prod", "top_k", "fft"), _always),
     **dict.fromkeys(CUMULATIVE, _always),
     **dict.fromkeys(("gather", "scatter", "scatter-add", "scatter-sub"), _always),
     **dict.fromkeys(("scatter-max", "scatter-min"), _always),

@@ -98,7 +98,11 @@ def pad(x, kernel, *, widths):
 
 def _pad(random: Random, length: int) -> Operation:
     low, high = (random.choice([0, 1, 2, 3, length, -1, -3]) for _ in range(2))
-    return partial(pad, widths=(low, high, random.choice([0, 0, 1, 2])))
+    interior = random.choice([0, 1, 2])
+    if random.random() < 0.3:  # as in an upsampling
+        low = random.randint(0, interior)
+        high = interior - low
+    return partial(pad, widths=(low, high, interior))
 
 
 def cut(x, kernel, *, start, limit, stride):

@@ -31,8 +31,11 @@ FAULTS = {
     "read": Case(partial(read, start=7, size=1, is_static=False), 6, 2),
     "pad": Case(partial(pad, widths=(-1, 1, 1)), 64, 4),
     "slice": Case(partial(cut, start=1, limit=2, stride=3), 2, 2),
+    "late slice": Case(partial(cut, start=41, limit=62, stride=3), 64, 4),
+    "long stride": Case(partial(convolve, window=3, stride=4, padding=(2, 2)), 64, 8),
+    "sort": Case(partial(random_operations.mix, how="sort", reverse=True), 20, 8, False),
 }
-"""With JAX 0.12, XLA computes these wrongly or ends the process."""
+"""With JAX 0.10 or 0.12, XLA computes these wrongly or ends the process."""
 
 
 @pytest.fixture(autouse=True)
