@@ -181,7 +181,6 @@ KNOWN: dict[str, Condition] = {
     **dict.fromkeys(("argmax", "argmin", "reduce_prod", "top_k", "fft"), _always),
     **dict.fromkeys(CUMULATIVE, _always),
     **dict.fromkeys(("gather", "scatter", "scatter-add", "scatter-sub"), _always),
-    **dict.fromkeys(("scatter-max", "scatter-min"), _always),
     # These bring their own partitioning, or get it from `rewrites/`.
     **dict.fromkeys(("shard_map", "custom_partitioning", "ragged_dot_general"), _always),
     **dict.fromkeys(CUDNN_ATTENTION, _always),

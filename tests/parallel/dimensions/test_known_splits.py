@@ -7,11 +7,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import nnx
 
 import research
 from research.hosts.group.log import warn_once
 from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.machine import Machine
+from tests.own_models.axes import Built
 from tests.parallel.dimensions import random_operations
 from tests.parallel.dimensions.random_operations import Case, convolve, cut, pad, pool, read, write
 
@@ -138,3 +140,35 @@ def in_a_loop_over_rows(x, kernel):
 @pytest.mark.parametrize("operation", [RESNET, in_a_loop_over_rows])
 def test_plans_have_context_for_what_is_known_or_split_by_channels(operation):
     assert 8 in sizes_of_context(operation)
+
+
+class Pixels(nnx.Module):
+    def __init__(self, rngs):
+        self.linear = nnx.Linear(2, 2, rngs=rngs)
+
+    def __call__(self, image):
+        return self.linear(image)
+
+
+def pooled(model, batch, context):
+    return jnp.sin(INCEPTION(model(batch["inputs"]), KERNEL)).sum(), 1, {}
+
+
+def test_a_run_gathers_the_rows_for_an_unknown_operation_in_its_objective(capsys):
+    stepper = research.Stepper(
+        research.Experiment(
+            Built(Pixels),
+            research.ArraysConfig(train={"inputs": IMAGE.repeat(10, 0)}, batch=1),
+            objective=pooled,
+            optimizer=research.SGD(
+                learning_rate=1.0, schedule="constant", warmup_steps=0, clip=None
+            ),
+            mesh=research.MeshConfig(data=1, context=4),
+        )
+    )
+    before = jax.device_get(stepper.module)
+    stepper.step({"inputs": IMAGE})
+    gradient = nnx.jit(nnx.grad(lambda model: pooled(model, {"inputs": IMAGE}, None)[0]))(before)
+    change = before.linear.kernel[...] - stepper.module.linear.kernel[...]
+    np.testing.assert_allclose(change, gradient.linear.kernel[...], rtol=1e-4)  # as above
+    assert "XLA is not known to compute" in capsys.readouterr().err
