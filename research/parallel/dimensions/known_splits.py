@@ -14,6 +14,7 @@ The conditions come from a comparison with one device. Run it before you widen o
     python -m tests.parallel.dimensions.random_operations --seeds 0 2000
 """
 
+import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -155,6 +156,14 @@ def _dynamic_slice(equation: JaxprEqn, axis: int, parts: int) -> bool:
     return isinstance(start, Literal) and 0 <= start.val <= sizes[axis] - window[axis]
 
 
+def _scatter_sum(equation: JaxprEqn, axis: int, parts: int) -> bool:
+    """JAX 0.10 has wrong results for a single index into unequal shards."""
+    table, indices, _ = equation.invars
+    indexed = equation.params["dimension_numbers"].scatter_dims_to_operand_dims
+    has_one_index = math.prod(shape(indices)[:-1]) == 1
+    return not has_one_index or all(shape(table)[each] % parts == 0 for each in indexed)
+
+
 def _in_equal_shards(equation: JaxprEqn, axis: int, parts: int) -> bool:
     """JAX 0.10 ends the process at some sorts of unequal shards."""
     return shape(equation.invars[0])[axis] % parts == 0
@@ -180,7 +189,8 @@ KNOWN: dict[str, Condition] = {
     **dict.fromkeys(("concatenate", "reshape", "rev", "split", "tile", "unstack"), _always),
     **dict.fromkeys(("argmax", "argmin", "reduce_prod", "top_k", "fft"), _always),
     **dict.fromkeys(CUMULATIVE, _always),
-    **dict.fromkeys(("gather", "scatter", "scatter-add", "scatter-sub"), _always),
+    **dict.fromkeys(("gather", "scatter"), _always),
+    **dict.fromkeys(("scatter-add", "scatter-sub"), _scatter_sum),
     # These bring their own partitioning, or get it from `rewrites/`.
     **dict.fromkeys(("shard_map", "custom_partitioning", "ragged_dot_general"), _always),
     **dict.fromkeys(CUDNN_ATTENTION, _always),

@@ -35,6 +35,7 @@ FAULTS = {
     "slice": Case(partial(cut, start=1, limit=2, stride=3), 2, 2),
     "late slice": Case(partial(cut, start=41, limit=62, stride=3), 64, 4),
     "long stride": Case(partial(convolve, window=3, stride=4, padding=(2, 2)), 64, 8),
+    "one index": Case(partial(random_operations.look_up, how="add", mode="fill", count=1), 10, 4),
     "sort": Case(partial(random_operations.mix, how="sort", reverse=True), 20, 8, False),
 }
 """With JAX 0.10 or 0.12, XLA computes these wrongly or ends the process."""
@@ -151,7 +152,7 @@ class Pixels(nnx.Module):
 
 
 def pooled(model, batch, context):
-    return jnp.sin(INCEPTION(model(batch["inputs"]), KERNEL)).sum(), 1, {}
+    return jnp.sin(INCEPTION(model(batch["inputs"]), KERNEL)).sum(), len(batch["inputs"]), {}
 
 
 def test_a_run_gathers_the_rows_for_an_unknown_operation_in_its_objective(capsys):
