@@ -8,6 +8,8 @@
         with run.taking_steps(...):
             run.record_step(metrics)      after each step
 
+No checkpoint or snapshot gets a state that fails `check_state`. So none replaces a good one.
+
 A run ends in this order: it saves, uploads the newest checkpoint first and its outcome last, says
 so, and then calls the program's signal handlers. Until then, only a second Ctrl-C interrupts it.
 
@@ -28,6 +30,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Self, TypeVar
+
+import jax
 
 from research.base import Tree
 from research.base.formats import Json
@@ -69,14 +73,22 @@ from research.run_folder.restoring import (
     remove_abandoned,
     shared_segments,
 )
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.checkpoints import Checkpoints, NoFiniteCheckpoint
 from research.run_folder.storage.folder import OUTCOME, Outcome, RunFolder, write_atomically
 from research.run_folder.storage.kept_steps import Criterion
 from research.run_folder.storage.metrics import Medium, Record, Tracker
 from research.run_folder.storage.remote_checkpoints import copied
 from research.run_folder.storage.remote_runs import address_in, share
 from research.run_folder.storage.snapshots import stream_position
-from research.run_folder.storage.translation import Descriptions
+from research.run_folder.storage.state_checks import (
+    AllowedValues,
+    Arrays,
+    Findings,
+    NotFinite,
+    Worst,
+    examine,
+)
+from research.run_folder.storage.translation import Descriptions, by_path
 
 NOT_FINITE = "not_finite.json"
 
@@ -116,6 +128,8 @@ class OpenRun(Recorder):
         self.uploads = ExitStack()
         self.address_lacks: Callable[[int], bool] = lambda step: False
         self.records: list[Record] = []  # those from before a resume, on process 0
+        self.allowed_values = AllowedValues()
+        self._has_warned_of_drift = False
         self.on_start = Hooks()
         self.on_end = Hooks()
         self.on_saved = Hooks()
@@ -137,7 +151,8 @@ class OpenRun(Recorder):
     ) -> None:
         """Sets `state` and `step`: from a snapshot, from a checkpoint, or else with `new_state`.
 
-        Raises UserError if the run had checkpoints, and they are gone.
+        Raises UserError if the run had checkpoints, and they are gone. Raises RunError if the
+        replicas of a new state differ.
         """
         folder = self.folder
         folder.check_owned()
@@ -153,6 +168,7 @@ class OpenRun(Recorder):
                 self._continue_from(*stored)
             else:
                 self.state = new_state()
+            self.accept_first_state()
         if not restoring:
             return
         on_process_0(lambda: remove_abandoned(folder))  # `check_restart` has needed them
@@ -172,10 +188,28 @@ class OpenRun(Recorder):
             log("there is no complete checkpoint: starting again at step 0")
             return None
         self.on_reading()
-        step, state = self.checkpoints.restore(abstract, warn, model=model)
+        step, state = self._newest_checkpoint(abstract, model)
         log(f"restored step {step}")
         send_report(restored=step, source="checkpoint")
         return state, step
+
+    def _newest_checkpoint(self, abstract: Tree, model: Descriptions) -> tuple[int, Tree]:
+        """Returns the newest checkpoint without NaN. Earlier releases may have saved others.
+
+        A resume does not initialize the model, so it does not know which arrays began with an
+        infinity or NaN on purpose. It trusts infinities, and NaN that no checkpoint is free of.
+        """
+        self.checkpoints.find_flaw = _first_nan
+        warnings: list[str] = []
+        try:
+            return self.checkpoints.restore(abstract, warnings.append, model=model)
+        except NoFiniteCheckpoint as error:
+            warnings = [f"{error}: unless it began so on purpose, start a new run"]
+            self.checkpoints.find_flaw = None
+            return self.checkpoints.restore(abstract, warnings.append, model=model)
+        finally:
+            for warning in warnings:
+                warn(warning)
 
     def _continue_from(self, state: Tree, step: int) -> None:
         self.state = state
@@ -253,7 +287,9 @@ class OpenRun(Recorder):
     def save(self, wait: bool = False) -> None:
         """Starts to save the current state, and can `wait` until it is on the disk."""
         with self._phase("saving"):
-            self.checkpoints.save(self.step, self.state)
+            state = self.state  # first, since an own loop may have donated it, and says so here
+            self.check_state()
+            self.checkpoints.save(self.step, state)
             if wait:
                 self.checkpoints.wait()
 
@@ -281,6 +317,54 @@ class OpenRun(Recorder):
         if is_first() and not self.folder.loss():
             with errors_as_warnings(f"{report} was not written"):
                 write_atomically(report, json.dumps(content) + "\n")
+
+    # Checking the state -------------------------------------------------------------------------
+
+    def accept_first_state(self) -> None:
+        """Lets each array keep the kind of value that it has now, and compares the replicas."""
+        findings = examine(self._arrays_to_check())
+        self.allowed_values.add(findings.worst)
+        if findings.has_mixed_cpus:
+            self._warn_of_drift(findings)
+        elif findings.difference:
+            raise RunError(
+                f"{findings.difference} before step {self.step + 1}, so they would train different "
+                "models: create the state with the same seed in all processes"
+            )
+
+    def check_state(self) -> None:
+        """Raises Diverged if the state is not finite, and RunError if its replicas differ.
+
+        All processes call it, before each checkpoint and each snapshot.
+        """
+        findings = examine(self._arrays_to_check())
+        if flaw := self.allowed_values.first_violation(findings.worst):
+            self._report_divergence({"step": self.step, "array": flaw.name})
+            raise Diverged(
+                f"{flaw} at step {self.step}, and {self._what_is_kept()}: {self._fix_for(flaw)}"
+            )
+        # Some kernels of GPUs add in a varying order, also where replicas repeat the same work.
+        if findings.has_mixed_cpus or jax.default_backend() == "gpu":
+            self._warn_of_drift(findings)
+        elif findings.difference:
+            raise RunError(
+                f"{findings.difference} at step {self.step}, and {self._what_is_kept()}: give a "
+                "step the same keys and arrays in all processes, or check that host's hardware"
+            )
+
+    def _warn_of_drift(self, findings: Findings) -> None:
+        if findings.difference and not self._has_warned_of_drift:
+            self._has_warned_of_drift = True
+            warn(
+                f"step {self.step}: {findings.difference}, which may be mere rounding on these "
+                "devices: check that all processes have the same seeds"
+            )
+
+    def _arrays_to_check(self) -> Arrays:
+        return by_path(self.state)
+
+    def _fix_for(self, flaw: NotFinite) -> str:
+        raise NotImplementedError
 
     # What the user sees -------------------------------------------------------------------------
 
@@ -313,6 +397,13 @@ class OpenRun(Recorder):
     def resume_call(self) -> str:
         """Returns what continues this run in Python."""
         raise NotImplementedError
+
+
+def _first_nan(state: Tree) -> NotFinite | None:
+    for name, worst in examine(by_path(state)).worst.items():
+        if worst is Worst.NAN:
+            return NotFinite(name, worst)
+    return None
 
 
 def load_run(path: Path) -> object:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import ClassVar
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
@@ -37,9 +38,11 @@ from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
 from research.run_folder.recorder import Agenda
-from research.run_folder.storage.checkpoints import BestCheckpoint, OtherState
+from research.run_folder.storage.checkpoints import BestCheckpoint, NoFiniteCheckpoint, OtherState
 from research.run_folder.storage.folder import Outcome
 from research.run_folder.storage.metrics import Record
+from research.run_folder.storage.state_checks import Arrays, NotFinite, Worst, examine
+from research.run_folder.storage.translation import Descriptions
 
 WORKERS_FIRST_SECONDS = 0.5
 """Time for which a loop that has failed waits for a signal, if it has a loader with workers."""
@@ -184,6 +187,7 @@ class OwnLoop(OpenRun):
         self.criterion = criterion_of(self.config)
         self.checkpoints.position = self._beside_arrays
         self.checkpoints.check_dtypes = tree.check_dtypes
+        self._allow_created_values(first_state(), restoring)
         try:
             self.restore(tree.abstract, lambda: tree.started(first_state()), restoring)
         except OtherState as error:
@@ -192,6 +196,30 @@ class OwnLoop(OpenRun):
                 "another directory"
             ) from None
         self.is_over = self.is_finished
+
+    def _allow_created_values(self, created: Tree, restoring: bool) -> None:
+        """Notes which arrays may be infinite or NaN. A checkpoint may not show that any more."""
+        # A counter or a `best = 0` is no weight, and has no way to begin with an infinity.
+        for name, like in self._tree.abstract.items():
+            if not jnp.issubdtype(like.dtype, jnp.inexact):
+                self.allowed_values.add({name: Worst.INFINITY})
+        if restoring:
+            arrays = self._tree.numbers(self._tree.recorded(created, step=0))
+            self.allowed_values.add(examine(arrays).worst)
+
+    def _newest_checkpoint(self, abstract: Tree, model: Descriptions) -> tuple[int, Tree]:
+        """Returns the newest checkpoint that a save would accept, unlike earlier releases."""
+        allowed = self.allowed_values
+        self.checkpoints.find_flaw = lambda arrays: allowed.first_violation(examine(arrays).worst)
+        try:
+            return self.checkpoints.restore(abstract, warn)
+        except NoFiniteCheckpoint as error:
+            raise Diverged(
+                f"{error}: choose another directory, {_or_on_purpose(error.flaw)}"
+            ) from None
+
+    def _arrays_to_check(self) -> Arrays:
+        return self._tree.numbers(self.recorded)
 
     def _beside_arrays(self) -> str:
         """Returns the JSON of a checkpoint. All processes call it."""
@@ -398,7 +426,7 @@ class OwnLoop(OpenRun):
             self._save_recorded()
 
     def _save_recorded(self) -> None:
-        """Logs and saves the last recorded step, if the metrics of all steps are finite."""
+        """Logs and saves the last recorded step, if its state and all metrics are finite."""
         self._rare_steps.add(self.step)
         with self._failing_for_good():
             self._read_pending(0)
@@ -469,11 +497,18 @@ class OwnLoop(OpenRun):
             "learning rate or look at that batch, then start the script again"
         )
 
+    def _fix_for(self, flaw: NotFinite) -> str:
+        return f"lower the learning rate and start the script again, {_or_on_purpose(flaw)}"
+
     def resume_command(self) -> str:
         return "open_run" if is_interactive() else shlex.join(["python", *sys.argv])
 
     def resume_call(self) -> str:
         return f"research.open_run({self.folder.place!r}, ...)"
+
+
+def _or_on_purpose(flaw: NotFinite) -> str:
+    return f"or, if that value is intended, let `restore_or` create this array with {flaw.value}"
 
 
 def _may_have_changed(leaf: Tree) -> bool:

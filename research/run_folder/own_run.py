@@ -75,7 +75,8 @@ def open_run(
 
     Raises:
         UserError: the folder is in use, or holds another state or a run of `train`.
-        RunError: a checkpoint cannot be written, or the metric `loss` is not finite.
+        RunError: a checkpoint cannot be written, or the replicas of an array differ.
+        Diverged: the metric `loss` is not finite, or an array of the state that began finite.
         Preempted: a signal has stopped the run, and its state is saved. In a script, this is also
             a SystemExit, with the status of the `research` command.
 

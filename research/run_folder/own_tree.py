@@ -223,6 +223,11 @@ class OwnTree:
             )
         return arrays
 
+    def numbers(self, recorded: Recorded) -> dict[str, Array]:
+        """Returns the stored leaves as they are. `arrays` lacks the scalars that the notes have."""
+        leaves = recorded.by_name()
+        return {name: _numbers(leaves[name]) for name in self._stored}
+
     def notes(self, recorded: Recorded) -> Notes:
         """Returns what a checkpoint needs besides the `arrays`."""
         values = self._changed_values(recorded)

@@ -1,8 +1,8 @@
 """Reads, checks and logs the metrics of steps, no matter who takes these steps.
 
 The device always has work: the metrics of a step are read while later steps run. Before a save, the
-metrics of all steps so far are read. So no checkpoint follows a step whose loss or norms were not
-finite.
+metrics of all steps so far are read. So a loss that is not finite is reported with its own step,
+before the save finds the broken state.
 """
 
 import math
@@ -33,8 +33,8 @@ IN_FLIGHT = 2
 host, but delay the reaction to an error."""
 
 FINITE_METRICS = ("loss", "gradient_norm", "parameter_norm")
-"""Metrics that must be finite before a state is saved. The error names the first one that is not:
-a loss that is not finite also makes the norms infinite."""
+"""Metrics that end a run at once if they are not finite. The error names the first such one: a loss
+that is not finite also makes the norms infinite."""
 
 State = Tree
 P = ParamSpec("P")

@@ -149,6 +149,36 @@ def test_a_run_that_met_a_bad_batch_resumes_and_skips_it(experiment):
     np.testing.assert_allclose(module(X), expected(X), atol=1e-4)
 
 
+class Scaled(nnx.Module):
+    """Has a mask of -inf, and a statistic that is NaN from step 3 on. No metric shows it."""
+
+    def __init__(self, rngs):
+        self.linear = nnx.Linear(4, 2, rngs=rngs)
+        self.mask = nnx.BatchStat(jax.numpy.array([0.0, -np.inf]))
+        self.scale = nnx.BatchStat(jax.numpy.array(2.0))
+
+    def __call__(self, x):
+        self.scale[...] = jax.numpy.sqrt(self.scale[...] - 1)  # 1, 0, NaN
+        return self.linear(x)
+
+
+@dataclass(frozen=True)
+class OwnScaled:
+    def build(self, specification, rngs):
+        return Scaled(rngs)
+
+
+def test_a_run_neither_saves_nor_restores_a_buffer_with_nan(experiment, monkeypatch, capsys):
+    experiment = with_run(steps=3, checkpoint_every=2)(replace(experiment, model=OwnScaled()))
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(loop.Loop, "check_state", lambda run: None)
+        run = train(experiment)
+    sentence = r"buffers.scale\S* has NaN at step 3, and the last good checkpoint is 2"
+    with pytest.raises(Diverged, match=sentence):
+        resume(run, with_run(steps=3))
+    assert "checkpoint 3 is not used, because buffers.scale" in capsys.readouterr().err
+
+
 def test_only_bad_batches_end_the_run(experiment, monkeypatch):
     monkeypatch.setattr(loop, "MAX_IN_A_ROW", 3)
     experiment, _ = poisoned(with_optimizer(experiment, skip_non_finite=True), slice(None))

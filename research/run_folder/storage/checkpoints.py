@@ -33,7 +33,7 @@ import orbax.checkpoint as ocp
 from research.base import Tree
 from research.base.configuration import nearest
 from research.base.durable_files import sync
-from research.errors import RunError, UserError, in_one_line
+from research.errors import Diverged, RunError, UserError, in_one_line
 from research.hosts.group import failures, processes
 from research.hosts.group.log import warn
 from research.hosts.group.processes import broadcast_from_process_0, is_first
@@ -53,6 +53,7 @@ from research.run_folder.storage.metrics import Record
 from research.run_folder.storage.orbax_folders import for_orbax, lacks_index, readable
 from research.run_folder.storage.remote_runs import address_in, steps_at_address, steps_to_try
 from research.run_folder.storage.shards import ShardManager, fetch_shards, tree_handler
+from research.run_folder.storage.state_checks import NotFinite
 from research.run_folder.storage.translation import (
     Abstract,
     Descriptions,
@@ -110,12 +111,21 @@ class OtherState(UserError):
         return self.cause.replace("this config", "this state")
 
 
+class NoFiniteCheckpoint(Diverged):
+    """A run whose checkpoints all have NaN or an infinity. Its message lacks the fix."""
+
+    def __init__(self, folder: Path, step: int, flaw: NotFinite):
+        super().__init__(f"no checkpoint in {folder} is finite ({flaw} at step {step})")
+        self.flaw = flaw
+
+
 class Skip(Enum):
     """The reason why a restore has left a checkpoint out. Only a damaged checkpoint is deleted."""
 
     DAMAGED = "damaged"
     UNREADABLE = "unreadable"
     ABANDONED = "abandoned"
+    DIVERGED = "diverged"
 
 
 FILES_ARE_WRITTEN = "async_write_complete"
@@ -182,6 +192,8 @@ class Checkpoints:
         self._position = ""  # of the last save
         self.check_dtypes: Callable[[int, Mapping[str, jnp.dtype]], None] | None = None
         """Gets a step and the dtypes of its arrays, before a restore casts them."""
+        self.find_flaw: Callable[[Tree], NotFinite | None] | None = None
+        """Gets a state that was read. A restore skips a checkpoint in which it finds an array."""
         self.orders: Mapping[str, LayerOrder] = {}
         """The `orders` of the learner whose states are saved."""
         self.segments: Sequence[Segment] | None = None
@@ -252,8 +264,8 @@ class Checkpoints:
         self._retention.linked = json.loads(broadcast_from_process_0("links", json.dumps(linked)))
 
     def latest(self) -> int | None:
-        """Returns the step of the newest complete checkpoint."""
-        return self._manager.latest_step()
+        """Returns the step of the newest complete checkpoint that no restore has skipped."""
+        return max({*self._manager.all_steps()} - self._skipped.keys(), default=None)
 
     def oldest(self) -> int | None:
         """Returns the step of the oldest checkpoint."""
@@ -352,10 +364,11 @@ class Checkpoints:
         """Returns step and state of the newest readable checkpoint, with the shapes and shardings
         of `abstract`.
 
-        Skips checkpoints that are damaged or of another line, and gives `report` one line about
-        each. A run with an address also tries the checkpoints there. With `only`, no other step is
-        tried. With the `model`, layers may be stacked otherwise. Arrays that are not `needed` may
-        be None. If `abstract` `is_part` of the state, the checkpoint may have further arrays.
+        Skips checkpoints that are damaged, of another line or not finite, and gives `report` one
+        line about each. A run with an address also tries the checkpoints there. With `only`, no
+        other step is tried. With the `model`, layers may be stacked otherwise. Arrays that are not
+        `needed` may be None. If `abstract` `is_part` of the state, the checkpoint may have further
+        arrays.
 
         Raises UserError if there is no checkpoint, or if it belongs to another run or model. Raises
         RunError for any other failure, because that checkpoint may be intact.
@@ -367,6 +380,7 @@ class Checkpoints:
                 "`research train`"
             )
         self._skipped.clear()
+        flaws: dict[int, NotFinite] = {}  # by step
         typed = abstract
         abstract = jax.tree.map(as_numbers, abstract)
         for step in steps_to_try(self.folder.parent, steps) if only is None else [only]:
@@ -393,7 +407,15 @@ class Checkpoints:
                 report(f"{damage}; using the previous one")
                 self._skipped[step] = Skip.DAMAGED if is_damaged else Skip.UNREADABLE
                 continue
+            if self.find_flaw and (flaw := self.find_flaw(state)):
+                del state  # the next one needs its memory
+                report(f"checkpoint {step} is not used, because {flaw}; using the previous one")
+                self._skipped[step] = Skip.DIVERGED
+                flaws[step] = flaw
+                continue
             return step, jax.tree.map(as_key, typed, state)
+        if flaws:
+            raise NoFiniteCheckpoint(self.folder, max(flaws), flaws[max(flaws)])
         raise UserError(
             f"none of the checkpoints {', '.join(map(str, steps))} in {self.folder} can be read: "
             "restore the folder from a copy, or start again with `research train`"

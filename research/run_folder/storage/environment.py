@@ -59,10 +59,12 @@ def hardware() -> str:
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     devices = jax.devices()
     plural = "s" if len(devices) > 1 else ""
-    return f"{_processor()}, {cores} cores; {len(devices)} {devices[0].device_kind} device{plural}"
+    return f"{processor()}, {cores} cores; {len(devices)} {devices[0].device_kind} device{plural}"
 
 
-def _processor() -> str:
+@cache
+def processor() -> str:
+    """Returns the model of this host's CPU."""
     with contextlib.suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith("model name"):

@@ -643,12 +643,15 @@ def state_of(folder: RunFolder, step: int, steps: int) -> str:
 
 def state_at_end(folder: RunFolder, step: int, steps: int) -> str:
     """Returns the state of a run that no process trains any more."""
+    diverged_at = read_json(folder.path / "not_finite.json").get("step", 0)
+    if diverged_at == step > 0 and Outcome.read(folder.path).state == "diverged":
+        return "diverged"  # a step is logged before its state is checked
     has_epochs = not steps and "epochs" in folder.read("config", missing_ok=True).get("run", {})
     if step >= steps and not has_epochs:
         return "finished"
     outcome = Outcome.read(folder.path)
     if outcome == Outcome("finished", step, steps) or (has_epochs and outcome.state == "finished"):
         return "finished"
-    if read_json(folder.path / "not_finite.json").get("step", 0) > step:
+    if diverged_at > step:
         return "diverged"
     return "failed" if outcome.error and outcome.step >= step else "stopped"

@@ -105,9 +105,6 @@ class ShardManager:
     def all_steps(self) -> list[int]:
         return sorted(self._steps)
 
-    def latest_step(self) -> int | None:
-        return max(self._steps, default=None)
-
     def delete(self, step: int) -> None:
         self._steps.discard(step)
         if self._is_chosen:

@@ -65,6 +65,8 @@ class Snapshots:
         self._has_warned = False
         self.position: Callable[[], str] | None = None
         """Returns the position in a stream of examples. All processes call it."""
+        self.check_state: Callable[[], None] = lambda: None
+        """Raises an error if the state must not be saved. Its time counts as the snapshot's."""
         self.order: LayerOrder = ()
         """The order of the layers in the saved stacks."""
         self.segments: Sequence[Segment] = ()
@@ -107,6 +109,7 @@ class Snapshots:
             self._thread.join()
 
     def _planned(self, state: Tree) -> "_Plan":
+        self.check_state()
         self._position = self.position() if self.position else ""
         if self._plan is None or self._plan.shardings != _shardings(state):
             report_slow_work(1)

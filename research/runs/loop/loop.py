@@ -33,6 +33,7 @@ from research.run_folder.recorder import Agenda, Hooks, MetricsLogger, Recorder,
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.metrics import Record, kept, remove_records_after
+from research.run_folder.storage.state_checks import NotFinite
 from research.runs.loop.pace import Pace
 from research.runs.loop.probe import LayerLog, Probe, Sample
 
@@ -137,6 +138,7 @@ class Loop(Steps, OpenRun):
     ) -> None:
         """Takes all steps until `end`, or until a request to stop."""
         self.step_function = step_function
+        self.accept_first_state()
         self.begin(logger, unlogged)
         deque(self.steps(feed, logger), maxlen=0)
 
@@ -227,6 +229,12 @@ class Loop(Steps, OpenRun):
             f"{metric.replace('_', ' ')} is {values[metric]} at step {step}, on the batch of "
             f"examples {examples} (all in {report}); {finding}{self._what_is_kept()}: lower "
             "the learning rate or look at the examples, then continue with "
+            f"`research resume {self.folder.place}`"
+        )
+
+    def _fix_for(self, flaw: NotFinite) -> str:
+        return (
+            "lower the learning rate or look at what updates this array, then continue with "
             f"`research resume {self.folder.place}`"
         )
 

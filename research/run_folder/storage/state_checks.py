@@ -1,0 +1,278 @@
+"""Checks a state before it is saved: its numbers must be finite, and its replicas equal.
+
+Each device reduces its shards to a `Summary`, without a collective. The processes exchange only
+these summaries, so all reach the same verdict. NumPy reads the shards of CPU devices in place,
+which spares a run the compilation.
+
+An array may keep the kind of value with which it began. So a best score that starts as -inf may be
+infinite but not NaN, and a history that starts as NaN may hold anything.
+"""
+
+import json
+import zlib
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from enum import IntEnum
+from functools import partial
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.typing import ArrayLike
+
+from research.hosts.group.processes import gather_from_processes, index
+from research.run_folder.storage.environment import processor
+from research.run_folder.storage.translation import is_key
+
+Arrays = Mapping[str, ArrayLike]
+"""The leaves of a state by their names."""
+
+
+class Worst(IntEnum):
+    """The worst kind of value in an array."""
+
+    FINITE = 0
+    INFINITY = 1
+    NAN = 2
+
+
+class NotFinite(NamedTuple):
+    """An array with a worse value than it may hold."""
+
+    name: str
+    worst: Worst
+
+    @property
+    def value(self) -> str:
+        """The value in words."""
+        return "NaN" if self.worst is Worst.NAN else "an infinity"
+
+    def __str__(self) -> str:
+        return f"{self.name} has {self.value}"
+
+
+class Summary(NamedTuple):
+    """What a device knows about its shard of an array."""
+
+    worst: int
+    checksum: int
+    """It is compared only between replicas, and may be 0 for a shard that has none."""
+
+
+class Replica(NamedTuple):
+    """One copy of a shard."""
+
+    name: str
+    shard: str
+    """Its slices of the array. The replicas of a shard have the same text."""
+    process: int
+    device: int
+    checksum: int
+
+    @property
+    def place(self) -> str:
+        """Where it is, in words."""
+        return f"process {self.process} (device {self.device})"
+
+
+class Findings(NamedTuple):
+    """What all processes together have found in a state."""
+
+    worst: dict[str, Worst]
+    """The arrays that are not finite, in the order of the state."""
+    difference: str | None
+    """A phrase about the first array whose replicas differ."""
+    has_mixed_cpus: bool
+    """Whether the devices are CPUs of several models, which round differently."""
+
+
+class AllowedValues:
+    """The worst value that each array of a state may hold. Most have to be finite."""
+
+    def __init__(self) -> None:
+        self._worst: dict[str, Worst] = {}
+
+    def add(self, worst: Mapping[str, Worst]) -> None:
+        """Allows these values too."""
+        for name, value in worst.items():
+            self._worst[name] = max(value, self._worst.get(name, Worst.FINITE))
+
+    def first_violation(self, worst: Mapping[str, Worst]) -> NotFinite | None:
+        """Returns the first array with a value that is not allowed."""
+        for name, value in worst.items():
+            if value > self._worst.get(name, Worst.FINITE):
+                return NotFinite(name, value)
+        return None
+
+
+def examine(arrays: Arrays) -> Findings:
+    """Reads all `arrays` where they are. All processes call it."""
+    on_devices: dict[str, jax.Array] = {}
+    worst: dict[str, int] = {}
+    for name, leaf in arrays.items():
+        if isinstance(leaf, jax.Array):
+            on_devices[name] = jax.random.key_data(leaf) if is_key(leaf) else leaf
+        else:
+            worst[name] = _worst_on_host(np.asarray(leaf))
+    replicas: list[Replica] = []
+    for name, summaries in _summaries(on_devices).items():
+        worst[name] = max((summary.worst for summary in summaries), default=0)
+        replicas += _local_replicas(name, on_devices[name], summaries)
+    report = {
+        "worst": {name: value for name, value in worst.items() if value},
+        "replicas": replicas,
+        "cpu": processor() if jax.default_backend() == "cpu" else "",
+    }
+    reports = [json.loads(text) for text in gather_from_processes("state", json.dumps(report))]
+    combined = {name: max(each["worst"].get(name, 0) for each in reports) for name in arrays}
+    all_replicas = [Replica(*fields) for each in reports for fields in each["replicas"]]
+    return Findings(
+        worst={name: Worst(value) for name, value in combined.items() if value},
+        difference=_first_difference(all_replicas),
+        has_mixed_cpus=len({each["cpu"] for each in reports}) > 1,
+    )
+
+
+# Replicas -----------------------------------------------------------------------------------------
+
+
+def _has_replicas(array: jax.Array) -> bool:
+    sharding = array.sharding
+    shard_size = np.prod(sharding.shard_shape(array.shape))
+    return bool(shard_size * sharding.num_devices > array.size)
+
+
+def _local_replicas(name: str, array: jax.Array, summaries: Sequence[Summary]) -> list[Replica]:
+    """Returns the replicas of this process. Equal ones count once, to keep its report short."""
+    if not _has_replicas(array):
+        return []
+    # A local array is no replica of the array that another process has under the same name.
+    owner = f" of process {index()}" if array.is_fully_addressable else ""
+    distinct: dict[tuple[str, int], Replica] = {}
+    for shard, summary in zip(array.addressable_shards, summaries, strict=True):
+        slices = f"{shard.index}{owner}"
+        replica = Replica(name, slices, index(), shard.device.id, summary.checksum)
+        distinct.setdefault((slices, summary.checksum), replica)
+    return list(distinct.values())
+
+
+def _first_difference(replicas: Sequence[Replica]) -> str | None:
+    """Returns a phrase about the first replica that differs from most others of its shard."""
+    by_shard: dict[tuple[str, str], list[Replica]] = defaultdict(list)
+    for replica in replicas:
+        by_shard[replica.name, replica.shard].append(replica)
+    for copies in by_shard.values():
+        counts = Counter(copy.checksum for copy in copies)
+        if len(counts) > 1:
+            usual = max(copies, key=lambda copy: counts[copy.checksum])
+            other = next(copy for copy in copies if copy.checksum != usual.checksum)
+            return f"{other.name} has other values in {other.place} than in {usual.place}"
+    return None
+
+
+# Summaries of shards ------------------------------------------------------------------------------
+
+
+def _summaries(arrays: Mapping[str, jax.Array]) -> dict[str, list[Summary]]:
+    """Returns the summary of each of the `addressable_shards` of each array."""
+    summaries = {}
+    by_mesh: dict[Mesh, list[str]] = defaultdict(list)
+    for name, array in arrays.items():
+        if (mesh := _mesh_that_reads(array)) is None:
+            summaries[name] = list(_summaries_on_host(array))
+        else:
+            by_mesh[mesh].append(name)
+    for mesh, names in by_mesh.items():
+        group = [arrays[name] for name in names]
+        summaries.update(zip(names, _summaries_on_mesh(mesh, group), strict=True))
+    return {name: summaries[name] for name in arrays}
+
+
+def _is_in_host_memory(array: jax.Array) -> bool:
+    device = next(iter(array.sharding.device_set))
+    return device.platform == "cpu" or array.sharding.memory_kind != "device"
+
+
+def _mesh_that_reads(array: jax.Array) -> Mesh | None:
+    """Returns the mesh whose devices summarize an array, or None if the host does."""
+    sharding = array.sharding
+    if _is_in_host_memory(array) or not array.size:
+        return None
+    if isinstance(sharding, NamedSharding) and isinstance(sharding.mesh, Mesh):
+        return sharding.mesh
+    return Mesh(list(sharding.device_set), "device") if sharding.num_devices == 1 else None
+
+
+def _summaries_on_host(array: jax.Array) -> Iterator[Summary]:
+    has_replicas = _has_replicas(array)
+    first_copies: dict[str, tuple[np.ndarray, Summary]] = {}
+    for shard in array.addressable_shards:
+        values = np.ravel(shard.data)
+        first = first_copies.get(str(shard.index))
+        # A comparison is several times faster than a checksum.
+        if first is not None and np.array_equal(_bits(values), first[0]):
+            yield first[1]
+            continue
+        checksum = zlib.crc32(_bits(values).data) if has_replicas else 0
+        summary = Summary(_worst_on_host(values), checksum)
+        first_copies.setdefault(str(shard.index), (_bits(values), summary))
+        yield summary
+
+
+def _bits(values: np.ndarray) -> np.ndarray:
+    return values.view(f"uint{8 * min(values.itemsize, 8)}")
+
+
+def _worst_on_host(values: np.ndarray) -> Worst:
+    if not jnp.issubdtype(values.dtype, jnp.inexact) or np.isfinite(values).all():
+        return Worst.FINITE
+    return Worst.NAN if np.isnan(values).any() else Worst.INFINITY
+
+
+def _summaries_on_mesh(mesh: Mesh, arrays: list[jax.Array]) -> Iterator[list[Summary]]:
+    specs = tuple(getattr(array.sharding, "spec", PartitionSpec()) for array in arrays)
+    with jax.set_mesh(mesh):
+        table = _summarize_shards(mesh, specs, *arrays)
+    rows = {shard.device: np.asarray(shard.data)[0].tolist() for shard in table.addressable_shards}
+    for number, array in enumerate(arrays):
+        yield [Summary(*rows[shard.device][number]) for shard in array.addressable_shards]
+
+
+@partial(jax.jit, static_argnums=(0, 1))
+def _summarize_shards(
+    mesh: Mesh, specs: tuple[PartitionSpec, ...], *arrays: jax.Array
+) -> jax.Array:
+    """Returns the fields of all summaries, [devices, arrays, 2]."""
+
+    def on_device(*shards: jax.Array) -> jax.Array:
+        return jnp.stack([_summarize(shard) for shard in shards])[None]
+
+    by_device = PartitionSpec(mesh.axis_names)
+    return jax.shard_map(
+        on_device, mesh=mesh, in_specs=specs, out_specs=by_device, check_vma=False
+    )(*arrays)
+
+
+@jax.jit
+def _summarize(shard: jax.Array) -> jax.Array:
+    """Returns the fields of a `Summary`, [2]."""
+    if jnp.iscomplexobj(shard):
+        shard = jnp.stack([shard.real, shard.imag])
+    if shard.dtype.itemsize < 4:
+        shard = shard.astype(jnp.float32)  # holds each narrower number exactly
+    # NaN counts in both terms.
+    worst = (~jnp.isfinite(shard)).any().astype(jnp.uint32)
+    worst += jnp.isnan(shard).any().astype(jnp.uint32)
+    # Each word is mixed with its position, so that the sum also tells a permutation.
+    words = jax.lax.bitcast_convert_type(shard, jnp.uint32)
+    for axis in range(words.ndim):
+        words = _mixed(words) + jax.lax.broadcasted_iota(jnp.uint32, words.shape, axis)
+    return jnp.stack([worst, _mixed(words).sum(dtype=jnp.uint32)])
+
+
+def _mixed(words: jax.Array) -> jax.Array:
+    """Spreads the bits of each word. It is a bijection, so a changed word changes a sum."""
+    words = (words ^ (words >> 16)) * np.uint32(0x9E3779B1)  # odd, and near 2³² / golden ratio
+    return words ^ (words >> 15)
