@@ -31,6 +31,7 @@ from research.base import Tree
 from research.base.formats import Json
 from research.errors import UserError
 from research.hosts.group.processes import count, index
+from research.run_folder.own_arguments import Repetition
 from research.run_folder.own_loaders import (
     PersistentLoaders,
     has_persistent_workers,
@@ -313,6 +314,15 @@ class EpochLoop(OwnLoop):
         self._resumed = {name: parts[name] for name in ("data", "objects") if name in parts}
         self._resumed["generators"] = parts["generators"]
         self._is_loader_resumed = True
+
+    def _may_begin_again(self) -> bool:
+        return self._cursor.batches == 0 or super()._may_begin_again()
+
+    def _is_forgotten(self, repetition: Repetition) -> bool:
+        # Before the second epoch, nothing has shown whether the loader shuffles.
+        begins_second_epoch = self._cursor.epoch == 1 and self._cursor.batches == 0
+        may_be_unshuffled = begins_second_epoch and not repetition.argument.is_key
+        return super()._is_forgotten(repetition) and not may_be_unshuffled
 
     def _return_to(self, python_side: Json) -> None:
         """Restores what has changed. A loader that is being read must not be set needlessly."""

@@ -26,13 +26,15 @@ from jax.typing import ArrayLike
 from research.base import Tree
 from research.base.formats import Json
 from research.base.run_config import RunConfig
+from research.base.step_calls import StepCall, listening_to_steps
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.log import log, warn
-from research.hosts.group.processes import count, is_first, on_process_0
+from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
 from research.run_folder.hooks import attach_folder_features
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
+from research.run_folder.own_arguments import FirstArguments, Repetition, may_begin_again
 from research.run_folder.own_metrics import MetricNames, criterion_of
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
@@ -184,6 +186,7 @@ class OwnLoop(OpenRun):
         self._tree = tree
         self._position = position
         self._objects = objects
+        self._first_arguments = FirstArguments()
         self.criterion = criterion_of(self.config)
         self.checkpoints.position = self._beside_arrays
         self.checkpoints.check_dtypes = tree.check_dtypes
@@ -224,7 +227,12 @@ class OwnLoop(OpenRun):
     def _beside_arrays(self) -> str:
         """Returns the JSON of a checkpoint. All processes call it."""
         notes = self._tree.notes(self.recorded)
-        return json.dumps({"state": notes.to_json()} | self._saved_parts())
+        content = {"state": notes.to_json()} | self._saved_parts()
+        # Only process 0 has read them, but all hosts must write the same file.
+        text = broadcast_from_process_0("arguments", json.dumps(self._first_arguments.to_json()))
+        if first_arguments := json.loads(text):
+            content["first_arguments"] = first_arguments
+        return json.dumps(content)
 
     def _saved_parts(self) -> Json:
         """Returns what a checkpoint has of the loop besides its state. All processes call it."""
@@ -240,6 +248,7 @@ class OwnLoop(OpenRun):
         beside = beside_arrays(self.saved_position())
         notes = Notes.from_json(beside["state"]) if "state" in beside else None
         self.state = self._tree.restored(state, notes)
+        self._first_arguments = FirstArguments(beside.get("first_arguments"))
         self._restore_parts(beside)
 
     def _restore_parts(self, parts: Json) -> None:
@@ -260,10 +269,13 @@ class OwnLoop(OpenRun):
         self._lengths: dict[str, int] | None = {}  # of the registered objects, until a warning
         self._open_metrics: dict[str, ArrayLike] | None = None  # of a step that is not finished
         self._wants_save = False
+        self._has_warned_of_repetition = False
         self._is_candidate = False  # whether the current step has the metric of `keep_best`
         self._thread = threading.current_thread()
         self.open_loops.append(self)
         self.resources.callback(self.open_loops.remove, self)
+        if is_first():
+            self.resources.enter_context(listening_to_steps(self._follow_call))
         if self.criterion:
             self._best = BestCheckpoint(self.criterion, self.checkpoints, self.records)
 
@@ -288,6 +300,45 @@ class OwnLoop(OpenRun):
                 f"`{name}` has changed after `record`, so a resume may lack that: record last"
             )
             self._lengths = None
+
+    def _follow_call(self, call: StepCall) -> None:
+        """Compares the arguments of a compiled step with those of step 1, in a few steps."""
+        if not self.has_begun or self.is_over or threading.current_thread() is not self._thread:
+            return
+        first = self._first_arguments
+        if self.step == 0:
+            first.note(call, state=self.recorded.leaves)
+        elif first and (self.step == self._start or self._may_begin_again()):
+            for repetition in first.repeated(call, self.step + 1):
+                if self.step == self._start and self._is_forgotten(repetition):
+                    self._warn_of_repetition(repetition)
+                else:
+                    first.forget(repetition.name)
+
+    def _may_begin_again(self) -> bool:
+        """Returns whether data that repeat may have their first batch in the next step."""
+        return may_begin_again(self.config, self.step)
+
+    def _is_forgotten(self, repetition: Repetition) -> bool:
+        """Returns whether a repetition just after a resume means that no checkpoint has a part."""
+        is_from_data = self._position is not None and not repetition.argument.is_key
+        return repetition.argument.has_changed and not is_from_data
+
+    def _warn_of_repetition(self, repetition: Repetition) -> None:
+        if self._has_warned_of_repetition:
+            return
+        self._has_warned_of_repetition = True
+        if repetition.argument.is_key:
+            fix = "put the key into the state, or use `jax.random.fold_in(key, run.step)`"
+        else:
+            fix = (
+                f"unless your batches repeat after {self.step} steps, give their generator to "
+                "`open_run` as `data`, or skip `run.step` of them"
+            )
+        self.warn(
+            f"step {self.step + 1} gets the same {repetition.name} as step 1, so this resume "
+            f"repeats the beginning of the run: {fix}"
+        )
 
     def check_recorded(self) -> None:
         """Raises UserError if the loop asks for a step without having recorded the one before."""

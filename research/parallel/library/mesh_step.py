@@ -18,6 +18,7 @@ from jax.tree_util import PyTreeDef
 from research.base import Tree
 from research.base.scoped import Scoped
 from research.base.spelling import spelled_as_arguments
+from research.base.step_calls import announce_step
 from research.errors import RunError
 from research.hosts.group.log import warn, warn_once
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_inner
@@ -178,6 +179,7 @@ class MeshStep:
         # A loop that only prints the results, and passes them back, works under any mesh.
         if clash := clash_with_context(plan.mesh):
             warn_once(clash)
+        announce_step(self._function, arguments, named)
         if is_inner(flat.leaves):
             call = onto_devices(flat.call(), plan.mesh)
         else:
