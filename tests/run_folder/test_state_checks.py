@@ -1,6 +1,9 @@
 """No checkpoint or snapshot has a state that is not finite, or whose replicas differ."""
 
 import json
+import os
+import subprocess
+import sys
 from functools import partial
 
 import jax
@@ -9,6 +12,7 @@ import numpy as np
 import pytest
 
 import research
+from research.base.paths import PACKAGE
 from research.errors import Diverged, RunError
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.storage import state_checks
@@ -185,3 +189,48 @@ def test_a_bit_two_signs_and_a_permutation_are_differences(dtype, each_reader):
     assert examine({"x": on_mesh(values)}).difference is None
     for other in (flipped(values), -values, values[:, ::-1], values[[0, 1, 3, 2]]):
         assert "(device 3)" in examine({"x": on_mesh(values, on_device_3=other)}).difference
+
+
+SCRIPT = """
+import jax, numpy as np, research
+
+rank = jax.process_index()
+mesh = jax.sharding.Mesh(jax.devices(), "data")
+
+def from_local(spec, value):
+    sharding = jax.NamedSharding(mesh, spec)
+    shards = [jax.device_put(np.float32([value]), device) for device in jax.local_devices()]
+    size = mesh.size if spec else 1
+    return jax.make_array_from_single_device_arrays((size,), sharding, shards)
+
+for name, spec, first, last in [
+    ("seeds", jax.P(), rank, 0),
+    ("bit", jax.P(), 0, rank),
+    ("shard", jax.P("data"), rank, [0, np.nan][rank]),
+]:
+    try:
+        with research.open_run(name, 1, tensorboard=False) as run:
+            run.restore_or(lambda: from_local(spec, first))
+            for _ in run:
+                run.record(from_local(spec, last))
+    except research.errors.RunError as error:
+        with open(f"errors of {rank}", "a") as file:
+            print(error, file=file)
+"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.distributed
+def test_all_processes_stop_for_what_one_of_them_holds(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    launch = "-m", "research", "launch", "--processes", "2", "--", "python", "train.py"
+    environment = os.environ | {"PYTHONPATH": str(PACKAGE.parent)}
+    subprocess.run(
+        [sys.executable, *launch], cwd=tmp_path, env=environment, check=True, timeout=120
+    )
+    errors = (tmp_path / "errors of 0").read_text()
+    assert errors == (tmp_path / "errors of 1").read_text()
+    seeds, bit, shard = errors.splitlines()
+    assert seeds.startswith("state has other values in process 1") and "before step 1" in seeds
+    assert bit.startswith("state has other values in process 1") and "at step 1" in bit
+    assert shard.startswith("state has NaN at step 1")
