@@ -142,7 +142,8 @@ def _is_readable(leaf: Tree) -> bool:
 
 def _has_keys(array: Array) -> bool:
     """Returns whether an array has typed keys, or is a result of `jax.random.PRNGKey`."""
-    return is_key(array) or (array.dtype == np.uint32 and array.shape == (2,))
+    is_typed = isinstance(array, jax.Array) and is_key(array)
+    return is_typed or (array.dtype == np.uint32 and array.shape == (2,))
 
 
 def _local_bytes(array: Array) -> int:

@@ -191,8 +191,8 @@ def _summaries(arrays: Mapping[str, jax.Array]) -> dict[str, list[Summary]]:
 
 
 def _is_in_host_memory(array: jax.Array) -> bool:
-    device = next(iter(array.sharding.device_set))
-    return device.platform == "cpu" or array.sharding.memory_kind != "device"
+    platform = next(iter(array.sharding.device_set)).platform  # type: ignore[attr-defined]
+    return platform == "cpu" or array.sharding.memory_kind != "device"
 
 
 def _mesh_that_reads(array: jax.Array) -> Mesh | None:
