@@ -91,7 +91,7 @@ def _convolve(equation: JaxprEqn, devices: int, x: jax.Array, kernel: jax.Array)
         x = _whole_along(x, group_axis)
         kernel = _whole_along(kernel, layout.rhs_spec[0])
         whole_axes.append(feature_axis)
-    if has_batch_groups and not is_depthwise:
+    if has_batch_groups:  # XLA may even split an axis of size 1, for a slice of a sharded kernel
         whole_axes.append(batch_axis)
     if has_batch_groups and jax.__version_info__ < (0, 12):
         x = _over_all_or_none(x, feature_axis, devices)

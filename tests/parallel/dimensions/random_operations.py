@@ -10,10 +10,12 @@ is wrong. XLA may end the process, so children do the work.
 import argparse
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from random import Random
 from typing import NamedTuple
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -27,6 +29,7 @@ from research.hosts.group.log import silenced
 from research.parallel.dimensions.known_splits import crossings_in
 from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.tokens import Tokens
+from research.parallel.gradients import step
 from research.parallel.jaxprs.rewriting import call_rewritten
 from research.parallel.rewrites.grouped_convolutions import aligned_groups
 
@@ -291,6 +294,13 @@ def differences(case: Case) -> list[str]:
     return _differing(found, expected)
 
 
+@contextmanager
+def forms_of_xla() -> Iterator[None]:
+    """Gives convolutions and pooling XLA's own forms, as on accelerators. Ours hide its faults."""
+    with mock.patch.object(step, "fast_convolutions", lambda *_: None):
+        yield
+
+
 def differences_in_shard(case: Case) -> list[str]:
     """Is `differences` for a loss on `context`, in which a matmul comes before the operation."""
     x, kernel = case.arguments
@@ -301,8 +311,8 @@ def differences_in_shard(case: Case) -> list[str]:
         matrix, kernel = weights
         return jnp.sin(case.operation((batch @ matrix).reshape(x.shape), kernel).clip(-9, 9)).sum()
 
-    mesh = {"data": 2 if case.parts <= 4 else 1, "context": case.parts}
-    with silenced():
+    mesh = {"fsdp": 2 if case.parts <= 4 else 1, "context": case.parts}
+    with silenced(), forms_of_xla():
         found = research.shard(loss, weights, batch, mesh=mesh).value_and_grad(weights, batch)
     expected = jax.jit(jax.value_and_grad(loss))(weights, batch)
     return _differing(jax.tree.leaves(found), jax.tree.leaves(expected))

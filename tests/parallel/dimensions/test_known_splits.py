@@ -42,6 +42,12 @@ FAULTS = {
 
 
 @pytest.fixture(autouse=True)
+def forms_of_xla():
+    with random_operations.forms_of_xla():
+        yield
+
+
+@pytest.fixture(autouse=True)
 def forget_warnings():
     warn_once.cache_clear()
 

@@ -118,3 +118,18 @@ def test_a_run_that_maps_a_cnn_has_the_update_of_one_device(algorithm, axes):
     alone = trial.steps_alone
     found = first_steps(trial.on(research.MeshConfig(**{"data": 1} | axes)), 1, alone.initial)
     assert_close(found.state, alone.state)
+
+
+def test_a_slice_of_a_sharded_kernel_has_the_gradient_of_one_device():
+    """`fsdp` splits the kernel's inputs, of which the slice leaves one."""
+
+    def loss(kernel, x):
+        layout = "NHWC", "HWIO", "NHWC"
+        y = jax.lax.conv_general_dilated(
+            x, kernel[:3, :, :1], (1, 1), ((2, 2), (1, 1)), (2, 1), None, layout, 2
+        )
+        return jax.numpy.sin(y).sum()
+
+    kernel, x = normal(5, 3, 2, 2), normal(2, 4, 4, 2)
+    sharded = research.shard(loss, kernel, x, mesh={"fsdp": 2})
+    assert_close(sharded.value_and_grad(kernel, x), jax.jit(jax.value_and_grad(loss))(kernel, x))
