@@ -9,12 +9,12 @@ from types import MethodType
 from typing import NamedTuple
 
 import jax
-from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
+from jax.sharding import Mesh, use_abstract_mesh
 from jax.stages import Lowered, Traced
 
 from research.base import Tree
 from research.errors import UserError, located
-from research.hosts.system.jax_internals import is_tracing
+from research.hosts.system.jax_internals import is_tracing, without_devices
 from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.library.comparison import Function
@@ -38,7 +38,7 @@ from research.parallel.steps.modules import (
     split_modules,
 )
 from research.parallel.steps.planner import Planned, Planner
-from research.parallel.weight_rules.own_meshes import with_names
+from research.parallel.weight_rules.own_meshes import NO_MESH, with_names
 
 OPTIONS_OF_JAX = [*inspect.signature(jax.jit).parameters][1:]
 OPTIONS_OF_SHARD = [field.name for field in fields(Options)]
@@ -200,24 +200,17 @@ class Jit:
         Returns:
             The result of `create()`, with the shardings that the step needs.
         """
-
-        def pure() -> Tree:
-            return split_modules(create())
-
-        def shapes_with(axes: list[str]) -> Tree:
-            mesh = with_axes(as_mesh({}, (self._devices or jax.local_devices())[:1]), axes)
-            with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
-                return restore_static(jax.eval_shape(lambda: hide_settings(pure())))
-
         prepare_process()
-        annotated_names: list[str] = []
-        with user_constraints():
-            state = shapes_on_no_mesh(merge_modules(with_names(shapes_with, annotated_names)))
+        one_device = as_mesh({}, (self._devices or jax.local_devices())[:1])
+        creation = _creation_of(create, one_device)
+        state = shapes_on_no_mesh(merge_modules(creation.shapes))
         is_spread = isinstance(state, tuple) and not self._binds(state, *arguments, **named)
         first = state if is_spread else (state,)
         with self._pure_call((*first, *arguments), named) as call:
             shardings = self._planned(call).plan.shardings
-        created = create_on(shardings.mesh, annotated_names, pure, (), hide_settings, shardings.of)
+        created = create_on(
+            shardings.mesh, creation.names, creation.function, (), hide_settings, shardings.of
+        )
         return merge_modules(created)
 
     def _binds(self, /, *arguments: Tree, **named: Tree) -> bool:
@@ -266,6 +259,37 @@ class Jit:
     def _on_devices(self, devices: Sequence[jax.Device], options: Options | None = None) -> "Jit":
         """Returns the same step for other `devices`, which may be absent."""
         return Jit(self._function, self._of_jax, options or self._of_shard, devices)
+
+
+class _Creation(NamedTuple):
+    """A function that returns a state with split modules, and what a trace of it has shown."""
+
+    function: Callable[[], Tree]
+    shapes: Tree
+    names: list[str]
+    """The mesh axes that its annotations need."""
+
+
+def _creation_of(create: Callable[[], Tree], mesh: Mesh) -> _Creation:
+    """Returns `create` in a form that Flax accepts on a `mesh` of ours."""
+
+    def on_our_mesh() -> Tree:
+        return split_modules(create())
+
+    def on_no_mesh() -> Tree:
+        with use_abstract_mesh(NO_MESH), without_devices():
+            return on_our_mesh()
+
+    def traced(function: Callable[[], Tree], names: list[str]) -> _Creation:
+        with use_abstract_mesh(NO_MESH), use_abstract_mesh(with_axes(mesh, names).abstract_mesh):
+            shapes = jax.eval_shape(lambda: hide_settings(function()))
+        return _Creation(function, restore_static(shapes), names)
+
+    with user_constraints():
+        try:
+            return with_names(partial(traced, on_our_mesh), names=[])
+        except AssertionError:  # Flax's, if an annotation holds the script's own mesh
+            return traced(on_no_mesh, names=[])
 
 
 def _check_refs(call: PureCall, mesh: Mesh) -> None:

@@ -195,6 +195,19 @@ def test_a_large_state_is_created_in_shards():
     assert_close(nnx.state(model, nnx.Param), nnx.state(expected, nnx.Param))
 
 
+@pytest.mark.parametrize("has_own_mesh", [False, True])
+def test_a_state_is_created_as_its_annotations_say(has_own_mesh):
+    annotation = None, "model"
+    if has_own_mesh:
+        own = jax.sharding.Mesh(np.array(jax.devices()), ("model",))
+        annotation = jax.NamedSharding(own, jax.P(*annotation))
+    init = nnx.with_partitioning(nnx.initializers.lecun_normal(), annotation)
+    step = research.jit(research.grad(lambda model, x: model(x).sum()), mesh={"tensor": 2})
+    model = step.init(lambda: nnx.Linear(8, 4, kernel_init=init, rngs=nnx.Rngs(0)), X)
+    assert model.kernel[...].sharding.spec == jax.P(None, "tensor")
+    assert_close(model.kernel[...], nnx.Linear(8, 4, rngs=nnx.Rngs(0)).kernel[...])
+
+
 # What a loss closes over --------------------------------------------------------------------------
 
 
