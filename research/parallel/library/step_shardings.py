@@ -113,8 +113,9 @@ class StepShardings:
             return target if is_ours and present != target else None
         if target is not None:
             return target
-        if isinstance(present, NamedSharding) and _is_compatible(present.mesh, self.mesh):
-            return None
+        is_named = isinstance(present, NamedSharding)
+        if self._carried is None and is_named and _is_compatible(present.mesh, self.mesh):
+            return None  # a script of `shard` may have chosen any sharding on a mesh of its own
         has_rows = leaf.ndim > 0 and present.shard_shape(leaf.shape)[0] < leaf.shape[0]
         return self._by_rows(leaf.shape) if has_rows else self.unknown
 

@@ -286,7 +286,7 @@ def _mesh_of(leaf: Tree) -> Mesh | None:
 def _shared_mesh(leaves: Sequence[Tree]) -> Mesh | None:
     """Returns the mesh on which another step, or `research.shard`, has put some of the arrays."""
     for mesh in filter(None, map(_mesh_of, leaves)):
-        if mesh.axis_names == AXES and mesh.shape["replica"] == 1:
+        if {*mesh.axis_names} == {*AXES} and mesh.shape["replica"] == 1:
             return mesh
     return None
 

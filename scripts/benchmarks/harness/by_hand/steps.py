@@ -235,18 +235,20 @@ def by_two_names(workload: Workload) -> Inspection:
     if workload.clips_examples:
         gradient = partial(clipped, gradient)
     optimizer = optimizer_of(workload, by_hand=False)
-    step = research.jit(
-        step_with(gradient, workload, optimizer),
-        donate_argnums=0,
-        mesh=dict(zip(AXES, workload.mesh.values(), strict=True)),
-        zero=workload.zero,
-        shard_over_context=True,
-        microbatches=workload.microbatches,
-        remat=workload.remat,
-    )
-    state = problem.weights, jax.eval_shape(optimizer.init, problem.weights)
-    arguments = state, problem.batch, problem.frozen, jax.eval_shape(jax.random.key, 0)
-    return research.inspect(step, *arguments, topology=topology_of(workload))
+    with compiling_for(topology_of(workload)) as devices:
+        mesh = Mesh(np.reshape(devices, tuple(workload.mesh.values())), AXES)
+        step = research.jit(
+            step_with(gradient, workload, optimizer),
+            donate_argnums=0,
+            mesh=mesh,
+            zero=workload.zero,
+            shard_over_context=True,
+            microbatches=workload.microbatches,
+            remat=workload.remat,
+        )
+        # The batch lies as it does for `shard`. The step places the state.
+        whole = partial(jax.tree.map, lambda _: NamedSharding(mesh, jax.P()))
+        return research.inspect(step, *arguments_of(problem, optimizer, mesh, whole))
 
 
 class Decoder(nnx.Module):
