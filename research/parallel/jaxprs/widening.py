@@ -30,6 +30,7 @@ from jax.extend.core import (
 from research.base import Tree
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.jaxprs.rewriting import Atom, inlined, shape_of
+from research.parallel.jaxprs.side_effects import without_refs
 from research.parallel.jaxprs.tracing import make_jaxpr
 
 _PUBLIC = [*vars(jax.lax).values(), *vars(primitives).values()]
@@ -79,7 +80,7 @@ class Widening:
         """Returns the results of `function` at full precision."""
         trace = make_jaxpr(partial(function, *arguments, **named), return_shape=True)
         program, shapes = trace()
-        results = jaxpr_as_fun(self._program(program))()
+        results = jaxpr_as_fun(self._program(without_refs(program)))()
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     def _program(self, program: Jaxpr | ClosedJaxpr) -> Jaxpr | ClosedJaxpr:

@@ -12,4 +12,5 @@ single_examples.py the loss of one example under a `vmap`
 meshes.py          the user's mesh, and the mesh of a caller
 around_loss.py     what a step does around the loss: its calls, and the state that it copies
 comparison.py      `check`, against plain JAX on one device           differences.py
+zero_gradients.py  what keeps `check` from comparing two zeros
 """

@@ -5,7 +5,7 @@ the programs as they run show only gross faults. The verdict comes from both at 
 """
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial, wraps
 from typing import NamedTuple
@@ -18,6 +18,7 @@ from jax.sharding import Mesh
 from jax.tree_util import KeyPath
 
 from research.base import Tree
+from research.base.plain_text import listed
 from research.errors import UserError, in_one_line
 from research.hosts.group.processes import to_host
 from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, equations_of
@@ -28,6 +29,7 @@ from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings
 from research.parallel.library.step_shardings import StepShardings
 from research.parallel.library.trees import ARRAYS, names_of, restore_static
+from research.parallel.library.zero_gradients import unjudged_weights, with_zeros_filled
 
 Function = Callable[..., Tree]
 Call = tuple[tuple[Tree, ...], dict[str, Tree]]
@@ -75,6 +77,7 @@ class Model(NamedTuple):
 
     mesh: Mesh
     jit: Callable[..., Function]
+    """`jit(function, has_limit, **options)` compiles a function as the step is compiled."""
     hide_static: Callable[[Tree], Tree]
     trees: StepShardings
     tolerance: Tolerance
@@ -87,6 +90,8 @@ class Verdict(NamedTuple):
     """The first array that differs, and by how much."""
     doubt: str | None = None
     """The reason why the comparison cannot decide, and what to try."""
+    unchanged: Sequence[str] = ()
+    """The weights that the step has left as they were, so that their gradients are unknown."""
 
 
 def tolerance_of(jaxpr: Jaxpr, settings: Settings) -> Tolerance:
@@ -107,20 +112,21 @@ def compare_with_one_device(pair: Pair, model: Model) -> Verdict:
     Raises UserError if one device cannot compute them.
     """
     tolerance = model.tolerance
+    pair = pair._replace(call=_with_gradients_everywhere(pair.call, model.trees))
     as_run = _Comparison(pair, model, tolerance.rounding)
     # One rounded sign changes Adam's first update by a whole step, so only a loss can be judged.
     only_scalars = pair.updates_state and tolerance != IN_FLOAT32
     if fault := as_run.difference(tolerance.share, only_scalars):
         return Verdict(fault)
     if tolerance == IN_FLOAT32:
-        return Verdict(doubt=as_run.doubt())
+        return as_run.verdict()
     del as_run  # it holds three copies of the results
 
     widening = Widening()
     wide = _Comparison(pair, model, IN_FLOAT32.rounding, widening)
     difference = wide.difference(IN_FLOAT32.share)
     if difference is None:
-        return Verdict(doubt=wide.doubt())
+        return wide.verdict()
     if widening.kernels:
         cause = f"`{min(widening.kernels)}` always rounds: compare without it, as by kernels=False"
         return Verdict(doubt=f"the {difference}, but {cause}")
@@ -137,9 +143,7 @@ class _Comparison:
     def __init__(self, pair: Pair, model: Model, noise: float, widening: Widening | None = None):
         self._updates_state = pair.updates_state
         self._rounding = noise
-        arguments, named = pair.call
-        on_mesh = pair.on_mesh if widening is None else _widened(pair.on_mesh, model, widening)
-        found = model.jit(on_mesh, **pair.options)(*arguments, **named)
+        found = _on_mesh(pair, model, widening)
         with jax.set_mesh(None):
             self._found = self._in_parts(to_host(model.hide_static(found)))
             call = jax.tree.map(_on_host, tuple(map(model.hide_static, pair.call)))
@@ -151,6 +155,7 @@ class _Comparison:
             starts, noisy_starts = _starts(expected, *changed)
             # The noise itself is still in a new weight, and is no effect of rounding.
             disturbed = jax.tree.map(_without_noise, disturbed, starts, noisy_starts)
+            self._unjudged = unjudged_weights(expected, starts, model.trees.losses)
             self._expected = self._in_parts(expected)
             self._disturbed = self._in_parts(disturbed)
             self._initial = self._in_parts(starts)
@@ -186,7 +191,17 @@ class _Comparison:
                 return not first_differing_array(found, expected, start, share, [disturbed])
         return True
 
-    def doubt(self) -> str | None:
+    def verdict(self) -> Verdict:
+        """Returns the verdict for results that have no difference."""
+        doubt = self._doubt()
+        if doubt is None and (names := self._unjudged.without_gradient):
+            doubt = (
+                f"the gradient of {listed(names, 3)} is zero in both programs: compare with "
+                "arguments for which these weights change the loss"
+            )
+        return Verdict(doubt=doubt, unchanged=self._unjudged.unchanged)
+
+    def _doubt(self) -> str | None:
         """Describes the first array that would also have passed with a wrong factor."""
         parts = [*zip(self._expected, self._initial, self._disturbed, strict=True)]
         sizes: dict[str, int] = {}
@@ -215,6 +230,28 @@ def _leaves_of_single_parts(parts: list[Tree]) -> list[np.ndarray]:
 def _on_host(leaf: Tree) -> Tree:
     """A number stays what it is, since it may be static or have a weak type."""
     return to_host(leaf) if isinstance(leaf, jax.Array) else leaf
+
+
+def _with_gradients_everywhere(call: Call, trees: StepShardings) -> Call:
+    arguments, named = call
+    filled = with_zeros_filled((arguments, [*named.values()]), trees.losses)
+    return filled[0], dict(zip(named, filled[1], strict=True))
+
+
+def _on_mesh(pair: Pair, model: Model, widening: Widening | None) -> Tree:
+    """Returns the results of the sharded function. The caller keeps all its arrays."""
+    arguments, named = pair.call
+    kept = {name: value for name, value in pair.options.items() if not name.startswith("donate_")}
+    if widening is not None:  # it needs more memory than the step, whose budget does not apply
+        widened = _widened(pair.on_mesh, model, widening)
+        return model.jit(widened, has_limit=False, **kept)(*arguments, **named)
+    if len(kept) < len(pair.options):  # the step may fit its budget only because it donates
+        arguments, named = jax.tree.map(_copied, pair.call)
+    return model.jit(pair.on_mesh, has_limit=True, **pair.options)(*arguments, **named)
+
+
+def _copied(leaf: Tree) -> Tree:
+    return jax.device_put(leaf, may_alias=False) if isinstance(leaf, jax.Array) else leaf
 
 
 def _widened(function: Function, model: Model, widening: Widening) -> Function:

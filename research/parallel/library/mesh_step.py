@@ -5,7 +5,7 @@ That program has the guards and the owners of matrices, and is checked for deadl
 """
 
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial, update_wrapper, wraps
 from types import MethodType
 from typing import NamedTuple
@@ -16,6 +16,7 @@ from jax.stages import Lowered, Traced
 from jax.tree_util import PyTreeDef
 
 from research.base import Tree
+from research.base.plain_text import listed
 from research.base.scoped import Scoped
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import announce_step
@@ -201,10 +202,9 @@ class MeshStep:
 
     def check(self, /, *arguments: Tree, **named: Tree) -> bool:
         """Compares all results with those of plain JAX on one device, and donates no argument."""
-        kept = {name: each for name, each in self.options.items() if not name.startswith("donate_")}
-        call = self.flat(arguments, named)
-        pair = Pair(self._function, self._function, (arguments, named), kept, updates_state=True)
-        return agrees(pair, self._plan_for(call), self._hide)
+        call = arguments, named
+        pair = Pair(self._function, self._function, call, self.options, updates_state=True)
+        return agrees(pair, self._plan_for(self.flat(*call)), self._hide)
 
     # The arguments ------------------------------------------------------------------------------
 
@@ -351,8 +351,9 @@ def agrees(pair: Pair, plan: StepPlan, hide: Hide) -> bool:
     Raises RunError with the first array that differs. Warns if it cannot decide.
     """
 
-    def jit(function: Function, **options: Tree) -> Function:
-        return MeshStep(function, options, lambda _: plan, hide)
+    def jit(function: Function, has_limit: bool, **options: Tree) -> Function:
+        used = plan if has_limit else replace(plan, limit=None)
+        return MeshStep(function, options, lambda _: used, hide)
 
     model = Model(plan.mesh, jit, hide, plan.shardings, plan.tolerance)
     verdict = compare_with_one_device(pair, model)
@@ -363,4 +364,9 @@ def agrees(pair: Pair, plan: StepPlan, hide: Hide) -> bool:
         raise RunError(f"on {describe(plan.mesh)}, the {verdict.fault}{mixing}")
     if verdict.doubt:
         warn(f"`check` cannot decide on {describe(plan.mesh)}, because {verdict.doubt}{mixing}")
+    elif verdict.unchanged:
+        warn(
+            f"`check` has not seen the gradient of {listed(verdict.unchanged, 3)}, which the step "
+            "leaves unchanged: unless you have frozen them, check a step with a learning rate"
+        )
     return verdict.doubt is None

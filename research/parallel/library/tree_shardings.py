@@ -2,6 +2,7 @@
 the arguments of a call. An array belongs to the weight whose path ends its own."""
 
 from collections import Counter
+from functools import cached_property
 
 import jax
 import jax.numpy as jnp
@@ -10,8 +11,9 @@ from jax.sharding import Mesh, NamedSharding
 
 from research.base import Tree
 from research.hosts.group.log import warn_once
+from research.parallel.jaxprs.rewriting import connected
 from research.parallel.layer_stacks.paths import Path, ends_of
-from research.parallel.library.frozen_weights import Shape, Weights, known_end
+from research.parallel.library.frozen_weights import Leaf, Shape, Weights, known_end
 from research.parallel.library.trees import ARRAYS, names_of, shapes_of
 from research.parallel.library.user_loss import Others, UserLoss
 from research.parallel.spmd.fsdp import placed_like, without_fsdp
@@ -38,6 +40,7 @@ class TreeShardings:
         rounded: list[int],
     ):
         self._loss = loss
+        self._weights = weights
         self._zero = zero
         self.unknown = NamedSharding(mesh, jax.P())
         """The replicated sharding of an array that belongs to no weight. Test for it with `is`."""
@@ -82,6 +85,20 @@ class TreeShardings:
         """Returns whether an array at this `path` has the name and shape of a trained weight."""
         return known_end(path, shape, self._shard_at) is not None
 
+    def weight_of(self, path: Path, shape: Shape) -> Leaf | None:
+        """Returns the weight with a gradient to which an array belongs, such as a moment of Adam.
+        A key of the `path` may be a whole path with dots."""
+        end = known_end(_without_dots(path), shape, self._with_gradient)
+        return None if end is None else self._with_gradient[end, shape]
+
+    @cached_property
+    def _with_gradient(self) -> dict[tuple[Path, Shape], Leaf]:
+        """The trained weights, without those that the loss ignores or reads only as constants."""
+        loss = self._weights.jaxpr
+        reached = connected(loss.eqns, loss.outvars, backward=True)
+        pairs = zip(self._weights.trained, loss.invars, strict=False)
+        return {(_without_dots(w.path), w.shape): w for w, array in pairs if array in reached}
+
     def _hides_paths(self, shapes: Tree, shardings: Tree) -> bool:
         """Returns whether a tree has the shapes of all weights, but not under their paths. The
         state of `jax.example_libraries.optimizers` is a flat list, for example."""
@@ -103,9 +120,9 @@ class TreeShardings:
             if shard is self.unknown:  # a module of NNX has other keys than its optimizer's state
                 shard = self._shard_at[weight].sharding
                 stored = self._stored_at[weight].sharding
-        return stored if self._is_parameter(path) else shard
+        return stored if self.is_parameter(path) else shard
 
-    def _is_parameter(self, path: Path) -> bool:
+    def is_parameter(self, path: Path) -> bool:
         """Returns whether `path` leads to a parameter itself, rather than to one of its moments."""
         end = next((end for end in ends_of(path) if end in self._loss.weight_paths), ())
         fields = {name for name in path[: len(path) - len(end)] if not name.isdigit()}
@@ -158,6 +175,10 @@ class TreeShardings:
         assert end is not None
         stored = self._stored_at[end, shape]
         return without_fsdp(stored) if self._zero < 3 else stored
+
+
+def _without_dots(path: Path) -> Path:
+    return tuple(part for name in path for part in str(name).split(".") if part)
 
 
 def on_devices(leaf: Tree, sharding: NamedSharding) -> jax.Array:
