@@ -368,7 +368,12 @@ class Sharded:
     def _computed(self, passes: Callable[..., Outcome], *arguments: Tree) -> Outcome:
         compute = partial(self._guarded, passes)
         run = compute if self._settings.dtype is None else with_wide_sums(compute)
-        with self._compilation.tracing():
+        # JAX's strict flags are for the user's code, which the first trace has held to them.
+        with (
+            self._compilation.tracing(),
+            jax.numpy_rank_promotion("allow"),
+            jax.numpy_dtype_promotion("standard"),
+        ):
             return run(*entering_loss(arguments))
 
     def _guarded(self, function: Callable[..., Outcome], *arguments: Tree) -> Outcome:
