@@ -8,7 +8,6 @@ from operator import getitem
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.parallel.layer_stacks.find import Repeated
@@ -86,7 +85,7 @@ def shapes_of(tree: Tree) -> Tree:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x)), tree)
 
 
-def abstract_value(array: ArrayLike | jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+def abstract_value(array: Tree) -> jax.ShapeDtypeStruct:
     """Returns the shape and the dtype of a traced `array`, which may be weak, without its mesh."""
     aval = jax.typeof(array)
     return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)

@@ -93,9 +93,17 @@ class Planner:
         found = survey(step, call, (known or one_device).abstract_mesh)
 
         losses = [loss for loss in found.losses.values() if loss.obstacle is None]
-        if losses:
-            planned = self._with_losses(found, call, known)
-        else:
+        try:
+            planned = self._with_losses(found, call, known) if losses else None
+        except UserError as error:
+            # Another step's `tensor` or `expert` may find nothing to split in this one.
+            has_model_axes = shared and any(shared.shape[axis] > 1 for axis in MODEL_AXES)
+            if self._options.mesh is not None or not has_model_axes:
+                raise
+            planned = None
+            for loss in losses:
+                loss.obstacle = f"it shares the mesh of another step, on which {error}"
+        if planned is None:
             all_devices = as_mesh({"data": -1}, self._devices)
             planned = self._as_written(found, call, known or with_axes(all_devices, [UNPLANNED]))
         for loss in found.losses.values():
