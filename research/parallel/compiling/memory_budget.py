@@ -64,7 +64,7 @@ class Need(NamedTuple):
     """The memory that a step needs on a device."""
 
     gb: float
-    """It is infinite if the compiler has refused the step."""
+    """Infinite if the compiler has refused the step."""
     refusal: Refusal | None = None
 
     @classmethod

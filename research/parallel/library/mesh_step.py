@@ -136,7 +136,7 @@ def report_slow_batch(cause: str) -> None:
 
 
 class _Prepared(NamedTuple):
-    """What a step keeps for the calls of one signature."""
+    """The cached state of a step for the calls of one signature."""
 
     plan: StepPlan
     program: CheckedProgram | BudgetedProgram

@@ -83,7 +83,7 @@ class Field(NamedTuple):
 
     path: tuple[Hashable, ...]
     kind: type
-    """Its type, since 1, 1.0 and True are equal for Python, but not for JAX."""
+    """The type counts, since 1, 1.0 and True are equal for Python, but not for JAX."""
     value: Hashable
 
 

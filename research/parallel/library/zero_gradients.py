@@ -30,7 +30,7 @@ class _Member(NamedTuple):
     """An array that belongs to a weight: the weight itself, its gradient, or one of its moments."""
 
     number: int
-    """Its place among the leaves of a tree."""
+    """The index among the leaves of a tree."""
     is_parameter: bool
     """Whether its path shows that it is the weight itself."""
 

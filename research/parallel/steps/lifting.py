@@ -10,7 +10,7 @@ The loss is traced once, and all passes work on that program. So it has fixed si
 
 import copy
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from typing import NamedTuple
 
 import jax
@@ -23,7 +23,7 @@ from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.dimensions import execution
 from research.parallel.dimensions.proof import as_steps
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import Program, variables
+from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import (
     as_function,
@@ -43,23 +43,16 @@ class Origin(NamedTuple):
 
     argument: int
     leaf: int
-    """Its number among the leaves of that argument."""
+    """The index among the leaves of that argument."""
 
 
 class Closure(NamedTuple):
-    """What a step knows about the arrays over which a loss closes."""
+    """The origins of the arrays over which a loss closes."""
 
     origins: Sequence[Origin | None] = ()
     """The argument of the step from which each array follows, if there is one."""
     structures: Sequence[Tree] = ()
     """The tree of each argument. Rules, annotations and lists of frozen layers need its paths."""
-
-
-class Lifted(NamedTuple):
-    """The arguments of `lifted_loss` after the weights."""
-
-    batch: list[Tree]
-    others: tuple[Tree, ...]
 
 
 def lifted_loss(weights: Tree, batch: list[jax.Array], *others: Tree) -> tuple[jax.Array, Tree]:
@@ -105,11 +98,10 @@ class TracedLoss:
             return False
 
         def loss(weights: list[jax.Array], closure: list[jax.Array]) -> jax.Array:
-            constants = dict(zip(self.jaxpr.constvars, closure, strict=True))
             jaxpr = self.jaxpr
-            [value] = as_function(jaxpr, jaxpr.eqns, jaxpr.invars, jaxpr.outvars[:1], constants)(
-                *weights
-            )
+            constants = dict(zip(jaxpr.constvars, closure, strict=True))
+            function = as_function(jaxpr, jaxpr.eqns, jaxpr.invars, jaxpr.outvars[:1], constants)
+            [value] = function(*weights)
             return value
 
         try:
@@ -257,7 +249,7 @@ def _without_results(equation: JaxprEqn, inputs: dict[Var, int]) -> JaxprEqn:
 def _runner(program: ClosedJaxpr, axes: list[int]) -> Callable[..., tuple[jax.Array, Tree]]:
     """Returns a function of the flat weights, batch and others, for the mesh of any caller."""
     own_mesh = jax.sharding.get_abstract_mesh()
-    steps: list[Program | None] = []
+    steps_of_program = cache(partial(as_steps, program))
 
     def run(weights: list[Tree], batch: list[Tree], others: list[Tree]) -> tuple[jax.Array, Tree]:
         batch = [jnp.moveaxis(x, 0, n) if n else x for x, n in zip(batch, axes, strict=True)]
@@ -266,13 +258,12 @@ def _runner(program: ClosedJaxpr, axes: list[int]) -> Callable[..., tuple[jax.Ar
         if [*map(jnp.shape, inputs)] != [*map(shape, program.jaxpr.invars)]:
             raise TypeError("the loss was traced for other shapes")
         meshes = {jax.typeof(array).sharding.mesh for array in inputs}
-        if any(mesh != own_mesh and not mesh.empty for mesh in meshes):
-            if not steps:
-                steps.append(as_steps(program))
-            if steps[0] is not None:
-                loss, *computed = execution.run(steps[0], inputs, ON_OUR_MESH)
-                return loss, computed
-        loss, *computed = jaxpr_as_fun(program)(*inputs)
+        is_on_other_mesh = any(mesh != own_mesh and not mesh.empty for mesh in meshes)
+        steps = steps_of_program() if is_on_other_mesh else None
+        if steps is None:
+            loss, *computed = jaxpr_as_fun(program)(*inputs)
+        else:
+            loss, *computed = execution.run(steps, inputs, ON_OUR_MESH)
         return loss, computed
 
     return run

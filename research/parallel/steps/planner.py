@@ -55,7 +55,7 @@ class Planned(NamedTuple):
     main: Sharded | None
     """The loss with the most work, if the step has one that can be sharded."""
     example: Example | None
-    """That loss in the form of `research.shard`."""
+    """The same loss in the form of `research.shard`."""
 
 
 class Planner:

@@ -51,7 +51,7 @@ class Loss:
 
 
 class Survey(NamedTuple):
-    """What one trace shows of a step."""
+    """The findings of one trace of a step."""
 
     program: Jaxpr
     """The step, in which each loss that can be sharded is left out."""

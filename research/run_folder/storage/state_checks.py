@@ -54,11 +54,11 @@ class NotFinite(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """What a device knows about its shard of an array."""
+    """The summary that a device computes of its shard of an array."""
 
     worst: int
     checksum: int
-    """It is compared only between replicas, and may be 0 for a shard that has none."""
+    """Compared only between replicas. A shard without replicas may have 0."""
 
 
 class Replica(NamedTuple):
@@ -66,7 +66,7 @@ class Replica(NamedTuple):
 
     name: str
     shard: str
-    """Its slices of the array. The replicas of a shard have the same text."""
+    """The slices of the array. The replicas of a shard have the same text."""
     process: int
     device: int
     checksum: int
@@ -78,7 +78,7 @@ class Replica(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """What all processes together have found in a state."""
+    """The findings of all processes in a state."""
 
     worst: dict[str, Worst]
     """The arrays that are not finite, in the order of the state."""

@@ -321,7 +321,8 @@ def violations_of_ancestors(
 ) -> list[str]:
     """Returns why a run's initial weights or its tokenizer break ε for its data, or for those of
     the run `owner`."""
-    ancestors, tokenizer = _origins(folder, brings_weights), tokenizer_origin(folder)
+    ancestors = _origins(folder, brings_weights)
+    tokenizer = tokenizer_origin(folder)
     if not ancestors and tokenizer.source == PUBLIC_ANCESTOR:
         return []
     data = {*names_of_data(owner or folder, only_trained=True)}, places_of_data(owner or folder)

@@ -41,7 +41,7 @@ RECORD = "tokenizer_origin"
 
 @dataclass(frozen=True)
 class TokenizerOrigin:
-    """What is known about the text from which a tokenizer was learned."""
+    """The record of the text from which a tokenizer was learned."""
 
     vocabulary: str = ""
     """Digest of the tokens. The record says nothing about a tokenizer that was edited since."""
@@ -122,7 +122,8 @@ def origin_of_pretrained(place: str, tokenizer: Tokenizer) -> TokenizerOrigin:
 def _from_settings(
     folder: RunFolder, config: Json, vocabulary: str, visited: tuple[Path, ...]
 ) -> TokenizerOrigin:
-    data, parent = _data_settings(config), Origin.read(folder.path)
+    data = _data_settings(config)
+    parent = Origin.read(folder.path)
     setting = data.get("tokenizer")
     start = config.get("run", {}).get("initialize_from")
     if setting in LEARNED:
