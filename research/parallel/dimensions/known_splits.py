@@ -156,12 +156,27 @@ def _dynamic_slice(equation: JaxprEqn, axis: int, parts: int) -> bool:
     return isinstance(start, Literal) and 0 <= start.val <= sizes[axis] - window[axis]
 
 
+def _has_one_index(scatter: JaxprEqn) -> bool:
+    return math.prod(shape(scatter.invars[1])[:-1]) == 1
+
+
+def _scatter(equation: JaxprEqn, axis: int, parts: int) -> bool:
+    """JAX 0.10 has wrong results and gradients for a single row, as in `x.at[:, 0].set(y)`."""
+    table, _, updates = equation.invars
+    numbers = equation.params["dimension_numbers"]
+    dropped = {*numbers.inserted_window_dims, *numbers.operand_batching_dims}
+    kept = [each for each in range(len(shape(table))) if each not in dropped]
+    sizes = [shape(updates)[each] for each in numbers.update_window_dims]
+    window = dict(zip(kept, sizes, strict=True))
+    has_one_row = any(window.get(each, 1) == 1 for each in numbers.scatter_dims_to_operand_dims)
+    return not (_has_one_index(equation) and has_one_row)
+
+
 def _scatter_sum(equation: JaxprEqn, axis: int, parts: int) -> bool:
     """JAX 0.10 has wrong results for a single index into unequal shards."""
-    table, indices, _ = equation.invars
+    sizes = shape(equation.invars[0])
     indexed = equation.params["dimension_numbers"].scatter_dims_to_operand_dims
-    has_one_index = math.prod(shape(indices)[:-1]) == 1
-    return not has_one_index or all(shape(table)[each] % parts == 0 for each in indexed)
+    return not _has_one_index(equation) or all(sizes[each] % parts == 0 for each in indexed)
 
 
 def _in_equal_shards(equation: JaxprEqn, axis: int, parts: int) -> bool:
@@ -184,12 +199,13 @@ KNOWN: dict[str, Condition] = {
     "dynamic_slice": _dynamic_slice,
     "dynamic_update_slice": _dynamic_slice,
     "pad": _pad,
+    "scatter": _scatter,
     "slice": _slice,
     "sort": _in_equal_shards,
     **dict.fromkeys(("concatenate", "reshape", "rev", "split", "tile", "unstack"), _always),
     **dict.fromkeys(("argmax", "argmin", "reduce_prod", "top_k", "fft"), _always),
     **dict.fromkeys(CUMULATIVE, _always),
-    **dict.fromkeys(("gather", "scatter"), _always),
+    "gather": _always,
     **dict.fromkeys(("scatter-add", "scatter-sub"), _scatter_sum),
     # These bring their own partitioning, or get it from `rewrites/`.
     **dict.fromkeys(("shard_map", "custom_partitioning", "ragged_dot_general"), _always),

@@ -84,6 +84,8 @@ def _window(random: Random, may_dilate: bool) -> dict[str, object]:
 def _extreme(random: Random, length: int) -> Operation:
     kind = random.choice(["max", "max", "min"])
     window = _window(random, may_dilate=False)  # JAX has no derivative of the others
+    low, high = window["padding"]
+    window["padding"] = abs(low), high  # nor of a negative padding
     return partial(pool, kind=kind, is_square=random.random() < 0.5, **window)
 
 

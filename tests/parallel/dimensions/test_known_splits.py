@@ -36,6 +36,7 @@ FAULTS = {
     "late slice": Case(partial(cut, start=41, limit=62, stride=3), 64, 4),
     "long stride": Case(partial(convolve, window=3, stride=4, padding=(2, 2)), 64, 8),
     "one index": Case(partial(random_operations.look_up, how="add", mode="fill", count=1), 10, 4),
+    "one row": Case(partial(random_operations.look_up, how="range", mode="clip", count=3), 4, 2),
     "sort": Case(partial(random_operations.mix, how="sort", reverse=True), 20, 8, False),
 }
 """With JAX 0.10 or 0.12, XLA computes these wrongly or ends the process."""
