@@ -432,12 +432,12 @@ def test_check_lets_a_gradient_that_is_only_rounding_vanish(error, is_rounding):
 def test_an_infinite_gradient_hides_no_error_of_another_one():
     def loss(weights, x):
         scores = x @ weights["w"] + 2**-8 * weights["shift"]
-        return jnp.sqrt(weights["zero"]) - jax.nn.log_softmax(scores)[:, 0].mean()
+        return jnp.sqrt(weights["one"] - 1) - jax.nn.log_softmax(scores)[:, 0].mean()
 
-    weights = {"shift": jnp.ones(()), "w": WEIGHTS[0], "zero": jnp.zeros(())}
+    weights = {"shift": jnp.ones(()), "w": WEIGHTS[0], "one": jnp.ones(())}
     sharded = research.shard(loss, weights, X, mesh={"data": 2})
     value, gradients = sharded.value_and_grad(weights, X)
-    assert gradients["zero"] == jnp.inf
+    assert gradients["one"] == jnp.inf
     sharded.value_and_grad = lambda *_: (value, gradients | {"shift": gradients["shift"] + 1e-4})
     with pytest.raises(RunError, match="gradient.shift"):
         sharded.check(weights, X)
