@@ -27,7 +27,7 @@ import contextlib
 import itertools
 import math
 from collections.abc import Callable, Sequence
-from functools import partial, reduce, wraps
+from functools import partial, reduce
 from typing import NamedTuple, cast
 
 import jax
@@ -39,7 +39,7 @@ from jax.extend.core import JaxprEqn, primitives
 from jax.interpreters import mlir
 
 from research.base import Tree
-from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, rewritten_program
+from research.parallel.jaxprs.rewriting import Nesting, rewritten_program, rewritten_when_called
 from research.parallel.jaxprs.stand_ins import StandIn
 
 POSITIONS = 2048
@@ -76,12 +76,7 @@ class Axis(NamedTuple):
 
 def with_fast_convolutions(step: Callable[..., Tree]) -> Callable[..., Tree]:
     """Returns `step` after `fast_convolutions`."""
-
-    @wraps(step)
-    def rewritten(*arguments: Tree) -> Tree:
-        return call_rewritten(partial(step, *arguments), fast_convolutions)
-
-    return rewritten
+    return rewritten_when_called(step, fast_convolutions)
 
 
 def fast_convolutions(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
@@ -307,7 +302,8 @@ def _kernel_gradient(
     Patches of 3 × 3 pixels copy x nine times. It is cheaper to shift x along the rows, and ∂y along
     the columns: six copies, and a matmul that is closer to a square.
     """
-    x, delta = x.swapaxes(0, -1), jnp.moveaxis(delta, -2, 0)  # [examples, *pixels, channels]
+    x = x.swapaxes(0, -1)  # [examples, *pixels, channels]
+    delta = jnp.moveaxis(delta, -2, 0)  # [examples, *taps, features]
     channels, features, width = x.shape[-1], delta.shape[-1], x.shape[-2]
     of_x = [Axis(a.taps, a.dilation, a.outputs, a.stride, *a[4:]) for a in axes]
     of_delta = [Axis(a.taps, 1, 1) for a in axes]
@@ -409,7 +405,8 @@ def _lower_pooling_gradient(
         best, winner = taps[0], jnp.zeros_like(delta)
         for number, tap in enumerate(taps[1:], 1):  # as in XLA, the first of equal pixels wins
             stays = keeps.bind(best, tap)
-            best, winner = jnp.where(stays, best, tap), jnp.where(stays, winner, number)
+            best = jnp.where(stays, best, tap)
+            winner = jnp.where(stays, winner, number)
         winner = lax.optimization_barrier(winner)
 
         # Pixel q·stride + r is tap j·stride + r of window q - j. Each axis becomes [q, r].

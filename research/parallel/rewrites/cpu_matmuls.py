@@ -14,7 +14,6 @@ no axes, so devices keep their shards.
 
 import math
 from collections.abc import Callable
-from functools import partial, wraps
 from typing import NamedTuple
 
 import jax
@@ -23,7 +22,7 @@ from jax.extend.core import JaxprEqn
 
 from research.base import Tree
 from research.hosts.system import jax_internals
-from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, inlined, shape_of
+from research.parallel.jaxprs.rewriting import Nesting, inlined, rewritten_when_called, shape_of
 
 FEWEST_ROWS = 256
 """Number of summed rows from which the transposition costs less than it saves."""
@@ -64,12 +63,7 @@ class _Factor(NamedTuple):
 
 def with_fast_matmuls(step: Callable[..., Tree]) -> Callable[..., Tree]:
     """Returns a finished `step` after `fast_weight_gradients`."""
-
-    @wraps(step)
-    def rewritten(*arguments: Tree) -> Tree:
-        return call_rewritten(partial(step, *arguments), fast_weight_gradients)
-
-    return rewritten
+    return rewritten_when_called(step, fast_weight_gradients)
 
 
 def fast_weight_gradients(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:

@@ -242,13 +242,13 @@ class Jit:
             return call
         prepare_process()
         try:
-            self._planned(call)
+            planned = self._planned(call)
         except (TypeError, IndexError):
             if self._has_static_numbers or not has_equinox_modules((call.arguments, call.named)):
                 raise
             self._has_static_numbers = True
-            self._planned(call)
-        _check_refs(call, self._planned(call).plan.mesh)
+            planned = self._planned(call)
+        _check_refs(call, planned.plan.mesh)
         return call
 
     def _planned(self, call: PureCall) -> Planned:

@@ -134,7 +134,9 @@ class _Recorder:
             for position, array in enumerate(traced.closure)
             if isinstance(array, jax.core.Tracer)
         ]
-        gradients, _ = _noting_derivatives(loss)(jax.tree.map(jnp.asarray, weights), inputs)
+        # The weights stand in for their gradients, which have the same types.
+        identity = _noting_derivatives(loss)
+        gradients, _ = identity(jax.tree.map(jnp.asarray, weights), inputs)
         return traced.zeros(), gradients
 
 

@@ -1,8 +1,6 @@
 """Digests by which a run recognizes that an earlier run has read its data."""
 
 import hashlib
-from collections.abc import Mapping
-from typing import Any
 
 from research.base.formats import Json
 from research.data.files.file_digests import HELD_OUT_MARK, PARTIAL
@@ -25,19 +23,23 @@ def names_of_data(folder: RunFolder, only_trained: bool = False) -> list[str]:
     return [_hashed(name) for name in names if name]
 
 
-def places_of_data(folder: RunFolder) -> list[Any]:
+def data_settings(config: Json) -> Json:
+    """Returns the section `data`, or nothing for a user's class, whose fields may mean anything."""
+    data: Json = config.get("data", {})
+    return {} if ":" in data.get("type", "") else data
+
+
+def places_of_data(folder: RunFolder) -> list[object]:
     """Returns the settings that say where a run's data are."""
-    settings = folder.read("config").get("data", {})
-    if ":" in settings.get("type", ""):  # the fields of a user's class may mean something else
-        return []
+    settings = data_settings(folder.read("config"))
     return [*map(settings.get, ("path", "source", "name", "train")), *settings.get("sources", ())]
 
 
-def _hashed(name: Any) -> str:
+def _hashed(name: object) -> str:
     return hashlib.sha256(repr(name).encode()).hexdigest()[:16]
 
 
-def has_seen(ancestor: Mapping[str, Any], names: set[str], places: list[Any]) -> bool:
+def has_seen(ancestor: Json, names: set[str], places: list[object]) -> bool:
     """Returns whether an ancestor has read data with one of these `names` and `places`. Without a
     digest for each of its files, it may have read all that is below its folder."""
     paths = [] if ancestor.get("has_file_digests") else [p for p in places if isinstance(p, str)]

@@ -33,7 +33,7 @@ from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import is_first
 from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
-from research.runs.storage.data_names import data_as_ancestor
+from research.runs.storage.data_names import data_as_ancestor, data_settings
 from research.runs.storage.origin import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Origin, is_of_run
 
 RECORD = "tokenizer_origin"
@@ -94,7 +94,7 @@ def tokenizer_origin(folder: RunFolder, visited: tuple[Path, ...] = ()) -> Token
 
 def learns_tokenizer(folder: RunFolder) -> bool:
     """Returns whether a run learns its tokenizer from its own text."""
-    return _data_settings(folder.read("config", missing_ok=True)).get("tokenizer") in LEARNED
+    return data_settings(folder.read("config", missing_ok=True)).get("tokenizer") in LEARNED
 
 
 def complete_tokenizer_origin(folder: RunFolder, is_declared: bool) -> None:
@@ -122,7 +122,7 @@ def origin_of_pretrained(place: str, tokenizer: Tokenizer) -> TokenizerOrigin:
 def _from_settings(
     folder: RunFolder, config: Json, vocabulary: str, visited: tuple[Path, ...]
 ) -> TokenizerOrigin:
-    data = _data_settings(config)
+    data = data_settings(config)
     parent = Origin.read(folder.path)
     setting = data.get("tokenizer")
     start = config.get("run", {}).get("initialize_from")
@@ -141,11 +141,6 @@ def _from_settings(
     if start and has_unrecorded_weights and (setting == start or _has(Path(start), vocabulary)):
         return TokenizerOrigin(vocabulary, parent.ancestors[0])
     return TokenizerOrigin(vocabulary)
-
-
-def _data_settings(config: Json) -> Json:
-    data: Json = config.get("data", {})
-    return {} if ":" in data.get("type", "") else data  # a user's fields may mean something else
 
 
 def _is_on_hub(place: str | None) -> bool:

@@ -14,7 +14,7 @@ from tests.small_devices import report_memory
 
 DEVICES = jax.devices()[:2]
 WEIGHT = jax.ShapeDtypeStruct((10, 25), "float32")
-"""It has 1,000 bytes, and no other test's array has its shape."""
+"""A weight of 1,000 bytes, whose shape no other test's array has."""
 LIMIT = 10_000
 
 

@@ -307,9 +307,7 @@ class Choice:
     def _parts(self) -> _Parts:
         """The proof follows single examples, so it holds for any number of microbatches."""
         settings = self._problem.settings
-        if not self._problem.sees_whole_batch:
-            return _Parts(are_exact=False)
-        if self.counts.rows < 2:
+        if not self._problem.sees_whole_batch or self.counts.rows < 2:
             return _Parts(are_exact=False)
         count = divisors(self.counts.rows)[1]
         # Layers after the parts are exact, but not once remat or stages make blocks of them.
