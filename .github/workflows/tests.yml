@@ -83,6 +83,30 @@ jobs:
       - if: matrix.target == 'notebooks'
         run: .venv/bin/python scripts/compare_notebooks.py build/notebooks/*.ipynb
 
+  # XLA's faults differ between its versions. Each night has new seeds.
+  partitioning:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { python: "3.11", jax: supported }
+          - { python: "3.12", jax: supported }
+          - { python: "3.12", jax: newest }
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install -e .
+      - if: matrix.jax == 'newest'
+        run: python -m pip install --upgrade jax jaxlib flax
+      - run: |
+          first=$(date +%s)
+          python -m research.tools.doctor.partitioning --seeds $first $((first + 5000))
+
   # The flags that JAX marks as upgrades will become its defaults. Two are left out: JAX cannot yet
   # differentiate a scan with jax_scan3, and jax_disable_bwd_checks only removes checks.
   upgrade-flags:

@@ -202,6 +202,12 @@ def scopes_of(equation: Any) -> str:
     return str(equation.source_info.name_stack)
 
 
+def in_scope(equation: "JaxprEqn", name: str) -> "JaxprEqn":
+    """Returns `equation` in one more `jax.named_scope`, which its derivatives inherit."""
+    source = equation.source_info
+    return equation.replace(source_info=source.replace(name_stack=source.name_stack.extend(name)))
+
+
 def frames_of(equation: Any) -> Sequence[Any]:
     """Returns the calls that traced `equation`, innermost first: `file_name` and `line_num`."""
     return getattr(equation.source_info.traceback, "frames", ())

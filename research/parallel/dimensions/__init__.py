@@ -11,6 +11,7 @@
     tokens.py        which axis of a batch has the tokens, and where they lie in all other values
     along_tokens.py  the dimension that devices split instead, where an operation needs all tokens
     known_splits.py  the operations that XLA computes rightly along a split axis
+    safe_splits.py   right forms of all other operations
     work.py          the multiplications of an equation
 
 Two idioms move rows and put them back, which no rule of a single primitive can show:

@@ -5,19 +5,19 @@
     q = max_pool(p, 3 × 3, stride 1)   not known: XLA's gradient is wrong
 
 An axis along which `rules.py` lets positions pass is split as the examples are. For any other axis,
-`KNOWN` has a condition, which covers the operation and its derivative. A primitive without an entry
-is not known. A plan takes `context` only if all operations are known. On a stated mesh,
-`rewrites/local_examples.py` gathers the axis for the others.
+`KNOWN` has a condition. That of a window covers its derivative too. A primitive without an entry
+is not known. `safe_splits.py` gives the others another form, or lets them run whole.
 
 The conditions come from a comparison with one device. Run it before you widen one:
 
-    python -m tests.parallel.dimensions.random_operations --seeds 0 2000
+    python -m research.tools.doctor.partitioning --seeds 0 2000
 """
 
 import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+import jax
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
 from research.parallel.dimensions.along_tokens import runs_along
@@ -25,6 +25,7 @@ from research.parallel.dimensions.propagation import Places, Splits, splits_of
 from research.parallel.dimensions.rules import (
     CUDNN_ATTENTION,
     CUMULATIVE,
+    OF_MATRICES,
     Dimensions,
     rule_of,
     shape,
@@ -32,10 +33,13 @@ from research.parallel.dimensions.rules import (
 from research.parallel.dimensions.tokens import Tokens
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import CUSTOM
-from research.parallel.jaxprs.rewriting import JAX, PACKAGE, derivative_of, is_float, is_from
+from research.parallel.jaxprs.rewriting import PACKAGE, is_from
 
 Condition = Callable[[JaxprEqn, int, int], bool]
 """`condition(equation, axis, parts)` says whether so many devices may split an operand's axis."""
+
+IS_RECENT = jax.__version_info__ >= (0, 12)
+"""Whether XLA has repaired the faults of sorts and scatters that JAX 0.10 shows."""
 
 
 # Windows ------------------------------------------------------------------------------------------
@@ -131,11 +135,12 @@ def _max_pooling(equation: JaxprEqn, axis: int, parts: int) -> bool:
 
 
 def _pad(equation: JaxprEqn, axis: int, parts: int) -> bool:
+    """XLA can drop a negative padding altogether, if it splits only the result."""
     low, high, interior = equation.params["padding_config"][axis]
-    if interior == 0:
-        return True
+    if min(low, high) < 0:
+        return False
     is_even = shape(equation.invars[0])[axis] % parts == 0
-    return is_even and min(low, high) >= 0 and low + high == interior
+    return interior == 0 or (is_even and low + high == interior)
 
 
 def _slice(equation: JaxprEqn, axis: int, parts: int) -> bool:
@@ -169,48 +174,49 @@ def _scatter(equation: JaxprEqn, axis: int, parts: int) -> bool:
     sizes = [shape(updates)[each] for each in numbers.update_window_dims]
     window = dict(zip(kept, sizes, strict=True))
     has_one_row = any(window.get(each, 1) == 1 for each in numbers.scatter_dims_to_operand_dims)
-    return not (_has_one_index(equation) and has_one_row)
+    return IS_RECENT or not (_has_one_index(equation) and has_one_row)
 
 
 def _scatter_sum(equation: JaxprEqn, axis: int, parts: int) -> bool:
     """JAX 0.10 has wrong results for a single index into unequal shards."""
     sizes = shape(equation.invars[0])
     indexed = equation.params["dimension_numbers"].scatter_dims_to_operand_dims
-    return not _has_one_index(equation) or all(sizes[each] % parts == 0 for each in indexed)
+    has_equal_shards = all(sizes[each] % parts == 0 for each in indexed)
+    return IS_RECENT or has_equal_shards or not _has_one_index(equation)
 
 
 def _in_equal_shards(equation: JaxprEqn, axis: int, parts: int) -> bool:
     """JAX 0.10 ends the process at some sorts of unequal shards."""
-    return shape(equation.invars[0])[axis] % parts == 0
+    return IS_RECENT or shape(equation.invars[0])[axis] % parts == 0
 
 
 def _always(equation: JaxprEqn, axis: int, parts: int) -> bool:
     return True
 
 
-WINDOWS: dict[str, Condition] = {
+KNOWN: dict[str, Condition] = {
     "conv_general_dilated": _convolution,
     "reduce_window_max": _max_pooling,
     "reduce_window_min": _max_pooling,
     "reduce_window_sum": _sum_pooling,
-}
-KNOWN: dict[str, Condition] = {
-    **WINDOWS,
     "dynamic_slice": _dynamic_slice,
     "dynamic_update_slice": _dynamic_slice,
     "pad": _pad,
     "scatter": _scatter,
     "slice": _slice,
     "sort": _in_equal_shards,
-    **dict.fromkeys(("concatenate", "reshape", "rev", "split", "tile", "unstack"), _always),
+    **dict.fromkeys(("concatenate", "reshape", "rev", "split", "tile"), _always),
+    **dict.fromkeys(("iota", "stack", "unstack", "bitcast_convert_type"), _always),
     **dict.fromkeys(("argmax", "argmin", "reduce_prod", "top_k", "fft"), _always),
-    **dict.fromkeys(CUMULATIVE, _always),
+    **dict.fromkeys((*CUMULATIVE, *OF_MATRICES), _always),
+    **dict.fromkeys(("random_bits", "random_split", "random_unwrap", "random_wrap"), _always),
     "gather": _always,
-    **dict.fromkeys(("scatter-add", "scatter-sub"), _scatter_sum),
+    **dict.fromkeys(("scatter-add", "scatter-sub", "scatter-max", "scatter-min"), _scatter_sum),
     # These bring their own partitioning, or get it from `rewrites/`.
     **dict.fromkeys(("shard_map", "custom_partitioning", "ragged_dot_general"), _always),
     **dict.fromkeys(CUDNN_ATTENTION, _always),
 }
+ALWAYS_KNOWN = frozenset(name for name, condition in KNOWN.items() if condition is _always)
 
 
 # The operations of a program ----------------------------------------------------------------------
@@ -222,6 +228,8 @@ class Crossing(NamedTuple):
     equation: JaxprEqn
     operand: int
     axis: int
+    times: int = 1
+    """How often the loops around it run."""
 
     def is_known(self, parts: int) -> bool:
         """Returns whether XLA computes it rightly on so many devices."""
@@ -247,41 +255,19 @@ def crossings_of(equation: JaxprEqn, tokens: Tokens, places: Places) -> Iterator
     if not bodies_of(equation):
         yield from _own_crossings(equation, operands)
         return
-    if equation.primitive.name in CUSTOM:
-        call = equation.params["call_jaxpr"]
-        if is_from(call, PACKAGE):  # our kernels divide their own work
-            return
-        if any(operands) and not is_from(call, JAX):
-            yield from _crossings_of_derivative(equation, tokens, places)
+    if equation.primitive.name in CUSTOM and is_from(equation.params["call_jaxpr"], PACKAGE):
+        return  # our kernels divide their own work
+    times = equation.params.get("length", 1)
     for body, inner in tokens.bodies(equation, operands).items():
-        yield from crossings_in(body, tokens, inner)
+        for crossing in crossings_in(body, tokens, inner):
+            yield crossing._replace(times=times * crossing.times)
 
 
 def _own_crossings(equation: JaxprEqn, operands: Splits) -> Iterator[Crossing]:
-    # Where the tokens are lost, as after a resize, XLA may still split the rows of an image.
-    is_lost = not any(operands)
-    if is_lost and equation.primitive.name not in WINDOWS:
-        return
-    rule = rule_of(equation)
-    if is_lost:
-        sizes = shape(equation.invars[0])
-        axes = whole_axes(rule.operands[0]) if rule else range(len(sizes))
-        yield from (Crossing(equation, 0, axis) for axis in axes if sizes[axis] > 1)
+    rule = rule_of(equation) if any(operands) else None
     for number, split in enumerate(operands):
         if split and (rule is None or split.axis in whole_axes(rule.operands[number])):
             yield Crossing(equation, number, split.axis)
-
-
-def _crossings_of_derivative(call: JaxprEqn, tokens: Tokens, places: Places) -> Iterator[Crossing]:
-    """The body of a user's custom derivative does not tell what its backward pass does."""
-    derivative = derivative_of(call)
-    if derivative is None:
-        yield from _own_crossings(call, splits_of(call.invars, places))
-        return
-    splits = splits_of([*call.invars, *filter(is_float, call.outvars)], places)
-    inputs = zip(derivative.jaxpr.invars, splits, strict=True)
-    known = {array: split for array, split in inputs if split}
-    yield from crossings_in(derivative.jaxpr, tokens, tokens.through(derivative.jaxpr, known))
 
 
 def whole_axes(dimensions: Dimensions) -> list[int]:

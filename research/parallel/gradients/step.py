@@ -37,6 +37,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr
 
 from research.base import Tree
+from research.parallel.dimensions.safe_splits import safely_split
 from research.parallel.gradients.accumulation import (
     Gradient,
     GradientFunction,
@@ -320,8 +321,11 @@ class SummedFunction:
         call = partial(self.function, weights, batch, buffers)
         # Nothing gathers the weights here, unlike in a scan of ours.
         if is_split("embed") or is_split("sequence"):
-            return self._rewritten(call, weights, partial(with_local_examples, batch))
+            return self._rewritten(call, weights, self._local_examples(batch))
         return self._rewritten(call, weights)
+
+    def _local_examples(self, batch: Batch) -> Callable[[ClosedJaxpr], ClosedJaxpr]:
+        return partial(with_local_examples, batch, warns=not self.rewrites.is_chosen)
 
     def _layered(self, layers: ModelLayers) -> Layered:
         """Returns the function with the weights of its layers as a separate argument.
@@ -349,7 +353,7 @@ class SummedFunction:
             weights = of_layers, shared, shared_frozen
             call = partial(as_written, of_layers, *others)
             if is_split("sequence"):
-                return self._rewritten(call, weights, partial(with_local_examples, batch))
+                return self._rewritten(call, weights, self._local_examples(batch))
             # The scan gathers all weights but the tables whose rows go to their examples.
             if is_split("embed") and not are_whole():
                 return self._rewritten(call, weights, partial(with_local_lookups, batch))
@@ -413,9 +417,9 @@ def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callab
 def guards(may_map: bool, is_finished: bool = True) -> list[Rewrite]:
     """Returns the rewrites without which XLA may fail on the current mesh, or be wrong.
 
-    It fails at some callbacks, lookups in tables, grouped convolutions and calls of cuDNN. These
-    rewrites repair that, so they have no switch for the user and leave no note. Neither do
-    those that avoid XLA's slow matmuls and convolutions on CPUs.
+    It fails at some callbacks, windows, slices, lookups in tables, grouped convolutions and calls
+    of cuDNN. These rewrites repair that, so they have no switch for the user and leave no note.
+    Neither do those that avoid XLA's slow matmuls and convolutions on CPUs.
     `may_map` allows a `shard_map` around callbacks, which a single device does not need.
     A program `is_finished` if no `vmap` and no derivative can follow.
     """
@@ -424,6 +428,7 @@ def guards(may_map: bool, is_finished: bool = True) -> list[Rewrite]:
     if may_map:
         rewrites.append(manual_callbacks)
     if devices > 1:
+        rewrites.append(safely_split)
         rewrites.append(aligned_groups if is_finished else aligned_when_lowered)
     # XLA fails at a lookup in a split table beside one manual and two automatic axes.
     if devices >= 2**3:

@@ -92,6 +92,7 @@ class Settings:
             center_head=self.kernels,
             has_remat=self.remat in REPEATS_SCORES,
             bfloat16_attention=self.bfloat16_attention,
+            is_chosen=self.is_chosen,
         )
 
     def cause_of_uneven_parts(self, rows: int, replicas: int = 1) -> str | None:

@@ -18,11 +18,12 @@ splits another dimension there, which `dimensions/along_tokens.py` chooses:
                              y = constrain(scan(f, x), the same)
                              y = constrain(y, tokens over context)       and one back
 
-XLA computes some operations wrongly along a split axis. So one that `dimensions/known_splits.py`
-does not list gets all tokens. The derivative of a constraint does the same for the backward pass:
+XLA computes some operations wrongly along a split axis, which `dimensions/safe_splits.py` prevents
+for any mesh. This pass tells it which axis has the tokens, so that a window may stay split there.
+An operation without a right form gets all tokens, and so does its derivative:
 
-    y = max_pool(x)  ->      x = constrain(x, all tokens)                one all-gather
-                             y = constrain(max_pool(x), the same)
+    y = f(x)         ->      x = constrain(x, all tokens)                one all-gather
+                             y = constrain(f(x), the same)
                              y = constrain(y, tokens over context)
 
 A user's constraint that replicates the tokens also ends these constraints for the values that
@@ -45,9 +46,10 @@ from research.base.spelling import setting
 from research.hosts.group.log import warn_once
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.along_tokens import Region, Regions
-from research.parallel.dimensions.known_splits import crossings_of, whole_axes
+from research.parallel.dimensions.known_splits import Crossing, crossings_of, whole_axes
 from research.parallel.dimensions.propagation import Places, Propagation, Splits, splits_of
-from research.parallel.dimensions.rules import rule_of, shape
+from research.parallel.dimensions.rules import WINDOWS, rule_of, shape
+from research.parallel.dimensions.safe_splits import RUNS_WHOLE, split_along, stays_split
 from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.tokens import Tokens, find_tokens, walks_along
@@ -88,8 +90,11 @@ Names = Mapping[int, Name]
 """The names of some axes of an array, as `constrain_only` takes them."""
 
 
-def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
-    """Returns `program` with the constraints. The arrays of `batch` are among its constants."""
+def with_local_examples(batch: Tree, program: ClosedJaxpr, warns: bool = True) -> ClosedJaxpr:
+    """Returns `program` with the constraints. The arrays of `batch` are among its constants.
+
+    It `warns` of operations that run whole, unless the choice of the plan has counted them.
+    """
     examples = _Examples({len(array) for array in jax.tree.leaves(batch) if jnp.ndim(array)})
     tokens = _Tokens()
     of_batch = {*map(id, jax.tree.leaves(batch))}
@@ -122,10 +127,21 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
             return None
         body, original = nesting[-1]
         constraints = constraints_in(body, nesting[:-1])
-        if unknown := constraints.unknown_in(original):
-            _warn_of_unknown_split(unknown)
+        crossings = constraints.crossings_of(original)
+        parts = num_parts("sequence")
+        if whole := [crossing for crossing in crossings if not stays_split(crossing, parts)]:
+            if warns:
+                _warn_of_unknown_split(whole[0].equation)
             return constraints.with_all_tokens(equation)
-        return constraints.around(equation, original) if is_of_user else None
+        is_stated = is_of_user or equation.primitive.name in WINDOWS
+        around = constraints.around(equation, original) if is_stated else None
+        if not crossings or bodies_of(equation):
+            return around
+        split: list[JaxprEqn] = []
+        for each in around or [equation]:
+            is_operation = each.primitive is equation.primitive
+            split += split_along(each, crossings[0].axis, parts) if is_operation else [each]
+        return split
 
     return rewritten_program(program, rewrite)
 
@@ -176,6 +192,7 @@ class _Constraints:
             excluded = {equation.outvars[0] for equation in stated}
             self._tokens = _wanted(program, of_tokens, tokens.count, excluded)
             self._regions = Regions(program, tokens, of_tokens, self._devices).by_equation()
+        self._placed_tokens = self._tokens | of_tokens
         self._homes = {
             result: region for each, region in self._regions.items() for result in each.outvars
         }
@@ -199,18 +216,16 @@ class _Constraints:
             body, self._follow_examples, of_examples, self._follow_tokens, of_tokens, may_be_split
         )
 
-    def unknown_in(self, equation: JaxprEqn) -> JaxprEqn | None:
-        """Returns the operation that XLA is not known to split rightly, if there is one. That is
-        the `equation` itself, or an operation of its custom derivative."""
+    def crossings_of(self, equation: JaxprEqn) -> list[Crossing]:
+        """Returns the operations that read across the shards of the tokens: the `equation` itself,
+        or those in the body of a custom derivative."""
         if not self._may_be_split or equation in self._regions or _is_entered(equation):
-            return None
-        for crossing in crossings_of(equation, self._follow_tokens, self._all_tokens):
-            if not crossing.is_known(num_parts("sequence")):
-                return crossing.equation
-        return None
+            return []
+        return [*crossings_of(equation, self._follow_tokens, self._placed_tokens)]
 
     def with_all_tokens(self, equation: JaxprEqn) -> list[JaxprEqn]:
         """Returns an equation between constraints that gather its tokens, and split them again."""
+        equation = jax_internals.in_scope(equation, RUNS_WHOLE)
         rule = rule_of(equation)
         before: list[JaxprEqn] = []
         operands = [*equation.invars]
@@ -256,6 +271,10 @@ class _Constraints:
             wanted = self._in_region(equation, region)
         elif equation.primitive.name in LOOPS:
             wanted = self._at_recurrence(equation)
+        elif equation.primitive.name in WINDOWS:
+            # XLA can lose the padding of a window if it splits only the result.
+            arrays = variables([*equation.invars, *equation.outvars])
+            wanted = {array: self._names(array) for array in arrays if array in self._tokens}
         else:
             wanted = self._at_weights(equation)
 

@@ -41,6 +41,8 @@ class RewriteSettings(NamedTuple):
     """Whether attention in float32 is rounded for a fused kernel."""
     has_remat: bool = False
     """Whether the layers will get a checkpoint that saves no scores."""
+    is_chosen: bool = False
+    """Whether a ranking has chosen the mesh, and so has counted what runs whole on it."""
 
     @property
     def has_kernels(self) -> bool:

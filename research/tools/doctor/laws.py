@@ -1,9 +1,10 @@
 """The checks of `research doctor --laws`, named LAW-CASE: small runs on all devices.
 
-layout    the losses and the state of 4 steps on all devices, with those on one device
-resume    steps after a checkpoint and a new compilation, with an unbroken run, bit for bit
-replica   a device's models side by side, with the same models one after another
-time      a data-parallel step of GPT-2 in bfloat16, with our estimate
+layout        the losses and the state of 4 steps on all devices, with those on one device
+resume        steps after a checkpoint and a new compilation, with an unbroken run, bit for bit
+replica       a device's models side by side, with the same models one after another
+partitioning  random operations of one kind on the devices of a process, with one device
+time          a data-parallel step of GPT-2 in bfloat16, with our estimate
 """
 
 import statistics
@@ -31,6 +32,8 @@ from research.runs.preparation.setup import RunSetup
 from research.tools.checks.laws import compare, compare_resumed
 from research.tools.checks.trial import Steps, first_steps
 from research.tools.doctor.numerics import RUN, random_setup
+from research.tools.doctor.partitioning import compare_operation, drawn
+from research.tools.doctor.random_operations import KINDS
 
 FAMILIES: dict[str, Any] = {
     "diloco": lambda n: DiLoCo(period=2, replicas=n, schedule="scan"),
@@ -49,13 +52,16 @@ STAGES = [f"stage-{name}" for name in _names(get_type_hints(PipelineConfig)["sch
 CASES = [*(axis for axis in AXES if axis not in ("replica", "stage")), *STAGES, *FAMILIES, "dp-sgd"]
 CHECKS = [f"{law}-{case}" for case in CASES for law in ("layout", "resume")]
 CHECKS += [*(f"replica-{n}" for n, of in FAMILIES.items() if hasattr(of(2), "schedule")), "time"]
+CHECKS += [f"partitioning-{kind}" for kind in KINDS]
+SAMPLE = 8
+"""Number of random operations in a check of the partitioning."""
 
 
 def select(words: list[str]) -> dict[str, bool]:
     """Returns for each check whether its name has one of the `words`. No words select all."""
     found = {word: [name for name in CHECKS if f"-{word}-" in f"-{name}-"] for word in words}
     if wrong := [word for word in words if not found[word]]:
-        known = ", ".join(["layout", "resume", "replica", "time", *CASES])
+        known = ", ".join(["layout", "resume", "replica", "partitioning", "time", *CASES])
         raise UserError(f"--laws {wrong[0]} names no check: use {known}, or a pair as layout-fsdp")
     return {name: not words or any(name in each for each in found.values()) for name in CHECKS}
 
@@ -65,6 +71,8 @@ def check(name: str, folder: str | None) -> dict[str, Any]:
     if name == "time":
         return _timed()
     law, case = name.split("-", 1)
+    if law == "partitioning":
+        return _partitioned(case)
     runs_alone = law != "layout" and case in ("data", "expert", "dp-sgd", *FAMILIES)
     if jax.device_count() == 1 and not runs_alone:
         return {"skipped": "it needs several devices"}
@@ -85,6 +93,21 @@ def check(name: str, folder: str | None) -> dict[str, Any]:
             states = jax.tree.map_with_path(in_order, steps.states, expected.states)
             verdict = compare(steps._replace(states=states), expected)
     return {"mesh": describe(setup.mesh), "problem": verdict[0], "difference": verdict[1]}
+
+
+def _partitioned(kind: str) -> dict[str, object]:
+    devices = jax.local_device_count()
+    if devices == 1:
+        return {"skipped": "it needs several devices in one process"}
+    cases = [drawn(seed, [kind], devices) for seed in range(SAMPLE)]
+    verdicts = [*map(compare_operation, cases)]
+    pairs = zip(cases, verdicts, strict=True)
+    problems = (f"{each.wrong[0]} differs for {case}" for case, each in pairs if each.wrong)
+    return {
+        "mesh": f"up to {min(devices, 8)} devices",
+        "problem": next(problems, None),
+        "difference": max(verdict.difference for verdict in verdicts),
+    }
 
 
 def _as_on_one_device(orders: dict[str, LayerOrder], path: Any, found: Any, like: Any) -> Any:

@@ -1,6 +1,8 @@
-"""`context` splits only the operations that XLA is known to compute rightly."""
+"""The law of partitioning: an operation has the same result and derivative, whichever of its axes
+XLA splits."""
 
 import re
+import time
 from functools import partial
 
 import jax
@@ -11,11 +13,24 @@ from flax import nnx
 
 import research
 from research.hosts.group.log import warn_once
+from research.hosts.system.hardware import GPUS
+from research.parallel.gradients import step
 from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.machine import Machine
+from research.tools.doctor import partitioning
+from research.tools.doctor.partitioning import Case, compare_operation, drawn
+from research.tools.doctor.random_operations import (
+    KINDS,
+    convolve,
+    cut,
+    look_up,
+    mix,
+    pad,
+    pool,
+    read,
+    write,
+)
 from tests.own_models.axes import Built
-from tests.parallel.dimensions import random_operations
-from tests.parallel.dimensions.random_operations import Case, convolve, cut, pad, pool, read, write
 
 RANDOM = np.random.default_rng(0)
 KERNEL = RANDOM.normal(size=(9, 3, 2, 2)).astype("f4") / 3
@@ -24,28 +39,39 @@ IMAGE = RANDOM.normal(size=(1, 16, 4, 2)).astype("f4")
 
 INCEPTION = partial(pool, kind="max", window=3, stride=1, padding=(1, 1))
 RESNET = partial(pool, kind="max", window=3, stride=2, padding=(1, 1))
+YOLO = partial(pool, kind="max", window=13, stride=1, padding=(6, 6), is_square=True)
+DILATED = partial(convolve, window=3, stride=2, padding=(2, 2), dilation=2)
+
+
+def along_tensor(operation, length, parts, splits_result=True):
+    spec = jax.P(None, "tensor")
+    return Case(
+        operation, length, {"tensor": parts}, spec, jax.P(), spec if splits_result else None
+    )
+
+
 FAULTS = {
-    "overlapping": Case(INCEPTION, 16, 4),
-    "wide": Case(partial(convolve, window=9, stride=2, padding=(8, 0)), 6, 2),
-    "dilated": Case(partial(convolve, window=5, stride=2, padding=(0, 0), dilation=3), 16, 2),
-    "average": Case(partial(pool, kind="sum", window=4, stride=2, padding=(1, 2)), 65, 4, False),
-    "update": Case(partial(write, start=16, size=1, is_static=False), 16, 2),
-    "read": Case(partial(read, start=7, size=1, is_static=False), 6, 2),
-    "pad": Case(partial(pad, widths=(-1, 1, 1)), 64, 4),
-    "slice": Case(partial(cut, start=1, limit=2, stride=3), 2, 2),
-    "late slice": Case(partial(cut, start=41, limit=62, stride=3), 64, 4),
-    "long stride": Case(partial(convolve, window=3, stride=4, padding=(2, 2)), 64, 8),
-    "one index": Case(partial(random_operations.look_up, how="add", mode="fill", count=1), 10, 4),
-    "one row": Case(partial(random_operations.look_up, how="range", mode="clip", count=3), 4, 2),
-    "sort": Case(partial(random_operations.mix, how="sort", reverse=True), 20, 8, False),
+    "overlapping": (INCEPTION, 16, 4),
+    "wide": (partial(convolve, window=9, stride=2, padding=(8, 0)), 6, 2),
+    "dilated": (partial(convolve, window=5, stride=2, padding=(0, 0), dilation=3), 16, 2),
+    "average": (partial(pool, kind="sum", window=4, stride=2, padding=(1, 2)), 65, 4, False),
+    "update": (partial(write, start=16, size=1, is_static=False), 16, 2),
+    "read": (partial(read, start=7, size=1, is_static=False), 6, 2),
+    "pad": (partial(pad, widths=(-1, 1, 1)), 64, 4),
+    "slice": (partial(cut, start=1, limit=2, stride=3), 2, 2),
+    "late slice": (partial(cut, start=41, limit=62, stride=3), 64, 4),
+    "long stride": (partial(convolve, window=3, stride=4, padding=(2, 2)), 64, 8),
+    "one index": (partial(look_up, how="add", mode="fill", count=1), 10, 4),
+    "one row": (partial(look_up, how="range", mode="clip", count=3), 4, 2),
+    "sort": (partial(mix, how="sort", reverse=True), 20, 8, False),
 }
 """With JAX 0.10 or 0.12, XLA computes these wrongly or ends the process."""
 
 
 @pytest.fixture(autouse=True)
-def forms_of_xla():
-    with random_operations.forms_of_xla():
-        yield
+def forms_of_xla(monkeypatch):
+    """Our convolutions and pooling for CPUs would hide the faults that an accelerator has."""
+    monkeypatch.setattr(step, "fast_convolutions", lambda *_: None)
 
 
 @pytest.fixture(autouse=True)
@@ -54,19 +80,66 @@ def forget_warnings():
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_no_fault_of_xla_counts_as_known(name):
-    assert not random_operations.is_known(FAULTS[name])
+def test_no_fault_of_xla_reaches_a_result(name):
+    assert compare_operation(along_tensor(*FAULTS[name])).wrong == []
 
 
-def test_the_upsampling_of_a_periodic_u_net_is_known_and_right():
-    case = Case(partial(convolve, window=3, stride=1, padding=(-1, 0), base_dilation=2), 10, 4)
-    assert random_operations.is_known(case)
-    assert random_operations.differences(case) == []
+@pytest.mark.parametrize("widths", [(-1, 1, 0), (-1, -1, 0)])
+def test_a_negative_padding_is_right_if_only_the_result_is_split(widths):
+    whole = jax.P(None, None)
+    case = Case(partial(pad, widths=widths), 8, {"tensor": 4}, whole, whole, jax.P(None, "tensor"))
+    assert compare_operation(case).wrong == []
 
 
-@pytest.mark.parametrize("seed", range(len(random_operations.KINDS)))
-def test_a_known_operation_has_the_results_of_one_device(seed):
-    assert random_operations.differences(random_operations.drawn(seed)) == []
+def test_a_padded_pooling_is_right_as_the_first_layer():
+    """Each device holds the whole image, and `context` splits the result."""
+    shifted = partial(pool, kind="sum", window=2, stride=2, padding=(1, 0))
+
+    def loss(weights, image):
+        return jnp.sin(shifted(image, None) @ weights).sum()
+
+    found = research.shard(loss, WEIGHTS[0], IMAGE, mesh={"context": 4})(WEIGHTS[0], IMAGE)
+    np.testing.assert_allclose(found, loss(WEIGHTS[0], IMAGE), rtol=1e-5)  # rounding of float32
+
+
+def test_the_comparison_finds_a_fault_of_xla_without_the_guard(monkeypatch):
+    monkeypatch.setattr(partitioning, "safely_split", lambda *_: None)
+    assert compare_operation(along_tensor(*FAULTS["overlapping"])).wrong == ["the gradient"]
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        INCEPTION,
+        YOLO,
+        partial(convolve, window=3, stride=1, padding=(-1, 0), base_dilation=2),
+        partial(cut, start=1, limit=15, stride=3),
+    ],
+    ids=["inception", "yolo", "upsampling of a periodic u-net", "strided slice"],
+)
+def test_these_stay_split_on_context(operation):
+    verdict = compare_operation(Case(operation, 16, {"context": 4}))
+    assert (verdict.wrong, verdict.runs_whole) == ([], False)
+
+
+def test_the_pooling_of_yolo_sends_only_borders():
+    image = np.ones((1, 256, 4, 2), "f4")
+    sharded = research.shard(partial(network, YOLO), WEIGHTS, image, mesh={"context": 4})
+    text = sharded.jit(sharded.value_and_grad).lower(WEIGHTS, image).compile().as_text()
+    assert "collective-permute" in text
+    assert not re.search(r"\[1,256,\d+,2\]", text)  # no device has all rows
+
+
+@pytest.mark.parametrize("seed", range(len(KINDS)))
+def test_a_random_operation_has_the_results_of_one_device(seed):
+    assert compare_operation(drawn(seed)).wrong == []
+
+
+@pytest.mark.exhaustive
+def test_operations_with_fresh_seeds_have_the_results_of_one_device():
+    first = int(time.time())
+    counts = partitioning.fuzz(range(first, first + 100))
+    assert counts["split"] + counts["whole"] == 100
 
 
 def network(operation, weights, image):
@@ -111,31 +184,76 @@ def assert_gradients_of_plain_jax(operation, **options):
     np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-6)  # rounding of float32
 
 
-@pytest.mark.parametrize("operation", PLACES)
-def test_a_stated_context_gathers_the_rows_for_an_unknown_operation(operation, capsys):
+@pytest.mark.parametrize("operation", [*PLACES, RESNET])
+def test_pooling_is_right_on_context_without_a_warning(operation, capsys):
     assert_gradients_of_plain_jax(operation, mesh={"context": 4})
-    [warning] = capsys.readouterr().err.splitlines()
-    assert re.search(
-        r"tests/.*\.py:\d+: XLA is not known to compute this `(reduce|select)_", warning
-    )
-
-
-def test_a_known_operation_stays_split_without_a_warning(capsys):
-    assert_gradients_of_plain_jax(RESNET, mesh={"context": 4})
     assert capsys.readouterr().err == ""
 
 
+def test_a_stated_context_warns_of_an_operation_that_runs_whole(capsys):
+    assert_gradients_of_plain_jax(DILATED, mesh={"context": 4})
+    [warning] = capsys.readouterr().err.splitlines()
+    assert re.search(r"tests/.*\.py:\d+: XLA is not known to compute this `conv_", warning)
+
+
+def test_pooling_over_the_channels_is_right_on_tensor():
+    """`tensor` splits the result of a matmul, along which this window runs."""
+    weights = {"up": RANDOM.normal(size=(8, 32)).astype("f4")}
+    batch = RANDOM.normal(size=(4, 8)).astype("f4")
+
+    def loss(weights, batch):
+        return jnp.sin(INCEPTION((batch @ weights["up"])[:, :, None, None], None)).sum()
+
+    rules = {"up": (None, "tensor")}
+    sharded = research.shard(loss, weights, batch, mesh={"tensor": 4}, rules=rules)
+    _, found = sharded.value_and_grad(weights, batch)
+    expected = jax.grad(loss)(weights, batch)
+    np.testing.assert_allclose(found["up"], expected["up"], atol=1e-5)  # rounding of float32
+
+
+def test_a_write_outside_of_the_loss_is_clamped_on_fsdp():
+    """As in MoCo, the step writes into a queue. Its start lies beyond the last possible one."""
+    weights = RANDOM.normal(size=(8, 8)).astype("f4")
+    batch = RANDOM.normal(size=(8, 8)).astype("f4")
+
+    def train(weights, batch, start):
+        _, gradients = research.value_and_grad(lambda w: jnp.sin(batch @ w).sum())(weights)
+        return weights - gradients, jax.lax.dynamic_update_slice(batch, -batch[:1], (start, 0))
+
+    _, queue = research.jit(train, mesh={"fsdp": 4})(weights, batch, np.int32(8))
+    np.testing.assert_array_equal(queue, np.concatenate([batch[:7], -batch[:1]]))
+
+
+def ranking_of(operation, rows=16):
+    """Returns the plans for two images on 8 H100s."""
+    image = jax.ShapeDtypeStruct((2, rows, *IMAGE.shape[2:]), "float32")
+    sharded = research.shard(partial(network, operation), WEIGHTS, image, mesh={})
+    problem = sharded._problem_on(jax.devices()[0])
+    return Choice(problem, Machine.absent(GPUS["h100"], 8)).ranking
+
+
 def sizes_of_context(operation):
-    """Returns the sizes of `context` among the plans for two images on 8 devices."""
-    images = jax.ShapeDtypeStruct((2, *IMAGE.shape[1:]), "float32")
-    sharded = research.shard(partial(network, operation), WEIGHTS, images, mesh={})
-    choice = Choice(sharded._problem_on(jax.devices()[0]), Machine.of(jax.devices()))
-    return {estimate.plan.context for estimate in choice.ranking}
+    return {estimate.plan.context for estimate in ranking_of(operation)}
 
 
-@pytest.mark.parametrize("operation", PLACES)
-def test_no_plan_has_context_for_an_unknown_operation(operation):
-    assert sizes_of_context(operation) == {1}
+def test_the_choice_counts_what_runs_whole():
+    def on_context(operation):
+        return next(each for each in ranking_of(operation, 2**20) if each.plan.context == 8)
+
+    split = on_context(partial(convolve, window=3, stride=2, padding=(1, 1)))
+    whole = on_context(DILATED)
+    # Of the multiplications for each row, 144 / 2 are the convolution's, and 24 the matmuls'.
+    assert whole.parts.matmuls > 5 * split.parts.matmuls
+    assert whole.parts.communication > split.parts.communication
+    assert whole.activation_bytes > 2 * split.activation_bytes
+
+
+def test_no_plan_has_context_for_an_operation_without_a_rule():
+    def callback(x, kernel):
+        shape = jax.ShapeDtypeStruct(x.shape, x.dtype)
+        return x + jax.pure_callback(np.sin, shape, jax.lax.stop_gradient(x))
+
+    assert sizes_of_context(callback) == {1}
 
 
 def in_a_loop_over_rows(x, kernel):
@@ -145,8 +263,8 @@ def in_a_loop_over_rows(x, kernel):
     return jax.lax.fori_loop(0, x.shape[1], step, jnp.zeros(x.shape))
 
 
-@pytest.mark.parametrize("operation", [RESNET, in_a_loop_over_rows])
-def test_plans_have_context_for_what_is_known_or_split_by_channels(operation):
+@pytest.mark.parametrize("operation", [RESNET, INCEPTION, DILATED, in_a_loop_over_rows])
+def test_plans_have_context_for_other_operations(operation):
     assert 8 in sizes_of_context(operation)
 
 
@@ -159,7 +277,7 @@ class Pixels(nnx.Module):
 
 
 def pooled(model, batch, context):
-    return jnp.sin(INCEPTION(model(batch["inputs"]), KERNEL)).sum(), len(batch["inputs"]), {}
+    return jnp.sin(DILATED(model(batch["inputs"]), KERNEL)).sum(), len(batch["inputs"]), {}
 
 
 def test_a_run_gathers_the_rows_for_an_unknown_operation_in_its_objective(capsys):

@@ -8,7 +8,10 @@ from typing import NamedTuple
 import jax
 
 from research.parallel.dimensions.known_splits import Crossing, crossings_in
+from research.parallel.dimensions.rules import rule_of
+from research.parallel.dimensions.safe_splits import stays_split
 from research.parallel.dimensions.tokens import TokenAxis, Tokens, find_tokens
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.layer_stacks.find import Repeated, outer_layers
@@ -47,6 +50,14 @@ class Activations(NamedTuple):
     is_in_loop: bool
     """Whether the layers run in a scan, which copies what it saves into stacks and back."""
     is_checkpointed: bool
+
+
+class Whole(NamedTuple):
+    """The forward pass of the operations for which each device gathers all tokens."""
+
+    flops: float
+    bytes: float
+    """The size of their inputs and results."""
 
 
 class Counts:
@@ -241,10 +252,26 @@ class Counts:
         return find_tokens(self._program, batch)
 
     def can_split_tokens(self, context: int) -> bool:
-        """Returns whether this size divides the tokens, and XLA is known to be right for it."""
+        """Returns whether this size divides the tokens. Nothing tells the cost of an operation
+        without a rule, such as a Pallas kernel, which all these devices would repeat."""
         if self.tokens is None or self.tokens.length % context:
             return False
-        return all(crossing.is_known(context) for crossing in self._crossings)
+        return all(rule_of(crossing.equation) for crossing in self._running_whole(context))
+
+    def whole(self, context: int) -> Whole:
+        """Returns the work of the operations that so many devices along `context` cannot split."""
+        flops = 0.0
+        sizes = 0.0
+        for crossing in self._running_whole(context):
+            equation = crossing.equation
+            arrays = map(shape_of, (equation.invars[crossing.operand], *equation.outvars))
+            flops += 2 * crossing.times * work_of(equation)
+            sizes += crossing.times * sum(array.size * array.dtype.itemsize for array in arrays)
+        return Whole(flops, sizes)
+
+    def _running_whole(self, context: int) -> list[Crossing]:
+        crossings = self._crossings if self.tokens and context > 1 else []
+        return [crossing for crossing in crossings if not stays_split(crossing, context)]
 
     @cached_property
     def _crossings(self) -> list[Crossing]:

@@ -125,6 +125,7 @@ class Formulas:
         self._rates = calibrated(hardware)
         # Thousands of plans read these sums over all weights or matmuls.
         self._activations = cache(counts.activations)
+        self._whole = cache(counts.whole)
         self._weights = cache(self._weights_on_device)
         self._bandwidth = cache(self._bandwidth_along)
 
@@ -211,6 +212,10 @@ class Formulas:
         split = 0 if tokens is None else tokens.share
         return (1 - split + split / plan.context) / plan.parts_of_batch
 
+    def _repeated_share(self, plan: Plan) -> float:
+        """Returns what a device computes beyond its own tokens, of an operation that runs whole."""
+        return (1 - 1 / plan.context) / plan.parts_of_batch
+
     def _stage_share(self, plan: Plan) -> float:
         counts = self._counts
         if plan.stage == 1:
@@ -243,6 +248,7 @@ class Formulas:
         of_blocks = counts.held_bytes * self._activation_share(plan)
         of_block = of_blocks / counts.num_blocks / plan.microbatches
         logits = counts.logits * self._token_share(plan) / plan.tensor / plan.microbatches
+        total += self._whole(plan.context).bytes / plan.parts_of_batch / plan.microbatches
         total += max(of_block, COPIES_OF_LOGITS * 2 * min(logits, 2 * MAX_LOGITS))
 
         sent = weights.trained.sent + weights.frozen.sent
@@ -258,9 +264,10 @@ class Formulas:
     def _matmuls(self, plan: Plan, activations: Activations) -> float:
         counts = self._counts
         seconds = sum(map(self._seconds, (counts.forward, counts.backward, activations.recomputed)))
-        return (
-            seconds * self._tensor_share(plan) * self._token_share(plan) * self._stage_share(plan)
-        )
+        seconds *= self._token_share(plan)
+        whole = 3 * self._whole(plan.context).flops * self._repeated_share(plan)
+        seconds += self._seconds(Flops(narrow=whole) if counts.is_narrow else Flops(wide=whole))
+        return seconds * self._tensor_share(plan) * self._stage_share(plan)
 
     def _seconds(self, flops: Flops) -> float:
         rates = self._rates
@@ -272,6 +279,7 @@ class Formulas:
         """Returns the seconds in which a device reads and writes its memory."""
         passes = PASSES_WITH_CHECKPOINT if activations.is_checkpointed else PASSES
         touched = self._counts.touched_bytes * self._activation_share(plan)
+        touched += self._whole(plan.context).bytes * self._repeated_share(plan)
         moved = passes * touched * self._stage_share(plan)
         # A CPU copies a result faster than it computes it again.
         if activations.is_in_loop and not self._hardware.is_cpu:
@@ -308,6 +316,9 @@ class Formulas:
             size = counts.attention_bytes or 4 * counts.num_blocks * counts.stream_bytes
             size *= (2 + activations.is_checkpointed) * share / plan.tensor
             seconds += self._sending(plan, ("context",), size, 4 * messages, to_all=True)
+            # The forward pass gathers an input, and the backward pass the gradient of a result.
+            gathered = self._whole(plan.context).bytes / plan.parts_of_batch
+            seconds += self._sending(plan, ("context",), gathered, 0)
         if plan.expert > 1:
             size = (2 if plan.remat in (None, "dots") else 3) * counts.dispatched_bytes * share
             seconds += self._sending(plan, ("expert",), size, 2 * messages, to_all=True)
