@@ -39,7 +39,7 @@ Condition = Callable[[JaxprEqn, int, int], bool]
 """`condition(equation, axis, parts)` says whether so many devices may split an operand's axis."""
 
 IS_RECENT = jax.__version_info__ >= (0, 12)
-"""Whether XLA has repaired the faults of sorts and scatters that JAX 0.10 shows."""
+"""Whether XLA has repaired the faults of sorts, scatters and kernels that JAX 0.10 shows."""
 
 
 # Windows ------------------------------------------------------------------------------------------
@@ -135,12 +135,9 @@ def _max_pooling(equation: JaxprEqn, axis: int, parts: int) -> bool:
 
 
 def _pad(equation: JaxprEqn, axis: int, parts: int) -> bool:
-    """XLA can drop a negative padding altogether, if it splits only the result."""
+    """If XLA splits only the result, it can drop a negative padding, or fail at an interior."""
     low, high, interior = equation.params["padding_config"][axis]
-    if min(low, high) < 0:
-        return False
-    is_even = shape(equation.invars[0])[axis] % parts == 0
-    return interior == 0 or (is_even and low + high == interior)
+    return min(low, high) >= 0 and interior == 0
 
 
 def _slice(equation: JaxprEqn, axis: int, parts: int) -> bool:
@@ -185,6 +182,11 @@ def _scatter_sum(equation: JaxprEqn, axis: int, parts: int) -> bool:
     return IS_RECENT or has_equal_shards or not _has_one_index(equation)
 
 
+def _scatter_extreme(equation: JaxprEqn, axis: int, parts: int) -> bool:
+    """JAX 0.10 can have NaN in the gradient."""
+    return IS_RECENT
+
+
 def _in_equal_shards(equation: JaxprEqn, axis: int, parts: int) -> bool:
     """JAX 0.10 ends the process at some sorts of unequal shards."""
     return IS_RECENT or shape(equation.invars[0])[axis] % parts == 0
@@ -211,7 +213,8 @@ KNOWN: dict[str, Condition] = {
     **dict.fromkeys((*CUMULATIVE, *OF_MATRICES), _always),
     **dict.fromkeys(("random_bits", "random_split", "random_unwrap", "random_wrap"), _always),
     "gather": _always,
-    **dict.fromkeys(("scatter-add", "scatter-sub", "scatter-max", "scatter-min"), _scatter_sum),
+    **dict.fromkeys(("scatter-add", "scatter-sub"), _scatter_sum),
+    **dict.fromkeys(("scatter-max", "scatter-min"), _scatter_extreme),
     # These bring their own partitioning, or get it from `rewrites/`.
     **dict.fromkeys(("shard_map", "custom_partitioning", "ragged_dot_general"), _always),
     **dict.fromkeys(CUDNN_ATTENTION, _always),

@@ -27,7 +27,7 @@ from jax import lax
 from jax.extend.core import JaxprEqn
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.known_splits import ALWAYS_KNOWN, Crossing, whole_axes
+from research.parallel.dimensions.known_splits import ALWAYS_KNOWN, IS_RECENT, Crossing, whole_axes
 from research.parallel.dimensions.rules import RULES, WINDOWS, Dimensions, rule_of, shape
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float
@@ -132,7 +132,8 @@ def _unknown_axes(equation: JaxprEqn, axes: _WholeAxes, devices: int) -> set[int
 def _is_plain_window(equation: JaxprEqn) -> bool:
     """Returns whether a window is a sum without strides and dilations. Its derivatives are too."""
     options = equation.params
-    if equation.primitive.name == "conv_general_dilated":
+    # JAX 0.10 has wrong gradients of a kernel whose window is split.
+    if equation.primitive.name == "conv_general_dilated" and IS_RECENT:
         steps = *options["window_strides"], *options["lhs_dilation"], *options["rhs_dilation"]
         kernel = shape(equation.invars[1])
         sizes = [kernel[axis] for axis in options["dimension_numbers"].rhs_spec[2:]]
