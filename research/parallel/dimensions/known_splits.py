@@ -175,21 +175,13 @@ def _scatter(equation: JaxprEqn, axis: int, parts: int) -> bool:
 
 
 def _scatter_sum(equation: JaxprEqn, axis: int, parts: int) -> bool:
-    """JAX 0.10 has wrong results for a single index into unequal shards."""
-    sizes = shape(equation.invars[0])
-    indexed = equation.params["dimension_numbers"].scatter_dims_to_operand_dims
-    has_equal_shards = all(sizes[each] % parts == 0 for each in indexed)
-    return IS_RECENT or has_equal_shards or not _has_one_index(equation)
+    """JAX 0.10 has wrong results for a single index."""
+    return IS_RECENT or not _has_one_index(equation)
 
 
-def _scatter_extreme(equation: JaxprEqn, axis: int, parts: int) -> bool:
-    """JAX 0.10 can have NaN in the gradient."""
+def _if_recent(equation: JaxprEqn, axis: int, parts: int) -> bool:
+    """JAX 0.10 ends the process at some sorts, and has wrong gradients of a scatter's maximum."""
     return IS_RECENT
-
-
-def _in_equal_shards(equation: JaxprEqn, axis: int, parts: int) -> bool:
-    """JAX 0.10 ends the process at some sorts of unequal shards."""
-    return IS_RECENT or shape(equation.invars[0])[axis] % parts == 0
 
 
 def _always(equation: JaxprEqn, axis: int, parts: int) -> bool:
@@ -206,7 +198,6 @@ KNOWN: dict[str, Condition] = {
     "pad": _pad,
     "scatter": _scatter,
     "slice": _slice,
-    "sort": _in_equal_shards,
     **dict.fromkeys(("concatenate", "reshape", "rev", "split", "tile"), _always),
     **dict.fromkeys(("iota", "stack", "unstack", "bitcast_convert_type"), _always),
     **dict.fromkeys(("argmax", "argmin", "reduce_prod", "top_k", "fft"), _always),
@@ -214,7 +205,7 @@ KNOWN: dict[str, Condition] = {
     **dict.fromkeys(("random_bits", "random_split", "random_unwrap", "random_wrap"), _always),
     "gather": _always,
     **dict.fromkeys(("scatter-add", "scatter-sub"), _scatter_sum),
-    **dict.fromkeys(("scatter-max", "scatter-min"), _scatter_extreme),
+    **dict.fromkeys(("scatter-max", "scatter-min", "sort"), _if_recent),
     # These bring their own partitioning, or get it from `rewrites/`.
     **dict.fromkeys(("shard_map", "custom_partitioning", "ragged_dot_general"), _always),
     **dict.fromkeys(CUDNN_ATTENTION, _always),

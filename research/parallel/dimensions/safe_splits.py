@@ -31,10 +31,12 @@ from research.parallel.dimensions.known_splits import ALWAYS_KNOWN, IS_RECENT, C
 from research.parallel.dimensions.rules import RULES, WINDOWS, Dimensions, rule_of, shape
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float
+from research.parallel.spmd.layout import axes_of_dimension
 
 STAYS_SPLIT = "stays_split"
+"""The scope of a window that is known to be right on `context`. Its derivatives inherit it."""
 RUNS_WHOLE = "runs_whole"
-"""The scopes of the operations that are safe already. Their derivatives inherit them."""
+"""The scope of an operation that runs whole, by which a profile shows its cost."""
 
 _WITH_WINDOWS = "conv_general_dilated", *WINDOWS
 _COMMON = {"broadcast_in_dim", "dot_general", "reduce_max", "reduce_sum", "squeeze", "transpose"}
@@ -51,10 +53,11 @@ class _WholeAxes(NamedTuple):
 
 def safely_split(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
     """Returns an operation that is right however XLA shards its arrays, as is its derivative."""
+    if equation.primitive.name == "sharding_constraint":
+        return _without_idle_axes(equation)
     if equation.primitive.name not in _DOUBTFUL:
         return None
-    scopes = jax_internals.scopes_of(equation)
-    if STAYS_SPLIT in scopes or RUNS_WHOLE in scopes:
+    if STAYS_SPLIT in jax_internals.scopes_of(equation):
         return None
     return _made_safe(equation, split_axis=None)
 
@@ -145,6 +148,30 @@ def _is_plain_window(equation: JaxprEqn) -> bool:
     paddings = zip(options["padding"], sizes, strict=True)
     pads_within_window = all(0 <= width < size for widths, size in paddings for width in widths)
     return pads_within_window and all(step == 1 for step in steps)
+
+
+def _without_idle_axes(constraint: JaxprEqn) -> list[JaxprEqn] | None:
+    """Drops the mesh axes that leave nothing to split: 4 rows on 2 × 4 devices need only the 4.
+
+    XLA can be wrong, or end the process, when it moves such an array to another sharding.
+    """
+    sharding = constraint.params["sharding"]
+    if not isinstance(sharding, jax.NamedSharding):
+        return None
+    sizes = sharding.mesh.shape
+    entries = [*sharding.spec]
+    for axis, (entry, length) in enumerate(zip(entries, shape(constraint.invars[0]), strict=False)):
+        names = () if entry is jax.P.UNCONSTRAINED else axes_of_dimension(entry)
+        kept = [*names]
+        for name in names:
+            if sizes[name] > 1 and math.prod(sizes[each] for each in kept) >= sizes[name] * length:
+                kept.remove(name)
+        if len(kept) < len(names):
+            entries[axis] = tuple(kept) or None
+    if entries == [*sharding.spec]:
+        return None
+    spec = sharding.spec.update(partitions=entries)
+    return [constraint.replace(params=constraint.params | {"sharding": sharding.update(spec=spec)})]
 
 
 # Running whole ------------------------------------------------------------------------------------

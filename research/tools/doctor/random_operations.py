@@ -233,8 +233,9 @@ def look_up(x: Array, kernel: Array, *, how: str, mode: str, count: int) -> Arra
             places
         ),
         "add": lambda: x.at[:, places].add(updates, mode=mode),
-        "max": lambda: x.at[:, places].max(updates, mode=mode),
-        "min": lambda: x.at[:, places].min(updates, mode=mode),
+        # With clipped places, the gradient can be NaN on a single device too.
+        "max": lambda: x.at[:, places].max(updates, mode="drop"),
+        "min": lambda: x.at[:, places].min(updates, mode="drop"),
         "subtract": lambda: x.at[:, places].subtract(updates, mode=mode),
         "set": lambda: x.at[:, places].set(updates, mode="drop"),
         "range": lambda: x.at[:, count % length :].set(2 * x[:, count % length :]),

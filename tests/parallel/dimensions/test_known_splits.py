@@ -91,6 +91,12 @@ def test_a_negative_padding_is_right_if_only_the_result_is_split(widths):
     assert compare_operation(case).wrong == []
 
 
+def test_an_axis_that_is_shorter_than_its_devices_moves_to_another_sharding():
+    operation = partial(lambda x, kernel: x + x[:, :1])
+    specs = jax.P(None, ("tensor", "data")), jax.P(), jax.P("tensor", "data")
+    assert compare_operation(Case(operation, 4, {"tensor": 2, "data": 4}, *specs)).wrong == []
+
+
 def test_a_padded_pooling_is_right_as_the_first_layer():
     """Each device holds the whole image, and `context` splits the result."""
     shifted = partial(pool, kind="sum", window=2, stride=2, padding=(1, 0))
