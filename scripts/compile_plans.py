@@ -14,15 +14,17 @@ from typing import Any
 
 import jax
 
-from research.cost.planner.search import Setting, search
+from research.cost.plans import Planning
 from research.experiment import Experiment
 from research.hosts.system.hardware import GPUS
-from research.runs.planning.inspect import inspect_experiment
-from research.runs.planning.plan import counts_of, setting_of
+from research.runs.planning.exploration import FAILURES
+from research.runs.planning.inspect import inspect_experiment, largest_batch
+from research.runs.planning.plan import plan_experiment
+from research.runs.planning.plan_by_compiling import work_of
 from research.tools.cli.options import override
 
 ROOT = Path(__file__).parents[1]
-RESULT = ROOT / "tests" / "cost" / "planner" / "compiled.json"
+RESULT = ROOT / "tests" / "cost" / "compiled_plans.json"
 
 
 def mesh(microbatches: int = 1, remat: str = "dots_without_batch", **sizes: int) -> str:
@@ -69,7 +71,7 @@ SEARCHES = {
         mesh(fsdp=2, context=8),
     ],
 }
-"""Experiments and their devices, each with plans that compete with the planner's first choice."""
+"""Experiments and their devices, each with plans that compete."""
 
 OTHERS = [
     ("gpt2_124m", "h200:1", ""),
@@ -164,23 +166,16 @@ def experiment_of(words: str) -> Experiment:
     return override(Experiment.load(ROOT / "configs" / f"{name}.py"), options, "compile_plans")
 
 
-def planned_for(words: str, topology: str) -> tuple[Setting, int]:
-    """Returns the planner's setting for an experiment, and the number of devices."""
+def planning_of(words: str, topology: str) -> Planning:
+    """Returns what the formulas say about an experiment on these devices."""
     name, devices = topology.split(":")
-    return setting_of(experiment_of(words), GPUS[name]), int(devices)
-
-
-def first_choice(words: str, topology: str) -> str:
-    """Returns the options of the planner's fastest plan."""
-    plan = search(*planned_for(words, topology))[0]
-    sizes = {axis: size for axis, size in plan.division.mesh.items() if size > 1}
-    return mesh(plan.division.microbatches, plan.remat, **sizes)
+    return plan_experiment(experiment_of(words), GPUS[name], int(devices), FAILURES, num_compiled=0)
 
 
 def programs() -> Iterator[tuple[str, str, str]]:
     """Yields the experiment, the devices and the plan of each program."""
     for (words, topology), rivals in SEARCHES.items():
-        for plan in dict.fromkeys([first_choice(words, topology), *rivals]):
+        for plan in rivals:
             yield words, topology, plan
     yield from OTHERS
     yield from HELD_OUT
@@ -191,7 +186,8 @@ def facts(words: str, topology: str, plan: str) -> dict[str, Any]:
     experiment = experiment_of(f"{words} {plan}")
     found = inspect_experiment(experiment, topology)
     assert found.time is not None, "the hardware is known"
-    numbers = vars(counts_of(found, experiment)) | {"memory": found.memory.total}
+    tokens = largest_batch(experiment)[1] * experiment.data.context
+    numbers = work_of(found, tokens)._asdict() | {"memory": found.memory.total}
     numbers |= {"seconds": found.time.total, "lower_bound": found.time.lower_bound}
     rounded = {name: float(f"{value:.5g}") for name, value in numbers.items()}
     return {

@@ -43,9 +43,7 @@ MEMBERS = {
     "sum_of_groups=sum_over_groups",
     "communication:StepContext": "each=map_leaves living=num_alive own_key=replica_key",
     "hosts.system.hardware:Rates": "products=matmuls of_product=of_matmul",
-    "cost.planner.time:PlannedTime": "products=matmuls",
-    "cost.planner.workload:Workload": "attention_products=attention_matmuls "
-    "mlp_products=mlp_matmuls",
+    "cost.plans:PlannedTime": "products=matmuls",
     "cost.step_time:StepTime": "products=matmuls",
     "data:Canaries": "each=as_source",
     "data:Cohorts": "filling=padding in_words=summary members=sampled_clients",

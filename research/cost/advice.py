@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from research.base.configuration import divisors
 from research.cost.inspect_program import Choices, Inspection
-from research.cost.planner.time import PlannedTime
+from research.cost.plans import PlannedTime
 from research.hosts.system.hardware import Hardware, calibrated
 from research.parallel.layer_stacks.remat import REPEATS_MLP
 

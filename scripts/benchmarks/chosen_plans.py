@@ -25,8 +25,10 @@ from research.cost.inspect_program import Inspection
 from research.cost.topology import compiling_for
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS
+from research.parallel.library.choice.plans import Plan
 from research.parallel.library.chosen import with_chosen_plan
 from research.parallel.library.sharded import Sharded
+from research.runs.planning.problem import settings_of
 
 KEY = jax.eval_shape(jax.random.key, 0)
 TIME = "estimated ms"
@@ -65,17 +67,25 @@ def stated(problem: Problem, arguments: Arguments, devices: list[jax.Device]) ->
 def cost_of(task: Task, arguments: Arguments) -> Cost:
     """Returns the cost of a stated plan."""
     problem = task.problem()
-    with compiling_for(task.topology) as devices:
-        try:
+    try:
+        if isinstance(problem, research.Experiment):
+            plan = Plan(**arguments["mesh"], **{name: arguments[name] for name in USUAL})
+            experiment = problem.replace(settings_of(problem, plan))
+            return figures_of(research.inspect(experiment, topology=task.topology))
+        with compiling_for(task.topology) as devices:
             return figures_of(inspected(problem, stated(problem, arguments, devices)))
-        except UserError as error:
-            return {"refused": str(error)}
+    except UserError as error:
+        return {"refused": str(error)}
 
 
 def cost_of_choice(task: Task) -> Cost:
     """Returns the plan that runs without a mesh, and its cost."""
     problem = task.problem()
-    inspection = inspected(problem, research.shard(*problem, KEY, has_aux=True), task.topology)
+    if isinstance(problem, research.Experiment):
+        experiment = problem.replace({"sharding.plan": "estimated"})
+        inspection = research.inspect(experiment, topology=task.topology)
+    else:
+        inspection = inspected(problem, research.shard(*problem, KEY, has_aux=True), task.topology)
     choices = inspection.choices
     plan = {"mesh": inspection.mesh} | {name: getattr(choices, name) for name in USUAL}
     return {"plan": text_of(plan)} | figures_of(inspection)
@@ -102,7 +112,7 @@ def compare(name: str, known: dict[str, Cost]) -> dict[str, object]:
     rivals = {}
     for arguments in task.plans:
         text = text_of(arguments)
-        rivals[text] = known.get(text) or cost_of(task, arguments)
+        rivals[text] = rivals.get(text) or known.get(text) or cost_of(task, arguments)
         jax.clear_caches()
     chosen = cost_of_choice(task)
     usable = GPUS[task.topology.partition(":")[0]].usable_memory / 1e9
@@ -145,7 +155,7 @@ def main() -> None:
     ]
     results.table(["time ÷ the best", "choice", "expert", "plain fsdp"], rows)
     ratios = [each["ratio"] for each in compared.values()]
-    print(results.goal("workloads above 1.05 ×", sum(ratio > 1.05 for ratio in ratios), 2))
+    print(results.goal("workloads above 1.05 ×", sum(ratio > 1.05 for ratio in ratios), 3))
     print(results.goal("largest ratio", max(ratios), 1.2, " ×"))
     result = {"benchmark": "chosen_plans", "provenance": provenance, "workloads": compared}
     timed = "llama-8b" if "llama-8b" in names else names[0]

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from research.cost.planner.workload import Division
 from research.errors import UserError
 from research.hosts.system.hardware import (
     HARDWARE,
@@ -42,9 +41,7 @@ def test_a_plan_has_the_measured_rates(kind, hosts):
     assert (devices, hardware.devices_per_host, hardware.usable_memory) == (4 * hosts, 4, 60e9)
     rates = calibrated(hardware)
     assert rates.memory == pytest.approx(2e12)
-    assert rates.network * Division(data=devices).bandwidth("data", hardware) == pytest.approx(
-        100e9
-    )
+    assert rates.network * hardware.across_hosts(devices, 4, False) == pytest.approx(100e9)
     assert rates.matmuls == pytest.approx(400e12 * 0.61 / 0.8)  # a long run is slower
     assert any("is like the h100" in each for each in hardware.assumptions) == (kind != H100.name)
 
@@ -60,7 +57,15 @@ def test_a_slow_network_in_the_report_changes_the_plan(tmp_path, capsys):
     def best(bus):
         (file := tmp_path / "cluster.json").write_text(json.dumps(report(bus=bus)))
         assert (
-            main(["plan", "llama3_8b", "--hardware", str(file), "--data.batch", "32", "--json"])
+            main(
+                [
+                    "plan",
+                    "llama3_8b",
+                    "--hardware",
+                    str(file),
+                    *["--data.batch", "32", "--compile", "0", "--json"],
+                ]
+            )
             == 0
         )
         planning = json.loads(capsys.readouterr().out)

@@ -15,7 +15,10 @@ import research
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.hosts.system.hardware import GPUS
+from research.parallel.compiling.flops import matrix_flops
+from research.parallel.compiling.hlo import parse
 from research.parallel.compiling.memory_budget import planned_bytes
+from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.library import chosen
 from research.parallel.library.choice import timing
 from research.parallel.library.choice.choosing import Choice
@@ -248,3 +251,152 @@ def test_the_fastest_plan_on_the_clock_wins_and_is_stored(
     assert len(turns) == 2 * timing.ROUNDS and "as stored" in capsys.readouterr().out
     with pytest.raises(UserError, match="timed=True chooses the mesh"):
         research.shard(loss, weights, x, timed=True, mesh={"data": 2})
+
+
+# What the counts see ------------------------------------------------------------------------------
+
+
+def choice_on_h100s(function, weights, batch, *others, devices=8):
+    sharded = research.shard(function, weights, batch, *others, mesh={})
+    return Choice(sharded._problem_on(DEVICE), Machine.absent(GPUS["h100"], devices))
+
+
+def test_a_large_table_is_not_gathered():
+    def recommend(weights, ids):
+        return jnp.tanh(weights["table"][ids] @ weights["head"]).mean()
+
+    weights = {"table": floats(80_000_000, 128), "head": floats(128, 1024)}
+    choice = choice_on_h100s(recommend, weights, jax.ShapeDtypeStruct((65_536,), "int32"))
+    best = next(choice.candidates())
+    assert best.plan.mesh == {"fsdp": 8}
+    # Each device gets its 8,192 rows from the 7 others, and returns their gradients.
+    assert best.work.sent == pytest.approx(2 * 8192 * 128 * 4 * 7 / 8, rel=0.25)  # and the head
+
+
+def in_a_scan(x, w):
+    return jax.lax.scan(lambda x, _: (jnp.tanh(x @ w), None), x, length=3)[0]
+
+
+@jax.custom_vjp
+def in_a_derivative(x, w):
+    return x @ w
+
+
+in_a_derivative.defvjp(lambda x, w: (x @ w, (x, w)), lambda xw, g: (g @ xw[1].T, xw[0].T @ g))
+
+
+def in_a_shard_map(x, w):
+    rows = jax.P("fsdp")
+    return jax.shard_map(jnp.matmul, in_specs=(rows, jax.P()), out_specs=rows)(x, w)
+
+
+def in_a_branch(x, w):
+    return jax.lax.cond(x.sum() > 0, jnp.matmul, lambda x, w: x, x, w)
+
+
+BODIES = in_a_scan, in_a_derivative, in_a_shard_map, in_a_branch, jax.jit(jnp.matmul)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_counted_flops_are_those_of_the_compiled_step(seed):
+    layers = [BODIES[number] for number in np.random.default_rng(seed).permutation(5)[:3]]
+
+    def network(weights, x):
+        x = x @ weights[0]
+        for layer, w in zip(layers, weights[1:], strict=True):
+            x = jnp.tanh(layer(x, w))
+        return x.mean()
+
+    arguments = [floats(64, 64)] * 4, floats(256, 64)
+    counts = choice_on_h100s(network, *arguments).counts
+    with jax.set_mesh(research.MeshConfig(data=1).build([DEVICE])):
+        text = jax.jit(jax.value_and_grad(network)).lower(*arguments).compile().as_text()
+    assert sum(counts.forward) + sum(counts.backward) == matrix_flops(parse(text))
+
+
+def test_a_plan_splits_the_batch_along_the_axis_that_a_shard_map_names():
+    def network(weights, x):
+        return in_a_shard_map(x, weights).mean()
+
+    choice = choice_on_h100s(network, floats(4096, 4096), floats(2**18, 4096))
+    assert next(choice.candidates()).plan.mesh == {"fsdp": 8}  # `data` would repeat the matmul
+
+
+def test_the_choice_says_if_it_cannot_count_a_loop(capsys):
+    def network(weights, x):
+        settled = jax.lax.while_loop(lambda x: x.sum() > 1, lambda x: x @ x.T @ x / 9, x)
+        return (jax.lax.stop_gradient(settled) @ weights).mean()
+
+    research.shard(network, floats(8, 8), floats(64, 8))
+    assert "may be far off, because a `while` repeats matmuls" in capsys.readouterr().out
+
+
+def test_the_shortlist_has_plain_data_and_plain_fsdp_however_slow_they_are():
+    choice = choice_on_h100s(loss, blocks(floats, 4096, 16_384), floats(8, 4096))
+    first, *plain = choice.shortlist(3)
+    assert first.plan.tensor > 1
+    assert min(each.seconds for each in plain) > 1.25 * first.seconds
+    assert sorted([*each.plan.mesh] for each in plain) == [["data"], ["fsdp"]]
+
+
+def test_an_array_that_fills_each_device_is_named():
+    def replay(weights, rows, buffer):
+        return (buffer["states"][rows].astype(float) @ weights).mean()
+
+    buffer = {"states": jax.ShapeDtypeStruct((2**25, 1024), "int32")}
+    with pytest.raises(UserError, match="each holds all 137 GB of `states`"):
+        choice_on_h100s(replay, floats(1024, 8), jax.ShapeDtypeStruct((64,), "int32"), buffer)
+
+
+def test_an_unknown_device_is_named_as_assumed():
+    sharded = research.shard(loss, blocks(floats, 8, 8), floats(8, 8), mesh={})
+    machine = Machine.absent(GPUS["a100"], 2)._replace(kind="AMD Instinct MI300X")
+    choice = Choice(sharded._problem_on(DEVICE), machine)
+    assert "unknown, so it counts as NVIDIA A100" in choice.reason_for(choice.ranking[0])
+
+
+# Remat by layer -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_stacked", [False, True])
+def test_two_policies_keep_the_gradients_and_lie_between_their_costs(is_stacked):
+    def scanned(weights, x):
+        def block(x, w):
+            return x + jnp.tanh(x @ w["up"]) @ w["down"], None
+
+        return (jax.lax.scan(block, x, weights)[0] ** 2).mean()
+
+    weights, x = blocks(new, 8, 64, count=6), new(256, 8) / 9
+    function = scanned if is_stacked else loss
+    if is_stacked:
+        weights = jax.tree.map(lambda *rows: np.stack(rows), *weights)
+
+    def compiled(remat):
+        sharded = research.shard(function, weights, x, mesh={"fsdp": 2}, remat=remat)
+        return sharded.jit(sharded.value_and_grad).lower(weights, x).compile()
+
+    steps = [*map(compiled, ["full", "full:4,dots", "dots"])]
+    flops = [matrix_flops(parse(step.as_text())) for step in steps]
+    assert flops[0] > flops[2]
+    assert flops[1] == pytest.approx((4 * flops[0] + 2 * flops[2]) / 6)
+    found = steps[1](weights, x)
+    expected = jax.value_and_grad(function)(weights, x)
+    jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-3, atol=1e-5), found, expected)
+
+
+def test_the_choice_fills_the_memory_with_two_policies():
+    weights = blocks(floats, 4096, 16_384, count=32)
+    sharded = research.shard(loss, weights, floats(2**18, 4096), mesh={}, microbatches=1)
+    choice = Choice(sharded._problem_on(DEVICE), Machine.absent(GPUS["h100"], 8))
+    best = next(choice.candidates())
+    by_layer = ByLayer.of(best.plan.remat)
+    assert by_layer.rest == "dots" and 0.9 * 72e9 < best.bytes <= 72e9
+    # If the compiled step needs more, one policy takes over.
+    assert ByLayer.of(next(choice.fallbacks(best)).plan.remat) is None
+
+
+def test_stages_refuse_two_policies():
+    with pytest.raises(UserError, match="use remat='full'"):
+        research.shard(
+            loss, blocks(floats, 8, 8), floats(8, 8), mesh={"stage": 2}, remat="full:1,dots"
+        )

@@ -8,7 +8,7 @@ on Cloud TPUs. Programs reach shares of them, which `plan` and `inspect` both us
 
 The GPUs' `MATMULS` and `SLOWDOWN` are fitted to eight measurements of Llama 2 (7 B to 70 B) by
 IBM, on 128 A100 and 96 H100 GPUs. The TPUs' share is fitted to ten runs of MaxText. The other
-constants are typical values, and not fitted. `tests/cost/planner/measurements.json` has these rows,
+constants are typical values, and not fitted. `tests/cost/published/` has these rows,
 and others that test the estimates.
 
 A report of `research doctor --json` can describe the hardware of a cluster instead.

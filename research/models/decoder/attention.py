@@ -36,6 +36,7 @@ from research.models.kernels.elementwise import apply_layer
 from research.models.kernels.plain_attention import is_plain_and_causal, plain_attention
 from research.models.model import positions_in
 from research.parallel.jaxprs.rewriting import Note, warnings_of
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.kernels.attention_choice import (
     FUSED,
     NAMES,
@@ -69,6 +70,8 @@ def attend_with_kernel(
     Warns once if `auto` cannot use a fused kernel on an accelerator, for bfloat16 or for a long
     sequence. Raises UserError if the config demands a kernel where it does not apply.
     """
+    if OUTERMOST.value.is_counted:
+        return attend(query, *others)
     keeps_queries_split = num_parts("sequence") > 1 and context_method(config) != "all_to_all"
     wanted = config.attention
     if keeps_queries_split and wanted in NAMES:  # a prompt: `check_context` refuses it in training

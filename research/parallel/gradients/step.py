@@ -50,7 +50,7 @@ from research.parallel.jaxprs.rewriting import Note, Rewrite, call_rewritten, wi
 from research.parallel.jaxprs.side_effects import manual_callbacks
 from research.parallel.kernels.embedding_lookup import whole_tables
 from research.parallel.layer_stacks.paths import Path
-from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.pipelines.cutting import NoLayers
 from research.parallel.pipelines.parts import Layered, ModelLayers, in_a_scan
@@ -223,13 +223,13 @@ class SummedFunction:
         if self.layers is None:
             trained, frozen = whole_on_stages(Weights(parameters, self.frozen), self.shards)
             call = partial(self._uncut, trained, frozen, batch, buffers)
-            if policy := REMAT_POLICIES.get(self.remat or "none"):
+            if policy := REMAT_POLICIES.get(first_policy(self.remat)):
                 return with_remat(call, batch, Remat(policy, ends_loss=True))
             return call()
         try:
             return self._in_a_scan(self.layers, parameters, buffers, batch)
         except NoLayers:
-            if self.remat not in REMAT_POLICIES:
+            if first_policy(self.remat) not in REMAT_POLICIES:
                 raise
         text = f"the blocks of `{self.layers.name}` fit no scan, so remat cuts them into pieces"
         add_notes(self.notes, [Note(text, "their calls", is_replaced=False)])

@@ -49,6 +49,9 @@ class Outermost(NamedTuple):
     """Whether XLA will get deterministic kernels, for which we choose other ones."""
     is_reference: bool = False
     """Whether it runs on one device for a comparison, so that a sharded loss is plain JAX."""
+    is_counted: bool = False
+    """Whether only the choice of a plan reads it. A kernel would hide its matmuls from that, so
+    layers use the plain operations that their kernels stand for."""
 
 
 OUTERMOST = jax.make_user_context(Outermost())

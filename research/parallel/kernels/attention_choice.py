@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 
 from research.base.spelling import setting
+from research.hosts.system.hardware import Hardware
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
     LONGEST_WHOLE,
@@ -30,7 +31,7 @@ from research.parallel.kernels.cudnn_attention import (
     takes_narrow_values,
     widest_head,
 )
-from research.parallel.spmd.compilation import compute_capability
+from research.parallel.spmd.compilation import HOPPER, compute_capability
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.side_by_side import is_side_by_side
 
@@ -133,6 +134,17 @@ def choose_attention(facts: Facts) -> Choice:
 def has_fused_kernel(platform: str) -> bool:
     """Returns whether the current devices have a fused kernel for any attention. A T4 has none."""
     return platform == "tpu" or (platform == "gpu" and widest_head(compute_capability()) > 0)
+
+
+def suits_fused_kernel(hardware: Hardware, width: int, has_cap: bool) -> bool:
+    """Returns whether attention in bfloat16, with heads of this `width`, may get a fused kernel on
+    some `hardware`. The choice of a plan asks that before there is a mesh."""
+    if hardware.is_cpu:
+        return False
+    if hardware.platform == "tpu":
+        return width <= WIDEST_SPLASH_HEAD
+    capability = hardware.cuda.capability if hardware.cuda else HOPPER
+    return width % 8 == 0 and width <= widest_head(capability) and not has_cap
 
 
 def split_sequence() -> Obstacle:

@@ -356,6 +356,13 @@ def _uses_rounds(devices: int) -> bool:
     return not has_fault(ExchangeTrial())
 
 
+def sent_share(hosts: int) -> float:
+    """Returns the bytes that `dispatch` sends to experts on so many `hosts`, as a multiple of an
+    even all-to-all. The busiest device is assumed to need one further round. XLA sends all rows of
+    a ragged all-to-all to each other host, and exchanges them there."""
+    return (1 + 1 / FURTHER) * hosts
+
+
 def dispatch(
     apply: Experts,
     tokens: Tree,

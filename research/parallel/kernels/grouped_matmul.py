@@ -32,6 +32,7 @@ from jax.ad_checkpoint import checkpoint_name
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.kernels.choices import FAILED, has_fault, run_alone
 from research.parallel.kernels.custom_kernels import difference, stating_work
 from research.parallel.layer_stacks.remat import SAVED
@@ -368,6 +369,8 @@ def grouped(
     The first `sizes[0]` rows belong to expert 0, the next `sizes[1]` to expert 1, and so on. Every
     size is a multiple of `block_rows()`. Only a CPU allows further rows, which give zeros.
     """
+    if OUTERMOST.value.is_counted:
+        return jax.lax.ragged_dot(rows, weights, sizes)
     if platform() == "cpu" and kernel != "pallas":
         return _grouped(rows, weights, sizes)
     return grouped_matmul(rows, weights, sizes, kernel)

@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.spmd.layout import is_split
 from research.parallel.spmd.mesh import platform
 
@@ -33,7 +34,7 @@ def reads_once() -> bool:
 
     A GPU is limited by its memory here. Over a split vocabulary, they would be no all-reduces.
     """
-    return platform() == "gpu" and not is_split("vocab")
+    return platform() == "gpu" and not is_split("vocab") and not OUTERMOST.value.is_counted
 
 
 def _log_normalizer_in_one_pass(logits: jax.Array) -> jax.Array:

@@ -1,12 +1,13 @@
 """Activation checkpointing: which results a layer saves for its backward pass."""
 
 import math
+import re
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import jax
 from jax.core import AbstractValue, ShapedArray
-from jax.extend.core import Primitive
+from jax.extend.core import JaxprEqn, Primitive, primitives
 
 from research.base import Tree
 from research.parallel.spmd.fsdp import LayerPolicy
@@ -92,3 +93,47 @@ REMAT_POLICIES: dict[str, Policy] = {
     "dots": LayerPolicy(_and_kernels(jax.checkpoint_policies.dots_saveable, ATTENDED)),
     "dots_without_batch": _and_kernels(jax.checkpoint_policies.dots_with_no_batch_dims_saveable),
 }
+
+
+def saves(policy: Policy, equation: JaxprEqn) -> bool:
+    """Returns whether a `policy` saves the results of an `equation`. A `ragged_dot` becomes a
+    grouped kernel, whose results have a name."""
+    if equation.primitive.name == "ragged_dot_general":
+        return bool(policy(primitives.name_p, equation.outvars[0].aval, name=SAVED))
+    types = [operand.aval for operand in equation.invars]
+    return bool(policy(equation.primitive, *types, **equation.params))
+
+
+class ByLayer(NamedTuple):
+    """Two policies: `narrow_dots:12,dots` gives the first 12 layers one, and the rest the other.
+
+    The backward pass begins at the last layers. So these should save more: their activations are
+    gone by the time that the first layers need room to recompute theirs.
+    """
+
+    first: str
+    layers: int
+    rest: str
+
+    @classmethod
+    def of(cls, remat: object) -> "ByLayer | None":
+        """Returns None unless `remat` has this form, with two names of policies."""
+        found = re.fullmatch(r"(\w+):([1-9]\d*),(\w+)", remat) if isinstance(remat, str) else None
+        if found is None or not {found[1], found[3]} <= {"none", *REMAT_POLICIES}:
+            return None
+        return cls(found[1], int(found[2]), found[3])
+
+    def __str__(self) -> str:
+        return f"{self.first}:{self.layers},{self.rest}"
+
+
+def policies_of(remat: str | None) -> list[str]:
+    """Returns the one or two names in `remat`, in the order of the layers."""
+    by_layer = ByLayer.of(remat)
+    return [remat or "none"] if by_layer is None else [by_layer.first, by_layer.rest]
+
+
+def first_policy(remat: str | None) -> str:
+    """Returns the policy of the first layer. It also holds for all that lies outside of a loop
+    over the layers, such as the pieces of a model without equal layers."""
+    return policies_of(remat)[0]

@@ -23,7 +23,7 @@ from research.parallel.layer_stacks.find import (
     rows_taken_by,
 )
 from research.parallel.layer_stacks.paths import Path
-from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.library.frozen_weights import Weights
 from research.parallel.library.settings import Settings
 from research.parallel.pipelines.pieces import ANYWHERE
@@ -58,7 +58,7 @@ class FoundBlocks(NamedTuple):
             # A traced step knows more: the loss may mix examples, or need lockstep.
             staging = self.staging._replace(schedule=stages.schedule, may_share=stages.shares_loss)
             estimates["work"] = self.work.on_stages(layers, self.candidates, staging)
-        if remat in REMAT_POLICIES:
+        if first_policy(remat) in REMAT_POLICIES:
             estimates["memory"] = self.work.with_remat(self.layers)
         return estimates
 

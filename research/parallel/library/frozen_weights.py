@@ -46,6 +46,8 @@ class Weights(NamedTuple):
     """Frozen copies of the parameters, such as DPO's reference. They are sharded like them."""
     jaxpr: Jaxpr
     """The loss. Its first inputs are the `leaves`."""
+    others: Sequence[Leaf] = ()
+    """The further arguments of the loss, which are no weights."""
 
     @property
     def leaves(self) -> list[Leaf]:
@@ -93,7 +95,10 @@ def find_weights(
         frozen = _without_carries(frozen, loss, example, settings)
 
     inputs = dict.fromkeys([*jaxpr.invars[: len(trained)], *frozen, *copies, *jaxpr.invars])
-    return Weights(trained, [*frozen.values()], [*copies.values()], jaxpr.replace(invars=[*inputs]))
+    pairs = zip(untrained_inputs, untrained, strict=True)
+    others = [leaf for variable, leaf in pairs if variable not in frozen and variable not in copies]
+    program = jaxpr.replace(invars=[*inputs])
+    return Weights(trained, [*frozen.values()], [*copies.values()], program, others)
 
 
 def _needs_sharding(leaf: Leaf, rules: Rules) -> bool:

@@ -9,7 +9,13 @@ from jax.sharding import Mesh
 
 from research.base.configuration import check_range, check_type, field_types, multiples_near
 from research.errors import UserError
-from research.parallel.layer_stacks.remat import REMAT_POLICIES, REPEATS_SCORES
+from research.parallel.layer_stacks.remat import (
+    REMAT_POLICIES,
+    REPEATS_SCORES,
+    ByLayer,
+    first_policy,
+    policies_of,
+)
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.logits import MAX_LOGITS
@@ -48,7 +54,13 @@ class Settings:
             check_choice("schedule", self.pipeline.schedule, [*ORDERS])
         check_choice("independent_examples", self.independent_examples, [None, True, False])
         check_choice("shard_over_context", self.shard_over_context, [False, True])
-        check_choice("remat", self.remat, [None, "none", *REMAT_POLICIES])
+        if ByLayer.of(self.remat) is None:
+            check_choice("remat", self.remat, [None, "none", *REMAT_POLICIES])
+        elif self.stages > 1:
+            raise UserError(
+                f"remat={self.remat!r} gives the layers two policies, but all pipeline stages run "
+                f"one program: use remat={first_policy(self.remat)!r}"
+            )
         check_choice("dtype", self.dtype, [None, "bfloat16", "float8"])
         for name, annotation in field_types(PipelineConfig).items():
             value = getattr(self.pipeline, name)
@@ -90,7 +102,7 @@ class Settings:
             experts=self.kernels,
             max_logits=MAX_LOGITS if self.kernels else None,
             center_head=self.kernels,
-            has_remat=self.remat in REPEATS_SCORES,
+            has_remat={*policies_of(self.remat)} <= {*REPEATS_SCORES},
             bfloat16_attention=self.bfloat16_attention,
             is_chosen=self.is_chosen,
         )

@@ -69,8 +69,8 @@ def shard(
         microbatches: the number of parts of a batch (None: 1, or twice the number of stages).
         blocks: the path of the repeated blocks, a slice such as `layers[1:]`, or `*` to cut the
             program into unequal pieces (None: the best list, unless pieces are far better).
-        remat: what the blocks or the pieces save, such as `dots` (True: `full`). Equal blocks then
-            run in a scan.
+        remat: the activation checkpointing policy, such as `dots` (True: `full`). Equal blocks then
+            run in a scan. With `full:12,dots`, the first 12 of them get `full`.
         dtype: the type in which matmuls and convolutions compute (None: as written).
         kernels: whether attention, experts and a large head get our kernels.
         bfloat16_attention: whether attention in float32 is rounded to bfloat16 on GPUs and TPUs,

@@ -9,7 +9,7 @@ of all layers to float32. It selects integers as they are.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -20,7 +20,7 @@ from jax.experimental.layout import Layout, with_layout_constraint
 from research.base import Tree
 from research.parallel.jaxprs.side_effects import as_scan_body
 from research.parallel.jaxprs.tracing import known_primitives
-from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, ByLayer
 from research.parallel.pipelines.pipeline import as_activations, as_shares
 from research.parallel.spmd.fsdp import gather_again_in_backward
 from research.parallel.spmd.layout import is_split, with_stated_sharding
@@ -45,8 +45,9 @@ class LayerScan:
     """How layers run one after another."""
 
     remat: Remat = "auto"
-    """A name of `REMAT_POLICIES`, `none`, or the options of a `jax.checkpoint`. `auto` is `dots` on
-    accelerators, which compute a norm faster than they read its result, and `none` on CPUs."""
+    """A name of `REMAT_POLICIES`, `none`, the text of a `ByLayer`, or the options of a
+    `jax.checkpoint`. `auto` is `dots` on accelerators, which compute a norm faster than they read
+    its result, and `none` on CPUs."""
     unroll: int = 1
     """Layers in each iteration of the loop."""
     splits_tokens: bool = False
@@ -72,6 +73,8 @@ class LayerScan:
         """
         num_stored = len(jax.tree.leaves(rows)[0])
         numbers = numbers or range(num_stored)
+        if by_layer := ByLayer.of(self.remat):
+            return self._in_two_loops(by_layer, layer, x, rows, frozen, numbers)
         num_layers = len(numbers)
         has_bits = any(map(_is_read_as_bits, jax.tree.leaves(frozen)))
 
@@ -105,6 +108,28 @@ class LayerScan:
         if self.saves_shares:
             y = as_activations(y)
         return y, results
+
+    def _in_two_loops(
+        self,
+        by_layer: ByLayer,
+        layer: Callable[[Tree, Tree, Tree], tuple[Tree, Tree]],
+        x: Tree,
+        rows: Tree,
+        frozen: Tree,
+        numbers: range,
+    ) -> tuple[Tree, Tree]:
+        """Runs the first layers with one policy, and the rest with the other."""
+        border = min(max(by_layer.layers, numbers.start), numbers.stop)
+        loops = [
+            (by_layer.first, range(numbers.start, border)),
+            (by_layer.rest, range(border, numbers.stop)),
+        ]
+        results = []
+        for remat, part in loops:
+            if part:
+                x, result = replace(self, remat=remat)(layer, x, rows, frozen, part)
+                results.append(result)
+        return x, jax.tree.map(lambda *by_loop: jnp.concatenate(by_loop), *results)
 
     def _is_flat(self, x: Tree, num_layers: int, has_bits: bool) -> bool:
         """Returns whether the layers run without a loop."""

@@ -29,7 +29,7 @@ from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, shape_of_part, unfolded
 from research.parallel.dimensions.steps import Fact, Part, Program, Value, variables
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.layer_stacks.stacks import Stack
 from research.parallel.pipelines.cutting import Cut, cut
 from research.parallel.pipelines.graph import LayerGraph
@@ -107,7 +107,7 @@ class Layered:
         graph = LayerGraph(self.function, layer, layers.count, is_stacked, others, num_frozen)
         parts = cut(graph, others, layers.name, not may_repeat)
         if isinstance(remat, str) and layers.recomputes_rest:
-            parts.policy = REMAT_POLICIES.get(remat)
+            parts.policy = REMAT_POLICIES.get(first_policy(remat))
         return parts
 
 

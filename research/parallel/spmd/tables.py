@@ -16,6 +16,7 @@ tokens. A table that is also the LM head is always gathered.
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import jax.numpy as jnp
 from jax.core import ShapedArray
@@ -114,26 +115,42 @@ def batch_shares(mesh: Mesh | AbstractMesh) -> int:
     return parts_of("batch", mesh) * parts_of("sequence", mesh)
 
 
-def sends_rows(
+class RowMessages(NamedTuple):
+    """The bytes that a device sends in place of a table, in one pass."""
+
+    ids: float
+    """The size of all ids, which are all-gathered."""
+    rows: float
+    to_all: bool
+    """Whether the rows travel in an all-to-all. Otherwise each device handles those of all."""
+
+
+def row_messages(
     shape: Sequence[int], lookups: Lookups, mesh: Mesh | AbstractMesh, by_features: bool = True
-) -> bool:
-    """Returns whether to send the rows of the `lookups` is faster than to gather their table.
+) -> RowMessages | None:
+    """Returns the messages of the `lookups`, or None if it is faster to gather their table.
 
     `fsdp` splits a table of this `shape` either `by_features` or by rows.
     """
     devices = parts_of("embed", mesh)
     if devices == 1 or lookups.needs_whole:
-        return False
+        return None
     height, width = shape
     row_bytes = width * lookups.itemsize
+    to_all = by_features and _has_all_to_all(mesh)
+    rows = lookups.rows if to_all else batch_shares(mesh) * lookups.rows
+    messages = RowMessages(devices * lookups.rows * ID_BYTES, rows * row_bytes, to_all)
     # Each table or row travels twice, because its gradient returns.
     of_table = 2 * _seconds(height * row_bytes)
-    of_ids = _seconds(devices * lookups.rows * ID_BYTES)
-    if by_features and _has_all_to_all(mesh):
-        of_rows = 2 * _seconds(lookups.rows * row_bytes, to_all=True)
-    else:  # each device handles the rows of all devices
-        of_rows = 2 * _seconds(batch_shares(mesh) * lookups.rows * row_bytes)
-    return of_ids + of_rows < of_table
+    of_rows = _seconds(messages.ids) + 2 * _seconds(messages.rows, to_all)
+    return messages if of_rows < of_table else None
+
+
+def sends_rows(
+    shape: Sequence[int], lookups: Lookups, mesh: Mesh | AbstractMesh, by_features: bool = True
+) -> bool:
+    """Returns whether to send the rows of the `lookups` is faster than to gather their table."""
+    return row_messages(shape, lookups, mesh, by_features) is not None
 
 
 def _has_all_to_all(mesh: Mesh | AbstractMesh) -> bool:

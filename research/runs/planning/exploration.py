@@ -10,7 +10,7 @@ import jax
 
 from research.base import Tree
 from research.base.configuration import is_shipped, normalized
-from research.cost.planner.search import Plan, Planning
+from research.cost.plans import Plan, Planning
 from research.cost.topology import devices_of
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
@@ -212,7 +212,7 @@ def plan(
     devices: int | None = None,
     *,
     network: float | None = None,
-    compile: int = 0,
+    compile: int | None = None,
     **settings: Tree,
 ) -> Ranking:
     """Returns the meshes and settings that fit on some accelerators, fastest first.
@@ -226,7 +226,8 @@ def plan(
         hardware: a GPU or TPU such as h100, or the file of `research doctor --json`.
         devices: their number (None: as in that file, or else in the experiment's mesh, or 1).
         network: the bandwidth between hosts, in Gbit/s for each GPU (None: the usual one).
-        compile: how many of the best plans to compile (0: none for our transformer, else 4).
+        compile: how many of the best plans to compile (None: 6, if the GPU compiler is
+            installed). With 0, formulas rank all meshes in seconds.
         **settings: further arguments of `research.shard` for a loss, such as `has_aux` or `dtype`.
 
     Returns:
@@ -244,7 +245,7 @@ def plan(
         ...     ),
         ...     data=research.TokensConfig(sources=("tokens/web",), context=1024, batch=64),
         ... )
-        >>> ranking = research.plan(experiment, hardware="h100", devices=8)
+        >>> ranking = research.plan(experiment, hardware="h100", devices=8, compile=0)
         >>> ranking[0].experiment.mesh.named_devices
         8
     """
@@ -272,7 +273,7 @@ def _plan_of_loss(
     hardware: str = "h200",
     devices: int | None = None,
     network: float | None = None,
-    compile: int = 0,
+    compile: int | None = None,
     **settings: Tree,
 ) -> Ranking:
     rates, devices = _machine(hardware, devices, network, compile, usual_devices=1)
@@ -284,14 +285,18 @@ def _plan_of_loss(
 
 
 def _machine(
-    hardware: str, devices: int | None, network: float | None, compile: int, usual_devices: int
+    hardware: str,
+    devices: int | None,
+    network: float | None,
+    compile: int | None,
+    usual_devices: int,
 ) -> tuple[Hardware, int]:
     """Returns the hardware and the number of devices. Raises UserError for a wrong argument."""
     rates, reported = hardware_named(str(hardware), network, None)
     if devices is None:
         devices = reported or usual_devices
     count = normalized(int, devices)  # it may be a number of NumPy
-    for argument, number, least in ("devices", count, 1), ("compile", compile, 0):
+    for argument, number, least in ("devices", count, 1), ("compile", compile or 0, 0):
         if not isinstance(number, int) or number < least:
             raise UserError(f"{argument}={number!r} must be {least} or more, and a whole number")
     if compile and hardware not in GPUS:

@@ -14,27 +14,24 @@ from itertools import chain, takewhile
 import jax
 
 from research.cost.inspect_program import Inspection
-from research.cost.planner.memory import PlannedMemory
-from research.cost.planner.search import MAX_TOO_LARGE, compiled_figures, ranked
-from research.cost.planner.search import Plan as Figures
-from research.cost.planner.time import PlannedTime
-from research.cost.planner.workload import Division
+from research.cost.plans import Division, PlannedMemory, PlannedTime, compiled_figures, ranked
+from research.cost.plans import Plan as Figures
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS
 from research.parallel.compiling.memory_budget import Need, Refusal, fits_no_plan, unless_refused
 from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.plans import Plan
-from research.parallel.library.choice.ranking import Estimate
+from research.parallel.library.choice.ranking import Estimate, Work
 from research.runs.plots.console import ProgressBar
 
-COMPILED = 4
+COMPILED = 6
 """Number of plans that are compiled, unless the user names one."""
-LISTED = 10
-"""Number of plans in a ranking by formulas alone."""
+MAX_TOO_LARGE = 3
+"""Number of plans that a report lists although they do not fit."""
 NOT_COMPILED = (
-    "these figures come from formulas alone, and may be a fifth off: only plans for the GPUs of "
-    "--hardware are compiled, with the extra gpu-compiler"
+    "these figures come from formulas alone, and may be a fifth off: plans for the GPUs of "
+    "--hardware can be compiled, with the extra gpu-compiler"
 )
 
 
@@ -67,16 +64,28 @@ class Shortlist:
     """The plans that are too large for the compiler, and so have no figures."""
 
     def estimate(self) -> None:
-        """Lists the best plans with the figures of the formulas."""
-        for estimate in self.choice.shortlist(LISTED):
-            state = estimate.weight_bytes, estimate.gradient_bytes, estimate.optimizer_bytes
-            memory = PlannedMemory(*state, estimate.activation_bytes)
-            time = PlannedTime(*estimate.parts, idle=0.0)
-            self._add(estimate.plan, memory, time, lower_bound=time.matmuls)
+        """Lists the best plan of each mesh with the figures of the formulas."""
+        best: dict[tuple[tuple[str, int], ...], Estimate] = {}
+        for estimate in self.choice.candidates():
+            best.setdefault(tuple(estimate.plan.mesh.items()), estimate)
+        for estimate in best.values():
+            self.plans[self.figures_of(estimate)] = estimate.plan
         self._check()
 
-    def compile(self, inspect: Callable[[Plan], Inspection], count: int, bar: ProgressBar) -> None:
+    def figures_of(self, estimate: Estimate) -> Figures:
+        """Returns a plan with the figures of the formulas."""
+        state = estimate.weight_bytes, estimate.gradient_bytes, estimate.optimizer_bytes
+        memory = PlannedMemory(*state, estimate.activation_bytes)
+        time = PlannedTime(*estimate.parts)
+        bound = self.choice.formulas.lower_bound(estimate)
+        return self._figures(estimate.plan, memory, time, bound, estimate.work)
+
+    def compile(
+        self, inspect: Callable[[Plan], Inspection], count: int | None, bar: ProgressBar
+    ) -> None:
         """Lists `count` plans with the figures of their steps, and more if none of these fits."""
+        if count is None:
+            count = 2 * COMPILED if self.choice.counts.doubt else COMPILED
 
         def inspect_unless_refused(plan: Plan) -> Inspection | Refusal:
             return unless_refused(partial(inspect, plan))
@@ -97,29 +106,32 @@ class Shortlist:
             assert inspection.time is not None, "the hardware is known"
             pipeline = inspection.pipeline
             idle = pipeline.bubble if pipeline and not pipeline.skips_idle else 0
-            figures = self._add(
-                estimate.plan, *compiled_figures(inspection.memory, inspection.time, idle)
+            figures = self._figures(
+                estimate.plan,
+                *compiled_figures(inspection.memory, inspection.time, idle),
+                work=work_of(inspection, self.units),
             )
+            self.plans[figures] = estimate.plan
             self.inspections[figures] = inspection
         self._check()
 
-    def _add(
-        self, plan: Plan, memory: PlannedMemory, time: PlannedTime, lower_bound: float
+    def _figures(
+        self, plan: Plan, memory: PlannedMemory, time: PlannedTime, lower_bound: float, work: Work
     ) -> Figures:
-        figures = Figures(
-            division=Division.of(plan.mesh, plan.microbatches),
-            remat=plan.remat or "none",  # type: ignore[arg-type]
+        machine = self.choice.machine
+        peak = machine.size * machine.hardware.flops
+        return Figures(
+            division=Division.of(plan._replace(replica=1).mesh, plan.microbatches),
+            remat=plan.remat or "none",
             memory=memory,
             time=time,
             lower_bound=lower_bound,
-            counts=None,
-            tokens_per_second=self.units / time.total,
-            utilization=None,
+            counts=work,
+            tokens_per_second=self.units / plan.replica / time.total,
+            utilization=self.choice.counts.model_flops / time.total / peak,
             options=self.options(plan),
             zero=plan.zero,
         )
-        self.plans[figures] = plan
-        return figures
 
     def _check(self) -> None:
         if not self.fitting:
@@ -140,16 +152,20 @@ class Shortlist:
     @property
     def fitting(self) -> list[Figures]:
         """The plans that fit, the fastest first."""
-        return ranked(plan for plan in self.plans if plan.memory.total <= self._usable)
+        fitting = [plan for plan in self.plans if plan.memory.total <= self._usable]
+        return ranked(fitting) if self.inspections else fitting
 
     @property
     def too_large(self) -> tuple[Figures, ...]:
         plans = [plan for plan in self.plans if plan.memory.total > self._usable]
+        plans.sort(key=lambda plan: len(self.plans[plan].mesh))  # users miss the simplest ones
         return tuple(plans[:MAX_TOO_LARGE])
 
     @property
     def left_out(self) -> dict[str, str]:
         """The reason why a plan is not listed, by its options."""
+        if not (self.inspections or self.refusals):  # each mesh that fits is listed
+            return {}
         reasons = {self.options(plan): why for plan, why in self.choice.refused.items()}
         for refused, refusal in self.refusals.items():
             reasons[self.options(refused)] = f"the step exceeds a device's memory: {refusal.reason}"
@@ -167,4 +183,14 @@ class Shortlist:
     def warnings(self) -> tuple[str, ...]:
         """The warnings about the fastest plan."""
         inspection = self.inspections.get(self.fitting[0])
-        return inspection.warnings if inspection else (NOT_COMPILED,)
+        warnings = inspection.warnings if inspection else (NOT_COMPILED,)
+        if doubt := self.choice.counts.doubt:
+            warnings += (f"the formulas may have missed a better plan, because {doubt}",)
+        return warnings
+
+
+def work_of(inspection: Inspection, units: int) -> Work:
+    """Returns the work of a device in a compiled step with so many tokens or examples."""
+    assert inspection.time is not None, "the hardware is known"
+    flops = inspection.flops * units / math.prod(inspection.mesh.values())
+    return Work(flops, inspection.time.bytes, sum(each.wire for each in inspection.traffic))

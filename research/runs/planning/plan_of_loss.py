@@ -9,8 +9,8 @@ import jax
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.cost.inspect_program import Inspection
-from research.cost.planner.search import Plan as Figures
-from research.cost.planner.search import Planning
+from research.cost.plans import Plan as Figures
+from research.cost.plans import Planning
 from research.errors import UserError
 from research.hosts.system.hardware import Hardware
 from research.parallel.library.choice.choosing import Choice, Problem
@@ -22,7 +22,7 @@ from research.parallel.library.trial_step import TrialStep
 from research.parallel.steps.modules import shapes_on_no_mesh
 from research.runs.planning.inspect_shard import inspect_sharded
 from research.runs.planning.plan import check_hosts
-from research.runs.planning.plan_by_compiling import COMPILED, Shortlist, absent_devices
+from research.runs.planning.plan_by_compiling import Shortlist, absent_devices
 from research.runs.plots.console import ProgressBar
 
 
@@ -77,7 +77,7 @@ def plan_loss(
     hardware: Hardware,
     name: str,
     count: int,
-    num_compiled: int,
+    num_compiled: int | None,
 ) -> Planning:
     """Returns the best plans of `problem_on(settings, device)` on `count` devices.
 
@@ -102,10 +102,10 @@ def plan_loss(
             return inspect_sharded(trial.step, sharded, trial.shapes(), hardware=hardware)
 
         shortlist = Shortlist(choice, options=str, units=choice.counts.rows)
-        if devices is None:
+        if devices is None or num_compiled == 0:
             shortlist.estimate()
         else:
-            shortlist.compile(inspect, num_compiled or COMPILED, ProgressBar())
+            shortlist.compile(inspect, num_compiled, ProgressBar())
         hint = choice.gain_of_bfloat16(next(choice.candidates()))
     plans = (LossCandidate(**vars(each), plan=shortlist.plans[each]) for each in shortlist.fitting)
     return Planning(
@@ -118,7 +118,7 @@ def plan_loss(
         goodput={},
         length=None,
         seconds=time.perf_counter() - began,
-        is_compiled=devices is not None,
+        is_compiled=bool(shortlist.inspections),
         assumptions=hardware.assumptions,
         left_out=shortlist.left_out,
         warnings=(*shortlist.warnings, *filter(None, [hint])),

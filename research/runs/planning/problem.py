@@ -8,11 +8,14 @@ A setting is *open* while it has its default. The choice keeps all others.
 import math
 from contextlib import suppress
 from dataclasses import asdict, fields, replace
+from functools import cache, partial
+from typing import cast
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
 from jax.extend.core import jaxpr_as_fun
+from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 
 from research.algorithms import Synchronous
 from research.base import Tree
@@ -22,17 +25,22 @@ from research.errors import UserError, located
 from research.experiment import Experiment, MeshConfig
 from research.learner import Batch
 from research.learner.objectives import totals_of
+from research.models.model import Model
+from research.models.parameters import parameter_shardings
+from research.models.specification import Specification
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module
 from research.models.wrapping.compute import shares_settings
 from research.models.wrapping.lora import AdaptedModel
 from research.models.wrapping.pipeline_stages import user_class
 from research.models.wrapping.tracing import Inputs, trace_of
+from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
 from research.parallel.library.choice.choosing import ADAM_STATE, Problem
 from research.parallel.library.choice.plans import REMATS, Open, Plan
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings
 from research.parallel.library.user_loss import UserLoss
+from research.parallel.spmd.mesh import AXES
 from research.runs.preparation.derived_settings import computing_model
 from research.runs.preparation.setup import objective_of
 
@@ -63,8 +71,9 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
 
     sizes = experiment.batch_sizes.parts.values()
     mesh = as_mesh({}, [device])
-    with located(user_class(module)):
-        trace = trace_of(Structure(module), call, specification.batch(max(sizes)), mesh)
+    structure = Structure(module)
+    with located(user_class(module)), OUTERMOST(Outermost(is_counted=True)):
+        trace = trace_of(structure, call, specification.batch(max(sizes)), mesh)
 
     def loss(parameters: Tree, batch: Batch, frozen: Tree, buffers: Tree, step: Tree) -> jax.Array:
         inputs = jax.tree.leaves(Inputs(parameters, frozen, buffers, batch, step))
@@ -74,7 +83,10 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
     _, penalties = trace.outputs
     is_settled = experiment.independent_examples or experiment.loss_by_microbatch
     is_proven = objective.may_compare_examples and not is_settled
-    is_sum = not (penalties or objective.needs_whole_batch or any(jax.tree.leaves(trace.changes)))
+    has_batch_penalties = penalties and not structure.is_model  # a `Model` sums its own by example
+    changes_buffers = any(jax.tree.leaves(trace.changes))
+    is_sum = not (has_batch_penalties or objective.needs_whole_batch or changes_buffers)
+    refuses_kernel = getattr(model, "attention", None) == "xla"
     settings = Settings(
         mesh=mesh,
         rules=(),
@@ -82,24 +94,41 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
         microbatches=1,
         remat=None,
         dtype=experiment.compute.dtype,
-        kernels=experiment.compute.fused_attention,
+        kernels=experiment.compute.fused_attention and not refuses_kernel,
         bfloat16_attention=experiment.compute.bfloat16_attention,
         pipeline=experiment.pipeline,
         independent_examples=experiment.independent_examples,
         memory_gb=experiment.compute.memory_gb,
     )
     parameters, frozen, buffers, batch, step = trace.inputs
+    allows = cache(partial(_allows, module, specification))
     return Problem(
         UserLoss(loss, False, parameters),
         parameters,
         batch,
         others=(frozen, buffers, step),
         settings=settings,
-        values=_open_values(experiment)._replace(rows=math.gcd(*sizes)),
+        values=_open_values(experiment)._replace(rows=math.gcd(*sizes), allows=allows),
         optimizer=None,
         state_factor=_state_factor(experiment),
         sees_whole_batch=is_proven or is_sum,
+        is_sum_of_examples=is_sum and structure.is_model and not objective.may_compare_examples,
     )
+
+
+def _allows(module: nnx.Module, specification: Specification, **sizes: int) -> bool:
+    """Returns whether a `Model` accepts these sizes of mesh axes, as 12 heads do not on 8 devices.
+    Any other module gets rules that divide."""
+    if not isinstance(module, Model):
+        return True
+    mesh = AbstractMesh(tuple(sizes.get(axis, 1) for axis in AXES), AXES)
+    try:
+        with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh):
+            parameter_shardings(nnx.state(module, nnx.Param), cast(Mesh, mesh))
+            module.check_mesh(specification)
+    except UserError:
+        return False
+    return True
 
 
 def optimizer_bytes(experiment: Experiment) -> int:
@@ -158,6 +187,7 @@ def _open_values(experiment: Experiment) -> Open:
         remat=remats,
         microbatches=microbatches if microbatches > 1 else None,
         axes=axes,
+        by_layer=False,  # a config has one policy
     )
 
 

@@ -11,7 +11,8 @@ from rich.table import Table
 from rich.text import Text
 
 from research.cost.advice import limit_of
-from research.cost.planner.search import Length, Plan, Planning
+from research.cost.plans import Length, Plan, Planning
+from research.parallel.layer_stacks.remat import policies_of
 from research.runs.plots.console import Answer, Fold, report_console, size_text, time_text
 from research.runs.plots.placement import mesh_text
 
@@ -37,9 +38,9 @@ def report(planning: Planning, top: int, in_notebook: bool = False) -> Group:
     parts.append(time_over_memory(planning, top) if in_notebook else Text(""))
     ranking: list[RenderableType] = [_plans(planning, top, in_notebook)]
     ranking += [Text(f"assumed: {sentence}") for sentence in planning.assumptions]
-    if planning.left_out is None and planning.configured is None:
+    if planning.length is not None and planning.configured is None:  # a loss has no config
         ranking.append(Text("the config's own mesh has no row, because it is for other sizes"))
-    elif planning.left_out is None and planning.is_compiled:
+    elif planning.configured is not None and planning.is_compiled:
         ranking.append(Text("these figures are from compiled programs, except those of the config"))
     parts.append(Fold("Table of the plans", Group(*ranking)))
     if planning.left_out:
@@ -192,12 +193,12 @@ def _mesh(plan: Plan) -> str:
 def _cells(plan: Plan) -> tuple[str, ...]:
     return (
         f"{plan.division.microbatches:,}",
-        RECOMPUTED.get(plan.remat, "all but matmuls"),
+        " or ".join(RECOMPUTED.get(each, "all but matmuls") for each in policies_of(plan.remat)),
         size_text(plan.memory.total),
         time_text(plan.time.total),
         time_text(plan.lower_bound),
         f"{plan.tokens_per_second:,.0f}",
-        "-" if plan.utilization is None else f"{100 * plan.utilization:.0f} %",
+        f"{100 * plan.utilization:.0f} %",
         plan.time.limit.replace("products", "matmuls").replace("memory", "memory traffic"),
     )
 

@@ -9,14 +9,14 @@ import json
 import re
 from typing import TYPE_CHECKING
 
-from research.base.configuration import PositiveFloat, PositiveInt
+from research.base.configuration import NonNegativeInt, PositiveFloat, PositiveInt
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS, HARDWARE
 from research.tools.cli.commands import DEVICES, connected_target, read_target
 from research.tools.cli.options import Parser, number, override
 
 if TYPE_CHECKING:
-    from research.cost.planner.search import Budget
+    from research.cost.plans import Budget
 
 
 CHECKED_DEVICES = 8
@@ -98,19 +98,17 @@ def plan(command: str, parser: Parser, rest: list[str]) -> int:
         "--program",
         choices=("research", "megatron"),
         default="research",
-        help="program of the step: this project's, or one that sends activations during its "
-        "matmuls, as Megatron-LM does (research)",
+        help="megatron is another name of --pipeline.schedule interleaved --compile 0 (research)",
     )
     parser.add_argument(
         "--top", type=number(PositiveInt), default=10, help="number of plans to print (10)"
     )
     parser.add_argument(
         "--compile",
-        type=number(PositiveInt),
-        default=0,
+        type=number(NonNegativeInt),
         metavar="N",
-        help="compile the N fastest plans, and show their programs' memory and time; needs the "
-        "extra `cuda13`, but no GPU (0 for our transformer, 4 for other models)",
+        help="compile N of the fastest plans, and show their programs' memory and time; needs the "
+        "extra `gpu-compiler`, but no GPU; with 0, formulas rank all meshes in seconds (6)",
     )
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
     target, options, fields = read_target(command, parser, rest)
@@ -149,7 +147,7 @@ def plan(command: str, parser: Parser, rest: list[str]) -> int:
 
 def budget(text: str) -> "Budget":
     """Reads hours of device time, such as 5000h, or a number of tokens, such as 300B."""
-    from research.cost.planner.search import Budget
+    from research.cost.plans import Budget
 
     found = re.fullmatch(r"(\d+(?:\.\d*)?(?:e\d+)?)(h|[MBT]?)", text)
     if found is None or not float(found[1]):

@@ -1,4 +1,4 @@
-"""Twelve losses with their GPUs, and for each the plans beside which a choice is judged."""
+"""Eighteen losses with their GPUs, and for each the plans beside which a choice is judged."""
 
 import random
 from collections.abc import Callable, Sequence
@@ -10,9 +10,10 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from harness import REPOSITORY
 from harness.by_hand.models import Problem, array, cross_entropy, narrow, norm, problem_of
 from harness.by_hand.workloads import IMAGES, Workload
-from research import Tree
+from research import Experiment, MeshConfig, Tree
 
 Arguments = dict[str, Tree]
 """Keyword arguments of `research.shard`."""
@@ -21,7 +22,8 @@ Arguments = dict[str, Tree]
 class Task(NamedTuple):
     """A loss on some GPUs."""
 
-    problem: Callable[[], Problem]
+    problem: Callable[[], Problem | Experiment]
+    """Returns a loss for `research.shard`, or an experiment for `--sharding.plan`."""
     topology: str
     plans: Sequence[Arguments]
     """An expert's choice, then plain `fsdp`, and then further sensible plans."""
@@ -108,6 +110,138 @@ def residual_network(examples: int) -> Problem:
         "labels": array(examples, dtype="int32"),
     }
     return Problem(loss, weights, batch)
+
+
+def recommender(examples: int) -> Problem:
+    """Returns an MLP over the rows of four tables, which have 8.2 B weights."""
+    rows = {"user": 40_000_000, "item": 20_000_000, "shop": 4_000_000, "town": 20_000}
+
+    def loss(w: Tree, batch: Tree, *_: Tree) -> tuple[jax.Array, Tree]:
+        x = jnp.concatenate([narrow(w["tables"][name][batch[name]]) for name in rows], -1)
+        for matrix in w["layers"]:
+            x = jax.nn.relu(x @ narrow(matrix))
+        scores = (x @ narrow(w["head"]))[:, 0].astype(jnp.float32)
+        return jax.nn.softplus(-scores * batch["sign"]).mean(), ()
+
+    weights = {
+        "tables": {name: array(count, 128) for name, count in rows.items()},
+        "layers": [array(512, 4096), array(4096, 2048), array(2048, 1024)],
+        "head": array(1024, 1),
+    }
+    batch = {name: array(examples, dtype="int32") for name in rows} | {"sign": array(examples)}
+    return Problem(loss, weights, batch)
+
+
+def mapped_blocks(examples: int) -> Problem:
+    """Returns 12 MLPs, each of which the user has put into a `shard_map` over the batch."""
+    by_rows = jax.P(("data", "fsdp"))
+
+    def block(x: jax.Array, up: jax.Array, down: jax.Array) -> jax.Array:
+        return x + jax.nn.gelu(norm(x) @ up) @ down
+
+    def loss(w: Tree, x: jax.Array, *_: Tree) -> tuple[jax.Array, Tree]:
+        mapped = jax.shard_map(block, in_specs=(by_rows, jax.P(), jax.P()), out_specs=by_rows)
+        for layer in w:
+            x = mapped(x, narrow(layer["up"]), narrow(layer["down"]))
+        return jnp.square(x.astype(jnp.float32)).mean(), ()
+
+    weights = [{"up": array(4096, 16_384), "down": array(16_384, 4096)}] * 12
+    return Problem(loss, weights, array(examples, 2048, 4096, dtype="bfloat16"))
+
+
+def our_mixtral(examples: int) -> Experiment:
+    """Returns the config of Mixtral 8x7B with a quarter of its layers, and no stated plan."""
+    experiment = Experiment.load(REPOSITORY / "configs" / "mixtral_8x7b.py")
+    changes = {"model.layers": 8, "model.unroll": 1, "model.remat": "none", "data.batch": examples}
+    return experiment.replace(changes).replace(mesh=MeshConfig())
+
+
+def u_net(examples: int) -> Problem:
+    """Returns a U-Net with four levels, for images of 1,024 × 1,024 pixels."""
+    channels = 64, 128, 256, 512, 1024
+    numbers = "NHWC", "HWIO", "NHWC"
+
+    def convolve(x: jax.Array, kernel: jax.Array, stride: int = 1) -> jax.Array:
+        y = jax.lax.conv_general_dilated(
+            x, narrow(kernel), (stride, stride), "SAME", dimension_numbers=numbers
+        )
+        return jax.nn.silu(y)
+
+    def loss(w: Tree, batch: Tree, *_: Tree) -> tuple[jax.Array, Tree]:
+        x = convolve(batch["images"], w["stem"])
+        skips = []
+        for level in w["levels"]:
+            skips.append(convolve(x, level["before"]))
+            x = convolve(skips[-1], level["down"], 2)
+        for level in reversed(w["levels"]):
+            x = convolve(x, level["up"]).repeat(2, axis=1).repeat(2, axis=2)
+            x = convolve(jnp.concatenate([x, skips.pop()], -1), level["after"])
+        errors = (x @ narrow(w["head"])).astype(jnp.float32) - batch["targets"]
+        return jnp.square(errors).mean(), ()
+
+    levels = [
+        {
+            "before": array(3, 3, thin, thin),
+            "down": array(3, 3, thin, wide),
+            "up": array(3, 3, wide, thin),
+            "after": array(3, 3, 2 * thin, thin),
+        }
+        for thin, wide in pairwise(channels)
+    ]
+    weights = {"stem": array(3, 3, 3, 64), "levels": levels, "head": array(64, 3)}
+    images = array(examples, 1024, 1024, 3, dtype="bfloat16")
+    return Problem(loss, weights, {"images": images, "targets": images})
+
+
+def lstm(examples: int) -> Problem:
+    """Returns a language model with two LSTM layers of width 4,096, over 256 tokens."""
+    width = 4096
+
+    def layer(x: jax.Array, w: Tree) -> jax.Array:
+        def cell(state: Tree, inputs: jax.Array) -> tuple[Tree, jax.Array]:
+            memory, hidden = state
+            enter, keep, show, new = jnp.split(inputs + hidden @ w["recurrent"], 4, -1)
+            memory = jax.nn.sigmoid(keep) * memory + jax.nn.sigmoid(enter) * jnp.tanh(new)
+            hidden = jax.nn.sigmoid(show) * jnp.tanh(memory)
+            return (memory, hidden), hidden
+
+        zeros = jnp.zeros_like(x[0])
+        return jax.lax.scan(cell, (zeros, zeros), x @ w["input"])[1]
+
+    def loss(w: Tree, batch: jax.Array, *_: Tree) -> tuple[jax.Array, Tree]:
+        x = narrow(w["embed"][batch[:, :-1]]).swapaxes(0, 1)
+        for weights in w["layers"]:
+            x = layer(x, jax.tree.map(narrow, weights))
+        logits = (x.swapaxes(0, 1) @ narrow(w["head"])).astype(jnp.float32)
+        return cross_entropy(logits, batch[:, 1:]).mean(), ()
+
+    layers = [dict.fromkeys(("input", "recurrent"), array(width, 4 * width))] * 2
+    weights = {"embed": array(32_768, width), "layers": layers, "head": array(width, 32_768)}
+    return Problem(loss, weights, array(examples, 257, dtype="int32"))
+
+
+def graph_network(examples: int) -> Problem:
+    """Returns 12 rounds of message passing on graphs with 8,192 nodes and 65,536 edges."""
+    nodes = 8192
+    width = 512
+
+    def of_graph(w: Tree, graph: Tree) -> jax.Array:
+        x = graph["nodes"] @ narrow(w["embed"])
+        for layer in jax.tree.map(narrow, w["layers"]):
+            pairs = jnp.concatenate([x[graph["senders"]], x[graph["receivers"]]], -1)
+            messages = jax.nn.silu(pairs @ layer["edge"]) @ layer["message"]
+            received = jax.ops.segment_sum(messages, graph["receivers"], nodes)
+            x = x + jax.nn.silu(norm(received) @ layer["node"])
+        return jnp.square((x @ narrow(w["head"])).astype(jnp.float32)).mean()
+
+    def loss(w: Tree, batch: Tree, *_: Tree) -> tuple[jax.Array, Tree]:
+        return jax.vmap(partial(of_graph, w))(batch).mean(), ()
+
+    layer = {"edge": array(2 * width, width), "message": array(width, width)}
+    layer["node"] = array(width, width)
+    weights = {"embed": array(64, width), "layers": [layer] * 12, "head": array(width, 4)}
+    batch = dict.fromkeys(("senders", "receivers"), array(examples, 65_536, dtype="int32"))
+    return Problem(loss, weights, batch | {"nodes": array(examples, nodes, 64, dtype="bfloat16")})
 
 
 TASKS = {
@@ -285,3 +419,80 @@ TASKS = {
 
 HELD_OUT = random.Random(0).sample(sorted(TASKS), 4)
 """A random third. The formulas were written without a look at their compiled plans."""
+
+BEYOND_TRANSFORMERS = {
+    "tables": Task(
+        partial(recommender, 131_072),
+        "h100:16",
+        [
+            plan(fsdp=16),
+            plan(fsdp=16),
+            plan(data=2, fsdp=8),
+            plan(fsdp=8, tensor=2),
+            plan(fsdp=16, microbatches=2),
+            plan(fsdp=2, tensor=8),
+        ],
+    ),
+    "shard-map": Task(
+        partial(mapped_blocks, 128),
+        "h100:16",
+        [
+            plan(data=2, fsdp=8),
+            plan(fsdp=16),
+            plan(fsdp=16, zero=1),
+            plan(data=16),
+            plan(fsdp=16, remat="dots"),
+            plan(fsdp=8, tensor=2),
+        ],
+    ),
+    "our-mixtral": Task(
+        partial(our_mixtral, 64),
+        "h100:32",
+        [
+            plan(fsdp=4, expert=8, remat="dots"),
+            plan(fsdp=32),
+            plan(fsdp=32, remat="dots"),
+            plan(data=4, expert=8, remat="dots"),
+            plan(fsdp=4, expert=8, zero=1, remat="dots"),
+            plan(fsdp=16, expert=2, remat="dots"),
+        ],
+    ),
+    "u-net": Task(
+        partial(u_net, 4),
+        "h100:16",
+        [
+            plan(data=4, context=4),
+            plan(fsdp=16),
+            plan(fsdp=4, context=4),
+            plan(fsdp=2, context=8),
+            plan(data=4, tensor=4),
+            plan(data=4, context=2, tensor=2),
+        ],
+    ),
+    "recurrent": Task(
+        partial(lstm, 2048),
+        "h100:8",
+        [
+            plan(data=8),
+            plan(fsdp=8),
+            plan(fsdp=8, zero=1),
+            plan(data=4, tensor=2),
+            plan(data=8, remat="dots"),
+            plan(tensor=8),
+        ],
+    ),
+    "graph": Task(
+        partial(graph_network, 256),
+        "h100:8",
+        [
+            plan(data=8, microbatches=4),
+            plan(fsdp=8),
+            plan(data=8, remat="full"),
+            plan(data=8, remat="dots"),
+            plan(data=8, microbatches=8),
+            plan(data=8, microbatches=2, remat="dots"),
+        ],
+    ),
+}
+TASKS |= BEYOND_TRANSFORMERS
+HELD_OUT += random.Random(0).sample(sorted(BEYOND_TRANSFORMERS), 2)

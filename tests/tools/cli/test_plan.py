@@ -11,7 +11,7 @@ from research.hosts.system.hardware import HARDWARE
 from research.tools.cli.main import main
 from research.tools.cli.options import override
 
-LLAMA = ["plan", "llama3_8b"]
+LLAMA = ["plan", "llama3_8b", "--compile", "0"]
 TUNED = "llama3_8b --run.initialize-from weights --adapter"
 
 
@@ -34,8 +34,57 @@ def test_the_report_names_the_fastest_options(capsys: pytest.CaptureFixture[str]
     assert main([*LLAMA, "--devices", "256", "--budget", "15T", "--top", "3"]) == 0
     report = capsys.readouterr().out
     assert "as in the config: fsdp 256" in report
-    assert "fastest: --mesh.data 8 --mesh.fsdp 32" in report
+    assert "fastest: --mesh.data 4 --mesh.fsdp 64" in report
     assert "15,000 B tokens" in report
+
+
+def plan_in_json(capsys, words):
+    assert main(["plan", *words.split(), "--compile", "0", "--json"]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+def test_the_parameters_are_those_of_the_published_models(capsys):
+    assert plan_in_json(capsys, "llama3_8b")["parameters"] == pytest.approx(8.03e9, rel=1e-3)
+    assert plan_in_json(capsys, "mixtral_8x7b")["parameters"] == pytest.approx(46.7e9, rel=1e-3)
+
+
+def test_no_plan_has_a_tensor_that_does_not_divide_the_heads(capsys):
+    plans = plan_in_json(capsys, "gpt2_124m --model.layers 2 --devices 8")["plans"]
+    assert {plan["mesh"]["tensor"] for plan in plans} == {1, 2, 4}  # of 12 heads
+
+
+def test_a_model_in_float32_is_planned_in_bfloat16_with_a_warning(capsys):
+    planning = plan_in_json(capsys, "gpt2_124m --model.layers 2 --model.dtype float32")
+    assert planning["plans"][0]["options"].endswith("--model.dtype bfloat16")
+    assert "changes the numbers" in planning["warnings"][-1]
+
+
+def test_a_slow_network_makes_diloco_exchange_more_rarely(capsys):
+    def replicas(gigabits):
+        words = f"llama3_8b --model.layers 4 --devices 16 --network {gigabits}"
+        [plan] = plan_in_json(capsys, words)["replicated"]
+        assert plan["exchange"] / plan["period"] <= 0.05 / 0.95 * plan["plan"]["time"]["total"]
+        return plan
+
+    # A replica is one host, so only the exchanges use the network.
+    assert replicas(0.1)["period"] == pytest.approx(10 * replicas(1)["period"], abs=10)
+
+
+@pytest.mark.parametrize(("remat", "first"), [("none", "zb-v"), ("full", "interleaved")])
+def test_recomputation_decides_which_schedule_idles_least(remat, first, capsys):
+    words = "llama3_8b --devices 4 --data.batch 8 --data.context 2048 --mesh.fsdp 1 --mesh.stage 4"
+    planning = plan_in_json(capsys, f"{words} --optimizer.microbatches 8 --model.remat {remat}")
+    best = min(planning["schedules"], key=lambda plan: plan["time"]["idle"])
+    assert f"--pipeline.schedule {first}" in best["options"]
+
+
+def test_the_program_megatron_interleaves_its_stages(capsys):
+    words = "llama3_8b --devices 4 --data.batch 8 --mesh.fsdp 1 --mesh.stage 4"
+    words += " --optimizer.microbatches 8"
+    ours = plan_in_json(capsys, words)["configured"]["time"]
+    megatron = plan_in_json(capsys, f"{words} --program megatron")["configured"]["time"]
+    assert ours["idle"] / ours["total"] == pytest.approx(3 / 11, rel=0.05)  # the sums are outside
+    assert megatron["idle"] / megatron["total"] == pytest.approx(3 / 19, rel=0.05)
 
 
 def test_a_short_run_takes_seconds(capsys):
@@ -44,7 +93,7 @@ def test_a_short_run_takes_seconds(capsys):
 
 
 def test_the_options_replace_the_mesh_of_the_config(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["plan", "mixtral_8x7b", "--hardware", "h100", "--json"]) == 0
+    assert main(["plan", "mixtral_8x7b", "--hardware", "h100", "--compile", "0", "--json"]) == 0
     best = json.loads(capsys.readouterr().out)["plans"][0]
     config = Experiment.load(Path("mixtral_8x7b"))
     changed = override(config, best["options"].split(), "research train")
@@ -62,9 +111,10 @@ def test_a_plan_holds_the_largest_batch_and_divides_the_smallest(capsys) -> None
     assert planning["length"]["tokens"] == (10 * 8 + 20 * 32) * 8192
 
 
-@pytest.mark.parametrize(("batch", "is_large"), [(8, False), (16, True)])
-def test_a_plan_says_if_it_needs_more_memory_than_jax_takes(batch, is_large, capsys) -> None:
-    assert main([*LLAMA, *f"--hardware h100 --devices 8 --data.batch {batch} --json".split()]) == 0
+@pytest.mark.parametrize(("context", "is_large"), [(8192, False), (14_336, True)])
+def test_a_plan_says_if_it_needs_more_memory_than_jax_takes(context, is_large, capsys) -> None:
+    options = f"--hardware h100 --devices 8 --data.batch 8 --data.context {context} --json"
+    assert main([*LLAMA, *options.split()]) == 0
     planning = json.loads(capsys.readouterr().out)
     assert (planning["plans"][0]["memory"]["total"] > 0.75 * 80e9) == is_large
     assert ("MEM_FRACTION=0.95" in str(planning["assumptions"])) == is_large
@@ -72,7 +122,7 @@ def test_a_plan_says_if_it_needs_more_memory_than_jax_takes(batch, is_large, cap
 
 def test_lora_fits_where_full_training_does_not(capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--hardware", "a100", "--devices", "1", "--adapter.matrices", "query", "--json"]
-    assert main(["plan", *TUNED.split(), "lora", *options]) == 0
+    assert main(["plan", *TUNED.split(), "lora", "--compile", "0", *options]) == 0
     planning = json.loads(capsys.readouterr().out)
     memory = planning["plans"][0]["memory"]
     assert memory["optimizer"] == 8 * 32 * 2 * 8 * 4096  # AdamW's bytes; layers; A and B of rank 8
@@ -101,7 +151,7 @@ def test_a_gpu_without_nvlink_gets_a_plan_that_fits(name, cores, flops_per_cycle
     gpu = HARDWARE[name]
     # The data sheets round the peak to two or more digits.
     assert gpu.flops == pytest.approx(cores * flops_per_cycle * gpu.cuda.clock * 1e9, rel=0.01)
-    assert main(["plan", "gpt2_124m", "--hardware", name, "--devices", "1", "--json"]) == 0
+    assert main(f"plan gpt2_124m --hardware {name} --devices 1 --compile 0 --json".split()) == 0
     planning = json.loads(capsys.readouterr().out)
     assert planning["plans"][0]["memory"]["total"] < gpu.memory
     assert any("falls back" in each for each in planning["assumptions"]) == (name == "t4")
@@ -129,25 +179,22 @@ def test_a_compiled_plan_has_the_memory_of_its_program(capsys: pytest.CaptureFix
         ("llama3_8b --hardware v5e --network 10", "v5e is a TPU slice"),
         ("llama3_8b --hardware v6e --power 100", "--power applies to a100, h100, h200, b200"),
         ("llama3_8b --hardware v5p --compile 1", "leave out --compile"),
-        ("llama3_8b --hardware v5p --model.attention cudnn", "needs an NVIDIA GPU"),
-        ("llama3_8b --model.head-dim 512 --model.attention cudnn", "heads of width 512"),
-        ("gpt2_124m --hardware t4 --model.attention cudnn", "from the A100 on"),
-        ("gpt2_124m --hardware rtx5090 --model.head-dim 256 --model.attention cudnn", "up to 128"),
+        ("llama3_8b --hardware v5p --model.attention cudnn", "no kernel for these heads on"),
+        ("llama3_8b --model.head-dim 512 --model.attention cudnn", "no kernel for these heads"),
+        ("gpt2_124m --hardware t4 --model.attention cudnn", "these heads on the Tesla T4"),
+        ("gpt2_124m --hardware rtx5090 --model.head-dim 256 --model.attention cudnn", "no kernel"),
         ("mixtral_8x7b --hardware b200 --model.expert-kernel pallas", "needs a TPU, H100 or H200"),
         (f"{TUNED} lora --adapter.matrices nose", "nose is no linear layer"),
         (f"{TUNED} head --hardware v5e", "does not know the head of a Transformer"),
-        (f"{TUNED} lora --program megatron", "trains all parameters"),
-        ("llama3_8b --devices 7 --model.layers 4", "no mesh can use --devices 7"),
+        ("llama3_8b --devices 7 --model.layers 4", "7 devices divide neither a batch of"),
         ("llama3_8b --devices 12", "each has 8: use 8 or 16"),
-        ("llama3_8b --devices 1 --hardware a100", "GB are missing"),
-        ("llama3_8b --devices 1 --hardware h100", "or a smaller model"),
+        ("llama3_8b --devices 1 --hardware a100", "need at least 128 GB on each"),
+        ("llama3_8b --devices 1 --hardware h100", "use at least 2 devices"),
         ("llama3_8b --budget 10", "--budget allows 10 tokens, but a step has 4,194,304"),
         ("llama3_8b --model.products float32", "needs --model.dtype float32"),
         ("llama3_8b --budget 0h", "must be hours of device time such as 5000h, or tokens"),
-        ("llama3_8b --model.dtype float32", "add --model.dtype bfloat16"),
         ("llama3_8b --algorithm fedavg", "use --algorithm synchronous"),
         ("llama3_8b --compile 3 --network 10", "leave out --power, --network and --program"),
-        ("digits --program megatron", "needs our own transformer: leave it out"),
         ("", "give the CONFIG right after `research plan`"),
     ],
 )
@@ -155,7 +202,7 @@ def test_a_mistake_is_explained(
     words: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as end:
-        main(["plan", *words.split()])
+        main(["plan", *words.split(), *([] if "--compile" in words else ["--compile", "0"])])
     assert end.value.code == 2
     error = capsys.readouterr().err
     assert message in error

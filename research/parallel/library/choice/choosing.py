@@ -2,9 +2,10 @@
 devices, so all processes agree, and a resume gets the same plan."""
 
 import math
-from collections.abc import Callable, Iterator
-from functools import cached_property, partial
-from itertools import filterfalse, islice, takewhile
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property
+from itertools import filterfalse, islice, product, takewhile
 from typing import NamedTuple, Protocol, TypeVar
 
 import jax
@@ -15,17 +16,20 @@ from research.base.configuration import divisors, multiples_near
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.hosts.system.hardware import peak_flops
 from research.parallel.gradients.batch_sums import BatchSums
+from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.library.choice.counts import Counts
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Open, Plan, plans_for
-from research.parallel.library.choice.ranking import Estimate, Formulas
+from research.parallel.library.choice.ranking import Estimate, Formulas, doubted_seconds
 from research.parallel.library.frozen_weights import find_weights, leaves_of
 from research.parallel.library.settings import Settings
 from research.parallel.library.trees import hide_static, restore_static, shapes_of
 from research.parallel.library.user_loss import UserLoss
 from research.parallel.microbatches import phases
 from research.parallel.microbatches.planning import Request, plan_for
+from research.parallel.pipelines.schedules import PipelineConfig
 
 ADAM_STATE = 2
 """Bytes of Adam's state for each byte of the weights."""
@@ -33,6 +37,11 @@ FALLBACKS = 3
 """Number of further plans that are compiled before the one with the least memory."""
 CLEARLY_LESS = 0.7
 """Share of a plan's activations that its fallback may have. Each takes a compilation."""
+FILLED = 0.96
+"""Share of the memory that a plan with two policies of remat aims at. The estimate may be too low,
+and the step would then compile twice."""
+PROMISING = 1.25
+"""Factor over the best estimate up to which another kind of plan is worth a try."""
 WORTH_A_HINT = 1.2
 """Gain in speed from which the line about the choice names bfloat16."""
 
@@ -63,6 +72,8 @@ class Problem(NamedTuple):
     sees_whole_batch: bool = True
     """Whether microbatches can give the results of the whole batch. A run may call its objective
     once for each microbatch, although that is no sum over examples."""
+    is_sum_of_examples: bool = False
+    """Whether the model and the loss state that they keep examples apart, so no proof is needed."""
 
 
 class _Parts(NamedTuple):
@@ -100,6 +111,7 @@ class Choice:
             size=self._usable(machine), memory_gb=settings.memory_gb or machine.memory_gb
         )
         """The devices that work, with the user's budget in the place of their memory."""
+        self.formulas = self._formulas(self.counts)
         self.ranking = self._ranked()
         self.refused: dict[Plan, str] = {}
         """The reason why the loss cannot have a plan, nor others of its kind."""
@@ -111,18 +123,59 @@ class Choice:
             rows=self._example.rows,
             has_flat_names=self._problem.loss.has_flat_names,
             rounds=rounds,
-            fuses=self._problem.settings.kernels and not self._hardware.is_cpu,
+            kernels_of=self._hardware if self._problem.settings.kernels else None,
         )
+
+    def _formulas(
+        self, counts: Counts, repeats_forward: bool = False, pipeline: PipelineConfig | None = None
+    ) -> Formulas:
+        pipeline = pipeline or self._problem.settings.pipeline
+        return Formulas(counts, self._hardware, self._state_factor, repeats_forward, pipeline)
 
     def _ranked(self) -> list[Estimate]:
         """The proof takes seconds, so it runs only if a plan with microbatches would win."""
         plans = [*plans_for(self.counts, self.machine.size, self._values)]
-        formulas = partial(Formulas, self.counts, self._hardware, self._state_factor)
-        ranking = formulas().ranked(plans)
-        best = next(filter(self._fits, ranking), ranking[0])
+        ranking = self.formulas.ranked(plans)
+        best = next(filter(self.fits, ranking), ranking[0])
         if best.plan.microbatches > 1 and self._parts.run_twice:
-            return formulas(repeats_forward=True).ranked(plans)
-        return ranking
+            self.formulas = self._formulas(self.counts, repeats_forward=True)
+            ranking = self.formulas.ranked(plans)
+        return sorted([*ranking, *self._by_layer(ranking)], key=doubted_seconds)
+
+    def _by_layer(self, ranking: list[Estimate]) -> Iterator[Estimate]:
+        """Yields plans that fill the memory: some layers keep a policy that is too large for all.
+
+        With 72 GB, `dots` may need 90 GB and `narrow_dots` 48. Half of the layers can have `dots`.
+        """
+        if not (self._values.by_layer and self.counts.in_layers and self.machine.memory_gb):
+            return
+        alike = defaultdict[Plan, list[Estimate]](list)
+        for estimate in ranking:
+            if estimate.plan.stage == 1 and estimate.plan.remat is not None:
+                alike[estimate.plan._replace(remat=None)].append(estimate)
+        for estimates in alike.values():
+            too_large = [*takewhile(lambda each: not self.fits(each), estimates)]
+            pairs = product(filter(self.fits, estimates), too_large)
+            filling = (self.formulas.filling(FILLED * self._room, *pair) for pair in pairs)
+            best = min(filter(None, filling), key=doubted_seconds, default=None)
+            if best and doubted_seconds(best) < doubted_seconds(estimates[len(too_large)]):
+                yield best
+
+    def best_of_replica(self, replicas: int) -> Estimate | None:
+        """Returns the best plan if so many `replicas` divide the devices and the batch, and train
+        alone. It is None if no plan fits."""
+        rows, left = divmod(self._values.rows or self.counts.rows, replicas)
+        if left:
+            return None
+        values = self._values._replace(rows=rows)
+        plans = plans_for(self.counts, self.machine.size // replicas, values)
+        ranking = self.formulas.ranked(plan._replace(replica=replicas) for plan in plans)
+        fitting = filter(self.fits, ranking)
+        return next((each for each in fitting if self._keeps_results(each.plan)), None)
+
+    def with_schedule(self, plan: Plan, pipeline: PipelineConfig) -> Estimate:
+        """Returns the estimate of a `plan` whose stages follow another schedule."""
+        return self._formulas(self.counts, pipeline=pipeline).estimate(plan)
 
     def _size_of_state(self) -> float:
         """Returns the bytes of the optimizer's state for each byte of the trained weights."""
@@ -169,12 +222,22 @@ class Choice:
         if memory_gb is None or least <= self._room:
             return
         count = self.machine.size
+        others = self.counts.other_arrays
+        replicated = sum(others.values())
+        if replicated > self._room / 2:
+            largest = max(others, key=others.__getitem__)
+            raise UserError(
+                f"the step needs at least {least / 1e9:.3g} GB on each of {count} devices, which "
+                f"have {memory_gb:.3g} GB, because each holds all {others[largest] / 1e9:.3g} GB "
+                f"of `{largest}`: pass the loss only the rows that it reads, as a part of the batch"
+            )
         is_assumed = self._problem.optimizer is None and has_arguments()
         state = "Adam's" if is_assumed else "the optimizer's"
+        needed = math.ceil(count * (least - replicated) / (self._room - replicated))
         raise UserError(
             f"the weights, their gradients and {state} state need at least {least / 1e9:.3g} GB on "
-            f"each of {count} devices, which have {memory_gb:.3g} GB: use at least "
-            f"{math.ceil(count * least / self._room)} devices, or an optimizer with less state"
+            f"each of {count} devices, which have {memory_gb:.3g} GB: use at least {needed} "
+            "devices, or an optimizer with less state"
         )
 
     @property
@@ -189,8 +252,8 @@ class Choice:
 
         The estimate of the activations is rough, so the others follow, the smallest one first.
         """
-        fitting = filter(self._fits, self.ranking)
-        too_large = filterfalse(self._fits, self.ranking)
+        fitting = filter(self.fits, self.ranking)
+        too_large = filterfalse(self.fits, self.ranking)
         for estimate in (*fitting, *sorted(too_large, key=lambda each: each.bytes)):
             is_refused = any(_is_alike(estimate.plan, plan) for plan in self.refused)
             if not is_refused and self._keeps_results(estimate.plan):
@@ -220,36 +283,20 @@ class Choice:
             raise refusal
 
     def shortlist(self, count: int | None = None) -> Iterator[Estimate]:
-        """Yields the best plans that fit. The formulas tell plans with the same axes apart far
-        better than others. So the best one of each promising kind comes first, and then the best
-        two on each mesh."""
-        first = next(self.candidates())
-        listed = [first.plan]
+        """Yields the best plan, and then others that fit, of as many kinds as possible."""
 
-        def is_new_kind(estimate: Estimate) -> bool:
-            is_promising = estimate.seconds <= self._promising * first.seconds
-            return is_promising and _kind(estimate.plan) not in map(_kind, listed)
+        def fitting() -> Iterator[Estimate]:
+            return takewhile(self.fits, self.candidates())
 
-        def is_on_rare_mesh(estimate: Estimate) -> bool:
-            return sum(plan.mesh == estimate.plan.mesh for plan in listed) < 2
-
-        def in_order() -> Iterator[Estimate]:
-            yield first
-            for is_wanted in (is_new_kind, is_on_rare_mesh, self._fits):
-                for estimate in takewhile(self._fits, self.candidates()):
-                    if estimate.plan not in listed and is_wanted(estimate):
-                        listed.append(estimate.plan)
-                        yield estimate
-
-        return islice(in_order(), count)
+        return islice(of_many_kinds(next(self.candidates()), fitting, self._promising), count)
 
     @property
     def _promising(self) -> float:
-        """The factor over the best time up to which a kind is worth a try. The figures of CPUs are
-        only typical ones."""
-        return 3 if self._hardware.is_cpu else 1.25
+        """The figures of CPUs are only typical ones, so more plans are promising there."""
+        return 3 if self._hardware.is_cpu else PROMISING
 
-    def _fits(self, estimate: Estimate) -> bool:
+    def fits(self, estimate: Estimate) -> bool:
+        """Returns whether the formulas find room for a plan."""
         return estimate.bytes <= self._room
 
     def ever_smaller(self) -> Iterator[Estimate]:
@@ -259,12 +306,14 @@ class Choice:
         count = 0
         last = None
         for estimate in self.candidates():
-            if estimate.bytes < limit and count <= FALLBACKS:
-                last = estimate
-                yield estimate
-                if estimate.plan not in self.refused:
-                    limit = estimate.state_bytes + CLEARLY_LESS * estimate.activation_bytes
-                    count += 1
+            is_by_layer = ByLayer.of(estimate.plan.remat) is not None
+            if estimate.bytes >= limit or count > FALLBACKS or (is_by_layer and last is not None):
+                continue
+            last = estimate
+            yield estimate
+            if estimate.plan not in self.refused and not is_by_layer:
+                limit = estimate.state_bytes + CLEARLY_LESS * estimate.activation_bytes
+                count += 1
         smallest = min(self.candidates(), key=lambda estimate: estimate.bytes, default=None)
         if smallest is not None and smallest is not last:
             yield smallest
@@ -282,9 +331,13 @@ class Choice:
             for estimate in self.ranking
             if placement(estimate.plan) == placement(first.plan)
             and estimate.bytes < first.bytes
+            and ByLayer.of(estimate.plan.remat) is None
             and self._keeps_results(estimate.plan)
         ]
         last = first
+        if ByLayer.of(first.plan.remat) and alike:  # it has aimed at the limit, and missed narrowly
+            last = alike[0]
+            yield last
         for _ in range(FALLBACKS):
             limit = CLEARLY_LESS * last.activation_bytes
             following = next((each for each in alike if each.activation_bytes <= limit), None)
@@ -303,12 +356,19 @@ class Choice:
         is_stated |= "stage" in self._problem.values.axes and plan.stage > 1
         return plan.microbatches == 1 or is_stated or self._parts.are_exact
 
+    @property
+    def has_exact_microbatches(self) -> bool:
+        """Whether any number of microbatches gives the results of the whole batch."""
+        return self._parts.are_exact
+
     @cached_property
     def _parts(self) -> _Parts:
         """The proof follows single examples, so it holds for any number of microbatches."""
         settings = self._problem.settings
         if not self._problem.sees_whole_batch or self.counts.rows < 2:
             return _Parts(are_exact=False)
+        if self._problem.is_sum_of_examples:
+            return _Parts(are_exact=True)
         count = divisors(self.counts.rows)[1]
         # Layers after the parts are exact, but not once remat or stages make blocks of them.
         counts = self.counts
@@ -333,11 +393,15 @@ class Choice:
     def reason_for(self, chosen: Estimate) -> str:
         """Returns why the formulas have `chosen` a plan."""
         count = len(self.ranking)
-        if not self._fits(chosen):
+        if not self.fits(chosen):
             return f"of {count:,} plans by estimate the one with the least memory"
         reason = f"by estimate the fastest of {count:,} plans"
         if chosen is not self.ranking[0]:
             reason += f" that fits {self._room / 1e9:.3g} GB and keeps the results"
+        if not (self._hardware.is_cpu or peak_flops(self.machine.kind)):
+            reason += f"; this device is unknown, so it counts as {self._hardware.name}"
+        if doubt := self.counts.doubt:
+            reason += f"; this may be far off, because {doubt}, so let a stopwatch choose"
         if hint := self.gain_of_bfloat16(chosen):
             reason += f"; {hint}"
         return reason
@@ -346,12 +410,49 @@ class Choice:
         """Returns a sentence if bfloat16 would make a step clearly faster."""
         if self._hardware.is_cpu or not self._hardware.has_bfloat16 or self.counts.is_narrow:
             return ""
-        formulas = Formulas(self._counts(rounds=True), self._hardware, self._state_factor)
+        formulas = self._formulas(self._counts(rounds=True))
         gain = chosen.seconds / formulas.estimate(chosen.plan).seconds
         if gain < WORTH_A_HINT:
             return ""
         option = setting("compute.dtype", "bfloat16")
         return f"{option} would change the numbers, and be about {gain:.1f} × as fast"
+
+
+def of_many_kinds(
+    first: Estimate, others: Callable[[], Iterable[Estimate]], promising: float
+) -> Iterator[Estimate]:
+    """Yields the `first` plan, and then the `others` in the order in which they are worth a try.
+
+    The formulas tell plans with the same axes apart far better than others. So plain `fsdp` and
+    plain `data` come next, whatever their estimates are. Of the plans that take at most so many
+    times as long as is `promising`, those with new axes follow, and then those with new sizes.
+    """
+    listed = [first.plan]
+
+    def is_plain(estimate: Estimate) -> bool:
+        plan = estimate.plan
+        has_one_axis = plan.zero == 3 and [*plan.mesh] in (["fsdp"], ["data"])
+        return has_one_axis and all((each.mesh, each.zero) != (plan.mesh, 3) for each in listed)
+
+    def is_promising(estimate: Estimate) -> bool:
+        return estimate.seconds <= promising * first.seconds
+
+    def has_new_kind(estimate: Estimate) -> bool:
+        return is_promising(estimate) and _kind(estimate.plan) not in map(_kind, listed)
+
+    def has_new_sizes(estimate: Estimate) -> bool:
+        sizes = estimate.plan.model_axes
+        return is_promising(estimate) and all(plan.model_axes != sizes for plan in listed)
+
+    def is_on_rare_mesh(estimate: Estimate) -> bool:
+        return sum(plan.mesh == estimate.plan.mesh for plan in listed) < 2
+
+    yield first
+    for is_wanted in (is_plain, has_new_kind, has_new_sizes, is_on_rare_mesh, lambda _: True):
+        for estimate in others():
+            if estimate.plan not in listed and is_wanted(estimate):
+                listed.append(estimate.plan)
+                yield estimate
 
 
 def _kind(plan: Plan) -> tuple[bool, int, frozenset[str]]:

@@ -1,22 +1,25 @@
 """Counts what the time and the memory of a plan depend on, in one trace of a loss."""
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
 import jax
 
+from research.hosts.system.hardware import Hardware
 from research.parallel.dimensions.known_splits import Crossing, crossings_in
 from research.parallel.dimensions.rules import rule_of
 from research.parallel.dimensions.safe_splits import stays_split
 from research.parallel.dimensions.tokens import TokenAxis, Tokens, find_tokens
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.rewriting import shape_of
-from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
+from research.parallel.jaxprs.rewriting import equations_of, shape_of
+from research.parallel.kernels.attention_choice import suits_fused_kernel
 from research.parallel.layer_stacks.find import Repeated, outer_layers
 from research.parallel.library.choice.matmuls import Matmul, matmuls_of
 from research.parallel.library.frozen_weights import Weights
+from research.parallel.spmd.tables import Lookups, lookups_in
 from research.parallel.weight_rules.derived_rules import (
     TensorSplit,
     expert_dimensions,
@@ -30,6 +33,9 @@ RESIDUAL_COPIES = 1.25
 """Arrays that JAX saves in a scan for each operand of a nonlinear operation."""
 SCORE_COPIES = 3
 """Arrays like its scores that an attention without a kernel writes and saves."""
+MUCH = 0.25
+"""Share of the FLOPs or of the weights from which it matters that their work is unknown."""
+OPAQUE = "custom_partitioning", "ffi_call", "pallas_call", "pure_callback"
 
 
 class Flops(NamedTuple):
@@ -64,13 +70,18 @@ class Counts:
     """The sizes of a loss on a batch of so many `rows`."""
 
     def __init__(
-        self, weights: Weights, rows: int, has_flat_names: bool, rounds: bool, fuses: bool
+        self,
+        weights: Weights,
+        rows: int,
+        has_flat_names: bool,
+        rounds: bool,
+        kernels_of: Hardware | None,
     ):
-        """With `rounds`, the matmuls will get 16 bits. `fuses` says that attention with 16 bits
-        will get a fused kernel."""
+        """With `rounds`, the matmuls will get 16 bits. Attention will get the fused `kernels_of`
+        this hardware (None: it gets none)."""
         program = weights.jaxpr
         self._program = program
-        self._fuses = fuses
+        self._kernels_of = kernels_of
         self.rows = rows
         self.weights = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in weights.leaves]
         self.num_trained = len(weights.trained)
@@ -78,6 +89,13 @@ class Counts:
         paths = [leaf.path for leaf in weights.leaves]
         self.lists: list[Repeated] = outer_layers(paths, program, has_flat_names)
         """The lists of equal layers, the largest first."""
+        self.other_arrays = {
+            leaf.name or f"argument {leaf.argument + 2}": math.prod(leaf.shape)
+            * leaf.dtype.itemsize
+            for leaf in weights.others
+            if leaf.shape[:1] != (rows,)
+        }
+        """The bytes of the loss's further arguments that every device holds, by their names."""
         self._splits: dict[int, TensorSplit] = {}
 
     # The work -----------------------------------------------------------------------------------
@@ -98,12 +116,56 @@ class Counts:
         return Flops(**sums)
 
     def _is_fused(self, matmul: Matmul) -> bool:
-        return matmul.is_attention and matmul.is_narrow and self._fuses
+        form = matmul.attention
+        if form is None:
+            return matmul.is_attention
+        if self._kernels_of is None or not matmul.is_narrow:
+            return False
+        return suits_fused_kernel(self._kernels_of, form.width, form.has_cap)
+
+    @property
+    def lacks_fused_kernel(self) -> bool:
+        """Whether some attention gets no fused kernel."""
+        return any(each.is_attention and not self._is_fused(each) for each in self.matmuls)
 
     @cached_property
     def is_narrow(self) -> bool:
         """Whether most FLOPs have 16 bits. The weights then travel with 16 bits too."""
         return 2 * self.forward.wide < sum(self.forward)
+
+    @cached_property
+    def model_flops(self) -> float:
+        """The FLOPs for the MFU. They have no recomputation, and all scores of an attention."""
+        return sum(2 * each.multiplications * (1 + each.gradients) for each in self.matmuls)
+
+    @cached_property
+    def repeated_shares(self) -> dict[frozenset[str], float]:
+        """The shares of the FLOPs that a `shard_map` would repeat along some mesh axes."""
+        shares = defaultdict[frozenset[str], float](float)
+        for matmul in self.matmuls:
+            if matmul.place.repeated_over:
+                shares[matmul.place.repeated_over] += matmul.flops / sum(self.forward)
+        return shares
+
+    @cached_property
+    def doubt(self) -> str | None:
+        """The reason why these counts may miss much of the work, if there is one."""
+        uncounted = sum(each.flops for each in self.matmuls if each.place.has_unknown_length)
+        if uncounted > MUCH * sum(self.forward):
+            return "a `while` repeats matmuls an unknown number of times"
+        read = {number for matmul in self.matmuls for number in matmul.weights} | {*self.tables}
+        unread = sum(each.size for number, each in enumerate(self.weights) if number not in read)
+        is_opaque = any(each.primitive.name in OPAQUE for each in equations_of(self._program))
+        if is_opaque and unread > MUCH * sum(weight.size for weight in self.weights):
+            return "a kernel or a callback hides what it does with many of the weights"
+        return None
+
+    @cached_property
+    def tables(self) -> dict[int, Lookups]:
+        """The lookups of the whole batch in each weight that has any, by its number."""
+        weights = self._program.invars[: len(self.weights)]
+        found = lookups_in(self._program, shares=1)
+        return {number: found[weight] for number, weight in enumerate(weights) if weight in found}
 
     @cached_property
     def touched_bytes(self) -> float:
@@ -114,7 +176,7 @@ class Counts:
     def held_bytes(self) -> float:
         """The touched bytes that exist whole. A long attention has one block of its scores."""
         scores = (each for each in self.matmuls if each.role == "scores")
-        in_blocks = (each for each in scores if each.keys > LONGEST_WHOLE)
+        in_blocks = (each for each in scores if each.is_long)
         never_whole = sum(
             (self._touched(each) - each.input_bytes) * (2 + bool(each.gradients)) / 3
             for each in in_blocks
@@ -222,7 +284,7 @@ class Counts:
         if matmul.role == "logits":
             return matmul.input_bytes
         scores = 0
-        if matmul.role == "scores" and not self._is_fused(matmul) and matmul.keys <= LONGEST_WHOLE:
+        if matmul.role == "scores" and not self._is_fused(matmul) and not matmul.is_long:
             scores = SCORE_COPIES * matmul.result_bytes
         touched = matmul.input_bytes if matmul.role == "scores" else self._touched(matmul)
         if matmul.place.times == 1 and remat is None:
@@ -250,6 +312,15 @@ class Counts:
         inputs = self._program.invars[len(self.weights) :]
         batch = [array for array in inputs if shape_of(array).shape[:1] == (self.rows,)]
         return find_tokens(self._program, batch)
+
+    @cached_property
+    def share_of_tokens(self) -> float:
+        """The share of the FLOPs that `context` splits. A mixture sorts its tokens, which ends
+        their axis, but each device sends only its own to the experts."""
+        if self.tokens is None:
+            return 0.0
+        of_experts = sum(each.multiplications for each in self._of_experts)
+        return min(self.tokens.share + of_experts / max(self.multiplications, 1), 1.0)
 
     def can_split_tokens(self, context: int) -> bool:
         """Returns whether this size divides the tokens. Nothing tells the cost of an operation
@@ -302,8 +373,19 @@ class Counts:
         return math.gcd(*(weight.shape[axis] for weight, axis in pairs if axis is not None)) or 1
 
     @cached_property
-    def dispatched_bytes(self) -> float:
-        """The size of the tokens that go to their experts and come back."""
+    def is_dropless(self) -> bool:
+        """Whether the experts take any number of tokens, and so get a ragged exchange."""
+        return any(each.is_grouped for each in self._of_experts)
+
+    @cached_property
+    def _of_experts(self) -> list[Matmul]:
         experts = {n for n, axis in enumerate(self.expert_dimensions) if axis is not None}
-        matmuls = (each for each in self.matmuls if each.weights & experts)
-        return sum(min(each.input_bytes, each.result_bytes) for each in matmuls)
+        return [each for each in self.matmuls if each.weights & experts]
+
+    @cached_property
+    def dispatched_bytes(self) -> float:
+        """The size of the tokens that go to their experts and come back. The gate reads the same
+        rows as the first matmul."""
+        sizes = [min(each.input_bytes, each.result_bytes) for each in self._of_experts]
+        results = [each for each in self._of_experts if each.result_bytes <= each.input_bytes]
+        return min(sum(sizes), 2 * sum(each.result_bytes for each in results) or math.inf)

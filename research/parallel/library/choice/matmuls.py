@@ -7,22 +7,26 @@
 It reads the forward pass as the user has written it. All sizes are those of the whole batch.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 from itertools import compress
 from typing import Literal, NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
+from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import Body, bodies_of
-from research.parallel.jaxprs.primitives import CUSTOM, MATMULS, PLAIN_CALLS
+from research.parallel.jaxprs.primitives import CUSTOM, MATMULS, PLAIN_CALLS, WITH_BODIES
 from research.parallel.jaxprs.rewriting import connected, shape_of
 from research.parallel.jaxprs.widening import is_narrow
-from research.parallel.layer_stacks.remat import REMAT_POLICIES, Policy
+from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, Policy, saves
 from research.parallel.pipelines.flat import flattened
 from research.parallel.pipelines.recomputation import saved_bytes
+from research.parallel.spmd.layout import axes_of_spec
 
 Role = Literal["plain", "scores", "attended", "logits"]
 """`scores` and `attended` are the two matmuls of an attention."""
@@ -35,6 +39,25 @@ class Place(NamedTuple):
     """How often the loops around it run."""
     policy: Policy | None = None
     """The policy of the user's own `jax.checkpoint` around it, if there is one."""
+    devices: int = 1
+    """Number of devices that ran a `shard_map` around it in the trace, each on its own share."""
+    repeated_over: frozenset[str] = frozenset()
+    """The mesh axes that such a `shard_map` takes over, but along which it splits no input."""
+    has_unknown_length: bool = False
+    """Whether a `while` lies around it, which counts as one iteration."""
+
+    @property
+    def runs(self) -> int:
+        return self.times * self.devices
+
+
+class Attention(NamedTuple):
+    """The form of an attention, on which its kernel depends."""
+
+    keys: int
+    width: int
+    """Number of features in a head."""
+    has_cap: bool
 
 
 class Matmul(NamedTuple):
@@ -45,6 +68,8 @@ class Matmul(NamedTuple):
     """Number of multiplications in the forward pass."""
     is_masked: bool
     """Whether it belongs to an attention with a mask, which is assumed to hide half of the keys."""
+    is_grouped: bool
+    """Whether each group of its rows meets another matrix, as in `ragged_dot`."""
     gradients: int
     """Number of matmuls in its backward pass: 0, 1 or 2."""
     itemsize: int
@@ -58,8 +83,8 @@ class Matmul(NamedTuple):
     """The values of `remat` that save its result. `own` is the user's own checkpoint."""
     weights: frozenset[int]
     """The numbers of the weights that it reads."""
-    keys: int
-    """Number of tokens in the rows of an attention's scores, and 0 for other matmuls."""
+    attention: Attention | None
+    """The attention to which it belongs, unless the user calls cuDNN."""
     place: Place
 
     @property
@@ -73,6 +98,11 @@ class Matmul(NamedTuple):
     @property
     def is_attention(self) -> bool:
         return self.role in ("scores", "attended")
+
+    @property
+    def is_long(self) -> bool:
+        """Whether it belongs to an attention that never stores all of its scores."""
+        return self.attention is not None and self.attention.keys > LONGEST_WHOLE
 
     @property
     def result_bytes(self) -> int:
@@ -116,7 +146,7 @@ def _matmuls(
         equation
         for equation in equations
         if id(equation) not in in_softmax
-        and not bodies_of(equation)
+        and not bodies_of(equation, (*WITH_BODIES, "shard_map"))
         and not varying.isdisjoint(equation.outvars)
     ]
     residuals = dict(zip(map(id, saving), saved_bytes(saving, flow.data), strict=True))
@@ -124,13 +154,13 @@ def _matmuls(
     residual_bytes = 0
     for equation in equations:
         residual_bytes += residuals.get(id(equation), 0)
-        for body in bodies_of(equation):
+        for body in bodies_of(equation, (*WITH_BODIES, "shard_map")):
             inner = _entered(equation, body, flow)
             has_gradient = [result in varying for result in equation.outvars]
             yield from _matmuls(body.jaxpr, inner, has_gradient, _in(equation, body, place), rounds)
         if _is_matmul(equation) and not flow.data.isdisjoint(equation.outvars):
             matmul = _matmul(equation, flow, softmaxes.get(id(equation)), place, rounds)
-            yield matmul._replace(residual_bytes=place.times * residual_bytes)
+            yield matmul._replace(residual_bytes=place.runs * residual_bytes)
             residual_bytes = 0
 
 
@@ -169,10 +199,17 @@ def _entered(call: JaxprEqn, body: Body, flow: _Flow) -> _Flow:
 
 
 def _in(call: JaxprEqn, body: Body, place: Place) -> Place:
-    policy = place.policy
-    if call.primitive.name == "remat2":
-        policy = call.params["policy"] or REMAT_POLICIES["full"]
-    return Place(place.times * body.times, policy)
+    name = call.primitive.name
+    if name == "remat2":
+        return place._replace(policy=call.params["policy"] or REMAT_POLICIES["full"])
+    if name == "while":
+        return place._replace(has_unknown_length=True)
+    if name != "shard_map":
+        return place._replace(times=place.times * body.times)
+    split = {axis for spec in call.params["in_specs"] for axis in axes_of_spec(spec)}
+    devices = math.prod(call.params["mesh"].shape[axis] for axis in split)
+    repeated_over = place.repeated_over | (jax_internals.manual_axes_of(call) - split)
+    return place._replace(devices=place.devices * devices, repeated_over=repeated_over)
 
 
 class _Softmax(NamedTuple):
@@ -223,11 +260,13 @@ def _matmul(
     factors = variables(equation.invars[:2])
     result = equation.outvars[0]
     role: Role = "plain" if equation.primitive.name in MATMULS else "attended"
-    is_masked = False
-    keys = 0
+    is_masked = "CAUSAL" in str(equation.params.get("mask_type"))  # the user calls cuDNN
+    attention = None
     if softmax is not None and softmax.is_attention:
         role = "scores" if equation is softmax.first else "attended"
-        keys = max(shape(softmax.first.outvars[0]))
+        scores = softmax.first.outvars[0]
+        width = work_of(softmax.first) // _size(scores)
+        attention = Attention(max(shape(scores)), width, has_cap=softmax.has("tanh"))
         is_masked = softmax.has("select_n")
     elif softmax is not None:
         role = "logits"
@@ -236,25 +275,21 @@ def _matmul(
     itemsize = 2 if narrow else shape_of(result).dtype.itemsize
     inputs = sum(_size(factor) for factor in factors if factor in flow.data)
     policies = REMAT_POLICIES | ({"own": place.policy} if place.policy else {})
-    types = [atom.aval for atom in equation.invars]
-    saved_by = {
-        name
-        for name, policy in policies.items()
-        if policy(equation.primitive, *types, **equation.params)
-    }
+    saved_by = {name for name, policy in policies.items() if saves(policy, equation)}
     gradients = sum(factor in flow.varying for factor in factors)
     return Matmul(
         role=role,
-        multiplications=place.times * work_of(equation),
+        multiplications=place.runs * work_of(equation),
         is_masked=is_masked,
+        is_grouped=equation.primitive.name == "ragged_dot_general",
         gradients=gradients if result in flow.varying else 0,
         itemsize=itemsize,
-        input_bytes=place.times * inputs * itemsize,
-        result_values=place.times * _size(result),
+        input_bytes=place.runs * inputs * itemsize,
+        result_values=place.runs * _size(result),
         residual_bytes=0,
         saved_by=frozenset(saved_by),
         weights=frozenset[int]().union(*(flow.weights.get(factor, ()) for factor in factors)),
-        keys=keys,
+        attention=attention,
         place=place,
     )
 

@@ -1,13 +1,14 @@
 """Lists the plans that a loss can have on a number of devices."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import NamedTuple
 
 from research.base import Tree
 from research.base.configuration import divisors
 from research.parallel.library.choice.counts import Counts
+from research.parallel.spmd.mesh import AXES
 
 MODEL_AXES = "stage", "expert", "context", "tensor"
 """The axes that change the program of a layer. `data` and `fsdp` work for every loss."""
@@ -28,11 +29,15 @@ class Plan(NamedTuple):
     zero: int = 3
     microbatches: int = 1
     remat: str | None = None
+    replica: int = 1
+    """Number of copies of this plan that share the batch and send each other nothing, as between
+    two exchanges of DiLoCo. Only an estimate has several."""
+    shard_over_context: bool = True
+    """Whether ZeRO shards the weights over `context` too, if there is such an axis."""
 
     @property
     def mesh(self) -> dict[str, int]:
-        axes = "stage", "data", "fsdp", "expert", "context", "tensor"
-        return {axis: getattr(self, axis) for axis in axes if getattr(self, axis) > 1}
+        return {axis: getattr(self, axis) for axis in AXES if getattr(self, axis) > 1}
 
     @property
     def model_axes(self) -> dict[str, int]:
@@ -40,19 +45,19 @@ class Plan(NamedTuple):
 
     @property
     def parts_of_batch(self) -> int:
-        return self.data * self.fsdp * self.expert
+        return self.replica * self.data * self.fsdp * self.expert
 
     @property
     def shards(self) -> int:
         """The number of devices over which ZeRO shards a weight."""
-        return self.fsdp * self.context
+        return self.fsdp * (self.context if self.shard_over_context else 1)
 
     @property
     def arguments(self) -> dict[str, Tree]:
         """The keyword arguments of `research.shard`, without those that have their default."""
         arguments: dict[str, Tree] = {"mesh": self.mesh}
         if self.context > 1:
-            arguments["shard_over_context"] = True
+            arguments["shard_over_context"] = self.shard_over_context
         for name in ("zero", "microbatches", "remat"):
             if getattr(self, name) != self._field_defaults[name]:
                 arguments[name] = getattr(self, name)
@@ -78,11 +83,15 @@ class Open(NamedTuple):
     """Whether the devices may get unequal shares of the batch, if no plan divides it."""
     needs_all_devices: bool = False
     """Whether no device may idle, because the arrays lie on all of them already."""
+    by_layer: bool = True
+    """Whether the layers may get two of the values of `remat`."""
+    allows: Callable[..., bool] = lambda **sizes: True
+    """`allows(tensor=8, ...)` says whether the model's own annotations accept these sizes."""
 
 
 def plans_for(counts: Counts, devices: int, values: Open) -> Iterator[Plan]:
     """Yields the plans that use all `devices`, and whose parts divide the batch."""
-    for mesh in _meshes(counts, devices, values.axes):
+    for mesh in _meshes(counts, devices, values):
         rows, left = divmod(values.rows or counts.rows, mesh.parts_of_batch)
         if left:
             continue
@@ -97,13 +106,17 @@ def plans_for(counts: Counts, devices: int, values: Open) -> Iterator[Plan]:
             yield mesh._replace(zero=zero, microbatches=microbatches, remat=remat)
 
 
-def _meshes(counts: Counts, devices: int, stated: Mapping[str, int]) -> Iterator[Plan]:
+def _meshes(counts: Counts, devices: int, values: Open) -> Iterator[Plan]:
+    stated = values.axes
     sizes = (
         [stated[axis]] if axis in stated else _sizes(counts, axis, devices) for axis in MODEL_AXES
     )
     for stage, expert, context, tensor in product(*sizes):
+        of_model = {"expert": expert, "context": context, "tensor": tensor}
         parts, left = divmod(devices, math.prod((stage, expert, context, tensor)))
-        if left:
+        is_stated = all(size == stated.get(axis, 1) for axis, size in of_model.items())
+        # If the model refuses what the user has stated, it says why when it is built.
+        if left or not (is_stated or values.allows(**of_model)):
             continue
         for fsdp in divisors(parts):
             mesh = Plan(stage, parts // fsdp, fsdp, expert, context, tensor)

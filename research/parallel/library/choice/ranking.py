@@ -8,15 +8,23 @@ workloads that `scripts/benchmarks/chosen_plans.py` does not hold out.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import cache
 from typing import NamedTuple
 
-from research.hosts.system.hardware import Hardware, calibrated
+from jax.sharding import AbstractMesh
+
+from research.errors import UserError
+from research.hosts.system.hardware import Hardware, best_case, calibrated
+from research.parallel.kernels.expert_exchange import sent_share
+from research.parallel.layer_stacks.remat import REPEATS_MLP, REPEATS_PROJECTIONS, ByLayer
 from research.parallel.library.choice.counts import Activations, Counts, Flops
+from research.parallel.library.choice.links import Links, Message
 from research.parallel.library.choice.plans import Plan
+from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.logits import COPIES_OF_LOGITS, MAX_LOGITS
 from research.parallel.spmd.mesh import AXES
+from research.parallel.spmd.tables import Lookups, RowMessages, row_messages
 
 PASSES = 4.3
 """How often a step reads or writes as many bytes as the activations of its matmuls."""
@@ -48,6 +56,9 @@ EXPOSED_IN_LAYER = 0.75
 DOUBT = 1.02
 """Factor on the time for each of the `MODEL_AXES`, and for ZeRO-1, so that a simpler plan wins a
 tie. The formulas know these programs less well."""
+DOUBT_OF_STAGES = 1.1
+"""A further factor for a pipeline. Measured ones miss their estimate by far more than other layouts
+do. It is fitted to two model sizes of `scripts/benchmarks/measured_layouts.py`."""
 
 
 class Seconds(NamedTuple):
@@ -56,6 +67,17 @@ class Seconds(NamedTuple):
     matmuls: float
     memory: float
     communication: float
+    idle: float = 0.0
+    """The time in which only other pipeline stages work."""
+
+
+class Work(NamedTuple):
+    """The work of one device in a step."""
+
+    flops: float
+    bytes: float
+    """The bytes that it reads from its memory and writes to it."""
+    sent: float
 
 
 class Estimate(NamedTuple):
@@ -68,6 +90,7 @@ class Estimate(NamedTuple):
     optimizer_bytes: float
     activation_bytes: float
     """These include all other temporary arrays."""
+    work: Work
 
     @property
     def seconds(self) -> float:
@@ -106,6 +129,28 @@ class _Weights(NamedTuple):
     """The trained weights that `expert` replicates."""
     beside_layers: _Bytes
     """The trained weights that `stage` replicates."""
+    in_place_of_tables: list[RowMessages]
+    """The rows that one microbatch gets from the tables that are never gathered."""
+
+
+class _ForWeights(NamedTuple):
+    """The messages of weights and gradients, by the computation beside which they can travel."""
+
+    in_passes: list[Message]
+    around_passes: list[Message]
+    sums: list[Message]
+    """The all-reduces of the gradients."""
+
+
+class _Pipeline(NamedTuple):
+    """The effect of a schedule."""
+
+    idle: float
+    """The time of a stage without work, as a share of its time with work. It is infinite if the
+    schedule does not take this number of microbatches."""
+    in_flight: float
+    """The number of microbatches whose activations a stage holds."""
+    rounds: int = 1
 
 
 class Formulas:
@@ -116,87 +161,171 @@ class Formulas:
     """
 
     def __init__(
-        self, counts: Counts, hardware: Hardware, state_factor: float, repeats_forward: bool = False
+        self,
+        counts: Counts,
+        hardware: Hardware,
+        state_factor: float,
+        repeats_forward: bool = False,
+        pipeline: PipelineConfig | None = None,
     ):
         self._repeats_forward = repeats_forward
         self._counts = counts
         self._hardware = hardware
         self._state_factor = state_factor
+        self._schedule = pipeline or PipelineConfig()
         self._rates = calibrated(hardware)
+        self._links = Links(hardware)
+        self._other_bytes = sum(counts.other_arrays.values())
         # Thousands of plans read these sums over all weights or matmuls.
         self._activations = cache(counts.activations)
         self._whole = cache(counts.whole)
         self._weights = cache(self._weights_on_device)
-        self._bandwidth = cache(self._bandwidth_along)
+        self._pipeline = cache(self._effect_of_schedule)
 
     def ranked(self, plans: Iterable[Plan]) -> list[Estimate]:
         """Returns the estimates of the `plans`, the fastest first."""
 
-        def doubted_seconds(estimate: Estimate) -> float:
-            doubts = len(estimate.plan.model_axes) + (estimate.plan.zero < 3) / 2
-            return estimate.seconds * DOUBT**doubts
-
         return sorted(map(self.estimate, plans), key=doubted_seconds)
 
     def estimate(self, plan: Plan) -> Estimate:
-        weights = self._weights(plan.stage, plan.shards, plan.expert, plan.tensor)
+        """Returns the cost of one `plan`."""
+        if by_layer := ByLayer.of(plan.remat):
+            first = self.estimate(plan._replace(remat=by_layer.first))
+            rest = self.estimate(plan._replace(remat=by_layer.rest))
+            return _blend(plan, first, rest, min(by_layer.layers / self._counts.num_blocks, 1))
+        weights = self._weights(self._placement(plan))
         activations = self._activations(plan.remat)
-        # An idle stage computes on dummy data.
-        busy = (plan.microbatches + plan.stage - 1) / plan.microbatches
-        if self._repeats_forward and plan.microbatches > 1:
-            busy *= 4 / 3
-        matmuls = busy * self._matmuls(plan, activations)
-        memory = busy * self._moving(plan, activations, weights)
-        waiting = busy * self._in_layers(plan, activations)
-        waiting += self._for_weights(plan, activations, weights, matmuls + memory)
+        pipeline = self._pipeline(plan.stage, plan.microbatches, plan.remat in REPEATS_MLP)
+        passes = 4 / 3 if self._repeats_forward and plan.microbatches > 1 else 1
+        if plan.stage > 1 and self._schedule.recompute:
+            passes += 1 / 3
+
+        flops = self._flops(plan, activations)
+        matmuls = passes * self._seconds(flops)
+        moved = self._moved_bytes(plan, activations, weights)
+        memory = passes * self._moving(plan, moved)
+        in_layers = [*self._in_layers(plan, activations, weights, pipeline)]
+        waiting = passes * EXPOSED_IN_LAYER * self._links.seconds(plan, in_layers)
+        idle = pipeline.idle * (matmuls + memory + waiting)
+        for_weights = self._for_weights(plan, activations, weights)
+        computing = (1 + pipeline.idle) * (matmuls + memory)
+        waiting += self._exposed(plan, for_weights, activations, computing)
+        messages = [*in_layers, *(message for kind in for_weights for message in kind)]
 
         trained = weights.trained
-        held = trained.shard + weights.frozen.shard
+        held = trained.shard + weights.frozen.shard + self._other_bytes
         gradients = trained.shard
         if plan.zero < 3:  # all weights are gathered at once, and have whole gradients
             held += trained.sent + weights.frozen.sent
             gradients = trained.whole if plan.microbatches > 1 else trained.sent
         return Estimate(
             plan,
-            Seconds(matmuls, memory, waiting),
+            Seconds(matmuls, memory, waiting, idle),
             weight_bytes=held,
             gradient_bytes=gradients,
             optimizer_bytes=self._state_factor * trained.shard,
-            activation_bytes=self._temporary_bytes(plan, activations, weights),
+            activation_bytes=self._temporary_bytes(plan, activations, weights, pipeline),
+            work=Work(
+                flops=passes * sum(flops),
+                bytes=passes * moved,
+                sent=sum(message.sent(plan) for message in messages),
+            ),
         )
+
+    def filling(self, room: float, first: Estimate, rest: Estimate) -> Estimate | None:
+        """Returns the plan in which as many layers have the policy of the `rest` as fit into this
+        `room`. The others have that of the `first`, which saves less."""
+        assert first.plan.remat is not None and rest.plan.remat is not None
+        count = self._counts.num_blocks
+        for layers in range(1, count):
+            remat = ByLayer(first.plan.remat, layers, rest.plan.remat)
+            estimate = _blend(first.plan._replace(remat=str(remat)), first, rest, layers / count)
+            if estimate.bytes <= room:
+                return estimate
+        return None
+
+    def trained_bytes(self, plan: Plan) -> float:
+        """Returns the size of one device's shard of the trained weights."""
+        return self._weights(self._placement(plan)).trained.shard
+
+    def lower_bound(self, estimate: Estimate) -> float:
+        """Returns the time of the matmuls at their best rate. Nothing else has to show."""
+        return estimate.parts.matmuls * self._rates.matmuls / best_case(self._hardware).matmuls
+
+    def _effect_of_schedule(self, stages: int, microbatches: int, has_remat: bool) -> _Pipeline:
+        config = self._schedule
+        if stages == 1:
+            return _Pipeline(idle=0.0, in_flight=1)
+        if not config.on("gpu").skip_idle:  # an idle stage computes on dummy data
+            rounds = config.rounds_of(stages)
+            if rounds > 1 and microbatches % stages:
+                return _Pipeline(idle=math.inf, in_flight=microbatches)
+            in_flight = min(microbatches, 2 * stages - 1) if config.name == "1f1b" else microbatches
+            return _Pipeline((stages - 1) / (rounds * microbatches), in_flight, rounds)
+        try:
+            # Building the tables takes long, and further microbatches only repeat their middle.
+            listed = min(microbatches, 2 * stages + microbatches % stages)
+            schedule = config.build(stages, listed, has_remat)
+        except UserError:
+            return _Pipeline(idle=math.inf, in_flight=microbatches)
+        idle = schedule.bubble / (1 - schedule.bubble) * listed / microbatches
+        in_flight = schedule.max_saved / schedule.rounds
+        return _Pipeline(idle, microbatches if in_flight >= listed else in_flight, schedule.rounds)
 
     # The share of one device --------------------------------------------------------------------
 
-    def _weights_on_device(self, stage: int, shards: int, expert: int, tensor: int) -> _Weights:
+    def _placement(self, plan: Plan) -> Plan:
+        """Returns the part of a `plan` that decides where weights lie, and which ones travel."""
+        if self._counts.tables:
+            return plan._replace(remat=None)
+        return plan._replace(data=1, zero=3, microbatches=1, remat=None)
+
+    def _weights_on_device(self, plan: Plan) -> _Weights:
         counts = self._counts
         is_trained = range(counts.num_trained)
+        rows = self._rows_of_tables(plan)
 
         def on_device(number: int) -> _Bytes:
             weight = counts.weights[number]
             split = {}
-            if tensor > 1:
-                split[counts.split(tensor).dimensions[number]] = tensor
-            if expert > 1:
-                split[counts.expert_dimensions[number]] = expert
+            if plan.tensor > 1:
+                split[counts.split(plan.tensor).dimensions[number]] = plan.tensor
+            if plan.expert > 1:
+                split[counts.expert_dimensions[number]] = plan.expert
             split.pop(None, None)
             values = weight.size / math.prod(split.values())
             if number in counts.layer_weights:
-                values /= stage
+                values /= plan.stage
             free = [size for axis, size in enumerate(weight.shape) if axis not in split]
-            parts = shards if any(size % shards == 0 for size in free) else 1
+            parts = plan.shards if any(size % plan.shards == 0 for size in free) else 1
             whole = values * weight.dtype.itemsize
-            return _Bytes(
-                whole, whole / parts, min(2 * values, whole) if counts.is_narrow else whole
-            )
+            sent = min(2 * values, whole) if counts.is_narrow else whole
+            return _Bytes(whole, whole / parts, 0.0 if number in rows else sent)
 
         sizes = [*map(on_device, range(len(counts.weights)))]
-        experts = counts.expert_dimensions if expert > 1 else [0] * len(sizes)
+        experts = counts.expert_dimensions if plan.expert > 1 else [0] * len(sizes)
         return _Weights(
             trained=_Bytes.sum(sizes[: counts.num_trained]),
             frozen=_Bytes.sum(sizes[counts.num_trained :]),
             beside_experts=_Bytes.sum(sizes[n] for n in is_trained if experts[n] is None),
             beside_layers=_Bytes.sum(sizes[n] for n in is_trained if n not in counts.layer_weights),
+            in_place_of_tables=[*rows.values()],
         )
+
+    def _rows_of_tables(self, plan: Plan) -> dict[int, RowMessages]:
+        """Asks the rewrite of tables which of them send their rows, by the weights' numbers."""
+        counts = self._counts
+        if plan.zero < 3 or plan.fsdp == 1 or not counts.tables:
+            return {}
+        mesh = AbstractMesh(tuple(getattr(plan, axis) for axis in AXES), AXES)
+        share = 1 / (plan.parts_of_batch * plan.context * plan.microbatches)
+        rows = {}
+        for number, lookups in counts.tables.items():
+            shape = counts.weights[number].shape
+            own = Lookups(share * lookups.rows, lookups.itemsize, lookups.needs_whole)
+            if messages := row_messages(shape, own, mesh, by_features=shape[1] % plan.fsdp == 0):
+                rows[number] = messages
+        return rows
 
     def _tensor_share(self, plan: Plan) -> float:
         """Returns the share of the FLOPs that one device along `tensor` computes."""
@@ -208,9 +337,13 @@ class Formulas:
 
     def _token_share(self, plan: Plan) -> float:
         """Returns the share of the examples and of their tokens that one device computes."""
-        tokens = self._counts.tokens if plan.context > 1 else None
-        split = 0 if tokens is None else tokens.share
-        return (1 - split + split / plan.context) / plan.parts_of_batch
+        split = self._counts.share_of_tokens if plan.context > 1 else 0
+        share = (1 - split + split / plan.context) / plan.parts_of_batch
+        repeats = 1.0
+        for axes, of_flops in self._counts.repeated_shares.items():
+            copies = math.prod(size for axis, size in plan.mesh.items() if axis in axes - {"stage"})
+            repeats += of_flops * (copies - 1)
+        return repeats * share
 
     def _repeated_share(self, plan: Plan) -> float:
         """Returns what a device computes beyond its own tokens, of an operation that runs whole."""
@@ -239,10 +372,15 @@ class Formulas:
 
     # Memory -------------------------------------------------------------------------------------
 
-    def _temporary_bytes(self, plan: Plan, activations: Activations, weights: _Weights) -> float:
+    def _temporary_bytes(
+        self, plan: Plan, activations: Activations, weights: _Weights, pipeline: _Pipeline
+    ) -> float:
         counts = self._counts
-        in_flight = min(plan.microbatches, 2 * plan.stage - 1)
-        total = in_flight * self._saved_bytes(plan, activations) / plan.microbatches
+        of_microbatch = self._saved_bytes(plan, activations) / plan.microbatches
+        total = pipeline.in_flight * of_microbatch
+        if plan.stage > 1 and self._schedule.recompute:  # the others have only their input
+            of_input = counts.stream_bytes * self._token_share(plan) / plan.microbatches
+            total = of_microbatch + pipeline.in_flight * of_input
 
         # The backward pass of one block, or else the head, has its own arrays.
         of_blocks = counts.held_bytes * self._activation_share(plan)
@@ -261,13 +399,16 @@ class Formulas:
 
     # Time ---------------------------------------------------------------------------------------
 
-    def _matmuls(self, plan: Plan, activations: Activations) -> float:
+    def _flops(self, plan: Plan, activations: Activations) -> Flops:
+        """Returns the FLOPs of one device."""
         counts = self._counts
-        seconds = sum(map(self._seconds, (counts.forward, counts.backward, activations.recomputed)))
-        seconds *= self._token_share(plan)
+        passes = zip(counts.forward, counts.backward, activations.recomputed, strict=True)
+        flops = Flops(*(self._token_share(plan) * sum(of_rate) for of_rate in passes))
         whole = 3 * self._whole(plan.context).flops * self._repeated_share(plan)
-        seconds += self._seconds(Flops(narrow=whole) if counts.is_narrow else Flops(wide=whole))
-        return seconds * self._tensor_share(plan) * self._stage_share(plan)
+        rate = "narrow" if counts.is_narrow else "wide"
+        flops = flops._replace(**{rate: getattr(flops, rate) + whole})
+        share = self._tensor_share(plan) * self._stage_share(plan)
+        return Flops(*(share * of_rate for of_rate in flops))
 
     def _seconds(self, flops: Flops) -> float:
         rates = self._rates
@@ -275,8 +416,8 @@ class Formulas:
         matmuls = flops.narrow + cost_of_wide * flops.wide
         return matmuls / rates.matmuls + flops.attention / rates.attention
 
-    def _moving(self, plan: Plan, activations: Activations, weights: _Weights) -> float:
-        """Returns the seconds in which a device reads and writes its memory."""
+    def _moved_bytes(self, plan: Plan, activations: Activations, weights: _Weights) -> float:
+        """Returns the bytes that a device reads from its memory and writes to it."""
         passes = PASSES_WITH_CHECKPOINT if activations.is_checkpointed else PASSES
         touched = self._counts.touched_bytes * self._activation_share(plan)
         touched += self._whole(plan.context).bytes * self._repeated_share(plan)
@@ -294,107 +435,118 @@ class Formulas:
         of_microbatch = PASSES_OVER_WHOLE * (trained.sent + frozen.sent / 2)
         of_microbatch += PASSES_OVER_SHARD * (updated + frozen.shard / 4)
         of_optimizer = (3 + 2 * self._state_factor) * trained.shard
-        moved += plan.microbatches * of_microbatch + of_optimizer
+        return moved + plan.microbatches * of_microbatch + of_optimizer
 
+    def _moving(self, plan: Plan, moved: float) -> float:
+        """Returns the seconds of so many `moved` bytes, in kernels that may be very short."""
         kernels = plan.microbatches * KERNELS_PER_MATMUL * self._counts.num_matmuls / plan.stage
         return math.hypot(moved / self._rates.memory, kernels * SHORTEST_KERNEL)
 
-    def _in_layers(self, plan: Plan, activations: Activations) -> float:
-        """Returns the seconds in which a device waits for activations."""
+    def _in_layers(
+        self, plan: Plan, activations: Activations, weights: _Weights, pipeline: _Pipeline
+    ) -> Iterator[Message]:
+        """Yields the messages of activations, for which the next operation waits."""
         counts = self._counts
         share = self._token_share(plan)
-        repeats_layers = plan.remat in ("attention_output", "full")
-        passes = 3 if repeats_layers else 2
-        messages = plan.microbatches * counts.num_matmuls / MATMULS_PER_MESSAGE
-        seconds = 0.0
+        of_stage = share / plan.stage
+        calls = plan.microbatches * counts.num_matmuls / MATMULS_PER_MESSAGE / plan.stage
         if plan.tensor > 1:
             itemsize = 2 if counts.is_narrow else 4
-            size = counts.split(plan.tensor).values_sent * itemsize * share  # in two passes
-            seconds += self._sending(plan, ("tensor",), 2 * size * (passes + 2) / 4, 2 * messages)
+            size = counts.split(plan.tensor).values_sent * itemsize * of_stage  # in two passes
+            passes = 3 if plan.remat in REPEATS_PROJECTIONS else 2
+            yield Message(("tensor",), 2 * size * (passes + 2) / 4, 2 * calls)
         if plan.context > 1:
             # Without attention, a scan or a convolution exchanges about as much as the stream.
             size = counts.attention_bytes or 4 * counts.num_blocks * counts.stream_bytes
-            size *= (2 + activations.is_checkpointed) * share / plan.tensor
-            seconds += self._sending(plan, ("context",), size, 4 * messages, to_all=True)
+            size *= (2 + activations.is_checkpointed) * of_stage / plan.tensor
+            yield Message(("context",), size, 4 * calls, to_all=True)
             # The forward pass gathers an input, and the backward pass the gradient of a result.
-            gathered = self._whole(plan.context).bytes / plan.parts_of_batch
-            seconds += self._sending(plan, ("context",), gathered, 0)
+            gathered = self._whole(plan.context).bytes / plan.parts_of_batch / plan.stage
+            yield Message(("context",), gathered, calls=0)
         if plan.expert > 1:
-            size = (2 if plan.remat in (None, "dots") else 3) * counts.dispatched_bytes * share
-            seconds += self._sending(plan, ("expert",), size, 2 * messages, to_all=True)
-        seconds /= plan.stage
-        if plan.stage > 1:
-            # The stages send the stream in both passes.
-            size = 2 * counts.stream_bytes * share
-            seconds += self._sending(plan, ("stage",), size, plan.microbatches)
-        return EXPOSED_IN_LAYER * seconds
+            passes = 3 if plan.remat in REPEATS_MLP else 2
+            size = passes * counts.dispatched_bytes * of_stage
+            if counts.is_dropless:
+                size *= sent_share(self._links.hosts(plan, "expert"))
+            yield Message(("expert",), size, 2 * calls, to_all=True)
+        if plan.stage > 1:  # the stages send the stream in both passes
+            size = 2 * pipeline.rounds * counts.stream_bytes * share
+            yield Message(("stage",), size, plan.microbatches, to_next=True)
+        count = plan.microbatches
+        for table in weights.in_place_of_tables:
+            yield Message(("fsdp",), count * table.ids, count)
+            yield Message(("fsdp",), 2 * count * table.rows, 2 * count, table.to_all)
 
-    def _for_weights(
-        self, plan: Plan, activations: Activations, weights: _Weights, computing: float
-    ) -> float:
-        """Returns the seconds that weights and gradients add to the `computing`."""
+    def _for_weights(self, plan: Plan, activations: Activations, weights: _Weights) -> _ForWeights:
         counts = self._counts
         trained = weights.trained
         gathered = trained.sent + weights.frozen.sent
-        messages = counts.num_matmuls / MATMULS_PER_MESSAGE / plan.stage
-        has_one_pass = plan.microbatches == 1
+        calls = counts.num_matmuls / MATMULS_PER_MESSAGE / plan.stage
         # A single gradient travels like its weight, and a sum of several with 32 bits.
-        summed = trained.sent / max(trained.whole, 1) if has_one_pass else 1
+        summed = 1.0
+        if plan.microbatches == 1 and not weights.in_place_of_tables:
+            summed = trained.sent / max(trained.whole, 1)
+        elif plan.microbatches == 1 and counts.is_narrow:
+            summed = 0.5
 
-        shards = "fsdp", "context"
-        in_passes = 0.0
-        around_passes = 0.0
+        shards = ("fsdp", "context") if plan.shard_over_context else ("fsdp",)
+        copies = ("data",) if plan.shard_over_context else ("data", "context")
+        messages = _ForWeights([], [], [])
         if plan.zero == 3:
             gathers = 2 if activations.is_in_loop else 1.5  # XLA keeps some for the backward pass
             size = plan.microbatches * (gathers * gathered + trained.sent)
-            count = plan.microbatches * (gathers + 1) * messages
-            in_passes = self._sending(plan, shards, size, count)
+            count = plan.microbatches * (gathers + 1) * calls
+            messages.in_passes.append(Message(shards, size, count))
         else:
             size = gathered + summed * trained.whole
-            around_passes = self._sending(plan, shards, size, 2 * messages)
-
-        reduced = self._reducing(plan, weights, summed, messages)
+            messages.around_passes.append(Message(shards, size, 2 * calls))
         if plan.stage > 1 and not counts.lists[0].is_stacked:
             # Each stage stores a part of every layer in a list, so a step exchanges them.
-            around_passes += self._sending(plan, ("stage",), 2 * trained.shard, 2, to_all=True)
-        if activations.is_in_loop:
-            exposed = max(EXPOSED_IN_LOOP * in_passes, in_passes - HIDING * computing)
-        else:
-            exposed = max(EXPOSED * in_passes, in_passes - HIDING_GATHERS * computing)
-        if has_one_pass and not activations.is_in_loop:  # each gradient leaves when it is ready
-            reduced = max(EXPOSED * reduced, reduced - HIDING * computing)
-        return around_passes + exposed + reduced
+            messages.around_passes.append(Message(("stage",), 2 * trained.shard, 2, to_all=True))
 
-    def _reducing(self, plan: Plan, weights: _Weights, share: float, messages: float) -> float:
-        """Returns the seconds of the gradients' all-reduces, which send this `share` of a shard."""
         replicated = weights.beside_layers if plan.stage > 1 else weights.beside_experts
-        own = weights.trained.shard - replicated.shard
-        seconds = self._sending(plan, ("data",), 2 * share * own, messages)
-        axes = "stage", "data", "expert"
-        return seconds + self._sending(plan, axes, 2 * share * replicated.shard, 1)
+        own = trained.shard - replicated.shard
+        messages.sums.append(Message(copies, 2 * summed * own, calls))
+        messages.sums.append(
+            Message(("stage", "expert", *copies), 2 * summed * replicated.shard, 1)
+        )
+        return messages
 
-    def _sending(
-        self, plan: Plan, axes: tuple[str, ...], size: float, messages: float, to_all: bool = False
+    def _exposed(
+        self, plan: Plan, messages: _ForWeights, activations: Activations, computing: float
     ) -> float:
-        """Returns the seconds in which the devices along some `axes` exchange their parts of `size`
-        bytes, in so many `messages`. They form a ring, unless each sends `to_all`."""
-        devices = math.prod(getattr(plan, axis) for axis in axes)
-        if devices == 1:
-            return 0.0
-        bandwidth = self._bandwidth(tuple(plan.mesh.items()), axes, to_all)
-        return size * (devices - 1) / devices / bandwidth + messages * devices * self._rates.hop
+        """Returns the seconds that weights and gradients add to the `computing`."""
+        in_passes, around_passes, sums = (self._links.seconds(plan, kind) for kind in messages)
+        if activations.is_in_loop:
+            in_passes = max(EXPOSED_IN_LOOP * in_passes, in_passes - HIDING * computing)
+        else:
+            in_passes = max(EXPOSED * in_passes, in_passes - HIDING_GATHERS * computing)
+        if plan.microbatches == 1 and not activations.is_in_loop:
+            sums = max(EXPOSED * sums, sums - HIDING * computing)  # each leaves when it is ready
+        return in_passes + around_passes + sums
 
-    def _bandwidth_along(
-        self, mesh: tuple[tuple[str, int], ...], axes: tuple[str, ...], to_all: bool
-    ) -> float:
-        """The last axes of a mesh lie within a host or a TPU slice, and the first ones cross it."""
-        sizes = dict(mesh)
-        left = self._hardware.devices_per_host
-        neighbors = 1
-        for axis in reversed(AXES):
-            on_host = min(sizes.get(axis, 1), left)
-            left //= on_host
-            if axis in axes:
-                neighbors *= on_host
-        devices = math.prod(sizes.get(axis, 1) for axis in axes)
-        return self._rates.network * self._hardware.across_hosts(devices, neighbors, to_all)
+
+def doubted_seconds(estimate: Estimate) -> float:
+    """Returns the time by which plans are ordered."""
+    plan = estimate.plan
+    doubts: float = len(plan.model_axes)
+    if plan.zero < 3:
+        doubts += 0.5
+    if ByLayer.of(plan.remat):  # two loops also take longer to compile
+        doubts += 0.5
+    return estimate.seconds * DOUBT**doubts * (DOUBT_OF_STAGES if plan.stage > 1 else 1)
+
+
+def _blend(plan: Plan, first: Estimate, rest: Estimate, share: float) -> Estimate:
+    """Returns the estimate of a plan in which this `share` of the layers is like the `first`."""
+
+    def mean(of_first: float, of_rest: float) -> float:
+        return share * of_first + (1 - share) * of_rest
+
+    return first._replace(
+        plan=plan,
+        parts=Seconds(*map(mean, first.parts, rest.parts)),
+        # Each loop gets a copy of its layers' weights.
+        activation_bytes=mean(first.activation_bytes, rest.activation_bytes) + first.gradient_bytes,
+        work=Work(*map(mean, first.work, rest.work)),
+    )

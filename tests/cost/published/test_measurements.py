@@ -22,12 +22,11 @@ from typing import Any
 
 import pytest
 
-from research.cost.planner.search import Setting, estimate
-from research.cost.planner.time import planned_time
-from research.cost.planner.workload import Division, Workload
 from research.hosts.system import hardware as rates
 from research.hosts.system.hardware import HARDWARE, Hardware
 from research.models import TransformerConfig
+from tests.cost.published.formulas import planned_time
+from tests.cost.published.workload import Division, Workload
 
 CONTENT = json.loads(Path(__file__).with_name("measurements.json").read_text())
 
@@ -136,17 +135,3 @@ def test_the_documentation_states_these_errors() -> None:
         errors = [error(row) for row in rows(group)]
         typical, largest = median(abs(x) for x in errors), max(errors, key=abs)
         assert f"| {len(errors)} | {100 * typical:.0f} % | {100 * largest:+.0f} % |" in text, group
-
-
-def test_the_documentation_states_the_error_of_the_program_megatron_on_the_runs_of_2021() -> None:
-    """`research plan` has no settings of a source, as `error` does."""
-    errors = []
-    for row in rows("unfused"):
-        model = TransformerConfig(**CONTENT["models"][row["model"]], attention="xla")
-        workload = Workload(model, row["sequence"], row["batch"])
-        mesh = Division.of(row["mesh"], row["microbatches"])
-        plan = estimate(Setting(workload, hardware_of(row), program="megatron"), mesh, "full")
-        errors.append(plan.tokens_per_second / mesh.devices / measured(row, workload, mesh) - 1)
-    typical, largest = median(map(abs, errors)), max(errors, key=abs)
-    stated = f"xla` | {len(errors)} | {100 * typical:.0f} % | {100 * largest:+.0f} % |"
-    assert stated in (Path(__file__).parents[3] / "docs" / "estimates.md").read_text()

@@ -1,6 +1,6 @@
 """Estimates the time of a step in other projects' programs, whose speeds are published.
 
-These formulas connect the `rates` with measurements, and plan for `--program megatron`. A device
+These formulas connect the `rates` with measurements. A device
 computes its matmuls, and reads and writes memory. Messages travel beside the work of a layer,
 which they slow down a little. The device waits for the rest:
 
@@ -11,40 +11,16 @@ which they slow down a little. The device waits for the rest:
 
 from dataclasses import dataclass
 
-from research.cost.planner.workload import Division, Matmul, Workload
+from research.cost.plans import PlannedTime
 from research.hosts.system.hardware import Hardware, Rates
 from research.parallel.compiling.collectives import wire_share
+from tests.cost.published.workload import Division, Matmul, Workload
 
 PASSES = 1.4
 """Memory traffic of elementwise operations, relative to reading and writing each array once. It is
 fitted together with the rates."""
 PER_SCORE = 16
 """Bytes that attention without a fused kernel reads and writes for a score, in the forward pass."""
-
-
-@dataclass(frozen=True)
-class PlannedTime:
-    """Seconds of a step, by what limits them."""
-
-    matmuls: float
-    memory: float
-    communication: float  # waiting for messages, and slower work beside them
-    idle: float  # while other pipeline stages work
-
-    @property
-    def total(self) -> float:
-        return self.matmuls + self.memory + self.communication + self.idle
-
-    @property
-    def limit(self) -> str:
-        """Name of the part that takes longest."""
-        names = {
-            "matmuls": "products",  # the value that scripts know from --json
-            "memory": "memory",
-            "communication": "network",
-            "idle": "idle stages",
-        }
-        return names[max(names, key=lambda name: getattr(self, name))]
 
 
 def planned_time(

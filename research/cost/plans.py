@@ -1,0 +1,253 @@
+"""The results of `research plan`: plans with their memory and time, and the length of a run.
+
+`parallel/library/choice/` ranks the plans. The figures here are those of its formulas, or of the
+programs that XLA has compiled for the best plans.
+"""
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field
+from operator import itemgetter
+from typing import Any
+
+from research.cost.goodput import METHODS, Assumptions, goodput
+from research.cost.inspect_program import Memory
+from research.cost.step_time import StepTime
+from research.errors import UserError
+from research.parallel.library.choice.ranking import Work
+
+
+@dataclass(frozen=True)
+class PlannedMemory:
+    """Bytes on one device."""
+
+    parameters: float
+    gradients: float
+    optimizer: float
+    activations: float
+
+    @property
+    def total(self) -> float:
+        return self.parameters + self.gradients + self.optimizer + self.activations
+
+
+@dataclass(frozen=True)
+class PlannedTime:
+    """Seconds of a step, by what limits them."""
+
+    matmuls: float
+    memory: float
+    communication: float  # waiting for messages, and slower work beside them
+    idle: float  # while other pipeline stages work
+
+    @property
+    def total(self) -> float:
+        return self.matmuls + self.memory + self.communication + self.idle
+
+    @property
+    def limit(self) -> str:
+        """Name of the part that takes longest."""
+        names = {
+            "matmuls": "products",  # the value that scripts know from --json
+            "memory": "memory",
+            "communication": "network",
+            "idle": "idle stages",
+        }
+        return names[max(names, key=lambda name: getattr(self, name))]
+
+
+@dataclass(frozen=True)
+class Division:
+    """The mesh of a step, and its microbatches."""
+
+    stage: int = 1
+    data: int = 1
+    fsdp: int = 1
+    expert: int = 1
+    context: int = 1
+    tensor: int = 1
+    microbatches: int = 1
+
+    @classmethod
+    def of(cls, mesh: Mapping[str, int], microbatches: int = 1) -> "Division":
+        """Returns the division for a mesh with these sizes of its axes."""
+        return cls(**mesh, microbatches=microbatches)
+
+    @property
+    def mesh(self) -> dict[str, int]:
+        return {axis: size for axis, size in vars(self).items() if axis != "microbatches"}
+
+    @property
+    def devices(self) -> int:
+        return math.prod(self.mesh.values())
+
+    @property
+    def parts_of_batch(self) -> int:
+        """Number of parts into which the mesh splits the examples of a batch."""
+        return self.data * self.fsdp * self.expert
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A division of a step, with its estimated cost."""
+
+    division: Division
+    remat: str
+    memory: PlannedMemory
+    time: PlannedTime
+    lower_bound: float  # of the time, with the best rates
+    counts: Work
+    tokens_per_second: float  # of all devices
+    utilization: float  # model FLOPs per second and device, relative to the peak
+    options: str  # of `research train`
+    zero: int = 3
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the plan in a form for the json module."""
+        time = vars(self.time) | {"products": self.time.matmuls}  # the name that scripts know
+        return {
+            "mesh": self.division.mesh,
+            "microbatches": self.division.microbatches,
+            "remat": self.remat,
+            "zero": self.zero,
+            "options": self.options,
+            "memory": vars(self.memory) | {"total": self.memory.total},
+            "time": time | {"total": self.time.total, "limit": self.time.limit},
+            "lower_bound": self.lower_bound,
+            "counts": self.counts._asdict(),
+            "tokens_per_second": self.tokens_per_second,
+            "tokens_per_second_and_device": self.tokens_per_second / self.division.devices,
+            "utilization": self.utilization,
+        }
+
+
+def ranked(plans: Iterable[Plan]) -> list[Plan]:
+    """Orders plans by their time, and those within 1 % by their number of mesh axes."""
+    keyed, leader = [], 0.0  # the shortest time among those that count as equal
+    for plan in sorted(plans, key=lambda plan: plan.time.total):
+        if plan.time.total > 1.01 * leader:
+            leader = plan.time.total
+        keyed.append(((leader, sum(size > 1 for size in plan.division.mesh.values())), plan))
+    return [plan for _, plan in sorted(keyed, key=itemgetter(0))]
+
+
+def compiled_figures(
+    memory: Memory, time: StepTime, idle: float
+) -> tuple[PlannedMemory, PlannedTime, float]:
+    """Returns a program's memory, time and lower bound. Idle stages compute the share `idle`."""
+    busy, state = 1 - idle, (memory.parameters, memory.gradients, memory.optimizer)
+    parts = busy * time.matmuls, busy * time.memory, busy * time.communication, idle * time.total
+    return PlannedMemory(*state, memory.total - sum(state)), PlannedTime(*parts), time.lower_bound
+
+
+@dataclass(frozen=True)
+class ReplicatedPlan:
+    """Several replicas with the same plan, and how often they have to exchange parameters."""
+
+    replicas: int
+    plan: Plan  # of one replica
+    exchange: float  # seconds
+    period: int  # steps
+    tokens_per_second: float  # of all replicas
+
+    @property
+    def options(self) -> str:
+        """The options of `research train` for this plan."""
+        return (
+            f"--algorithm diloco --algorithm.period {self.period} --mesh.replica {self.replicas} "
+            f"{self.plan.options}"
+        )
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the plan in a form for the json module."""
+        return asdict(self) | {"plan": self.plan.to_json(), "options": self.options}
+
+
+DAYS = 400.0
+"""Simulated time for the goodput."""
+
+
+@dataclass(frozen=True)
+class Budget:
+    """The length of a run: hours of device time, or tokens."""
+
+    hours: float | None = None
+    tokens: float | None = None
+
+
+@dataclass(frozen=True)
+class Length:
+    """How long a run takes with the fastest plan, in synchronous training with failures."""
+
+    steps: int
+    tokens: float
+    device_hours: float
+    days: float
+
+
+@dataclass(frozen=True)
+class Planning:
+    """All results of `research plan`."""
+
+    hardware: str
+    devices: int
+    parameters: float
+    plans: tuple[Plan, ...]  # fastest first
+    configured: Plan | None  # as in the config; None if its mesh has other devices
+    replicated: tuple[ReplicatedPlan, ...]
+    goodput: Mapping[str, float]  # share of the time that remains with failures, by method
+    length: Length | None  # None for a loss, which has no number of steps
+    seconds: float  # of the search
+    is_compiled: bool  # whether compiled programs have corrected `plans`
+    assumptions: tuple[str, ...] = ()  # about what is not known of the hardware or the weights
+    schedules: Mapping[str, Plan] = field(default_factory=dict)  # by their options, fastest first
+    left_out: Mapping[str, str] = field(default_factory=dict)  # reasons by options
+    warnings: tuple[str, ...] = ()  # about the fastest plan
+    unit: str = "tokens"  # or examples, which all numbers of tokens then count
+    too_large: tuple[Plan, ...] = ()  # some candidates that do not fit
+    usable_memory: float = math.inf  # bytes of a device
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the content for the json module."""
+        return {
+            "hardware": self.hardware,
+            "devices": self.devices,
+            "parameters": self.parameters,
+            "configured": self.configured and self.configured.to_json(),
+            "plans": [plan.to_json() for plan in self.plans],
+            "too_large": [plan.to_json() for plan in self.too_large],
+            "replicated": [plan.to_json() for plan in self.replicated],
+            "schedules": [plan.to_json() for plan in self.schedules.values()],
+            "goodput": dict(self.goodput),
+            "length": self.length and asdict(self.length),
+            "seconds": self.seconds,
+            "is_compiled": self.is_compiled,
+            "assumptions": list(self.assumptions),
+            "left_out": dict(self.left_out),
+            "warnings": list(self.warnings),
+            "unit": self.unit,
+        }
+
+
+def remaining(devices: int, hours_between_failures: float) -> dict[str, float]:
+    """Returns the simulated goodput of `devices` by method, from the mean time between the failures
+    of one device."""
+    assumptions = Assumptions(between_failures=3600 * hours_between_failures)
+    return {method: goodput(method, devices, assumptions, DAYS, seed=0) for method in METHODS}
+
+
+def length_of(plan: Plan, step: int, share: float, budget: Budget) -> Length:
+    """Returns how long a run takes, if the share `share` of its time is useful and each step has
+    `step` tokens. Raises UserError if the budget is less than a step."""
+    devices, speed = plan.division.devices, share * plan.tokens_per_second
+    tokens = budget.tokens
+    if tokens is None:
+        assert budget.hours is not None, "a budget has hours or tokens"
+        tokens = budget.hours * 3600 / devices * speed
+    if 0 < tokens < step:
+        raise UserError(
+            f"--budget allows {tokens:,.0f} tokens, but a step has {step:,}: use more, such "
+            "as 10B (tokens) or 100h (hours)"
+        )
+    seconds = tokens / speed
+    return Length(int(tokens // step), tokens, seconds * devices / 3600, seconds / 86400)
