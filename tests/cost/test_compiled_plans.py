@@ -15,7 +15,7 @@ from scripts import compile_plans
 from scripts.compile_plans import RESULT, SEARCHES, planning_of
 
 ROWS = json.loads(RESULT.read_text())
-FACTS = "flops", "sent", "memory", "seconds"
+FACTS = "sent", "memory", "seconds"
 
 
 @cache
@@ -27,7 +27,7 @@ def plan_of(number):
 def errors_of(number):
     plan = plan_of(number)
     planned = plan.counts._asdict() | {"memory": plan.memory.total, "seconds": plan.time.total}
-    return {name: (planned[name] + 1e-9) / (ROWS[number][name] + 1e-9) - 1 for name in FACTS}
+    return {name: (planned[name] + 1e-9) / (ROWS[number][name] + 1e-9) - 1 for name in (*FACTS, "flops")}
 
 
 def numbers_of(search):

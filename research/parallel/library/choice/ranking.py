@@ -75,6 +75,7 @@ class Work(NamedTuple):
     """The work of one device in a step."""
 
     flops: float
+    """The formulas leave out the scores that a mask hides, whereas a compiled step counts them."""
     bytes: float
     """The bytes that it reads from its memory and writes to it."""
     sent: float
