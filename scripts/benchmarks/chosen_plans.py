@@ -61,7 +61,10 @@ def figures_of(inspection: Inspection) -> Cost:
 def stated(problem: Problem, arguments: Arguments, devices: list[jax.Device]) -> Sharded:
     """Returns a loss with a plan."""
     mesh = research.MeshConfig(**{"data": 1} | arguments["mesh"]).build(devices)
-    return research.shard(*problem, KEY, has_aux=True, **arguments | {"mesh": mesh})
+    sharded = research.shard(*problem, KEY, has_aux=True, **arguments | {"mesh": mesh})
+    if cause := sharded._settings.cause_of_uneven_parts(sharded._rows):
+        raise UserError(cause)  # the benchmark places equal shares of the batch
+    return sharded
 
 
 def cost_of(task: Task, arguments: Arguments) -> Cost:
