@@ -27,7 +27,9 @@ def plan_of(number):
 def errors_of(number):
     plan = plan_of(number)
     planned = plan.counts._asdict() | {"memory": plan.memory.total, "seconds": plan.time.total}
-    return {name: (planned[name] + 1e-9) / (ROWS[number][name] + 1e-9) - 1 for name in (*FACTS, "flops")}
+    return {
+        name: (planned[name] + 1e-9) / (ROWS[number][name] + 1e-9) - 1 for name in (*FACTS, "flops")
+    }
 
 
 def numbers_of(search):

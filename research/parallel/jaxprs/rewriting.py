@@ -188,6 +188,7 @@ def rewritten_program(program: ClosedJaxpr, rewrite: Rewrite) -> ClosedJaxpr:
 
 _CLOSED: ContextVar[tuple[ClosedJaxpr, ...]] = ContextVar("closed_programs", default=())
 """The programs that are being rewritten, innermost first. Only JAX 0.10 needs them."""
+_PROGRAMS = Jaxpr, ClosedJaxpr
 
 
 def known_constants(program: Jaxpr) -> Sequence[Tree]:
@@ -232,6 +233,9 @@ def _with_rewritten_bodies(equation: JaxprEqn, rewrite: Rewrite, nesting: Nestin
     """Returns a loop or a call with its bodies rewritten, or the same object if none changes."""
     changed = {}
     for name, value in equation.params.items():
+        first = value[0] if type(value) is tuple and value else value
+        if not isinstance(first, _PROGRAMS):  # most parameters are sizes or axes
+            continue
         rewritten = _rewritten(value, rewrite, nesting)
         if rewritten is not value:
             changed[name] = rewritten

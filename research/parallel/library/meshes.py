@@ -6,6 +6,7 @@ from functools import partial
 
 import jax
 import numpy as np
+from jax.extend.core import jaxpr_as_fun
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, use_abstract_mesh
 
 from research.base import Tree
@@ -13,7 +14,10 @@ from research.errors import UserError
 from research.hosts.group.consistency import first_difference
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import count
+from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import is_traced
+from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.library.creation import created
 from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.trees import EVERYWHERE, hide_static, restore_static
 from research.parallel.library.user_loss import user_constraints
@@ -92,12 +96,16 @@ def create_on(
     named = with_axes(mesh, annotated_names)
     arguments = moved(arguments, mesh, named)
     with mesh_context(named):
-        shardings = shardings_of(jax.eval_shape(create, *arguments))
-        shardings = jax.tree.map(lambda sharding: NamedSharding(named, sharding.spec), shardings)
-        result = jax.jit(create, out_shardings=shardings)(*arguments)
-        if is_traced(result):  # a loop over replicas reads the shardings from constraints
-            specs = jax.tree.map(lambda sharding: sharding.spec, shardings)
-            result = jax.lax.with_sharding_constraint(result, specs)
+        program, shapes = make_jaxpr(create, return_shape=True)(*arguments)
+        specs = [sharding.spec for sharding in jax.tree.leaves(shardings_of(shapes))]
+        shardings = [NamedSharding(named, spec) for spec in specs]
+        leaves = jax.tree.leaves(arguments)
+        if is_tracing():  # a loop over replicas reads the shardings from constraints
+            arrays = jax.jit(jaxpr_as_fun(program), out_shardings=shardings)(*leaves)
+            arrays = jax.lax.with_sharding_constraint(arrays, specs)
+        else:
+            arrays = created(program, leaves, shardings)
+        result = jax.tree.unflatten(jax.tree.structure(shapes), arrays)
     return restore_static(moved(result, named, mesh))
 
 
