@@ -198,7 +198,7 @@ def _with_added_mask(
     scores *= width**-0.5 if scale is None else scale
     if cap is not None:
         scores = cap * jnp.tanh(scores / cap)
-    scores += jnp.where(mask[:, :, None], 0, HIDDEN_SCORE)
+    scores += jnp.where(mask[:, :, None], 0, jnp.float32(HIDDEN_SCORE))
     highest = jax.lax.stop_gradient(scores.max(-1, keepdims=True))
     if sinks is not None:
         sinks = sinks.reshape(key_heads, -1, 1, 1).astype(jnp.float32)

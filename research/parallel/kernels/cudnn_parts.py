@@ -65,7 +65,7 @@ def _joined(
         loop = _loop_over_gathered(form, operands.query, gathered)
         whole = loop.forward(whole, unroll=UNROLLED_CALLS if is_plain else 1)
     if terms.sinks is not None:
-        whole = _merged(whole, Part(jnp.zeros(()), terms.sinks))
+        whole = _merged(whole, Part(jnp.float32(0), terms.sinks))
     return whole._replace(out=whole.out.astype(operands.query.dtype))
 
 

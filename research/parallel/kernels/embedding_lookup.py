@@ -128,10 +128,10 @@ def _backward(
 
     def local(part: jax.Array, indexes: jax.Array, gradient: jax.Array) -> jax.Array:
         row, is_local = _local_row(part, height, indexes)
-        sums = jnp.zeros((height, width), jnp.float32)
+        sums = jnp.zeros((height, width), jnp.promote_types(table.dtype, jnp.float32))
         # The tokens of other parts point past the last row, and are dropped.
         sums = sums.at[jnp.where(is_local, row, height)].add(
-            gradient.astype(jnp.float32), mode="drop"
+            gradient.astype(sums.dtype), mode="drop"
         )
         sums = summable(sums.astype(table.dtype))
         for axis in split.features:

@@ -276,8 +276,11 @@ def _backward(
             weights=jax.tree.map(jnp.add, sums.weights, of_weights),
         )
 
+    def wide_zeros(weight: jax.Array) -> jax.Array:
+        return jnp.zeros(weight.shape, jnp.promote_types(weight.dtype, jnp.float32))
+
     zeros = _Gradients(
-        weights=jax.tree.map(lambda w: jnp.zeros(w.shape, jnp.float32), floats(weights)),
+        weights=jax.tree.map(wide_zeros, floats(weights)),
         rows=jax.tree.map(jnp.zeros_like, floats(rows)),
     )
     sums = _loop(step, zeros, rows, loads)

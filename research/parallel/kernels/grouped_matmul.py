@@ -172,14 +172,15 @@ def _tiled_matmul(
 def _tiled_outer(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
     height, tiles = _tiles(len(left), sizes)
     padded = [jnp.pad(each, ((0, height), (0, 0))) for each in (left, right)]
+    wide = jnp.promote_types(left.dtype, jnp.float32)
 
     def add(sums: jax.Array, tile: _Tile) -> tuple[jax.Array, None]:
         left, right = (jax.lax.dynamic_slice_in_dim(x, tile.first_row, height) for x in padded)
         left = jnp.where(jnp.arange(height)[:, None] < tile.rows_left, left, 0)
-        total = sums[tile.group] + jnp.matmul(left.T, right, preferred_element_type=jnp.float32)
+        total = sums[tile.group] + jnp.matmul(left.T, right, preferred_element_type=wide)
         return jax.lax.dynamic_update_index_in_dim(sums, total, tile.group, 0), None
 
-    zeros = jnp.zeros((len(sizes), left.shape[1], right.shape[1]), jnp.float32)
+    zeros = jnp.zeros((len(sizes), left.shape[1], right.shape[1]), wide)
     sums, _ = jax.lax.scan(add, zeros, tiles)
     return sums.astype(left.dtype)
 
@@ -406,7 +407,7 @@ def _grouped_backward(saved: Operands, gradient: jax.Array) -> tuple[jax.Array, 
         updated = sums[expert] + jax.lax.optimization_barrier(block.T) @ block_gradient
         return jax.lax.dynamic_update_index_in_dim(sums, updated, expert, 0)
 
-    zeros = jnp.zeros_like(weights, jnp.float32)
+    zeros = jnp.zeros_like(weights, jnp.promote_types(weights.dtype, jnp.float32))
     weights_gradient = jax.lax.fori_loop(0, ends[-1] // BLOCK, add, zeros).astype(weights.dtype)
     return _grouped(gradient, weights.swapaxes(1, 2), sizes), weights_gradient, None
 

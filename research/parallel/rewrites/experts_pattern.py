@@ -204,6 +204,8 @@ def _as_quotient(sources: Sources, index: Atom) -> tuple[Atom, int]:
     operands = source.invars
     if name == "broadcast_in_dim" and shape(index) == (*shape(operands[0]), 1):
         return _as_quotient(sources, operands[0])  # a gather takes indexes [n, 1]
+    if name == "convert_element_type" and _is_long_integer(operands[0]) and _is_long_integer(index):
+        return _as_quotient(sources, operands[0])  # with x64, JAX narrows each index
     if name == "select_n" and _wraps_negative_indexes(sources, source):
         return _as_quotient(sources, operands[1])
     if name == "floor_divide" and (divisor := _integer(operands[1]) or 0) > 0:
@@ -253,6 +255,10 @@ def _sorted_by(sources: Sources, index: Atom) -> Atom | None:
 
 def _is_argsort(sources: Sources, atom: Atom) -> bool:
     return id(atom) in sources and _name(sources[id(atom)]) == "argsort"
+
+
+def _is_long_integer(atom: Atom) -> bool:
+    return shape_of(atom).dtype in ("int32", "int64")
 
 
 def _integer(atom: Atom) -> int | None:
