@@ -62,6 +62,7 @@ from research.hosts.launcher.supervision import (
     report_phase,
     send_report,
 )
+from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.run_folder.pages.live_report import LiveReport
 from research.run_folder.pages.run_page import LivePage
@@ -284,6 +285,7 @@ class OpenRun(Recorder):
             self.save()
         agenda.tasks()
 
+    @no_strict_flags()
     def save(self, wait: bool = False) -> None:
         """Starts to save the current state, and can `wait` until it is on the disk."""
         with self._phase("saving"):
@@ -332,6 +334,7 @@ class OpenRun(Recorder):
                 "models: create the state with the same seed in all processes"
             )
 
+    @no_strict_flags()
     def check_state(self) -> None:
         """Raises Diverged if the state is not finite, and RunError if its replicas differ.
 

@@ -20,6 +20,7 @@ from research.base.spelling import spelled_as_arguments
 from research.errors import UserError
 from research.hosts.group.consistency import check_same_run
 from research.hosts.group.processes import join_for_run
+from research.parallel.jaxprs.strict_flags import lifting_flags, with_user_flags
 from research.parallel.spmd.compilation import prepare_process
 from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_config import hyperparameters
@@ -142,6 +143,7 @@ class OwnRun:
         self.path: Path = opening.folder.path
         """The run folder. For an address, it is this host's copy."""
 
+    @lifting_flags
     def restore_or(self, create: Callable[[], State]) -> State:
         """Returns the newest intact state of the run, or else `create()`. Also moves the `data`.
 
@@ -161,6 +163,7 @@ class OwnRun:
             )
         epochs = self._opening.epochs
         kind = OwnLoop if epochs is None else partial(EpochLoop, epochs)
+        create = with_user_flags(create)
         loop = running(self._opening, self._position, self._objects, create, kind)
         self._restored = self._life.enter_context(loop)
         return self._restored.recorded.state
@@ -213,6 +216,7 @@ class OwnRun:
         self._loop.is_exhausted = True
         self._life.close()
 
+    @lifting_flags
     def record(self, state: Tree, /, **metrics: Metric) -> None:
         """Ends a step: logs its scalar `metrics` and saves `state`, when these are due.
 

@@ -19,6 +19,7 @@ from research.errors import HoldsRun, UserError, is_interactive
 from research.experiment import Change, Experiment
 from research.hosts.group.processes import join_for_run, on_process_0
 from research.hosts.group.stopping import StopRequest
+from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.run_folder.lifecycle import pass_on_signal
 from research.run_folder.storage.kept_steps import Step
 from research.run_folder.storage.remote_runs import has_begun
@@ -38,6 +39,7 @@ from research.runs.results.load import Run, chosen_step, run_at
 
 
 @collecting_rarely()
+@no_strict_flags()
 def carry_out(request: New | Continued, prepare: Callable[..., RunSetup] = prepare) -> Run:
     """Opens a run, prepares it, takes its steps, and closes it."""
     with opened(request) as opening:

@@ -29,6 +29,7 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.gradients.planned import ALONE
 from research.parallel.gradients.step import guards
 from research.parallel.jaxprs.rewriting import Note, call_rewritten
+from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost
 from research.parallel.library.around_loss import (
     LARGE_COPY,
@@ -172,6 +173,7 @@ class MeshStep:
         """Makes the step a method, if it is defined in a class."""
         return self if instance is None else MethodType(self, instance)
 
+    @lifting_flags
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
         if OUTERMOST.value.is_reference:
             return self._function(*arguments, **named)
@@ -190,11 +192,13 @@ class MeshStep:
         self._count(flat.signature)
         return restore_static(result)
 
+    @lifting_flags
     def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
         """Returns the program that a call with these arrays or shapes runs, as in `jax.jit`."""
         prepared, call = self._abstract(arguments, named)
         return _on_mesh(prepared.plan.mesh, prepared.program.lower, call)
 
+    @lifting_flags
     def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
         """Returns the same program before it is lowered."""
         prepared, call = self._abstract(arguments, named)
@@ -345,6 +349,7 @@ def _constrained(array: jax.Array, sharding: NamedSharding | None) -> jax.Array:
     return jax.lax.with_sharding_constraint(array, sharding)
 
 
+@no_strict_flags()
 def agrees(pair: Pair, plan: StepPlan, hide: Hide) -> bool:
     """Returns whether a `pair` has the same results by this `plan` and on one device.
 

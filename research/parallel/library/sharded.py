@@ -20,6 +20,7 @@ from research.parallel.compiling.excess_traffic import Needs
 from research.parallel.compiling.memory_budget import Limit
 from research.parallel.gradients.step import Division, guards
 from research.parallel.jaxprs.rewriting import Note, call_rewritten
+from research.parallel.jaxprs.strict_flags import has_lifted_flags, lifting_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt
 from research.parallel.layer_stacks.find import Repeated
 from research.parallel.library.around_loss import (
@@ -320,6 +321,7 @@ class Sharded:
         loss, aux = outcome.result
         return (loss, aux) if self._loss.has_aux else loss
 
+    @lifting_flags
     def _in_transformation(self, call: Tree, backward: bool) -> Outcome:
         """Returns the outcome of a traced `call`, inside our `jit` or a user's transformation."""
         if OUTERMOST.value.is_reference:
@@ -340,6 +342,8 @@ class Sharded:
         with spelled_as_arguments(), located(), use_abstract_mesh(mesh), without_devices():
             weights, batch, others = jax.tree.map(jnp.asarray, self._loss.arguments(*call))
             arguments = Arguments(weights, batch, others)
+            if has_lifted_flags() and not self._loss.is_traced:
+                jax.eval_shape(with_user_flags(self._loss), *arguments)  # raises as JAX would
             if arguments.rows == 0:
                 return self._as_written(backward, *arguments)
             if self._is_single_example(batch):
@@ -368,12 +372,7 @@ class Sharded:
     def _computed(self, passes: Callable[..., Outcome], *arguments: Tree) -> Outcome:
         compute = partial(self._guarded, passes)
         run = compute if self._settings.dtype is None else with_wide_sums(compute)
-        # JAX's strict flags are for the user's code, which the first trace has held to them.
-        with (
-            self._compilation.tracing(),
-            jax.numpy_rank_promotion("allow"),
-            jax.numpy_dtype_promotion("standard"),
-        ):
+        with self._compilation.tracing():
             return run(*entering_loss(arguments))
 
     def _guarded(self, function: Callable[..., Outcome], *arguments: Tree) -> Outcome:
@@ -424,6 +423,7 @@ class Sharded:
 
     # The user's trees ---------------------------------------------------------------------------
 
+    @lifting_flags
     def init(self, function: Callable[..., Tree], *arguments: Tree) -> Tree:
         """Creates arrays on the mesh. Each device computes only its own shards.
 
@@ -437,10 +437,10 @@ class Sharded:
         if OUTERMOST.value.is_reference:
             return function(*arguments)
         hide = self._loss.hide_static
-        return create_on(
-            self.mesh, self._annotated_names, function, arguments, hide, self.shardings
-        )
+        create = with_user_flags(function)
+        return create_on(self.mesh, self._annotated_names, create, arguments, hide, self.shardings)
 
+    @lifting_flags
     def place(self, tree: Tree) -> Tree:
         """Puts existing arrays on the mesh.
 
@@ -497,7 +497,7 @@ class Sharded:
         if function is None:
             return partial(self.jit, **options)
         plan = self._step_plan()
-        step = MeshStep(function, options, lambda _: plan, self._loss.hide_static)
+        step = MeshStep(with_user_flags(function), options, lambda _: plan, self._loss.hide_static)
         step.sharded = self  # type: ignore[attr-defined]
         return step
 

@@ -15,6 +15,7 @@ import jax
 from jax.sharding import use_abstract_mesh
 
 from research.base import Tree
+from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.parallel.library.user_loss import Arguments
 from research.parallel.pipelines.pipeline import on_current_mesh
 from research.parallel.spmd.layout import axes_of_spec, constrain, num_parts, partition_spec
@@ -32,7 +33,7 @@ def on_devices_when_mapped(as_written: OfExample, rewritten: OfExample) -> OfExa
     @function.def_vmap
     def mapped(size: int, flags: list[Arguments], arguments: Arguments) -> tuple[Tree, Tree]:
         [is_mapped] = flags
-        with use_abstract_mesh(mesh):
+        with use_abstract_mesh(mesh), no_strict_flags():
             if size % num_parts("batch") == 0 and any(jax.tree.leaves(is_mapped.batch)):
                 results = _on_each_device(rewritten, size, is_mapped, arguments)
             else:

@@ -41,6 +41,7 @@ from jax.interpreters import mlir
 from research.base import Tree
 from research.parallel.jaxprs.rewriting import Nesting, rewritten_program, rewritten_when_called
 from research.parallel.jaxprs.stand_ins import StandIn
+from research.parallel.jaxprs.strict_flags import no_strict_flags
 
 POSITIONS = 2048
 """Number of pixels in one matmul of a kernel's gradient. Their patches stay in the cache."""
@@ -168,6 +169,7 @@ _Form = Callable[[jax.Array, jax.Array], jax.Array]
 """Convolves x [batch, *pixels, channels] with a kernel [*taps, channels, features]."""
 
 
+@no_strict_flags()
 def _lower_convolution(context: mlir.LoweringRuleContext, *operands: Tree, **options: Tree) -> Tree:
     """Translates `lax.conv_general_dilated` for a CPU."""
     function: _Form = partial(_CONVOLUTION.original.bind, **options)
@@ -382,6 +384,7 @@ def _divisor(number: int, limit: int) -> int:
 # Max pooling ----------------------------------------------------------------------------------
 
 
+@no_strict_flags()
 def _lower_pooling_gradient(
     context: mlir.LoweringRuleContext, *operands: Tree, **options: Tree
 ) -> Tree:

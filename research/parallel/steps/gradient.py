@@ -13,6 +13,7 @@ import jax.numpy as jnp
 
 from research.base import Tree
 from research.errors import UserError, located
+from research.parallel.jaxprs.strict_flags import lifting_flags, with_user_flags
 from research.parallel.library.comparison import Call, Function
 from research.parallel.library.trees import restore_static
 from research.parallel.steps.modules import (
@@ -196,8 +197,9 @@ def _differentiated(request: _Request, function: Function, call: Call) -> Tree:
     weights = chosen[0].weights if is_single else tuple(each.weights for each in chosen)
     if request.rare_options:
         return by_jax(objective, weights, **request.rare_options)
-    differentiate = DIFFERENTIATE.value or by_jax
-    return differentiate(objective, weights)
+    if DIFFERENTIATE.value is None:
+        return by_jax(objective, weights)
+    return lifting_flags(DIFFERENTIATE.value)(with_user_flags(objective), weights)
 
 
 class _Argument:

@@ -16,6 +16,7 @@ from research.base import Tree
 from research.errors import UserError, located
 from research.hosts.system.jax_internals import is_tracing, without_devices
 from research.parallel.compiling.checked_programs import is_traced
+from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.library.comparison import Function
 from research.parallel.library.mesh_step import Flat, MeshStep, StepPlan
@@ -121,7 +122,7 @@ class Jit:
         @wraps(function)
         def step(*arguments: Tree, **named: Tree) -> Tree:
             with user_constraints():
-                return function(*arguments, **named)
+                return with_user_flags(function)(*arguments, **named)
 
         self._functional = self._mesh_step(step, of_jax)
         if "out_shardings" in of_jax:  # the modules come before the results
@@ -155,20 +156,27 @@ class Jit:
         """Runs the step. A call with new shapes or static values compiles it."""
         if _is_inside_step() or jax.config.jax_disable_jit:
             return self._function(*arguments, **named)
+        return self._run(arguments, named)
+
+    @lifting_flags
+    def _run(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         with self._pure_call(arguments, named) as call:
             result = call.step(*call.arguments, **call.named)
             return after_update(result) if call.step is self._in_place else result
 
+    @lifting_flags
     def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
         """Returns the program that a call with these arrays or shapes runs, as `jax.jit` does."""
         with self._pure_call(arguments, named) as call:
             return call.step.lower(*call.arguments, **call.named)
 
+    @lifting_flags
     def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
         """Returns the same program before it is lowered."""
         with self._pure_call(arguments, named) as call:
             return call.step.trace(*call.arguments, **call.named)
 
+    @no_strict_flags()
     def check(self, /, *arguments: Tree, **named: Tree) -> bool:
         """Compares all results of a call with those of plain JAX on one device.
 
@@ -188,6 +196,7 @@ class Jit:
         with self._pure_call(arguments, named) as call:
             return call.step.check(*call.arguments, **call.named)
 
+    @lifting_flags
     def init(self, create: Callable[[], Tree], /, *arguments: Tree, **named: Tree) -> Tree:
         """Creates a state on the step's mesh. Each device computes only its own shards.
 
@@ -202,7 +211,7 @@ class Jit:
         """
         prepare_process()
         one_device = as_mesh({}, (self._devices or jax.local_devices())[:1])
-        creation = _creation_of(create, one_device)
+        creation = _creation_of(with_user_flags(create), one_device)
         state = shapes_on_no_mesh(merge_modules(creation.shapes))
         is_spread = isinstance(state, tuple) and not self._binds(state, *arguments, **named)
         first = state if is_spread else (state,)

@@ -16,6 +16,7 @@ from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.system.hardware import GPUS, Hardware
 from research.models.wrapping.compute import shares_settings
+from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.parallel.spmd.mesh import AXES
 from research.parallel.steps.jit import Jit
 from research.runs.planning.inspect import inspect_experiment, setting_texts, traced_run
@@ -34,6 +35,7 @@ FAILURES = 50_677.0
 """Hours between the failures of one GPU, as for Llama 3 405B."""
 
 
+@no_strict_flags()
 def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **changes: Any) -> Any:
     """Compiles a training step without running it, and returns its placement and its cost.
 
@@ -205,6 +207,7 @@ def _also_for_losses(of_experiment: Callable[..., Ranking]) -> Callable[..., Ran
     return plan
 
 
+@no_strict_flags()
 @_also_for_losses
 def plan(
     experiment: Experiment,

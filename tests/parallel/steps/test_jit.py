@@ -327,17 +327,6 @@ def test_a_loss_that_the_shared_mesh_does_not_suit_runs_as_it_is_written(capsys)
     assert "it shares the mesh of another step" in capsys.readouterr().err
 
 
-def test_our_kernels_trace_under_the_strict_flags_of_jax():
-    def attention(w, x):
-        queries = (x @ w).reshape(*x.shape[:2], 1, 8)
-        return jax.nn.dot_product_attention(queries, queries, queries, is_causal=True).mean()
-
-    step = research.jit(research.grad(attention), mesh={"data": 2}, dtype="bfloat16")
-    with jax.numpy_rank_promotion("raise"), jax.numpy_dtype_promotion("strict"):
-        program = step.lower(new(8, 8), jax.ShapeDtypeStruct((2, 2048, 8), "float32")).as_text()
-    assert "2048x2048" not in program  # the attention is blockwise
-
-
 def test_an_evaluation_splits_its_batch():
     outputs = research.jit(network)(WEIGHTS, X)
     assert_close(outputs, network(WEIGHTS, X))
