@@ -369,7 +369,7 @@ class OwnLoop(OpenRun):
             self.step += 1
         self.is_in_step = False
         # Metrics are read later. By then, a step may have overwritten those that the state holds.
-        in_state = set(map(id, self.recorded.leaves))
+        in_state = set(map(id, metrics.values())).intersection(map(id, self.recorded.leaves))
         for name, value in metrics.items():
             self._open_metrics[name] = copy(value) if id(value) in in_state else value
         self._is_candidate = (

@@ -15,6 +15,7 @@ import json
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from functools import partial
+from operator import attrgetter
 from typing import NamedTuple
 
 import jax
@@ -179,23 +180,32 @@ class OwnTree:
 
     def recorded(self, state: Tree, step: int) -> Recorded:
         """Returns the `state` of a step. Raises UserError if a resume could not bring it back."""
-        flat, structure = jax.tree.flatten(state)
-        if not _is_equal(structure, self._layout.structure):
-            self._layout = self._layout_of(state, structure)
-            self._forms = []
-        recorded = Recorded(state, flat, self._layout.names, self._layout.fields)
-        forms = _forms_of(flat)
-        if forms != self._forms:
-            leaves = recorded.by_name()
-            for name in self._stored:
-                self._check_stored(name, leaves[name])
-            self._forms = forms
+        flat = self._leaves_as_before(state) or self._checked_leaves(state)
         for position, name in self._layout.constants:
             if flat[position] is not self._static[name]:
                 _check_constant(name, self._static[name], flat[position])
         if step % self._watch_every == 0:
             self._check_watches()
-        return recorded
+        return Recorded(state, flat, self._layout.names, self._layout.fields)
+
+    def _leaves_as_before(self, state: Tree) -> list[Tree] | None:
+        """Returns the leaves of a state with the structure and the forms of the last one."""
+        try:
+            flat = self._layout.structure.flatten_up_to(state)  # thrice as fast as a comparison
+        except ValueError:
+            return None
+        return flat if _forms_of(flat) == self._forms else None  # a new subtree has another type
+
+    def _checked_leaves(self, state: Tree) -> list[Tree]:
+        flat, structure = jax.tree.flatten(state)
+        self._forms = []
+        if not _is_equal(structure, self._layout.structure):
+            self._layout = self._layout_of(state, structure)
+        leaves = dict(zip(self._layout.names, flat, strict=True))
+        for name in self._stored:
+            self._check_stored(name, leaves[name])
+        self._forms = _forms_of(flat)
+        return flat
 
     def check_first(self, recorded: Recorded) -> None:
         """Raises UserError for what is too slow to look for in each step. All processes call it."""
@@ -355,7 +365,8 @@ def _forms_of(leaves: list[Tree]) -> list[object]:
     Each step pays for this, so it loops over the few types, and leaves their arrays to `map`.
     """
     types: list[Tree] = list(map(type, leaves))
-    distinct = dict.fromkeys(types)
+    is_uniform = types and types.count(types[0]) == len(types)
+    distinct = types[:1] if is_uniform else dict.fromkeys(types)
     forms: list[object] = [types]
     for kind in distinct:
         is_of_jax = hasattr(kind, "is_deleted")
@@ -366,7 +377,7 @@ def _forms_of(leaves: list[Tree]) -> list[object]:
         )
         if is_of_jax:
             forms.append(sum(map(kind.is_deleted, arrays)))
-            forms.append([array.aval for array in arrays])
+            forms.append(list(map(attrgetter("aval"), arrays)))
         else:
             forms.append([(array.shape, array.dtype) for array in arrays])
     return forms
