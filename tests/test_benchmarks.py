@@ -19,6 +19,7 @@ OPTIONS = {"gpt2_gpu": f"{TINY_GPT2} --batch 2"}
 PRINTED = {
     "elastic": r"median recovery ([\d.]+) s",
     "gpt2_gpu": r"([\d.]+) GFLOPs per token",
+    "host_time": r"median ratio ([\d.]+)",
     "own_loss": r"ratio ([\d.]+)",
     "own_loop": r"median ratio ([\d.]+)",
     "slow_worker": r"one slow: ([\d.]+) gradients/s",

@@ -60,6 +60,35 @@ class _Accepted(NamedTuple):
     compiling_seconds: float
 
 
+class Returned(NamedTuple):
+    """The result of a call that has run. The result itself may be None."""
+
+    result: Tree
+
+
+class Dispatch(NamedTuple):
+    """The `jax.jit` that has run a checked program, with the context under which JAX keeps it."""
+
+    jitted: Wrapped
+    outermost: Outermost
+    shard_over_context: bool
+
+    def if_known(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Returned | None:
+        """Runs a call only if JAX has run one with the same structure, shapes and shardings."""
+        try:
+            with (
+                known_primitives(),
+                sharding_over_context(self.shard_over_context),
+                OUTERMOST(self.outermost),
+                jax.no_tracing(True),
+            ):
+                return Returned(self.jitted(*arguments, **named))
+        except RuntimeError as error:
+            if "'no_tracing' is set" not in str(error):
+                raise
+            return None
+
+
 class CheckedProgram:
     """A function that is compiled at its first call, like that of `jax.jit`."""
 
@@ -85,6 +114,8 @@ class CheckedProgram:
         self._checked: dict[Hashable, Outermost] = {}
         """For each signature, the record with which its trace has passed the check."""
         self._accepted: _Accepted | None = None  # by the last check
+        self.last_dispatch: Dispatch | None = None
+        """That of the last call outside of other programs."""
 
     def xla_options(self) -> Options | None:
         """Returns the options of XLA with which a call compiles for the current mesh."""
@@ -105,6 +136,8 @@ class CheckedProgram:
             if self._before_first_run:
                 self._before_first_run(self._tuned.trace(*arguments, **named))
                 self._before_first_run = None
+            over_context = self._owner.shard_over_context
+            self.last_dispatch = Dispatch(self._tuned, OUTERMOST.value, over_context)
             return self._tuned(*arguments, **named)
 
     def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:

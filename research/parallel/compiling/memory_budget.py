@@ -15,7 +15,7 @@ from jax.stages import Compiled, Lowered, Traced
 from research.base import Tree
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
-from research.parallel.compiling.checked_programs import CheckedProgram, is_inner
+from research.parallel.compiling.checked_programs import CheckedProgram, Dispatch, is_inner
 from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.layer_stacks.remat import Level
 
@@ -161,9 +161,13 @@ class BudgetedProgram:
         self._program_with = cache(program_with)
         self._fix_for = fix_for
         self._attempts: dict[Hashable, Attempt] = {}
+        self.last_dispatch: Dispatch | None = None
 
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
-        return self._chosen(arguments, named)(*arguments, **named)
+        program = self._chosen(arguments, named)
+        result = program(*arguments, **named)
+        self.last_dispatch = program.last_dispatch
+        return result
 
     def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
         return self._chosen(arguments, named).trace(*arguments, **named)

@@ -30,6 +30,7 @@ from research.parallel.jaxprs.rewriting import Nesting, as_call, place_of, witho
 from research.parallel.jaxprs.tracing import make_jaxpr
 
 PRINTS = ("debug_print", "debug_callback")
+CALLBACKS = (*PRINTS, "pure_callback", "io_callback")
 KERNELS = ("pallas_call", "mpmd_map")
 """Primitives of Pallas. Their refs stay within the kernel."""
 REF_ACCESSES = ("get", "swap", "addupdate")
@@ -167,7 +168,7 @@ def unknown_effect(equation: JaxprEqn) -> UserError:
 def manual_callbacks(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
     """Returns a print or a pure callback that compiles on every mesh."""
     name = equation.primitive.name
-    if name not in (*PRINTS, "pure_callback", "io_callback"):
+    if name not in CALLBACKS:
         return None
     mesh = jax_internals.mesh_of(equation)
     is_print = name in PRINTS

@@ -2,6 +2,7 @@
 
 A call hides its static leaves, asks for its plan, places its arrays, and runs the plan's program.
 That program has the guards and the owners of matrices, and is checked for deadlocks and memory.
+A call like an earlier one takes a shortcut.
 """
 
 from collections.abc import Callable, Hashable, Sequence
@@ -11,6 +12,7 @@ from types import MethodType
 from typing import NamedTuple
 
 import jax
+from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, NamedSharding
 from jax.stages import Lowered, Traced
 from jax.tree_util import PyTreeDef
@@ -22,13 +24,20 @@ from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import announce_step
 from research.errors import RunError
 from research.hosts.group.log import warn, warn_once
-from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_inner
+from research.hosts.system.jax_internals import is_tracing
+from research.parallel.compiling.checked_programs import (
+    CheckedProgram,
+    Compilation,
+    Returned,
+    is_inner,
+)
 from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
 from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
 from research.parallel.dimensions.work import work_of
 from research.parallel.gradients.planned import ALONE
 from research.parallel.gradients.step import guards
-from research.parallel.jaxprs.rewriting import Note, call_rewritten
+from research.parallel.jaxprs.rewriting import Note, call_rewritten, equations_of
+from research.parallel.jaxprs.side_effects import CALLBACKS
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost
 from research.parallel.library.around_loss import (
@@ -51,8 +60,15 @@ from research.parallel.library.meshes import (
     mesh_context,
     onto_devices,
 )
+from research.parallel.library.shortcuts import Shortcuts
 from research.parallel.library.step_shardings import Form, StepShardings
-from research.parallel.library.trees import ARRAYS, as_static, restore_static, with_contents
+from research.parallel.library.trees import (
+    ARRAYS,
+    as_static,
+    has_static,
+    restore_static,
+    with_contents,
+)
 from research.parallel.rewrites.matrix_owners import with_owners
 from research.parallel.spmd.mesh import describe
 
@@ -165,6 +181,11 @@ class MeshStep:
         self._program_of = cache(self._program)
         self._local_arguments = cache(LocalArguments)
         self._known: dict[Signature, _Prepared] = {}
+        self._shortcuts = Shortcuts[StepPlan](self._hidden)
+        self._has_static_results = False
+        self._calls_python = False
+        self.last_plan: StepPlan | None = None
+        """The plan of the last call that has taken a shortcut."""
         self._slow_batches: dict[Hashable, str] = {}
         self._num_calls = 0
         self._num_slow_calls = 0
@@ -177,20 +198,48 @@ class MeshStep:
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
         if OUTERMOST.value.is_reference:
             return self._function(*arguments, **named)
+        announce_step(self._function, arguments, named)
+        returned = self.by_shortcut(arguments, named)
+        return returned.result if returned else self.in_full(arguments, named)
+
+    def by_shortcut(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Returned | None:
+        """Runs a call only if it is like an earlier one."""
+        if is_tracing() or jax.config.jax_disable_jit:
+            return None
+        found = self._shortcuts.find((arguments, named))
+        if found is None:
+            return None
+        (plan, dispatch, _), call = found
+        local_arguments = self._local_arguments(plan.mesh)
+        if local_arguments.is_due:
+            return None
+        _warn_of_clash(plan.mesh)
+        with jax.set_mesh(plan.mesh):
+            returned = dispatch.if_known(*call)
+        if returned is None:
+            return None
+        local_arguments.skip()
+        self._num_calls += 1
+        self.last_plan = plan
+        return Returned(restore_static(returned.result)) if self._has_static_results else returned
+
+    def in_full(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
+        """Runs any call. It looks at each leaf, and may plan and compile."""
         flat = self.flat(arguments, named)
         plan, program, targets = self._prepared(flat)
-        # A loop that only prints the results, and passes them back, works under any mesh.
-        if clash := clash_with_context(plan.mesh):
-            warn_once(clash)
-        announce_step(self._function, arguments, named)
-        if is_inner(flat.leaves):
+        _warn_of_clash(plan.mesh)
+        is_in_trace = is_inner(flat.leaves)
+        if is_in_trace:
             call = onto_devices(flat.call(), plan.mesh)
         else:
             self._local_arguments(plan.mesh).check(*flat.call())
             call = flat.call([*map(plan.shardings.place, flat.leaves, targets)])
         result = _on_mesh(plan.mesh, program, call)
-        self._count(flat.signature)
-        return restore_static(result)
+        is_slow = self._count(flat.signature)
+        # A shortcut counts no slow calls, and forbids a callback in this thread to use `jax.jit`.
+        if program.last_dispatch and not (is_in_trace or is_slow or self._calls_python):
+            self._shortcuts.add((arguments, named), call, plan, program.last_dispatch)
+        return restore_static(result) if self._has_static_results else result
 
     @lifting_flags
     def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
@@ -214,6 +263,10 @@ class MeshStep:
 
     def flat(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Flat:
         """Returns the arrays of a call. Its static values are in the signature."""
+        return Flat.of(self._hidden((arguments, named)))
+
+    def _hidden(self, call: Call) -> Call:
+        arguments, named = call
         static = self._static
 
         def hidden(argument: Tree, *places: int | str) -> Tree:
@@ -226,7 +279,7 @@ class MeshStep:
 
         count = len(arguments)
         positional = tuple(hidden(each, n, n - count) for n, each in enumerate(arguments))
-        return Flat.of((positional, {name: hidden(each, name) for name, each in named.items()}))
+        return positional, {name: hidden(each, name) for name, each in named.items()}
 
     def placed_shapes(self, /, *arguments: Tree) -> tuple[Tree, ...]:
         """Returns the `arguments`, with sharded shapes for those that a call would move."""
@@ -261,16 +314,17 @@ class MeshStep:
                 "what changes as an array, or name an unread object in `static_argnums`"
             )
 
-    def _count(self, signature: Signature) -> None:
-        """Warns if a size of the batch that the plan does not divide is no exception."""
+    def _count(self, signature: Signature) -> bool:
+        """Returns whether the plan does not divide a batch. Warns if that is no exception."""
         self._num_calls += 1
         cause = self._slow_batches.get(signature.forms) if self._slow_batches else None
         if cause is None:
-            return
+            return False
         self._num_slow_calls += 1
         if self._num_slow_calls >= max(SLOW_CALLS, SLOW_SHARE * self._num_calls + 1):
             self._slow_batches.clear()
             warn_once(cause)
+        return True
 
     # The program --------------------------------------------------------------------------------
 
@@ -304,19 +358,24 @@ class MeshStep:
 
         def constrained(call: Call) -> Tree:
             result = plan.trace(self.as_written, call)
+            self._has_static_results |= has_static(result)
             leaves, structure = jax.tree.flatten(result)
             return jax.tree.unflatten(
                 structure, map(_constrained, leaves, shardings.targets(result))
             )
 
+        def finished(program: ClosedJaxpr) -> ClosedJaxpr:
+            names = {equation.primitive.name for equation in equations_of(program)}
+            self._calls_python |= not names.isdisjoint(CALLBACKS)
+            return with_owners(shards, program)
+
         @wraps(self._function)
         def traced(*arguments: Tree, **named: Tree) -> Tree:
             call = arguments, named
             rewrites = guards(may_map=plan.mesh.size > 1, is_finished=OUTERMOST.value.is_guarded)
-            owners = partial(with_owners, shards)
             causes: list[str] = []
             with _FINDINGS.changed(slow_batches=causes):
-                result = call_rewritten(partial(constrained, call), *rewrites, finish=owners)
+                result = call_rewritten(partial(constrained, call), *rewrites, finish=finished)
             if causes:
                 self._slow_batches[Flat.of(call).signature.forms] = causes[0]
             return result
@@ -335,6 +394,12 @@ class MeshStep:
         """Returns a warning if `donate_argnums` would save the traced `step` much memory."""
         advice = advice_to_donate(step, self._static, plan.shardings.of, LARGE_COPY)
         return advice and f"the step holds its old and its new state at once: {advice}"
+
+
+def _warn_of_clash(mesh: Mesh) -> None:
+    """Only warns, since a loop that prints the results and passes them back works anyway."""
+    if clash := clash_with_context(mesh):
+        warn_once(clash)
 
 
 def _on_mesh(mesh: Mesh, method: Function, call: Call) -> Tree:

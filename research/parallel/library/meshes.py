@@ -149,12 +149,20 @@ class LocalArguments:
         self._has_all_processes = len(processes) == count() > 1
         self._calls = 0
 
-    def check(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> None:
-        """Compares the calls 1, 2, 4, 8 and so on, because the processes wait for each other."""
-        if not self._has_all_processes or is_traced((arguments, named)):
-            return
+    @property
+    def is_due(self) -> bool:
+        """Whether the next call is compared: 1, 2, 4 and so on, since all processes wait for it."""
+        return self._has_all_processes and (self._calls + 1).bit_count() == 1
+
+    def skip(self) -> None:
+        """Counts a call that was not due."""
         self._calls += 1
-        if self._calls.bit_count() > 1:
+
+    def check(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> None:
+        """Counts a call outside of any trace, and compares it if it is due."""
+        is_due = self.is_due
+        self._calls += 1
+        if not is_due:
             return
         local = {
             f"argument {name}{jax.tree_util.keystr(path)}": leaf

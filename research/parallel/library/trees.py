@@ -46,6 +46,11 @@ def _is_static(node: object) -> bool:
     return isinstance(node, _Static)
 
 
+def has_static(tree: Tree) -> bool:
+    """Returns whether `restore_static` has anything to restore."""
+    return any(map(_is_static, jax.tree.leaves(tree, is_leaf=_is_static)))
+
+
 def hide_static(tree: Tree, static_paths: frozenset[Path] = frozenset()) -> Tree:
     """Returns `tree` without the leaves that JAX cannot trace, such as the functions in a module of
     Equinox. It lacks flags too, and numbers whose paths end like one of the `static_paths`."""

@@ -13,9 +13,10 @@ from jax.sharding import Mesh, use_abstract_mesh
 from jax.stages import Lowered, Traced
 
 from research.base import Tree
+from research.base.step_calls import announce_step
 from research.errors import UserError, located
 from research.hosts.system.jax_internals import is_tracing, without_devices
-from research.parallel.compiling.checked_programs import is_traced
+from research.parallel.compiling.checked_programs import Returned, is_traced
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.library.comparison import Function
@@ -28,13 +29,13 @@ from research.parallel.library.user_loss import user_constraints
 from research.parallel.spmd.compilation import prepare_process
 from research.parallel.spmd.mesh import AXES, describe
 from research.parallel.steps.modules import (
-    after_update,
+    after_update_of,
     has_equinox_modules,
     has_modules,
     hide_settings,
     merge_modules,
     modules_of,
-    returning_modules,
+    returning_variables,
     shapes_on_no_mesh,
     split_modules,
 )
@@ -118,6 +119,8 @@ class Jit:
         self._devices = devices
         self._planner = Planner(of_shard, devices)
         self._has_static_numbers = False
+        self._had_modules = True
+        """Whether the last call had NNX modules, or there was none."""
 
         @wraps(function)
         def step(*arguments: Tree, **named: Tree) -> Tree:
@@ -127,7 +130,7 @@ class Jit:
         self._functional = self._mesh_step(step, of_jax)
         if "out_shardings" in of_jax:  # the modules come before the results
             of_jax = of_jax | {"out_shardings": (None, of_jax["out_shardings"])}
-        self._in_place = self._mesh_step(returning_modules(step), of_jax)
+        self._in_place = self._mesh_step(returning_variables(step), of_jax)
 
     def _mesh_step(self, function: Function, options: dict[str, Tree]) -> MeshStep:
         def plan_for(call: Flat) -> StepPlan:
@@ -160,9 +163,29 @@ class Jit:
 
     @lifting_flags
     def _run(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
+        # The search for modules walks through all arrays. A shortcut refuses any module anyway.
+        is_announced = not self._had_modules
+        if is_announced:
+            announce_step(self._function, arguments, named)
+            if returned := self._by_shortcut(self._functional, arguments, named):
+                return returned.result
         with self._pure_call(arguments, named) as call:
-            result = call.step(*call.arguments, **call.named)
-            return after_update(result) if call.step is self._in_place else result
+            self._had_modules = call.step is self._in_place
+            if not is_announced:
+                announce_step(self._function, call.arguments, call.named)
+            returned = self._by_shortcut(*call) if self._had_modules else None
+            result = returned.result if returned else call.step.in_full(call.arguments, call.named)
+            if call.step is self._functional:
+                return result
+            return after_update_of((call.arguments, call.named), result)
+
+    def _by_shortcut(
+        self, step: MeshStep, arguments: tuple[Tree, ...], named: dict[str, Tree]
+    ) -> Returned | None:
+        returned = step.by_shortcut(arguments, named)
+        if returned:
+            self._planner.note_use(step.last_plan)
+        return returned
 
     @lifting_flags
     def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:

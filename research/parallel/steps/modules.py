@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
+from itertools import starmap
 from typing import NamedTuple
 
 import jax
@@ -124,6 +125,57 @@ def after_update(returned: Tree) -> Tree:
     result."""
     _, result = merge_modules(returned, _TAG, is_inner=False)
     return result
+
+
+def returning_variables(function: Callable[..., Tree]) -> Callable[..., Tree]:
+    """Is `returning_modules`, but leaves out the graphs if only the values of variables change.
+
+    A training step is such a function. Flax would take a third of each call to build these again.
+    """
+    pure = returning_modules(function)
+
+    @wraps(function)
+    def without_graphs(*arguments: Tree, **named: Tree) -> Tree:
+        modules, result = pure(*arguments, **named)
+        pairs = zip(_split_modules_in((arguments, named)), _split_modules_in(modules), strict=True)
+        if _split_modules_in(result) or not all(starmap(_keeps_its_graph, pairs)):
+            return modules, result
+        bare = jax.tree.map(
+            lambda new: SplitModule(None, new.state), modules, is_leaf=is_split_module
+        )
+        return bare, result
+
+    return without_graphs
+
+
+def after_update_of(given: Tree, returned: Tree) -> Tree:
+    """Is `after_update` for `returning_variables`, which was `given` the split modules."""
+    modules, result = returned
+    changed = _split_modules_in(modules)
+    if any(module.graph is not None for module in changed):
+        return after_update(returned)
+    for old, new in zip(_split_modules_in(given), changed, strict=True):
+        for variable, update in zip(_entries_of(old), _entries_of(new), strict=True):
+            variable.update_from_state(update)
+    return result
+
+
+def _split_modules_in(tree: Tree) -> list[SplitModule]:
+    return [*filter(is_split_module, jax.tree.leaves(tree, is_leaf=is_split_module))]
+
+
+def _entries_of(module: SplitModule) -> list[Tree]:
+    """Returns the variables of a module, and any arrays that it holds without one."""
+    return jax.tree.leaves(module.state.raw_mapping, is_leaf=lambda node: type(node) is not dict)
+
+
+def _keeps_its_graph(old: SplitModule, new: SplitModule) -> bool:
+    """Returns whether a module has the same objects as before, and all its arrays in variables."""
+    has_only_variables = all(
+        isinstance(entry, _nnx().Variable) and isinstance(entry.get_raw_value(), jax.Array)
+        for entry in _entries_of(new)
+    )
+    return has_only_variables and new.graph == old.graph.with_same_outer_index()
 
 
 def trained_part(module: SplitModule, wanted: object | None) -> Tree:

@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 import jax
@@ -84,6 +85,12 @@ class Planner:
                     self._with_loss[call.signature] = planned
         self.last = planned
         return planned
+
+    def note_use(self, plan: StepPlan | None) -> None:
+        """Makes one of our plans the `last` one, after a call that has not asked for it."""
+        if self.last is None or self.last.plan is not plan:
+            known = chain(self._with_loss.values(), self._without_loss.values())
+            self.last = next(planned for planned in known if planned.plan is plan)
 
     def _new(self, step: Step, call: Flat, shared: Mesh | None) -> Planned:
         known = shared
