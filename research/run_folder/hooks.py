@@ -116,7 +116,7 @@ def take_snapshots(run: OpenRun) -> None:
         )
     if snapshots is not None:
         snapshots.position = run.checkpoints.position
-        snapshots.check_state = run.check_state
+        snapshots.check_state = run.check_state_once
         snapshots.order = run.order
         snapshots.segments = shared_segments(run.folder)
         run.on_step.append(partial(plan_snapshot, run, snapshots))

@@ -31,8 +31,6 @@ from functools import partial
 from pathlib import Path
 from typing import Self, TypeVar
 
-import jax
-
 from research.base import Tree
 from research.base.formats import Json
 from research.base.piecewise import Piecewise
@@ -82,10 +80,9 @@ from research.run_folder.storage.remote_checkpoints import copied
 from research.run_folder.storage.remote_runs import address_in, share
 from research.run_folder.storage.snapshots import stream_position
 from research.run_folder.storage.state_checks import (
-    AllowedValues,
     Arrays,
-    Findings,
     NotFinite,
+    StateGuard,
     Worst,
     examine,
 )
@@ -129,8 +126,9 @@ class OpenRun(Recorder):
         self.uploads = ExitStack()
         self.address_lacks: Callable[[int], bool] = lambda step: False
         self.records: list[Record] = []  # those from before a resume, on process 0
-        self.allowed_values = AllowedValues()
-        self._has_warned_of_drift = False
+        self.guard = StateGuard()
+        self._is_checked = False  # whether the state of the last recorded step has passed
+        self._step_with_nan: int | None = None  # of a checkpoint that was restored all the same
         self.on_start = Hooks()
         self.on_end = Hooks()
         self.on_saved = Hooks()
@@ -207,7 +205,9 @@ class OpenRun(Recorder):
         except NoFiniteCheckpoint as error:
             warnings = [f"{error}: unless it began so on purpose, start a new run"]
             self.checkpoints.find_flaw = None
-            return self.checkpoints.restore(abstract, warnings.append, model=model)
+            step, state = self.checkpoints.restore(abstract, warnings.append, model=model)
+            self._step_with_nan = step
+            return step, state
         finally:
             for warning in warnings:
                 warn(warning)
@@ -275,6 +275,7 @@ class OpenRun(Recorder):
         return self.stop.is_end
 
     def _agenda(self) -> Agenda:
+        self._is_checked = False
         stops = self.stop.reached(self.step)
         periods = self.config.checkpoint_every, self.config.keep_every or 0
         saves = stops or any(map(self.is_due, periods))
@@ -298,6 +299,8 @@ class OpenRun(Recorder):
     def _what_is_kept(self) -> str:
         if (latest := self.checkpoints.latest()) is None:
             return "no checkpoint was saved before it"
+        if latest == self._step_with_nan:
+            return f"the last checkpoint is {latest}, which has NaN already"
         return f"the last good checkpoint is {latest}"
 
     @contextmanager
@@ -324,15 +327,7 @@ class OpenRun(Recorder):
 
     def accept_first_state(self) -> None:
         """Lets each array keep the kind of value that it has now, and compares the replicas."""
-        findings = examine(self._arrays_to_check())
-        self.allowed_values.add(findings.worst)
-        if findings.has_mixed_cpus:
-            self._warn_of_drift(findings)
-        elif findings.difference:
-            raise RunError(
-                f"{findings.difference} before step {self.step + 1}, so they would train different "
-                "models: create the state with the same seed in all processes"
-            )
+        self.guard.accept_first(self._arrays_to_check(), self.step)
 
     @no_strict_flags()
     def check_state(self) -> None:
@@ -340,28 +335,17 @@ class OpenRun(Recorder):
 
         All processes call it, before each checkpoint and each snapshot.
         """
-        findings = examine(self._arrays_to_check())
-        if flaw := self.allowed_values.first_violation(findings.worst):
+        if flaw := self.guard.check(self._arrays_to_check(), self.step, self._what_is_kept):
             self._report_divergence({"step": self.step, "array": flaw.name})
             raise Diverged(
                 f"{flaw} at step {self.step}, and {self._what_is_kept()}: {self._fix_for(flaw)}"
             )
-        # Some kernels of GPUs add in a varying order, also where replicas repeat the same work.
-        if findings.has_mixed_cpus or jax.default_backend() == "gpu":
-            self._warn_of_drift(findings)
-        elif findings.difference:
-            raise RunError(
-                f"{findings.difference} at step {self.step}, and {self._what_is_kept()}: give a "
-                "step the same keys and arrays in all processes, or check that host's hardware"
-            )
+        self._is_checked = True
 
-    def _warn_of_drift(self, findings: Findings) -> None:
-        if findings.difference and not self._has_warned_of_drift:
-            self._has_warned_of_drift = True
-            warn(
-                f"step {self.step}: {findings.difference}, which may be mere rounding on these "
-                "devices: check that all processes have the same seeds"
-            )
+    def check_state_once(self) -> None:
+        """Checks the state for a snapshot, unless a checkpoint of this step has just done so."""
+        if not self._is_checked:
+            self.check_state()
 
     def _arrays_to_check(self) -> Arrays:
         return by_path(self.state)

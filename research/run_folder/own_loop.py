@@ -205,15 +205,15 @@ class OwnLoop(OpenRun):
         # A counter or a `best = 0` is no weight, and has no way to begin with an infinity.
         for name, like in self._tree.abstract.items():
             if not jnp.issubdtype(like.dtype, jnp.inexact):
-                self.allowed_values.add({name: Worst.INFINITY})
+                self.guard.allow({name: Worst.INFINITY})
         if restoring:
             arrays = self._tree.numbers(self._tree.recorded(created, step=0))
-            self.allowed_values.add(examine(arrays).worst)
+            self.guard.allow(examine(arrays).worst)
 
     def _newest_checkpoint(self, abstract: Tree, model: Descriptions) -> tuple[int, Tree]:
         """Returns the newest checkpoint that a save would accept, unlike earlier releases."""
-        allowed = self.allowed_values
-        self.checkpoints.find_flaw = lambda arrays: allowed.first_violation(examine(arrays).worst)
+        guard = self.guard
+        self.checkpoints.find_flaw = lambda arrays: guard.first_violation(examine(arrays).worst)
         try:
             return self.checkpoints.restore(abstract, warn)
         except NoFiniteCheckpoint as error:

@@ -24,7 +24,7 @@ from research.base.configuration import to_json
 from research.base.durable_files import sync
 from research.base.paths import shown_path
 from research.data import Dataset, load_data
-from research.errors import UserError
+from research.errors import Diverged, UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, print_summary, warn
 from research.hosts.group.processes import barrier, on_process_0
@@ -38,6 +38,7 @@ from research.run_folder.storage.kept_steps import Step
 from research.run_folder.storage.metrics import read, remove_records_after
 from research.run_folder.storage.remote_checkpoints import gather_checkpoints
 from research.run_folder.storage.remote_runs import fetch_files, working_folder
+from research.run_folder.storage.state_checks import StateGuard
 from research.run_folder.storage.translation import (
     Translation,
     Weights,
@@ -302,6 +303,7 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     if _has_other_state(run_setup, folder, saved, step) or (is_new_data and data.num_clients):
         check_trainable(training)
         state = _translated(loaded_beside(experiment, folder, step), run_setup, is_new_data)
+        _check_first_state(state, str(parent.run), step)
     has_same_clients = saved.algorithm == experiment.algorithm or _has_clients_of(folder, data)
     barrier("consumed")  # all have read the files
     on_process_0(lambda: consumed.skipping(step, parent.skip_batches).write(folder))
@@ -344,6 +346,16 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     if state is not None:
         gather_checkpoints(folder)
     return experiment
+
+
+def _check_first_state(state: Tree, parent: str, step: int) -> None:
+    """Raises Diverged for NaN in a branch's weights, and RunError if their replicas differ."""
+    arrays = by_path(state)
+    guard = StateGuard()
+    guard.allow_inherited(arrays)
+    kept = f"{shown_path(parent)} is unchanged"
+    if flaw := guard.check(arrays, step, lambda: kept):
+        raise Diverged(f"{flaw} at step {step}, and {kept}: branch from an earlier --step")
 
 
 def _has_clients_of(folder: RunFolder, data: Dataset) -> bool:

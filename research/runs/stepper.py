@@ -41,6 +41,7 @@ from research.run_folder.storage.folder import Outcome, RunFolder
 from research.run_folder.storage.metrics import JsonLines, Record, read
 from research.run_folder.storage.remote_checkpoints import copied
 from research.run_folder.storage.remote_runs import working_folder
+from research.run_folder.storage.state_checks import StateGuard, Worst, examine
 from research.run_folder.storage.translation import Translation, Weights, by_path
 from research.runs.branches import Fork, origin_of_branch, origin_of_weights
 from research.runs.loop.loop import StepFunction, Steps, is_recorded, log_layers
@@ -166,6 +167,7 @@ class Stepper:
         self._parent: RunFolder | None = None
         self._consumed: Consumed | None = None
         self._has_lost_epsilon = False
+        self._guard = StateGuard()
         if isinstance(experiment, Experiment):
             self._start(experiment.replace(**settings))
         else:
@@ -204,6 +206,7 @@ class Stepper:
                     report_guarantee(account, folder, self._setup.experiment)
                 if not isinstance(experiment.objective, TreeLoss):  # own batches need no budget
                     _ = self._end
+        self._guard.accept_first(by_path(self._state), self._step)
 
     @functools.cached_property
     def _end(self) -> int:
@@ -233,6 +236,7 @@ class Stepper:
             shapes, model = functions.abstract_state, lambda: functions.single.descriptions
             self._step, self._state = checkpoints.restore(shapes, warn, opening.step, model)
             setup.read_base()
+        self._guard.allow_inherited(by_path(self._state))
         self._records = [record for record in read(folder.metrics) if record["step"] <= self._step]
         self._consumed = opening.move_data(setup, self._step)
         self._origin = origin_of_branch(folder, self._step, fork)
@@ -267,6 +271,8 @@ class Stepper:
                 "an earlier state would use the same noise twice: assign it to a new Stepper"
             )
         self._state = self._in_own_order(placed, by_path(state))
+        not_finite = examine(by_path(self._state)).worst  # the user may have set a mask
+        self._guard.allow(dict.fromkeys(not_finite, Worst.INFINITY))
         self._note_unknown_data()  # it may be the state of another Stepper
         self._step, self._last = int(self._state.step), {}
         self._feed = self._next = self._loop = None
@@ -493,12 +499,15 @@ class Stepper:
         """Writes a new run with the state and the logged metrics, which `resume` can continue.
 
         `directory` is its folder or address (None: that of the experiment, or a new one in `runs`).
+
+        Raises Diverged if an array that began finite is not, and RunError if its replicas differ.
         """
         if self._has_lost_epsilon:
             raise UserError(
                 "a private run states an ε, which steps with your own batches or state do not "
                 "have: save `stepper.state` or `stepper.trees()` yourself"
             )
+        self._check_state()
         place, parent = str(directory or self.experiment.run.directory or ""), self._parent
         config = parent.path / "config.json" if parent else None
         with contextlib.ExitStack() as stack, jax.set_mesh(self._setup.mesh):
@@ -527,6 +536,14 @@ class Stepper:
                 self._write_results(folder)
             stack.enter_context(copied(folder, None))
         return run_at(folder.path)
+
+    def _check_state(self) -> None:
+        kept = "the Stepper has saved nothing"
+        if flaw := self._guard.check(by_path(self._state), self._step, lambda: kept):
+            raise Diverged(
+                f"{flaw} at step {self._step}, and {kept}: assign an earlier `state`, or look at "
+                "what updates this array"
+            )
 
     def _write_results(self, folder: RunFolder) -> None:
         is_missing = bool(self._last) and self._last not in self._records[-1:]

@@ -84,6 +84,20 @@ def test_a_diverged_state_gets_no_snapshot(tmp_path, monkeypatch):
     assert len(list(snapshots.folder.iterdir())) == 1
 
 
+def test_a_snapshot_and_a_checkpoint_of_one_step_share_their_check(tmp_path, monkeypatch):
+    snapshots = Snapshots(tmp_path / "memory", "run", every=1)
+    monkeypatch.setattr(TimedSnapshots, "from_environment", lambda *_, **__: snapshots)
+    examined = []
+
+    def counting(arrays):
+        examined.append(int(arrays["state"]))
+        return examine(arrays)
+
+    monkeypatch.setattr(state_checks, "examine", counting)
+    record_all(tmp_path / "run", 0, [1, 2, 3, 4], checkpoint_every=2)
+    assert examined == [0, 1, 2, 3, 4]
+
+
 def test_an_array_may_hold_what_it_began_with_also_after_a_resume(tmp_path):
     first = {"best": -np.inf, "history": jnp.full(2, np.nan)}
     finite = {"best": 1.0, "history": jnp.ones(2)}
@@ -189,6 +203,33 @@ def test_a_bit_two_signs_and_a_permutation_are_differences(dtype, each_reader):
     assert examine({"x": on_mesh(values)}).difference is None
     for other in (flipped(values), -values, values[:, ::-1], values[[0, 1, 3, 2]]):
         assert "(device 3)" in examine({"x": on_mesh(values, on_device_3=other)}).difference
+
+
+def test_the_host_finds_differences_in_shards_of_several_blocks():
+    rows = 1400  # of a shard, which has two whole blocks and a shorter one
+    values = np.random.default_rng(0).normal(size=(2 * rows, 512)).astype(np.float32)
+    assert examine({"x": on_mesh(values)}).difference is None
+    others = [-values, values[:, ::-1]]
+    for row in (rows, rows + 600, rows + 1100, -2):
+        with_bit = values.copy()
+        with_bit[row] = flipped(values[row])
+        swapped = values.copy()
+        swapped[[row, row + 1]] = values[[row + 1, row]]
+        others += [with_bit, swapped]
+    for other in others:
+        assert "(device 3)" in examine({"x": on_mesh(values, on_device_3=other)}).difference
+    with_nan = values.copy()
+    with_nan[rows + 600, 0] = np.nan
+    assert examine({"x": on_mesh(values, on_device_3=with_nan)}).worst == {"x": Worst.NAN}
+
+
+@pytest.mark.parametrize("dtype", [np.float16, jnp.bfloat16])
+def test_each_16_bit_float_is_judged_as_numpy_does(dtype):
+    for bits in range(0, 2**16, 32):  # has both infinities, and NaN of both signs
+        values = np.array([1, bits, 2**15 + 1], np.uint16).view(dtype)
+        wide = values.astype(np.float32)
+        expected = 2 if np.isnan(wide).any() else np.isinf(wide).any()
+        assert state_checks._worst_on_host(values) == expected
 
 
 SCRIPT = """

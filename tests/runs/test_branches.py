@@ -27,7 +27,7 @@ from research import (
 )
 from research.algorithms import DPSGD, DiLoCo, FedAvg
 from research.data import IID
-from research.errors import Preempted, UserError
+from research.errors import Diverged, Preempted, UserError
 from research.privacy.accounting import CHOSEN_PARENT, SEEN_BY_PARENT
 from research.run_folder import hooks
 from research.run_folder.storage.folder import RunFolder, complete_steps
@@ -111,6 +111,22 @@ def test_another_optimizer_begins_at_the_step_of_its_schedule(parent):
     before, after = (jax.tree.leaves(research.load(run, s).module) for s in (2, 3))
     change = optax.tree.norm([a - b for a, b in zip(after, before, strict=True)])
     assert change == pytest.approx(0.4 * column(run, "gradient_norm")[2], rel=1e-4)
+
+
+def test_weights_with_nan_are_neither_saved_again_nor_called_good(monkeypatch, tmp_path):
+    stepper = research.Stepper(EXPERIMENT)
+    weights = jax.tree.map(lambda x: x * np.nan, stepper.state.parameters)
+    stepper.state = stepper.state._replace(parameters=weights)
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(research.Stepper, "_check_state", lambda stepper: None)
+        diverged = stepper.save("diverged")
+    with pytest.raises(Diverged, match=r"parameters.\S* has NaN at step 0, and .* is unchanged"):
+        branch(diverged, optimizer=SGD(), directory="new")
+    assert not (tmp_path / "new").exists()
+    with pytest.raises(Diverged, match="the Stepper has saved nothing"):
+        research.Stepper(diverged).save("new")
+    with pytest.raises(Diverged, match="the last checkpoint is 0, which has NaN already"):
+        research.resume(diverged)
 
 
 def test_clients_continue_from_the_weights_and_can_be_resumed(parent):

@@ -14,7 +14,18 @@ import optax
 import pytest
 from flax import nnx
 
-from research import SGD, Adam, ArraysConfig, Experiment, RunConfig, evaluate, load, resume, train
+from research import (
+    SGD,
+    Adam,
+    ArraysConfig,
+    Experiment,
+    RunConfig,
+    Stepper,
+    evaluate,
+    load,
+    resume,
+    train,
+)
 from research.algorithms import DPSGD, DeepEnsemble, FedAvg
 from research.data import IID, Batches
 from research.errors import Diverged, Preempted, UserError
@@ -177,6 +188,19 @@ def test_a_run_neither_saves_nor_restores_a_buffer_with_nan(experiment, monkeypa
     with pytest.raises(Diverged, match=sentence):
         resume(run, with_run(steps=3))
     assert "checkpoint 3 is not used, because buffers.scale" in capsys.readouterr().err
+
+
+def test_a_stepper_saves_no_buffer_with_nan(experiment):
+    stepper = Stepper(replace(experiment, model=OwnScaled()))
+    stepper.step()
+    stepper.step()
+    earlier = stepper.state
+    stepper.step()
+    with pytest.raises(Diverged, match=r"buffers.scale\S* has NaN at step 3"):
+        stepper.save()
+    assert not os.path.exists(experiment.run.directory)
+    stepper.state = earlier
+    assert complete_steps(stepper.save() / "checkpoints") == [2]
 
 
 def test_only_bad_batches_end_the_run(experiment, monkeypatch):

@@ -11,7 +11,8 @@ infinite but not NaN, and a history that starts as NaN may hold anything.
 import json
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from enum import IntEnum
 from functools import partial
 from typing import NamedTuple
@@ -22,12 +23,22 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.typing import ArrayLike
 
+from research.errors import RunError
+from research.hosts.group.log import warn
 from research.hosts.group.processes import gather_from_processes, index
+from research.hosts.system.cpu import cores
 from research.run_folder.storage.environment import processor
 from research.run_folder.storage.translation import is_key
 
 Arrays = Mapping[str, ArrayLike]
 """The leaves of a state by their names."""
+
+ROW_BYTES = 509 * 8
+"""The host reads a shard as rows of 64-bit words, and adds up their columns. The number of words is
+prime, so these rows are not those of a matrix, whose order a sum would miss."""
+
+BLOCK_BYTES = 251 * ROW_BYTES
+"""Bytes that the host reads at a time. They are still cached when it looks for NaN in them."""
 
 
 class Worst(IntEnum):
@@ -88,23 +99,68 @@ class Findings(NamedTuple):
     """Whether the devices are CPUs of several models, which round differently."""
 
 
-class AllowedValues:
-    """The worst value that each array of a state may hold. Most have to be finite."""
+class StateGuard:
+    """The checks of all states of one run. All processes make the same calls.
+
+    It knows the worst value that each array may hold. Most have to be finite.
+    """
 
     def __init__(self) -> None:
-        self._worst: dict[str, Worst] = {}
+        self._allowed: dict[str, Worst] = {}
+        self._has_warned_of_drift = False
 
-    def add(self, worst: Mapping[str, Worst]) -> None:
+    def allow(self, worst: Mapping[str, Worst]) -> None:
         """Allows these values too."""
         for name, value in worst.items():
-            self._worst[name] = max(value, self._worst.get(name, Worst.FINITE))
+            self._allowed[name] = max(value, self._allowed.get(name, Worst.FINITE))
+
+    def allow_inherited(self, arrays: Arrays) -> None:
+        """Allows the values of a state that has trained elsewhere, except NaN in its weights."""
+        for name, worst in examine(arrays).worst.items():
+            is_weight = "parameters" in name.split(".")
+            self.allow({name: Worst.INFINITY if is_weight else worst})
+
+    def accept_first(self, arrays: Arrays, step: int) -> None:
+        """Lets each array keep the kind of value that it has now, and compares the replicas."""
+        findings = examine(arrays)
+        self.allow(findings.worst)
+        if findings.has_mixed_cpus:
+            self._warn_of_drift(findings, step)
+        elif findings.difference:
+            raise RunError(
+                f"{findings.difference} before step {step + 1}, so they would train different "
+                "models: create the state with the same seed in all processes"
+            )
+
+    def check(self, arrays: Arrays, step: int, what_is_kept: Callable[[], str]) -> NotFinite | None:
+        """Returns the first array with a forbidden value. Raises RunError if replicas differ."""
+        findings = examine(arrays)
+        if flaw := self.first_violation(findings.worst):
+            return flaw
+        # Some kernels of GPUs add in a varying order, also where replicas repeat the same work.
+        if findings.has_mixed_cpus or jax.default_backend() == "gpu":
+            self._warn_of_drift(findings, step)
+        elif findings.difference:
+            raise RunError(
+                f"{findings.difference} at step {step}, and {what_is_kept()}: give a "
+                "step the same keys and arrays in all processes, or check that host's hardware"
+            )
+        return None
 
     def first_violation(self, worst: Mapping[str, Worst]) -> NotFinite | None:
         """Returns the first array with a value that is not allowed."""
         for name, value in worst.items():
-            if value > self._worst.get(name, Worst.FINITE):
+            if value > self._allowed.get(name, Worst.FINITE):
                 return NotFinite(name, value)
         return None
+
+    def _warn_of_drift(self, findings: Findings, step: int) -> None:
+        if findings.difference and not self._has_warned_of_drift:
+            self._has_warned_of_drift = True
+            warn(
+                f"step {step}: {findings.difference}, which may be mere rounding on these "
+                "devices: check that all processes have the same seeds"
+            )
 
 
 def examine(arrays: Arrays) -> Findings:
@@ -177,13 +233,16 @@ def _first_difference(replicas: Sequence[Replica]) -> str | None:
 
 def _summaries(arrays: Mapping[str, jax.Array]) -> dict[str, list[Summary]]:
     """Returns the summary of each of the `addressable_shards` of each array."""
-    summaries = {}
+    on_host: list[str] = []
     by_mesh: dict[Mesh, list[str]] = defaultdict(list)
     for name, array in arrays.items():
         if (mesh := _mesh_that_reads(array)) is None:
-            summaries[name] = list(_summaries_on_host(array))
+            on_host.append(name)
         else:
             by_mesh[mesh].append(name)
+    with ThreadPoolExecutor(cores()) as pool:  # one core cannot use all of the memory's bandwidth
+        found = pool.map(_summaries_on_host, [arrays[name] for name in on_host])
+        summaries = dict(zip(on_host, found, strict=True))
     for mesh, names in by_mesh.items():
         group = [arrays[name] for name in names]
         summaries.update(zip(names, _summaries_on_mesh(mesh, group), strict=True))
@@ -205,28 +264,60 @@ def _mesh_that_reads(array: jax.Array) -> Mesh | None:
     return Mesh(list(sharding.device_set), "device") if sharding.num_devices == 1 else None
 
 
-def _summaries_on_host(array: jax.Array) -> Iterator[Summary]:
+def _summaries_on_host(array: jax.Array) -> list[Summary]:
     has_replicas = _has_replicas(array)
-    first_copies: dict[str, tuple[np.ndarray, Summary]] = {}
+    summaries = []
+    first_copies: dict[str, Summary] = {}
     for shard in array.addressable_shards:
-        values = np.ravel(shard.data)
+        blocks = _blocks(np.asarray(shard.data))
         first = first_copies.get(str(shard.index))
-        # A comparison is several times faster than a checksum.
-        if first is not None and np.array_equal(_bits(values), first[0]):
-            yield first[1]
+        if first is not None and first.checksum == _checksum(blocks):
+            summaries.append(first)
             continue
-        checksum = zlib.crc32(_bits(values).data) if has_replicas else 0
-        summary = Summary(_worst_on_host(values), checksum)
-        first_copies.setdefault(str(shard.index), (_bits(values), summary))
-        yield summary
+        summaries.append(_summary_on_host(blocks, has_replicas))
+        first_copies.setdefault(str(shard.index), summaries[-1])
+    return summaries
 
 
-def _bits(values: np.ndarray) -> np.ndarray:
-    return values.view(f"uint{8 * min(values.itemsize, 8)}")
+def _summary_on_host(blocks: Sequence[np.ndarray], has_replicas: bool) -> Summary:
+    worst = Worst.FINITE
+    checksum = 0
+    for block in blocks:
+        if has_replicas:
+            checksum = _checksum([block], start=checksum)
+        worst = max(worst, _worst_on_host(block))
+    return Summary(worst, checksum)
+
+
+def _blocks(values: np.ndarray) -> list[np.ndarray]:
+    flat = np.ravel(values)
+    size = BLOCK_BYTES // flat.itemsize
+    return [flat[start : start + size] for start in range(0, flat.size, size)]
+
+
+def _checksum(blocks: Sequence[np.ndarray], start: int = 0) -> int:
+    """Returns the CRC-32 of each block's column sums, and of the bytes after its last whole row.
+
+    Each changed word changes a sum. The sums run at the memory's speed, ten times that of the CRC.
+    """
+    checksum = start
+    for block in blocks:
+        content = block.view(np.uint8)
+        in_rows = content.size - content.size % ROW_BYTES
+        rows = content[:in_rows].reshape(-1, ROW_BYTES).view(np.uint64)
+        checksum = zlib.crc32(rows.sum(axis=0).data, checksum)
+        checksum = zlib.crc32(content[in_rows:].data, checksum)
+    return checksum
 
 
 def _worst_on_host(values: np.ndarray) -> Worst:
-    if not jnp.issubdtype(values.dtype, jnp.inexact) or np.isfinite(values).all():
+    if not values.size or not jnp.issubdtype(values.dtype, jnp.inexact):
+        return Worst.FINITE
+    if values.itemsize == 2:
+        # NumPy is slow with 16-bit floats. As integers, the worst value of each sign is largest.
+        largest = values.view(np.int16).max().view(np.uint16), values.view(np.uint16).max()
+        values = np.array(largest).view(values.dtype)
+    if np.isfinite(values).all():
         return Worst.FINITE
     return Worst.NAN if np.isnan(values).any() else Worst.INFINITY
 
