@@ -127,6 +127,7 @@ class OpenRun(Recorder):
         self.address_lacks: Callable[[int], bool] = lambda step: False
         self.records: list[Record] = []  # those from before a resume, on process 0
         self.guard = StateGuard()
+        checkpoints.check_state = self.check_state
         self._is_checked = False  # whether the state of the last recorded step has passed
         self._step_with_nan: int | None = None  # of a checkpoint that was restored all the same
         self.on_start = Hooks()
@@ -290,9 +291,7 @@ class OpenRun(Recorder):
     def save(self, wait: bool = False) -> None:
         """Starts to save the current state, and can `wait` until it is on the disk."""
         with self._phase("saving"):
-            state = self.state  # first, since an own loop may have donated it, and says so here
-            self.check_state()
-            self.checkpoints.save(self.step, state)
+            self.checkpoints.save(self.step, self.state)
             if wait:
                 self.checkpoints.wait()
 
@@ -333,7 +332,7 @@ class OpenRun(Recorder):
     def check_state(self) -> None:
         """Raises Diverged if the state is not finite, and RunError if its replicas differ.
 
-        All processes call it, before each checkpoint and each snapshot.
+        All processes call it, for each checkpoint and each snapshot.
         """
         if flaw := self.guard.check(self._arrays_to_check(), self.step, self._what_is_kept):
             self._report_divergence({"step": self.step, "array": flaw.name})

@@ -4,6 +4,8 @@ import json
 import os
 import subprocess
 import sys
+import time
+from contextlib import closing
 from functools import partial
 
 import jax
@@ -16,6 +18,7 @@ from research.base.paths import PACKAGE
 from research.errors import Diverged, RunError
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.storage import state_checks
+from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
 from research.run_folder.storage.state_checks import Worst, examine
 from tests.run_folder.test_own_run import open_run, saved
@@ -54,7 +57,7 @@ def test_a_diverged_state_replaces_no_checkpoint_and_the_run_goes_on_from_the_na
     sentence = "state.w has an infinity at step 2, and the last good checkpoint is 1"
     with pytest.raises(Diverged, match=sentence):
         record_all(tmp_path, weights(0), states, keep_checkpoints=1)
-    assert saved(tmp_path) == [1]
+    assert os.listdir(tmp_path / "checkpoints") == ["1"]
     assert json.loads((tmp_path / "not_finite.json").read_text()) == {"step": 2, "array": "state.w"}
     assert research.run_table(tmp_path)["state"].tolist() == ["diverged"]
 
@@ -73,6 +76,21 @@ def test_each_way_to_save_is_checked(way, tmp_path):
             if way == "break":
                 break
     assert not saved(tmp_path)
+
+
+@pytest.mark.parametrize("error", [Diverged, KeyboardInterrupt])
+def test_a_written_checkpoint_waits_for_its_check(error, tmp_path):
+    def fail_late():
+        time.sleep(0.3)  # the files of so small a state are written long before
+        assert checkpoints.latest() == 1
+        raise error("late")
+
+    checkpoints = Checkpoints(tmp_path / "checkpoints", keep=1)
+    checkpoints.save(1, weights(1))
+    checkpoints.check_state = fail_late
+    with pytest.raises(error, match="late"), closing(checkpoints):
+        checkpoints.save(2, weights(2))
+    assert checkpoints.complete() == [1]
 
 
 def test_a_diverged_state_gets_no_snapshot(tmp_path, monkeypatch):
@@ -275,3 +293,4 @@ def test_all_processes_stop_for_what_one_of_them_holds(tmp_path):
     assert seeds.startswith("state has other values in process 1") and "before step 1" in seeds
     assert bit.startswith("state has other values in process 1") and "at step 1" in bit
     assert shard.startswith("state has NaN at step 1")
+    assert not list(tmp_path.glob("*/checkpoints/*"))

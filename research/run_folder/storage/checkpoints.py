@@ -9,6 +9,9 @@ gets its final name when all processes have written their files and the digests.
 damages earlier checkpoints, and an incomplete or altered checkpoint is never restored. For a run
 at an address, `shards` takes the place of Orbax's manager, because the hosts may share no disk.
 
+The state is checked while its files are written. The save waits for that `Verdict` before it
+completes the checkpoint, or deletes an old one.
+
 If one process cannot write, all end with the same sentence (see `research.hosts.group.failures`).
 """
 
@@ -53,7 +56,7 @@ from research.run_folder.storage.metrics import Record
 from research.run_folder.storage.orbax_folders import for_orbax, lacks_index, readable
 from research.run_folder.storage.remote_runs import address_in, steps_at_address, steps_to_try
 from research.run_folder.storage.shards import ShardManager, fetch_shards, tree_handler
-from research.run_folder.storage.state_checks import NotFinite
+from research.run_folder.storage.state_checks import NotFinite, Refused, Verdict
 from research.run_folder.storage.translation import (
     Abstract,
     Descriptions,
@@ -190,6 +193,10 @@ class Checkpoints:
         self.position: Callable[[], str] | None = None
         """Returns the position in a stream of examples, for a save. All processes call it."""
         self._position = ""  # of the last save
+        self.check_state: Callable[[], None] = lambda: None
+        """Raises RunError on all processes if the state of a save must not become a checkpoint."""
+        self._verdict = Verdict()  # of the last save
+        self._steps_before: set[int] | None = None  # the checkpoints, while a state is checked
         self.check_dtypes: Callable[[int, Mapping[str, jnp.dtype]], None] | None = None
         """Gets a step and the dtypes of its arrays, before a restore casts them."""
         self.find_flaw: Callable[[Tree], NotFinite | None] | None = None
@@ -204,7 +211,14 @@ class Checkpoints:
         self._address = address_in(folder.parent)
         with disk_errors.failed_stats(folder):
             self._manager: ShardManager | ocp.CheckpointManager = (
-                ShardManager(folder, compress, self._retention.kept, self._describe, self._explain)
+                ShardManager(
+                    folder,
+                    compress,
+                    kept=self._retention.kept,
+                    await_verdict=lambda: self._verdict.wait(),
+                    describe=self._describe,
+                    explain=self._explain,
+                )
                 if self._address
                 else self._orbax_manager(compress)
             )
@@ -265,7 +279,8 @@ class Checkpoints:
 
     def latest(self) -> int | None:
         """Returns the step of the newest complete checkpoint that no restore has skipped."""
-        return max({*self._manager.all_steps()} - self._skipped.keys(), default=None)
+        steps = self._manager.all_steps() if self._steps_before is None else self._steps_before
+        return max({*steps} - self._skipped.keys(), default=None)
 
     def oldest(self) -> int | None:
         """Returns the step of the oldest checkpoint."""
@@ -283,7 +298,7 @@ class Checkpoints:
         Orbax would keep them instead of the new one.
 
         Raises RunError on all processes if one of them cannot write, in this save or in the one
-        before.
+        before. After an error of `check_state`, the folder has the same checkpoints as before.
         """
         self.wait()
         processes.fail_together("folder", self._run.loss())
@@ -296,12 +311,43 @@ class Checkpoints:
             if step in self._manager.all_steps():
                 return
             self._check_disks(state)
+            self._steps_before = {*self._manager.all_steps()}  # it counts a save from its beginning
+        self._verdict = Verdict()
+        try:
+            self._start_writing(step, state)
+            self._check_while_writing()
+        finally:
+            self._verdict.decide(is_accepted=False)  # unless the check has decided
+            self._steps_before = None
+
+    def _start_writing(self, step: int, state: Tree) -> None:
+        with self._explained():
             if self._manager.save(step, args=ocp.args.PyTreeSave(without_empty(state))) is False:
                 raise RunError(
                     f"step {step} was not saved, because {self.folder} has the later step "
                     f"{self.latest()}: continue with `research resume {self._run.place}`"
                 )
             self._flush = _Flush(self.folder / str(step), self._manager.is_saving_in_progress)
+
+    def _check_while_writing(self) -> None:
+        """Lets the save complete if its state passes, and otherwise removes what it has written."""
+        try:
+            self.check_state()
+        except RunError:
+            self._verdict.decide(is_accepted=False)
+            self.wait()
+            with self._explained():  # Orbax raises Refused in each thread that waits, this one too
+                self._manager.wait_until_finished()
+            processes.barrier("refused checkpoint")  # nobody writes any more
+            for unnamed in self._unnamed():
+                shutil.rmtree(unnamed, ignore_errors=True)
+            self._manager.reload()
+            raise
+        except BaseException as error:
+            if processes.count() > 1:  # the others wait in the check, and this one for their save
+                failures.fail_in_background(f"the state was not checked ({in_one_line(error)})")
+            raise
+        self._verdict.decide(is_accepted=True)
 
     def _remove_skipped(self, step: int, cause: Skip) -> None:
         """Deletes a checkpoint that fails its digests. A link or any other one is only renamed."""
@@ -513,6 +559,7 @@ class Checkpoints:
     def _write_digests(self) -> None:
         """Writes the digests of a new checkpoint. Orbax calls this on process 0, after all files
         are written and before the folder gets its final name."""
+        self._verdict.wait()
         self._run.check_owned()  # Orbax would go on to delete the old checkpoints
         written = digests.receive(self._saving)
         for unnamed in self._unnamed():
@@ -584,9 +631,11 @@ class Checkpoints:
         wait for the failed part of the save, for 20 minutes. So all have to know at once.
         """
         error = sys.exception()
-        if error is not None and threading.current_thread() is not threading.main_thread():
+        is_failure = error is not None and not isinstance(error, Refused)  # all know of a refusal
+        if is_failure and threading.current_thread() is not threading.main_thread():
             failures.fail_in_background(self._explain(error))
         if FILES_ARE_WRITTEN in key:
+            self._verdict.wait()
             for unnamed in self._unnamed():
                 digests.send(unnamed, self._saving)
         processes.rendezvous().client.wait_at_barrier(key, timeout_ms)
@@ -616,6 +665,8 @@ class Checkpoints:
         """Turns errors of the disk into a RunError with advice."""
         try:
             yield
+        except Refused:
+            pass  # `save` has raised the reason
         except RunError:
             raise
         except Exception as error:

@@ -39,6 +39,7 @@ from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import complete_steps
 from research.run_folder.storage.orbax_folders import for_orbax
 from research.run_folder.storage.remote_runs import fetch_files, is_chosen_for
+from research.run_folder.storage.state_checks import Refused
 from research.run_folder.storage.translation import Abstract
 
 ZARR = ".zarray"
@@ -83,13 +84,16 @@ class ShardManager:
         folder: Path,
         compress: bool,
         kept: Callable[[Iterable[int]], set[int]],
+        await_verdict: Callable[[], None],
         describe: Callable[[Path, dict[str, str]], None],
         explain: Callable[[BaseException], str],
     ):
-        """`kept` chooses the steps that stay after a save. `describe` writes `digests.json` into a
-        checkpoint, from the digests of its arrays. `explain` words the error of a save."""
+        """`kept` chooses the steps that stay after a save. `await_verdict` raises Refused if a
+        save must not complete. `describe` writes `digests.json` into a checkpoint, from the digests
+        of its arrays. `explain` words the error of a save."""
         self._folder = folder
         self._kept = kept
+        self._await_verdict = await_verdict
         self._describe = describe
         self._explain = explain
         self._handler = tree_handler(jax_indices()[0], use_ocdbt=False, use_compression=compress)
@@ -131,7 +135,10 @@ class ShardManager:
             try:
                 for write in writes:
                     write.result()
+                self._await_verdict()
                 self._complete(step, own, old)
+            except Refused:
+                return  # the caller has the reason, and removes the files
             except Exception as error:
                 self._error = RunError(self._explain(error))
                 if count() > 1:

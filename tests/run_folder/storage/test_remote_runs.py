@@ -22,6 +22,7 @@ from research.base.object_store import Store
 from research.data.files.download import local_data
 from research.deployment.elastic.run import has_finished
 from research.errors import Preempted, RunError, UserError
+from research.run_folder.own_run import open_run
 from research.run_folder.storage import digests, remote_checkpoints, remote_runs
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.remote_checkpoints import copied
@@ -867,3 +868,15 @@ def test_folders_that_are_objects_are_not_fetched_as_files():
         client.put_object(Bucket="bucket", Key=f"runs/first/{name}", Body=b"")
     remote_runs.fetch_run(RUN, folder := working_folder(RUN))
     assert sorted(remote_runs.copied_files(folder)) == ["config.json", "media/4/text"]
+
+
+def test_a_state_with_nan_replaces_no_checkpoint_at_an_address() -> None:
+    with (
+        pytest.raises(RunError, match="NaN at step 2, and the last good checkpoint is 1"),
+        open_run(RUN, 2, checkpoint_every=1, keep_checkpoints=1, tensorboard=False) as run,
+    ):
+        run.restore_or(lambda: 0.0)
+        for number in run:
+            run.record([1.0, float("nan")][number])
+    assert os.listdir(run.path / "checkpoints") == ["1"]
+    assert steps_at(RUN) == {1}
