@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
 from functools import cache, partial
@@ -35,7 +35,7 @@ from research.run_folder.hooks import attach_folder_features
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
 from research.run_folder.own_arguments import FirstArguments, Repetition, may_begin_again
-from research.run_folder.own_metrics import MetricNames, criterion_of
+from research.run_folder.own_metrics import MetricNames, criterion_of, logged_numbers
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
@@ -537,6 +537,9 @@ class OwnLoop(OpenRun):
     def has_ended_early(self) -> bool:
         # A loop that is left within a step may have caught an error. Otherwise it ends there again.
         return self.stop.is_end and not self.is_in_step
+
+    def _numbers_of(self, metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
+        return logged_numbers(metrics)
 
     def _is_logged(self, step: int) -> bool:
         return step >= self.end or step in self._rare_steps or super()._is_logged(step)

@@ -13,15 +13,20 @@ from research.base import Tree
 from research.base.configuration import nearest
 from research.base.run_config import RunConfig
 from research.errors import UserError
-from research.hosts.group.processes import count
+from research.hosts.group.log import warn_once
+from research.hosts.group.processes import count, to_host
 from research.run_folder.own_tree import NUMBERS, Array
+from research.run_folder.recorder import as_floats
 from research.run_folder.storage.kept_steps import AUTO, EVALUATIONS, Criterion, words_of
 
 RENAMED = {name: f"loop_{name}" for name in ("step", "seconds", "steps_per_second")}
 """The run logs these metrics itself, so those of a loop get other names."""
 
+MAX_ENTRIES = 64
+"""Size of the largest array whose entries are all logged. Each one is a curve."""
+
 Metric = ArrayLike | None | Mapping[str, "Metric"]
-"""What `record` takes: a number, None in a step without it, or a dict of further metrics."""
+"""What `record` takes: a number or an array, None in a step without it, or a dict of these."""
 
 
 def flat_metrics(metrics: Mapping[str, Metric], prefix: str = "") -> dict[str, ArrayLike]:
@@ -37,24 +42,56 @@ def flat_metrics(metrics: Mapping[str, Metric], prefix: str = "") -> dict[str, A
         if isinstance(value, Mapping):
             added = flat_metrics(value, prefix=f"{name}/")
         else:
-            added = {name: _scalar(name, value)}
+            added = {name: _checked(name, value)}
         if twice := added.keys() & numbers.keys():
             raise UserError(f"two metrics would be logged as `{min(twice)}`: rename one of them")
         numbers |= added
     return numbers
 
 
-def _scalar(name: str, value: Tree) -> ArrayLike:
+def _checked(name: str, value: Tree) -> ArrayLike:
     if isinstance(value, jax.core.Tracer):
         raise UserError(f"the metric `{name}` is traced: call `record` outside of `jax.jit`")
-    if not isinstance(value, NUMBERS) or np.size(value) != 1 or jnp.iscomplexobj(value):
-        kind = f"an array {np.shape(value)}" if isinstance(value, Array) else f"{value!r:.40}"
-        raise UserError(f"the metric `{name}` is {kind}: give one real number, such as a mean")
+    if not isinstance(value, NUMBERS) or not np.size(value) or not _is_real(value):
+        is_array = isinstance(value, Array)
+        kind = f"{value.dtype}{list(value.shape)}" if is_array else f"{value!r:.40}"
+        raise UserError(f"the metric `{name}` is {kind}: give a real number, or an array of them")
     if isinstance(value, np.ndarray):  # an environment may fill the same array in its next step
-        return value.flat[0]
-    if isinstance(value, jax.Array) and value.ndim:
-        return value.reshape(())
+        return value.copy()
+    if isinstance(value, jax.Array) and value.ndim and not value.is_fully_addressable:
+        return value if value.is_fully_replicated else to_host(value)
     return cast(ArrayLike, value)
+
+
+def _is_real(value: Tree) -> bool:
+    return not isinstance(value, complex) and _is_real_dtype(getattr(value, "dtype", float))
+
+
+@cache
+def _is_real_dtype(dtype: jax.typing.DTypeLike) -> bool:
+    return any(jnp.issubdtype(dtype, kind) for kind in (jnp.floating, jnp.integer, jnp.bool_))
+
+
+def logged_numbers(metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
+    """Returns the metrics on the host. An array gives its mean, and a number for each entry.
+
+    So `loss=[1, 3]`, as from a `vmap` over two seeds, is {"loss": 2, "loss/0": 1, "loss/1": 3}.
+    """
+    arrays = {name: value for name, value in metrics.items() if getattr(value, "ndim", 0)}
+    numbers = as_floats({name: metrics[name] for name in metrics if name not in arrays})
+    for name, array in arrays.items():
+        entries = np.asarray(array, np.float64)
+        with np.errstate(invalid="ignore"):  # infinities of both signs
+            numbers[name] = float(entries.mean())
+        if entries.size > MAX_ENTRIES:
+            warn_once(
+                f"the metric `{name}` has more than {MAX_ENTRIES} entries, so only their mean is "
+                "logged: record the statistics that you need"
+            )
+        elif entries.size > 1:
+            for index, entry in np.ndenumerate(entries):
+                numbers.setdefault("/".join(map(str, [name, *index])), float(entry))
+    return numbers
 
 
 def criterion_of(config: RunConfig) -> Criterion | None:

@@ -218,13 +218,14 @@ class OwnRun:
 
     @lifting_flags
     def record(self, state: Tree, /, **metrics: Metric) -> None:
-        """Ends a step: logs its scalar `metrics` and saves `state`, when these are due.
+        """Ends a step: logs its `metrics` and saves `state`, when these are due.
 
         It waits for the device only before a save, and the next step may donate `state`. Each
         evaluation is logged: a metric such as `validation_loss`, or one that other steps lack.
         After the `batches` of an epoch, one more call adds to its last step.
 
         A metric that is None is absent in this step, and a dict gives names such as `train/loss`.
+        An array, as from a `vmap` over seeds, gives its mean as `loss`, and `loss/0`, `loss/1`, ...
         The run logs `step`, `seconds` and `steps_per_second` itself, so yours get `loop_` in front.
 
         Raises UserError if a resume could not bring `state` back.

@@ -8,11 +8,12 @@ A restored leaf is of the kind that the user's function has created:
 
 The arrays of all checkpoints have the dtypes of the created state. `Notes` beside them have what
 else the loop has changed, such as a `best = 0` that has become 0.5. Any change that neither can
-hold is refused in the step that makes it.
+hold is refused in the step that makes it. They also have the random keys in which processes differ,
+as with `pmap`. Any other array that is on no common mesh must be equal in all processes.
 """
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from operator import attrgetter
@@ -21,6 +22,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core.primitives import convert_element_type_p
 from jax.tree_util import PyTreeDef
 
 from research.base import Tree
@@ -31,6 +33,7 @@ from research.hosts.group.processes import count, to_host
 from research.parallel.library.trees import names_of
 from research.run_folder.own_constants import is_immutable, is_plain, is_same, watches
 from research.run_folder.own_nodes import Fields, Identities, OwnNodes
+from research.run_folder.own_position import of_all_processes, of_this_process
 from research.run_folder.own_values import decoded, encoded
 from research.run_folder.storage.checkpoints import Checkpoints, OtherState, Step, fetch_chosen
 from research.run_folder.storage.folder import RunFolder
@@ -64,9 +67,13 @@ class Notes(NamedTuple):
     identities: Identities
     fields: Fields
     values: dict[str, Tree]
-    """Texts that have changed, and scalars that have another dtype than at first."""
+    """Texts that have changed, and the scalars and weakly typed arrays whose type has changed."""
     dtypes: dict[str, str]
     """The dtypes of the arrays that are narrower than at first, and so were stored wider."""
+    weak: Sequence[str] = ()
+    """The arrays with a weak type, such as `jnp.full(3, 1.0)`, besides scalars."""
+    keys: Mapping[str, list[np.ndarray]] = {}
+    """The numbers of the random keys in which processes differ, for each process."""
 
     def to_json(self) -> Tree:
         """Returns the notes as a checkpoint has them."""
@@ -94,6 +101,8 @@ class _Leaf(NamedTuple):
     """Returns the user's leaf for what was read."""
     is_python: bool = False
     """Whether it is a number of Python, which has no precision of its own."""
+    is_weak: bool = False
+    """Whether it takes the dtype of what it meets. A `scan` lets such a carry change its dtype."""
 
 
 class _Layout(NamedTuple):
@@ -169,10 +178,14 @@ class OwnTree:
             notes = Notes(Identities(shared={}, in_place=[]), fields={}, values={}, dtypes={})
         leaves = dict(self._static)
         for name, leaf in self._stored.items():
-            leaves[name] = leaf.revive(arrays.pop(name))
+            array = arrays.pop(name)
+            if name in notes.keys:
+                array = of_this_process(notes.keys[name], f"random key {name}")
+            leaves[name] = leaf.revive(array)
             if name in notes.dtypes:
                 leaves[name] = leaves[name].astype(notes.dtypes[name])
         leaves |= notes.values
+        leaves |= {name: _weakly_typed(leaves[name]) for name in notes.weak}
         ordered = [leaves[name] for name in self._names]
         return self._nodes.build(ordered, notes.identities, notes.fields)
 
@@ -222,9 +235,13 @@ class OwnTree:
             leaf = leaves[name]
             self._check_stored(name, leaf)  # the code after a `break` may have donated it
             if name in values and not np.can_cast(_numbers(leaf).dtype, stored.like.dtype):
-                leaf = np.zeros((), stored.like.dtype)  # the notes have its value
+                leaf = np.zeros(stored.like.shape, stored.like.dtype)  # the notes have its value
             arrays[name] = _as_stored(leaf, stored.like)
-        on_hosts = {name: x for name, x in arrays.items() if isinstance(x, np.ndarray)}
+        on_hosts = {
+            name: array
+            for name, array in arrays.items()
+            if isinstance(array, np.ndarray) and not _is_key_of_process(leaves[name])
+        }
         texts = {name: json.dumps(encoded(x, name)) for name, x in values.items()}
         if difference := first_difference(on_hosts | texts):
             raise UserError(
@@ -239,15 +256,21 @@ class OwnTree:
         return {name: _numbers(leaves[name]) for name in self._stored}
 
     def notes(self, recorded: Recorded) -> Notes:
-        """Returns what a checkpoint needs besides the `arrays`."""
+        """Returns what a checkpoint needs besides the `arrays`. All processes call it."""
         values = self._changed_values(recorded)
         leaves = recorded.by_name()
         dtypes = {}
+        weak = []
         for name, stored in self._stored.items():
+            if not stored.like.shape:
+                continue
             dtype = _numbers(leaves[name]).dtype
-            if stored.like.shape and dtype != stored.like.dtype:
+            if dtype != stored.like.dtype and name not in values:
                 dtypes[name] = str(dtype)
-        return Notes(self._nodes.identities(recorded.state), recorded.fields, values, dtypes)
+            if _is_weak(leaves[name]):
+                weak.append(name)
+        identities = self._nodes.identities(recorded.state)
+        return Notes(identities, recorded.fields, values, dtypes, weak, _differing_keys(leaves))
 
     def _changed_values(self, recorded: Recorded) -> dict[str, Tree]:
         values = {}
@@ -255,7 +278,7 @@ class OwnTree:
             if name in self._static:
                 has_changed = is_plain(leaf) and not is_same(leaf, self._static[name])
             else:
-                has_changed = _is_other_scalar(leaf, self._stored[name])
+                has_changed = _has_other_type(leaf, self._stored[name])
             if has_changed:
                 values[name] = leaf
         return values
@@ -292,8 +315,9 @@ class OwnTree:
                 "a copy from `jnp.copy`"
             )
         array = _numbers(leaf)
-        like = self._stored[name].like
-        has_room = not like.shape or np.can_cast(array.dtype, like.dtype)
+        stored = self._stored[name]
+        like = stored.like
+        has_room = not like.shape or stored.is_weak or np.can_cast(array.dtype, like.dtype)
         if array.shape != like.shape or not has_room:
             form = f"{array.dtype}{list(array.shape)}"
             raise UserError(
@@ -339,7 +363,13 @@ def read_own_state(folder: RunFolder, step: Step, like: Tree) -> Tree:
         return tree.restored(arrays, notes=None)
     notes = Notes.from_json(beside["state"])
     identities = notes.identities._replace(in_place=[])  # `like` stays as it is
-    return tree.restored(arrays, notes._replace(identities=identities, dtypes={}))
+    _warn_of_other_keys(notes)
+    return tree.restored(arrays, notes._replace(identities=identities, dtypes={}, weak=(), keys={}))
+
+
+def _warn_of_other_keys(notes: Notes) -> None:
+    if notes.keys:
+        warn(f"each process has saved its own {', '.join(notes.keys)}: this is that of process 0")
 
 
 def _by_name(state: Tree) -> dict[str, Tree]:
@@ -394,13 +424,49 @@ def _check_constant(name: str, first: Tree, leaf: Tree) -> None:
     )
 
 
-def _is_other_scalar(leaf: Tree, stored: _Leaf) -> bool:
-    """Returns whether a scalar would come back as another kind of number than it is."""
+def _has_other_type(leaf: Tree, stored: _Leaf) -> bool:
+    """Returns whether a leaf would come back from the arrays as another kind of number than it is.
+
+    That is true for a `0.0` that has become a float32, and for `jnp.full(3, 0)` with fractions.
+    """
     dtype = _numbers(leaf).dtype
     first = stored.like.dtype
-    if stored.like.shape or dtype == first:
+    if stored.like.shape:
+        return not np.can_cast(dtype, first)
+    if isinstance(leaf, jax.Array) and dtype != np.bool_ and _is_weak(leaf) != stored.is_weak:
+        return True
+    if dtype == first:
         return False
     return not (stored.is_python and dtype.kind == first.kind and np.can_cast(dtype, first))
+
+
+def _is_weak(leaf: Tree) -> bool:
+    return isinstance(leaf, jax.Array) and jax.typeof(leaf).weak_type
+
+
+def _weakly_typed(array: Array) -> jax.Array:
+    return convert_element_type_p.bind(array, new_dtype=array.dtype, weak_type=True, sharding=None)
+
+
+def _is_key_of_process(leaf: Tree) -> bool:
+    """Returns whether a leaf has random keys, typed or from `PRNGKey`, of one of many processes."""
+    if count() == 1 or not isinstance(leaf, Array) or _is_global(leaf):
+        return False
+    is_typed = isinstance(leaf, jax.Array) and is_key(leaf)
+    # The keys of threefry have two numbers, and those of `rbg` four.
+    return is_typed or (leaf.dtype == np.uint32 and leaf.shape[-1:] in [(2,), (4,)])
+
+
+def _differing_keys(leaves: Mapping[str, Tree]) -> dict[str, list[np.ndarray]]:
+    """Returns the `keys` of the notes. All processes call it."""
+    own = {
+        name: encoded(np.asarray(_numbers(leaf)), name)
+        for name, leaf in leaves.items()
+        if _is_key_of_process(leaf)
+    }
+    everyones = of_all_processes(own)
+    differing = [name for name in own if any(other[name] != own[name] for other in everyones)]
+    return {name: [decoded(of_process[name]) for of_process in everyones] for name in differing}
 
 
 def _is_stored(leaf: Tree) -> bool:
@@ -433,7 +499,7 @@ def _described(leaf: Tree) -> _Leaf:
     if not isinstance(leaf, jax.Array):
         kind = type(leaf)
         is_python = not isinstance(leaf, np.generic)
-        return _Leaf(on_host, lambda stored: kind(stored[()]), is_python)
+        return _Leaf(on_host, lambda stored: kind(stored[()]), is_python, is_weak=is_python)
     if is_key(leaf):
         numbers = _described(array)
         impl = jax.random.key_impl(leaf)
@@ -441,10 +507,11 @@ def _described(leaf: Tree) -> _Leaf:
             revive=lambda stored: jax.random.wrap_key_data(numbers.revive(stored), impl=impl)
         )
     if leaf.weak_type and not leaf.shape:  # a strong float32 would widen the bfloat16 it meets
-        return _Leaf(on_host, lambda stored: jnp.asarray(stored.item()))
+        return _Leaf(on_host, lambda stored: jnp.asarray(stored.item()), is_weak=True)
+    is_weak = leaf.weak_type
     if not leaf.committed and len(leaf.devices()) == 1:
-        return _Leaf(on_host, jnp.asarray)
+        return _Leaf(on_host, jnp.asarray, is_weak=is_weak)
     if not _is_global(leaf):
-        return _Leaf(on_host, partial(jax.device_put, device=leaf.sharding))
+        return _Leaf(on_host, partial(jax.device_put, device=leaf.sharding), is_weak=is_weak)
     like = jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=leaf.sharding)
-    return _Leaf(like, lambda stored: stored)
+    return _Leaf(like, lambda stored: stored, is_weak=is_weak)

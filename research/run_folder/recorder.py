@@ -152,7 +152,7 @@ class Recorder:
         """Waits for the metrics of a step, and checks them. Returns its record, if it is logged."""
         step = dispatched.step
         has_to_wait = not dispatched.is_ready()
-        values = as_floats(dispatched.metrics)
+        values = self._numbers_of(dispatched.metrics)
         if has_to_wait:
             self._waited_until = time.perf_counter()
         if (reason := self._stop_reason(values)) is not None:
@@ -196,6 +196,9 @@ class Recorder:
 
     def _carry_out(self, agenda: Agenda, record: Record) -> None:
         agenda.tasks()
+
+    def _numbers_of(self, metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
+        return as_floats(metrics)
 
     def _stop_reason(self, values: dict[str, float]) -> str | None:
         return None

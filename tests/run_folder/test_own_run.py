@@ -201,7 +201,9 @@ def test_a_mistake_shows_by_the_first_step(options, message, tmp_path):
     [
         (lambda run: None, "step 1 was not recorded"),
         (lambda run: [run.record(0), run.record(0)], "once in each turn"),
-        (lambda run: run.record(0, loss=np.ones(2)), "give one real number"),
+        (lambda run: run.record(0, loss=np.ones(2, complex)), "complex128.2.: give a real number"),
+        (lambda run: run.record(0, loss=np.ones(0)), "give a real number"),
+        (lambda run: run.record(0, key=jax.random.key(0)), "give a real number"),
         (lambda run: run.record(0, step=1, loop_step=2), "logged as `loop_step`"),
         (lambda run: train(run.path, 9), "is in use by process"),
     ],
@@ -231,6 +233,21 @@ def test_a_script_may_record_its_dict_of_metrics_as_it_is(tmp_path):
     }
     metrics = research.load(tmp_path).metrics
     np.testing.assert_equal({name: np.asarray(metrics[name]) for name in expected}, expected)
+
+
+def test_an_array_is_logged_as_its_mean_and_its_entries(tmp_path, capsys):
+    with open_run(tmp_path, 3, log_every=1) as run:
+        run.restore_or(lambda: 0)
+        for number in run:
+            of_seeds = jnp.array([[3, 5], [1, 2], [0, 9]], jnp.bfloat16)[number]
+            run.record(number, validation_loss=of_seeds, grid=np.eye(2), rows=np.arange(101))
+    metrics = research.load(tmp_path).metrics
+    assert metrics["validation_loss"].tolist() == [4, 1.5, 4.5]
+    assert metrics["validation_loss/1"].tolist() == [5, 2, 9]
+    assert (metrics["grid"][0], metrics["grid/0/1"][0], metrics["grid/1/1"][0]) == (0.5, 0, 1)
+    assert metrics["rows"][0] == 50 and "rows/0" not in metrics
+    assert capsys.readouterr().err.count("only their mean is logged") == 1
+    assert research.load(tmp_path, step="best").restore(0) == 1
 
 
 def test_a_caught_error_saves_neither_half_a_step_nor_a_diverged_one(tmp_path):

@@ -2,6 +2,9 @@
 
 import dataclasses
 import json
+import os
+import subprocess
+import sys
 from functools import partial
 
 import jax
@@ -13,6 +16,7 @@ from flax import nnx
 from flax.training.train_state import TrainState
 
 import research
+from research.base.paths import PACKAGE
 from research.errors import UserError
 from research.run_folder.own_tree import Notes, OwnTree
 from tests.run_folder.test_own_run import open_run, saved, train
@@ -83,6 +87,95 @@ def test_numbers_texts_and_static_fields_come_back_as_they_were_recorded():
 def test_a_best_accuracy_may_begin_as_the_integer_0(tmp_path):
     train(tmp_path, 1, lambda: 0, lambda best: max(best, 0.5))
     assert train(tmp_path, 1, lambda: 0) == research.load(tmp_path).restore(0) == 0.5
+
+
+def in_bfloat16(x):
+    return x + jnp.bfloat16(0.3)
+
+
+CARRIES = {
+    "a weak array stays weak": (lambda: jnp.full(3, 1.0), lambda x: x / 3),
+    "a weak array narrows": (lambda: jnp.full(3, 1.0), in_bfloat16),
+    "a weak array becomes strong": (lambda: jnp.full(3, 1.0), lambda x: x / np.float32(3)),
+    "weak integers become floats": (lambda: jnp.full(3, 1), lambda x: x / np.float32(3)),
+    "weak integers become weak floats": (lambda: jnp.full(3, 1), lambda x: x * 0.3),
+    "a strong array becomes weak": (lambda: jnp.ones(3), lambda _: jnp.full(3, 0.3)),
+    "a weak scalar becomes strong": (lambda: jnp.asarray(1.0), lambda x: x / np.float32(3)),
+    "a strong scalar becomes weak": (lambda: jnp.float32(1), lambda _: jnp.asarray(0.3)),
+    "a float stays weak": (lambda: 1.0, lambda x: x / 3),
+    "a float becomes strong": (lambda: 1.0, lambda x: x / np.float32(3)),
+    "a float narrows": (lambda: 1.0, in_bfloat16),
+    "an integer narrows": (lambda: 0, lambda x: x + np.uint8(200)),
+    "a flag": (lambda: False, jnp.logical_not),
+    "a complex number": (lambda: 1.0, lambda x: x * 1j),
+    "doubles of NumPy": (lambda: np.ones(2), lambda x: x / 3),
+    "4 bits": (lambda: jnp.ones(2, jnp.int4), lambda x: x + x),
+    "8 bits": (lambda: jnp.ones(2, jnp.float8_e4m3fn), lambda x: x + x),
+    "no numbers": (lambda: jnp.ones((0, 2)), lambda x: x + 1),
+}
+
+
+def test_each_carry_of_a_scan_resumes_with_its_values_and_its_type(tmp_path):
+    def create():
+        return {name: first() for name, (first, _) in CARRIES.items()}
+
+    @jax.jit
+    def step(state):
+        return {name: change(state[name]) for name, (_, change) in CARRIES.items()}
+
+    jax.eval_shape(lambda: jax.lax.scan(lambda x, _: (step(x), None), create(), length=2))
+    for steps, expected in [(1, step(create())), (2, step(step(create())))]:
+        train(tmp_path, steps, create, step)
+        restored = train(tmp_path, steps, create)
+        for name, value in expected.items():
+            assert jax.typeof(restored[name]) == jax.typeof(value), name
+            assert np.array_equal(restored[name], value), name
+
+
+PMAP = """
+import jax, jax.numpy as jnp, numpy as np, research
+
+def add_noise(weight, raw, typed):
+    noise = jax.random.normal(raw) + jax.random.normal(typed)
+    return weight + jax.lax.pmean(noise, "x"), *(jax.random.split(key)[0] for key in (raw, typed))
+
+def create(weight=0):
+    seed, count = jax.process_index(), jax.local_device_count()
+    keys = jax.random.PRNGKey(seed), jax.random.key(seed + 9)
+    return jnp.full(count, weight, "float32"), *(jax.random.split(key, count) for key in keys)
+
+def train(steps, create=create, folder="run"):
+    with research.open_run(folder, steps, tensorboard=False) as run:
+        state = run.restore_or(create)
+        for _ in run:
+            state = step(*state)
+            run.record(state, loss=state[0])
+    return state
+
+step = jax.pmap(add_noise, "x")
+train(1)
+resumed, whole = train(2), step(*step(*create()))
+assert np.array_equal(resumed[0], whole[0]) and np.array_equal(resumed[1], whole[1])
+try:
+    train(1, lambda: create(weight=jax.process_index()), "seeded by rank")
+except research.errors.UserError as error:
+    print(error)
+"""
+
+
+@pytest.mark.distributed
+def test_each_process_resumes_with_its_own_keys_but_not_with_its_own_weights(tmp_path, capsys):
+    (tmp_path / "train.py").write_text(PMAP)
+    launch = "-m", "research", "launch", "--processes", "2", "--", "python", "train.py"
+    environment = os.environ | {"PYTHONPATH": str(PACKAGE.parent), "JAX_NUM_CPU_DEVICES": "2"}
+    output = subprocess.check_output(
+        [sys.executable, *launch], cwd=tmp_path, env=environment, text=True, timeout=120
+    )
+    assert "state.0 has other values in process 1 than in process 0" in output
+    _, keys, _ = research.load(tmp_path / "run").restore((None, np.zeros((2, 2), "uint32"), None))
+    first = jax.random.split(jax.random.PRNGKey(0))[1]
+    assert np.array_equal(keys[1], jax.random.split(jax.random.split(first)[0])[0])
+    assert "this is that of process 0" in capsys.readouterr().err
 
 
 class Scheduler:
