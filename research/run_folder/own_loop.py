@@ -227,7 +227,7 @@ class OwnLoop(OpenRun):
     def _beside_arrays(self) -> str:
         """Returns the JSON of a checkpoint. All processes call it."""
         notes = self._tree.notes(self.recorded)
-        content = {"state": notes.to_json()} | self._saved_parts()
+        content = {"state": notes.to_json(), "outline": self._tree.outline} | self._saved_parts()
         # Only process 0 has read them, but all hosts must write the same file.
         text = broadcast_from_process_0("arguments", json.dumps(self._first_arguments.to_json()))
         if first_arguments := json.loads(text):

@@ -23,6 +23,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.parallel.library.objects import attributes_of
 from research.run_folder.own_constants import Watch, is_plain, is_same, watches
+from research.run_folder.storage.outline import one_level
 
 ROOT = "state"
 
@@ -165,7 +166,7 @@ def _visits(value: Tree, place: str = ROOT, parents: tuple[int, ...] = ()) -> di
             f"{place} refers to an object that contains it, which a pytree cannot hold: remove "
             "this reference, or keep `nnx.state(model)` in the state"
         )
-    children, level = _one_level(value)
+    children, level = _named_children(value)
     if level.node_data() is None:
         return {place: _Visit(value, None)}
     node = _Node(level, [f"{place}.{name}" for name in children])
@@ -175,10 +176,9 @@ def _visits(value: Tree, place: str = ROOT, parents: tuple[int, ...] = ()) -> di
     return visits
 
 
-def _one_level(value: Tree) -> tuple[dict[str, Tree], PyTreeDef]:
+def _named_children(value: Tree) -> tuple[dict[str, Tree], PyTreeDef]:
     """Returns the children of a node by their names, and the structure that joins them."""
-    answers = iter([False])  # only the first question is about the node itself
-    pairs, level = jax.tree.flatten_with_path(value, is_leaf=lambda _: next(answers, True))
+    pairs, level = one_level(value)
     children = {}
     for path, child in pairs:
         name = jax.tree_util.keystr(path, simple=True).replace(".", r"\.")
@@ -187,7 +187,7 @@ def _one_level(value: Tree) -> tuple[dict[str, Tree], PyTreeDef]:
 
 
 def _children(value: Tree) -> list[Tree]:
-    children, _ = _one_level(value)
+    children, _ = _named_children(value)
     return list(children.values())
 
 
@@ -240,7 +240,7 @@ def _fields_to_set(place: str, restored: Tree, recorded: Tree) -> dict[str, obje
     ]
     fields = {name: after[name] for name in changed if is_plain(after[name])}
     _set_fields(restored, fields)
-    if is_same(_one_level(restored)[1].node_data(), _one_level(recorded)[1].node_data()):
+    if is_same(one_level(restored)[1].node_data(), one_level(recorded)[1].node_data()):
         return fields
     lost = [name for name in changed if name not in fields and not name.startswith("_")]
     culprit = f"{place}.{lost[0]}" if lost else f"a static field in {place}"

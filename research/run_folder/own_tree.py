@@ -13,7 +13,7 @@ as with `pmap`. Any other array that is on no common mesh must be equal in all p
 """
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from operator import attrgetter
@@ -26,6 +26,7 @@ from jax.extend.core.primitives import convert_element_type_p
 from jax.tree_util import PyTreeDef
 
 from research.base import Tree
+from research.base.formats import Json
 from research.errors import UserError
 from research.hosts.group.consistency import first_difference
 from research.hosts.group.log import warn
@@ -37,6 +38,7 @@ from research.run_folder.own_position import of_all_processes, of_this_process
 from research.run_folder.own_values import decoded, encoded
 from research.run_folder.storage.checkpoints import Checkpoints, OtherState, Step, fetch_chosen
 from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.outline import Outline, nesting_of
 from research.run_folder.storage.remote_runs import fetch_checkpoint
 from research.run_folder.storage.translation import is_key
 
@@ -138,6 +140,8 @@ class OwnTree:
             raise UserError("the state has no array: let the function of `restore_or` return it")
         self._watch_every = 1 + sum(watch.cost for watch in self._watches) // COMPARISONS_PER_STEP
         self._layout = self._new_layout(jax.tree.structure(state), self._names, fields={})
+        self.outline = encoded(_outline_of(state, leaves)._asdict(), "the state")
+        """The `Outline`, as a checkpoint has it."""
         self._forms: list[object] = []  # of the last leaves that were found to fit
 
     # Restoring ----------------------------------------------------------------------------------
@@ -334,42 +338,87 @@ class OwnTree:
                 )
 
 
-def read_own_state(folder: RunFolder, step: Step, like: Tree) -> Tree:
-    """Returns the leaves of `like` from a checkpoint. It takes no lock, and changes no file."""
+def read_own_state(folder: RunFolder, step: Step, like: Tree = None) -> Tree:
+    """Returns the leaves of `like` from a checkpoint, or else all in their `Outline`.
+
+    It takes no lock, and changes no file.
+    """
     if not folder.is_of_own_loop:
         raise UserError(f"{folder.place} is a run of `train`: use its `model` or its `module`")
+    if like is None:
+        return _in_outline(*_read(folder, step, tree=None))
 
     def as_array(leaf: Tree) -> Tree:
         is_shape = isinstance(leaf, jax.ShapeDtypeStruct)
         return jnp.zeros(leaf.shape, leaf.dtype, device=leaf.sharding) if is_shape else leaf
 
     tree = OwnTree(jax.tree.map(as_array, like))
+    try:
+        arrays, beside = _read(folder, step, tree)
+    except OtherState as error:
+        raise UserError(
+            f"{error.cause_for_a_state}: give the tree of `record`, with None for the parts "
+            "that you do not need, or no tree at all"
+        ) from None
+    if "state" not in beside:
+        return tree.restored(arrays, notes=None)
+    notes = Notes.from_json(beside["state"])
+    identities = notes.identities._replace(in_place=[])  # `like` stays as it is
+    _warn_of_other_keys(notes, arrays)
+    return tree.restored(arrays, notes._replace(identities=identities, dtypes={}, weak=(), keys={}))
+
+
+def _read(folder: RunFolder, step: Step, tree: OwnTree | None) -> tuple[dict[str, Tree], Json]:
+    """Returns the arrays of `tree` (None: all, in NumPy), and the JSON beside them."""
     only = None
     if step is None:
         fetch_checkpoint(folder.path)
     else:
         only = fetch_chosen(folder, step, folder.read("config")["run"].get("keep_best"))
     with closing(Checkpoints(folder.checkpoints, identity=folder.known_identity())) as checkpoints:
-        checkpoints.check_dtypes = partial(tree.check_dtypes, may_round=True)
-        try:
-            number, arrays = checkpoints.restore(tree.abstract, warn, only, is_part=True)
-        except OtherState as error:
-            raise UserError(
-                f"{error.cause_for_a_state}: give the tree of `record`, with None for the parts "
-                "that you do not need"
-            ) from None
-        beside = beside_arrays(checkpoints.saved_position(number))
-    if "state" not in beside:
-        return tree.restored(arrays, notes=None)
-    notes = Notes.from_json(beside["state"])
-    identities = notes.identities._replace(in_place=[])  # `like` stays as it is
-    _warn_of_other_keys(notes)
-    return tree.restored(arrays, notes._replace(identities=identities, dtypes={}, weak=(), keys={}))
+        abstract = None
+        if tree is not None:
+            checkpoints.check_dtypes = partial(tree.check_dtypes, may_round=True)
+            abstract = tree.abstract
+        number, arrays = checkpoints.restore(abstract, warn, only, is_part=True)
+        return arrays, beside_arrays(checkpoints.saved_position(number))
 
 
-def _warn_of_other_keys(notes: Notes) -> None:
-    if notes.keys:
-        warn(f"each process has saved its own {', '.join(notes.keys)}: this is that of process 0")
+def _in_outline(arrays: dict[str, np.ndarray], beside: Json) -> Tree:
+    """Returns the whole state of a checkpoint in plain containers."""
+    if "outline" in beside:
+        outline = Outline(**decoded(beside["outline"]))
+    else:
+        outline = Outline.from_names(arrays)
+    values = {name: outline.revived(name, array) for name, array in arrays.items()}
+    if "state" in beside:
+        notes = Notes.from_json(beside["state"])
+        _warn_of_other_keys(notes, arrays)
+        values |= {name: arrays[name].astype(dtype) for name, dtype in notes.dtypes.items()}
+        values |= jax.device_get(notes.values)
+    return outline.filled(values)
+
+
+def _outline_of(state: Tree, leaves: Mapping[str, Tree]) -> Outline:
+    constants = {}
+    python_numbers = []
+    key_impls = {}
+    for name, leaf in leaves.items():
+        if not _is_stored(leaf):
+            if isinstance(leaf, Array):  # it is empty
+                constants[name] = np.zeros(leaf.shape, _numbers(leaf).dtype)
+            elif is_plain(leaf):
+                constants[name] = leaf
+        elif isinstance(leaf, jax.Array) and is_key(leaf):
+            key_impls[name] = str(jax.random.key_impl(leaf))
+        elif not isinstance(leaf, Array | np.generic):
+            python_numbers.append(name)
+    return Outline(nesting_of(state, iter(leaves)), constants, python_numbers, key_impls)
+
+
+def _warn_of_other_keys(notes: Notes, read: Container[str]) -> None:
+    if names := [name for name in notes.keys if name in read]:
+        warn(f"each process has saved its own {', '.join(names)}: this is that of process 0")
 
 
 def _by_name(state: Tree) -> dict[str, Tree]:

@@ -11,12 +11,15 @@ import grain
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import nnx
+from flax.training.train_state import TrainState
 
 import research
 from research.errors import Diverged, Preempted, UserError
 from research.run_folder import recorder
+from research.run_folder.own_loop import OwnLoop
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.storage.checkpoints import StoredArrays
 from research.run_folder.storage.folder import LAUNCH_FINISHED, complete_steps
@@ -281,6 +284,50 @@ def test_a_part_of_any_kept_step_is_read_and_the_folder_stays_as_it_is(tmp_path)
         research.load(tmp_path).restore(weights)
     assert research.load(tmp_path, step="best").restore(create())[1].tolist() == [3, 3, 3]
     assert files() == before
+
+
+def test_a_state_is_read_without_a_template(tmp_path):
+    def create():
+        on_mesh = jax.NamedSharding(jax.sharding.Mesh(jax.devices(), "data"), jax.P("data"))
+        weights = {"mlp/~/linear.0": {7: jax.device_put(jnp.arange(8.0), on_mesh)}}
+        trained = TrainState.create(apply_fn=jnp.dot, params=weights, tx=optax.sgd(1, momentum=1))
+        others = ["warmup", jnp.sin, None, np.zeros((0, 2)), jax.random.key(3, impl="rbg")]
+        return trained, nnx.Linear(1, 1, rngs=nnx.Rngs(0)), others, {"best": 0, "x": jnp.ones(2)}
+
+    def step(state):
+        return *state[:3], {"best": 0.5, "x": jnp.ones(2, jnp.bfloat16)}
+
+    _, module, *_ = train(tmp_path, 1, create, step)
+    trained, layer, others, changed = research.load(tmp_path).restore()
+    np.testing.assert_equal(
+        trained,
+        {
+            "step": 0,
+            "params": {"mlp/~/linear.0": {7: np.arange(8)}},
+            "opt_state": ({"trace": {"mlp/~/linear.0": {7: np.zeros(8)}}}, {}),
+        },
+    )
+    assert type(trained["step"]) is int and type(layer["kernel"]) is np.ndarray
+    assert layer["kernel"] == module.kernel[...]
+    assert others[:3] == ["warmup", None, None] and others[3].shape == (0, 2)
+    assert others[4] == jax.random.key(3, impl="rbg")
+    assert changed["best"] == 0.5 and changed["x"].dtype == jnp.bfloat16
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [
+        (({"a": [1, 2], "b": {3: 4}}, 5), [{"a": [1, 2], "b": {"3": 4}}, 5]),
+        ({"a": 1, "a.b": 2}, {"state.a": 1, "state.a.b": 2}),
+        (1, 1),
+    ],
+)
+def test_a_checkpoint_without_an_outline_is_nested_by_its_names(
+    state, expected, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(OwnLoop, "_beside_arrays", lambda loop: "")  # as in the first releases
+    train(tmp_path, 1, lambda: state)
+    assert research.load(tmp_path).restore() == expected
 
 
 def test_steps_that_are_read_together_keep_their_own_speed(tmp_path, monkeypatch):

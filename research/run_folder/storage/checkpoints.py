@@ -31,6 +31,7 @@ from pathlib import Path
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import orbax.checkpoint as ocp
 
 from research.base import Tree
@@ -414,7 +415,7 @@ class Checkpoints:
         line about each. A run with an address also tries the checkpoints there. With `only`, no
         other step is tried. With the `model`, layers may be stacked otherwise. Arrays that are not
         `needed` may be None. If `abstract` `is_part` of the state, the checkpoint may have further
-        arrays.
+        arrays. If it is None, the state has all arrays by their names, in NumPy.
 
         Raises UserError if there is no checkpoint, or if it belongs to another run or model. Raises
         RunError for any other failure, because that checkpoint may be intact.
@@ -459,7 +460,7 @@ class Checkpoints:
                 self._skipped[step] = Skip.DIVERGED
                 flaws[step] = flaw
                 continue
-            return step, jax.tree.map(as_key, typed, state)
+            return step, state if typed is None else jax.tree.map(as_key, typed, state)
         if flaws:
             raise NoFiniteCheckpoint(self.folder, max(flaws), flaws[max(flaws)])
         raise UserError(
@@ -516,6 +517,11 @@ class Checkpoints:
         shapes = stored.shapes
         if not shapes:
             raise ValueError("its metadata lists no arrays")
+        if abstract is None:
+            abstract = {
+                name: np.broadcast_to(np.zeros((), array.dtype), array.shape)  # takes no memory
+                for name, array in by_path(stored.tree).items()
+            }
         rename = None
         if digests.origin(self.folder / str(step)).step is None:  # format 1 has no origin
             from research.compatibility.upgrade import as_stored

@@ -304,7 +304,7 @@ class RunFolder:
             raise UserError(
                 f"{self.place} is the run of your own loop, and does not describe its model and "
                 "data: start its script again to continue it, or read its state with "
-                "`research.load(RUN).restore(like)`"
+                "`research.load(RUN).restore()`"
             )
 
     def create(self) -> None:

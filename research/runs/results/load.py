@@ -144,8 +144,11 @@ class Run(PosixPath):
         """
         return self.model.module
 
-    def restore(self, like: Tree) -> Tree:
+    def restore(self, like: Tree = None) -> Tree:
         """Returns the state that a loop with `open_run` has recorded at the chosen step.
+
+        Without `like`, it has NumPy arrays in dicts, lists and tuples, so it needs neither your
+        classes nor the devices of the run. A `TrainState` or a module becomes a dict of its fields.
 
         `like` is such a state, or its shapes, with the shardings that you want. Parts that are
         None are not read. Raises UserError for another structure, or for a run of `train`.
