@@ -168,12 +168,14 @@ class OpenRun(Recorder):
                 self._continue_from(*stored)
             else:
                 self.state = new_state()
+                if restoring:
+                    log(f"there is no complete checkpoint: starting again at step {self.step}")
             self.accept_first_state()
-        if not restoring:
-            return
-        on_process_0(lambda: remove_abandoned(folder))  # `check_restart` has needed them
+        if restoring:
+            on_process_0(lambda: remove_abandoned(folder))  # `check_restart` has needed them
         if self.step >= self.end and self.step > (self.checkpoints.latest() or 0):
-            self.checkpoints.save(self.step, self.state)  # a snapshot: the last save has failed
+            # It is from a snapshot whose last save has failed, or from the user's own checkpoint.
+            self.checkpoints.save(self.step, self.state)
             self.checkpoints.wait()
 
     def _newest_state(self, abstract: Tree, model: Descriptions) -> tuple[Tree, int] | None:
@@ -185,7 +187,6 @@ class OpenRun(Recorder):
             return snapshot
         if latest is None:
             self.folder.check_restart()
-            log("there is no complete checkpoint: starting again at step 0")
             return None
         self.on_reading()
         step, state = self._newest_checkpoint(abstract, model)

@@ -6,6 +6,7 @@ run, where `train` lets the run call an algorithm.
 
 import gc
 import json
+import operator
 import shlex
 import signal
 import sys
@@ -28,6 +29,7 @@ from research.base.formats import Json
 from research.base.run_config import RunConfig
 from research.base.step_calls import StepCall, listening_to_steps
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
+from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
@@ -50,6 +52,10 @@ WORKERS_FIRST_SECONDS = 0.5
 """Time for which a loop that has failed waits for a signal, if it has a loader with workers."""
 
 
+FirstStep = int | Callable[[Tree], int]
+"""The number of steps that a created state has had, or a function that finds it there."""
+
+
 class _Exit(Preempted, SystemExit):
     """A stop that ends a script as it ends the `research` command, without a traceback."""
 
@@ -65,6 +71,7 @@ def running(
     objects: OwnObjects,
     create: Callable[[], Tree],
     kind: Callable[..., "OwnLoop"],
+    first_step: FirstStep = 0,
 ) -> Iterator["OwnLoop"]:
     """Yields a restored run, and closes it. It is `run_to_end.running` without an algorithm."""
     folder = opening.folder
@@ -84,6 +91,7 @@ def running(
             attach_folder_features(loop)
             # Flax leaves cycles that hold weights.
             loop.on_reading += [first_state.cache_clear, gc.collect]
+            loop.first_step = first_step
             loop.restore_tree(tree, position, objects, first_state, restoring=not opening.is_new)
             first_state.cache_clear()
             loop.start_uploads()
@@ -154,6 +162,8 @@ class OwnLoop(OpenRun):
     length_name = "steps"
     """The argument of `open_run` that gives the run's length."""
 
+    first_step: FirstStep = 0
+
     is_in_step = False
     """Whether the user's loop has begun a step, and not recorded it."""
     is_over = False
@@ -192,13 +202,33 @@ class OwnLoop(OpenRun):
         self.checkpoints.check_dtypes = tree.check_dtypes
         self._allow_created_values(first_state(), restoring)
         try:
-            self.restore(tree.abstract, lambda: tree.started(first_state()), restoring)
+            self.restore(tree.abstract, lambda: self._started(first_state()), restoring)
         except OtherState as error:
             raise UserError(
                 f"{error.cause_for_a_state}: create the state with which the run began, or choose "
                 "another directory"
             ) from None
         self.is_over = self.is_finished
+
+    def _started(self, created: Tree) -> Tree:
+        """Returns the state of a run without a checkpoint, and sets its step."""
+        given = self.first_step(created) if callable(self.first_step) else self.first_step
+        try:
+            step = operator.index(given)
+        except TypeError:
+            step = -1
+        if step < 0:
+            raise UserError(
+                f"`step` of `restore_or` is {given!r:.40}, but must be a whole number of 0 or more"
+            )
+        check_same_run(step=step)
+        if step > self.end:
+            raise UserError(
+                f"the state has had {step} steps, but the run has only {self.end}: `steps` counts "
+                "from the beginning of the training, so raise it"
+            )
+        self.step = step
+        return self._tree.started(created)
 
     def _allow_created_values(self, created: Tree, restoring: bool) -> None:
         """Notes which arrays may be infinite or NaN. A checkpoint may not show that any more."""

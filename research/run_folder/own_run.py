@@ -144,12 +144,17 @@ class OwnRun:
         """The run folder. For an address, it is this host's copy."""
 
     @lifting_flags
-    def restore_or(self, create: Callable[[], State]) -> State:
+    def restore_or(
+        self, create: Callable[[], State], step: int | Callable[[State], int] = 0
+    ) -> State:
         """Returns the newest intact state of the run, or else `create()`. Also moves the `data`.
 
         The state can be any pytree. `create` is always called, because its result has today's
         shardings. That result is freed before a checkpoint is read. Objects that the loop changes
         in place, such as NNX's modules, are filled in place, and shared ones stay shared.
+
+        If `create` reads a checkpoint of your own, `step` is the number of steps that it has had,
+        or a function that finds this number in the state. The run then begins after that step.
 
         Raises UserError with the first path at which a checkpoint has another structure or dtype.
         """
@@ -164,7 +169,7 @@ class OwnRun:
         epochs = self._opening.epochs
         kind = OwnLoop if epochs is None else partial(EpochLoop, epochs)
         create = with_user_flags(create)
-        loop = running(self._opening, self._position, self._objects, create, kind)
+        loop = running(self._opening, self._position, self._objects, create, kind, step)
         self._restored = self._life.enter_context(loop)
         return self._restored.recorded.state
 

@@ -89,6 +89,32 @@ def test_a_step_may_donate_a_state_that_is_saved_or_logged(tmp_path):
     assert research.step_table([tmp_path])["loss"].tolist() == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.parametrize("step", [100, lambda state: state["count"]])
+def test_a_state_from_an_old_checkpoint_keeps_its_step(step, tmp_path):
+    numbers = []
+    for steps, fails in [(102, True), (102, False), (103, False)]:
+        with contextlib.suppress(OSError), open_run(tmp_path, steps, log_every=1) as run:
+            state = run.restore_or(lambda: {"count": jnp.int32(100)}, step)
+            for number in run:
+                numbers.append(number)
+                run.record(state := {"count": state["count"] + 1}, loss=1.0)
+                if fails:
+                    raise OSError("before the first checkpoint")
+    assert numbers == [100, 100, 101, 102] and state["count"] == 103
+    assert saved(tmp_path) == [102, 103]
+    assert research.load(tmp_path).metrics["step"].tolist() == [101, 102, 103]
+
+
+def test_an_old_checkpoint_may_have_had_all_steps_but_no_more(tmp_path):
+    for step, message in [(10, "has had 10 steps"), (-1, "whole number"), (1.5, "whole number")]:
+        with pytest.raises(UserError, match=message), open_run(tmp_path / "run", 9) as run:
+            run.restore_or(lambda: 0.5, step)
+    with open_run(tmp_path / "finished", 9) as run:
+        run.restore_or(lambda: 0.5, step=9)
+        assert list(run) == []
+    assert research.load(run.path, step=9).restore() == 0.5
+
+
 class Stateful:
     def __init__(self, state=None):
         self.state = state
