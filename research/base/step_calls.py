@@ -13,17 +13,19 @@ class StepCall(NamedTuple):
     function: Callable[..., Tree]
     arguments: Sequence[Tree]
     named: Mapping[str, Tree]
+    program: object
+    """The same object for all calls that run the same compiled program."""
+    lower: Callable[..., Tree]
+    """Returns that program for the arguments, as `jax.jit(function).lower` does."""
 
 
 _listeners: list[Callable[[StepCall], None]] = []
 
 
-def announce_step(
-    function: Callable[..., Tree], arguments: Sequence[Tree], named: Mapping[str, Tree]
-) -> None:
-    """Gives a call of the user's `function` to all listeners, of any thread."""
+def announce_step(call: StepCall) -> None:
+    """Gives a call of the user's step to all listeners, of any thread."""
     for listener in tuple(_listeners):
-        listener(StepCall(function, arguments, named))
+        listener(call)
 
 
 @contextmanager

@@ -1,33 +1,40 @@
-"""The features of every run folder, as hooks: logs, timed saves and snapshots.
+"""The features of every run folder, as hooks: logs, timed saves, snapshots and times.
 
 A hook gets the run, and can attach further hooks to it. `train` adds its own between these.
 """
 
 import math
 import time
+from collections.abc import Callable
 from functools import partial
 
+import jax
+
+from research.base.step_calls import listening_to_steps
 from research.hosts.group.log import spinner
-from research.hosts.group.processes import broadcast_from_process_0, is_first
+from research.hosts.group.processes import broadcast_from_process_0, count, is_first
 from research.hosts.launcher.supervision import GROWTH
+from research.hosts.system.hardware import peak_flops
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.recorder import Agenda
 from research.run_folder.restoring import shared_segments
 from research.run_folder.storage.metrics import (
     JsonLines,
     MediaFiles,
+    Record,
     TensorBoard,
     WeightsAndBiases,
     remove_records_after,
 )
 from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
+from research.run_folder.timing.pace import LoopPace
 
 
 def attach_folder_features(run: OpenRun) -> None:
-    """Attaches all hooks of this file, for a user's own loop."""
+    """Attaches the hooks that a user's own loop needs, and that have no options."""
     if is_first():
-        run.on_start += [open_logs, open_tensorboard, open_wandb]
-    run.on_start += [watch_saves, save_by_time, take_snapshots]
+        run.on_start += [measure_goodput, open_logs, open_tensorboard, open_wandb]
+    run.on_start += [watch_saves, save_by_time, take_snapshots, name_slow_process]
 
 
 def open_logs(run: OpenRun) -> None:
@@ -125,7 +132,70 @@ def take_snapshots(run: OpenRun) -> None:
 
 def plan_snapshot(loop: OpenRun, snapshots: Snapshots, agenda: Agenda) -> None:
     """Copies the state into host memory when that is due, and before a stop."""
+
+    def take() -> None:
+        with loop.goodput.saving():
+            snapshots.save(loop.step, loop.state, loop.warn)
+
     if snapshots.due(loop.step) or agenda.stops:
-        agenda.tasks += [loop.on_snapshot, lambda: snapshots.save(loop.step, loop.state, loop.warn)]
+        agenda.tasks += [loop.on_snapshot, take]
         if loop.stop.signal_name == GROWTH:  # to continue with more processes, a snapshot is enough
             agenda.saves = loop.is_due(loop.config.checkpoint_every)
+
+
+def add_metric(run: OpenRun, name: str, measure: Callable[[Record], float | None]) -> None:
+    """Adds a metric to each record, unless it is None or the user's loop has that name."""
+
+    def add(record: Record) -> None:
+        if (value := measure(record)) is not None:
+            record.setdefault(name, value)
+
+    run.on_record.insert(0, add)
+
+
+def measure_goodput(run: OpenRun) -> None:
+    """Logs `goodput`, and keeps `goodput.json` up to date."""
+    goodput = run.goodput
+    goodput.begin(run.step)
+    run.on_step.append(lambda _: goodput.advance(run.step))
+    add_metric(run, "goodput", lambda _: goodput.measure())
+    run.resources.callback(goodput.write)
+
+
+def name_slow_process(run: OpenRun) -> None:
+    """Logs the `slowest_process` of a user's own loop, and warns if it delays the others."""
+    if count() == 1:
+        return
+    pace = LoopPace()
+
+    def slowest(record: Record) -> float | None:
+        metrics, warning = pace.measure()
+        if warning is not None:
+            run.warn(f"step {record['step']}: {warning}")
+        return metrics.get("slowest_process")
+
+    run.resources.enter_context(listening_to_steps(lambda _: pace.follow_call()))
+    run.on_step.append(lambda _: pace.end_step(run.waited_seconds))
+    add_metric(run, "slowest_process", slowest)
+
+
+def log_loop_utilization(flops_per_step: float | None, run: OpenRun) -> None:
+    """Logs the `mfu` of a user's own loop, if the peak of its devices and its FLOPs are known."""
+    if (peak := peak_flops(jax.devices()[0].device_kind)) is None:
+        return
+    # Only accelerators need this module, which parses compiled programs.
+    from research.run_folder.timing.utilization import CalledFlops
+
+    called = CalledFlops()
+
+    def utilization(record: Record) -> float | None:
+        if flops_per_step is None:
+            on_device = called.mean_until(int(record["step"]))
+        else:
+            on_device = flops_per_step / jax.device_count()
+        return on_device * record["steps_per_second"] / peak if on_device else None
+
+    if flops_per_step is None:
+        run.resources.enter_context(listening_to_steps(called.add))
+        run.on_step.append(lambda _: called.end_step(run.step))
+    add_metric(run, "mfu", utilization)

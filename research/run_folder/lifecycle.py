@@ -87,6 +87,7 @@ from research.run_folder.storage.state_checks import (
     examine,
 )
 from research.run_folder.storage.translation import Descriptions, by_path
+from research.run_folder.timing.goodput import Goodput
 
 NOT_FINITE = "not_finite.json"
 
@@ -126,6 +127,7 @@ class OpenRun(Recorder):
         self.uploads = ExitStack()
         self.address_lacks: Callable[[int], bool] = lambda step: False
         self.records: list[Record] = []  # those from before a resume, on process 0
+        self.goodput = Goodput(folder)
         self.guard = StateGuard()
         checkpoints.check_state = self.check_state
         self._is_checked = False  # whether the state of the last recorded step has passed
@@ -248,7 +250,8 @@ class OpenRun(Recorder):
             self.folder.check_owned()
             self.on_end(self)
             self.progress.enter("saving")
-            self.checkpoints.wait()
+            with self.goodput.saving():
+                self.checkpoints.wait()
             self.on_saved(self)
             self.checkpoints.remove_old()
             self.on_finish(self)
@@ -291,7 +294,7 @@ class OpenRun(Recorder):
     @no_strict_flags()
     def save(self, wait: bool = False) -> None:
         """Starts to save the current state, and can `wait` until it is on the disk."""
-        with self._phase("saving"):
+        with self._phase("saving"), self.goodput.saving():
             self.checkpoints.save(self.step, self.state)
             if wait:
                 self.checkpoints.wait()

@@ -59,6 +59,8 @@ class LoopOpening(NamedTuple):
     """The user's `config` (None: those that the folder has)."""
     epochs: int | None = None
     """The length of the run, if it is not given in steps. Its `steps` are then 0."""
+    flops_per_step: float | None = None
+    """The model's FLOPs in a step, if the user states them."""
 
     def changed_hyperparameters(self) -> list[str]:
         """Returns a phrase for each hyperparameter that the folder has with another value."""

@@ -33,7 +33,7 @@ from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
-from research.run_folder.hooks import attach_folder_features
+from research.run_folder.hooks import attach_folder_features, log_loop_utilization
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
 from research.run_folder.own_arguments import FirstArguments, Repetition, may_begin_again
@@ -89,6 +89,7 @@ def running(
             life_of_run(folder, config, stop, partial(kind, config)) as loop,
         ):
             attach_folder_features(loop)
+            loop.on_start.append(partial(log_loop_utilization, opening.flops_per_step))
             # Flax leaves cycles that hold weights.
             loop.on_reading += [first_state.cache_clear, gc.collect]
             loop.first_step = first_step

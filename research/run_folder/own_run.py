@@ -3,10 +3,12 @@
 This is what users call. The lock comes from `opening`, and the run's life from `own_loop`.
 """
 
+import math
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from numbers import Real
 from pathlib import Path
 from typing import TypeVar
 
@@ -50,6 +52,7 @@ def open_run(
     tensorboard: bool = True,
     wandb_project: str | None = None,
     keep_best: str | None = RunConfig.keep_best,
+    flops_per_step: float | None = None,
 ) -> Iterator["OwnRun"]:
     """Gives your own training loop a run folder, from which it continues after any interruption.
 
@@ -70,6 +73,8 @@ def open_run(
         wandb_project: Weights & Biases project that also receives the metrics (None: none).
         keep_best: metric of `record` whose best step is saved and kept too, such as val_acc or
             max:score (auto: validation_loss, in a single process; None: none).
+        flops_per_step: FLOPs of the model in a step, on all devices together, for the metric `mfu`
+            (None: the matmuls in the calls of `research.jit` and `sharded.jit`).
 
     Returns:
         A context that locks the folder, and yields an `OwnRun`.
@@ -105,6 +110,10 @@ def open_run(
                 f"`data` is a {type(data).__name__}, but with `epochs`, `run.batches(loader)` "
                 "finds the position: leave `data` out"
             )
+    if flops_per_step is not None and not (
+        isinstance(flops_per_step, Real) and 0 < flops_per_step < math.inf
+    ):
+        raise UserError(f"`flops_per_step` is {flops_per_step!r:.60}, but must be a number above 0")
     given = {
         "directory": expand_home(os.fspath(directory)),
         "steps": steps if epochs is None else 0,
@@ -128,7 +137,10 @@ def open_run(
     check_same_run(**settings, epochs=epochs)
     with opened_for_loop(settings) as opening, ExitStack() as life:
         prepare_process()
-        yield OwnRun(opening._replace(hyperparameters=values, epochs=epochs), position, life)
+        opening = opening._replace(
+            hyperparameters=values, epochs=epochs, flops_per_step=flops_per_step
+        )
+        yield OwnRun(opening, position, life)
 
 
 class OwnRun:

@@ -96,6 +96,8 @@ class Recorder:
         """A step is logged."""
         self.lacks_evaluation = False
         """Whether a signal has ended the evaluation of this step. No step may follow it."""
+        self.waited_seconds = 0.0
+        """The time for which the loop has waited for the metrics of its devices."""
         self._counts: dict[str, float] = {}
         self._warned: Counter[str] = Counter()
 
@@ -151,10 +153,11 @@ class Recorder:
     def _read(self, dispatched: _Dispatched, is_evaluated: bool) -> Record:
         """Waits for the metrics of a step, and checks them. Returns its record, if it is logged."""
         step = dispatched.step
-        has_to_wait = not dispatched.is_ready()
+        waits_since = None if dispatched.is_ready() else time.perf_counter()
         values = self._numbers_of(dispatched.metrics)
-        if has_to_wait:
+        if waits_since is not None:
             self._waited_until = time.perf_counter()
+            self.waited_seconds += self._waited_until - waits_since
         if (reason := self._stop_reason(values)) is not None:
             raise RunError(f"step {step}: {reason}; {self._what_is_kept()}")
         self.on_metrics(step, values)

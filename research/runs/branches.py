@@ -46,6 +46,7 @@ from research.run_folder.storage.translation import (
     leaf_name,
     shapes_of,
 )
+from research.run_folder.timing.goodput import GOODPUT
 from research.runs.preparation.brought_weights import examine
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_weights import misfit_shapes
@@ -130,6 +131,7 @@ NOT_INHERITED = (
     *(".*", "*.part", "privacy.key", "wandb*", "stacks", "index.html", "*.svg", "sample.txt"),
     *("evaluation*.json", "tasks.json", "result.json", "not_finite.json", "parent.json"),
     OUTCOME,
+    GOODPUT,
 )
 """Files that belong to one run alone, or to its end."""
 

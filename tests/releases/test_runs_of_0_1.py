@@ -62,6 +62,7 @@ def contents(run):
 def assert_same(actual, expected):
     """Compares all numbers that do not depend on a clock."""
     clocks = ("seconds", "data_wait_seconds", "tokens_per_second", "examples_per_second")
+    clocks += ("goodput",)
     numbers = {k: v for k, v in expected.items() if isinstance(v, int | float) and k not in clocks}
     numbers = {k: v for k, v in numbers.items() if (k, v) != ("groups", np.inf)}  # for no rule
     numbers.pop("consensus_distance", None)  # that version measured it after the exchange

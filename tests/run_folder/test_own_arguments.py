@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import research
-from research.base.step_calls import announce_step
+from research.base.step_calls import StepCall, announce_step
 from research.run_folder import own_arguments
 from tests.run_folder.test_own_run import open_run
 
@@ -22,7 +22,7 @@ def batch(number):
 
 def step(*arguments, **named):
     """Does what a compiled step does before it runs."""
-    announce_step(step, arguments, named)
+    announce_step(StepCall(step, arguments, named, step, jax.jit(step).lower))
 
 
 def warnings_of(capsys):

@@ -21,7 +21,7 @@ from research.base import Tree
 from research.base.plain_text import listed
 from research.base.scoped import Scoped
 from research.base.spelling import spelled_as_arguments
-from research.base.step_calls import announce_step
+from research.base.step_calls import StepCall, announce_step
 from research.errors import RunError
 from research.hosts.group.log import warn, warn_once
 from research.hosts.system.jax_internals import is_tracing
@@ -181,7 +181,7 @@ class MeshStep:
         self._program_of = cache(self._program)
         self._local_arguments = cache(LocalArguments)
         self._known: dict[Signature, _Prepared] = {}
-        self._shortcuts = Shortcuts[StepPlan](self._hidden)
+        self._shortcuts = Shortcuts[_Prepared](self._hidden)
         self._has_static_results = False
         self._calls_python = False
         self.last_plan: StepPlan | None = None
@@ -198,7 +198,6 @@ class MeshStep:
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
         if OUTERMOST.value.is_reference:
             return self._function(*arguments, **named)
-        announce_step(self._function, arguments, named)
         returned = self.by_shortcut(arguments, named)
         return returned.result if returned else self.in_full(arguments, named)
 
@@ -209,11 +208,13 @@ class MeshStep:
         found = self._shortcuts.find((arguments, named))
         if found is None:
             return None
-        (plan, dispatch, _), call = found
+        (prepared, dispatch, _), call = found
+        plan = prepared.plan
         local_arguments = self._local_arguments(plan.mesh)
         if local_arguments.is_due:
             return None
         _warn_of_clash(plan.mesh)
+        announce_step(StepCall(self._function, arguments, named, prepared, self.lower))
         with jax.set_mesh(plan.mesh):
             returned = dispatch.if_known(*call)
         if returned is None:
@@ -226,8 +227,10 @@ class MeshStep:
     def in_full(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         """Runs any call. It looks at each leaf, and may plan and compile."""
         flat = self.flat(arguments, named)
-        plan, program, targets = self._prepared(flat)
+        prepared = self._prepared(flat)
+        plan, program, targets = prepared
         _warn_of_clash(plan.mesh)
+        announce_step(StepCall(self._function, arguments, named, prepared, self.lower))
         is_in_trace = is_inner(flat.leaves)
         if is_in_trace:
             call = onto_devices(flat.call(), plan.mesh)
@@ -238,7 +241,7 @@ class MeshStep:
         is_slow = self._count(flat.signature)
         # A shortcut counts no slow calls, and forbids a callback in this thread to use `jax.jit`.
         if program.last_dispatch and not (is_in_trace or is_slow or self._calls_python):
-            self._shortcuts.add((arguments, named), call, plan, program.last_dispatch)
+            self._shortcuts.add((arguments, named), call, prepared, program.last_dispatch)
         return restore_static(result) if self._has_static_results else result
 
     @lifting_flags

@@ -13,7 +13,6 @@ from jax.sharding import Mesh, use_abstract_mesh
 from jax.stages import Lowered, Traced
 
 from research.base import Tree
-from research.base.step_calls import announce_step
 from research.errors import UserError, located
 from research.hosts.system.jax_internals import is_tracing, without_devices
 from research.parallel.compiling.checked_programs import Returned, is_traced
@@ -164,15 +163,13 @@ class Jit:
     @lifting_flags
     def _run(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         # The search for modules walks through all arrays. A shortcut refuses any module anyway.
-        is_announced = not self._had_modules
-        if is_announced:
-            announce_step(self._function, arguments, named)
-            if returned := self._by_shortcut(self._functional, arguments, named):
-                return returned.result
+        returned = None
+        if not self._had_modules:
+            returned = self._by_shortcut(self._functional, arguments, named)
+        if returned:
+            return returned.result
         with self._pure_call(arguments, named) as call:
             self._had_modules = call.step is self._in_place
-            if not is_announced:
-                announce_step(self._function, call.arguments, call.named)
             returned = self._by_shortcut(*call) if self._had_modules else None
             result = returned.result if returned else call.step.in_full(call.arguments, call.named)
             if call.step is self._functional:

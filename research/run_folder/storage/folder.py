@@ -21,6 +21,7 @@ releases.json      private runs: the steps that they have released
 checkpoints/       checkpoints in Orbax's format
 evaluation.json    the results of `research evaluate`
 outcome.json       how the run has last ended: its state, its step, and any error
+goodput.json       the time of the kept steps, and that lost to starts, saves and repeated steps
 skipped.jsonl      the batches that were skipped, because their gradient was not finite
 consumed.json      the examples and tokens of each step, and the position in the data
 tasks.json         the results of `research evaluate --tasks`
@@ -39,6 +40,7 @@ import json
 import os
 import secrets
 import shutil
+import time
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -253,6 +255,7 @@ class RunFolder:
         self.tensorboard = path / "tensorboard"
         self.stacks = path / "stacks"
         self.source = path / "source"
+        self.opened_at = time.monotonic()
         self._held: dict[Path, int] = {}  # descriptors of the folder and its lock, while locked
 
     @classmethod

@@ -34,6 +34,7 @@ from research.models.wrapping.sharding_annotations import (
 )
 from research.parallel.spmd.mesh import platform
 from research.run_folder.hooks import (
+    measure_goodput,
     open_logs,
     open_tensorboard,
     open_wandb,
@@ -50,8 +51,8 @@ from research.run_folder.storage.metrics import (
     Record,
     as_result,
 )
+from research.run_folder.timing.pace import NOTABLE
 from research.runs.loop.loop import SKIPPED, Loop, SkippedBatches, log_layers, name_diverged_layer
-from research.runs.loop.pace import NOTABLE
 from research.runs.pages.run_page import RunPage
 from research.runs.planning.inspect import Tracer, log_utilization
 from research.runs.plots.run_pictures import draw_data
@@ -142,6 +143,7 @@ def attach_features(run: ActiveRun) -> None:
     run.on_restore += [_continue_format_1, _begin_private_steps]
     if is_first():
         run.on_start += [
+            measure_goodput,
             open_logs,
             _keep_source,
             _forget_keys,

@@ -34,7 +34,7 @@ from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.metrics import Record, kept, remove_records_after
 from research.run_folder.storage.state_checks import NotFinite
-from research.runs.loop.pace import Pace
+from research.run_folder.timing.pace import Pace
 from research.runs.loop.probe import LayerLog, Probe, Sample
 
 COUNTED = ("replicas_dropped", "clients_dropped", "examples_dropped", "members_frozen")

@@ -41,10 +41,11 @@ from research.models.wrapping.compute import shares_settings
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import HloProgram, parse
 from research.parallel.spmd.compilation import compile_program
+from research.run_folder.hooks import add_metric
 from research.run_folder.recorder import Agenda
 from research.run_folder.storage.disk_errors import files_below, matching
 from research.run_folder.storage.folder import RunFolder, read_json
-from research.run_folder.storage.metrics import Record
+from research.run_folder.timing.utilization import fixed_flops
 from research.runs.loop.loop import Loop
 from research.runs.planning.problem import defaults_of, value_of
 from research.runs.plots.inspection import InspectionView
@@ -294,11 +295,7 @@ def log_utilization(loop: Loop, setup: RunSetup) -> None:
     if peak is None or not (flops := _flops_per_unit(setup)):
         return
     share, speed = flops / (peak * setup.mesh.size), f"{setup.data.unit}_per_second"
-
-    def add(record: Record) -> None:
-        record["mfu"] = share * record[speed]
-
-    loop.on_record.insert(0, add)
+    add_metric(loop, "mfu", lambda record: share * record[speed])
 
 
 def _flops_per_unit(setup: RunSetup) -> float | None:
@@ -311,7 +308,7 @@ def _flops_per_unit(setup: RunSetup) -> float | None:
     program = parse(training.program_text())
     if (local_steps := training.mean_client_steps) is not None:
         flops = matrix_flops(program, local_steps, branches=False)
-    elif (flops := matrix_flops(program)) != matrix_flops(program, trips=2):
+    elif (flops := fixed_flops(program)) is None:
         return None
     return flops * setup.mesh.size / training.units_per_step
 

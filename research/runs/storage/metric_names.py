@@ -47,6 +47,7 @@ METRICS = {
         "tokens_per_second": Metric("tokens/s", "speed since the last logged step, for text"),
         "examples_per_second": Metric("examples/s", "the same for other data"),
         "mfu": Metric("share", "model FLOPs per second, of the devices' peak, if that is known"),
+        "goodput": Metric("share", "of the time so far without starts, saves and repeated steps"),
         "data_wait_seconds": Metric("s", "mean time per step in which the run waited for data"),
     },
     "With --run.log-layers": {

@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 
 from research.hosts.launcher.launch import launch
-from research.runs.loop.pace import StepTimes, slowest_of
+from research.run_folder.timing.pace import StepTimes, slowest_of
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 
 SLOW = """
 import json, pathlib, sys, time
 from research.parallel import processes
-from research.runs.loop.pace import Pace
+from research.run_folder.timing.pace import Pace
 processes.initialize(cpu_devices=1)
-import research.runs.loop.pace as module
+import research.run_folder.timing.pace as module
 module.EVERY_SECONDS = 0.0
 pace = Pace()
 told = []

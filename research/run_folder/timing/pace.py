@@ -3,6 +3,8 @@
 Processes synchronize in every step, so their step times are about equal. But one of them may wait
 longer for its part of the batch, and the others then wait for it. A slow device is not detected,
 because it makes the steps of all processes longer.
+
+A user's own loop does not say when it loads data, so `LoopPace` counts all the work of its host.
 """
 
 import os
@@ -37,6 +39,9 @@ class StepTimes:
 
 class Pace:
     """Measures this process, and collects the latest measurements of the others."""
+
+    cause = "it waits {} ms for data"
+    """The end of the warning."""
 
     def __init__(self) -> None:
         self._waited = 0.0
@@ -94,11 +99,41 @@ class Pace:
         if not again or slowest == self._reported:  # a single slow measurement may be chance
             return None
         self._reported = slowest
+        cause = self.cause.format(round(1000 * times.data_wait_seconds))
         return (
             f"process {slowest} on host {times.host} delays each step by {1000 * cost:.0f} of "
-            f"{1000 * times.step_seconds:.0f} ms: it waits "
-            f"{1000 * times.data_wait_seconds:.0f} ms for data"
+            f"{1000 * times.step_seconds:.0f} ms: {cause}"
         )
+
+
+class LoopPace(Pace):
+    """The pace of a user's own loop. All time in which a host cannot wait for others is its work.
+
+    It can wait for metrics, and between the call of a compiled step and `record`. Any other wait,
+    as for `float(loss)` after a `jax.jit`, makes the times equal, and so hides a slow process.
+    """
+
+    cause = "its Python code takes {} ms, as for loading data"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._step_began = time.perf_counter()
+        self._first_call: float | None = None  # of this step
+        self._waited_for_metrics = 0.0
+
+    def follow_call(self) -> None:
+        """Tells that the loop calls a compiled step."""
+        self._first_call = self._first_call or time.perf_counter()
+
+    def end_step(self, waited_for_metrics: float) -> None:
+        """Counts a step. `waited_for_metrics` are the seconds of all steps so far."""
+        now = time.perf_counter()
+        until_call = (self._first_call or now) - self._step_began
+        self._waited += until_call - (waited_for_metrics - self._waited_for_metrics)
+        self._steps += 1
+        self._step_began = now
+        self._first_call = None
+        self._waited_for_metrics = waited_for_metrics
 
 
 def slowest_of(measured: dict[int, StepTimes]) -> tuple[int, float]:

@@ -1,0 +1,1 @@
+"""Where the time of a run goes: its goodput, its utilization, and the pace of its processes."""
