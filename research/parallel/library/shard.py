@@ -18,7 +18,7 @@ from research.parallel.library.sharded import Sharded
 from research.parallel.library.trees import ARRAYS, shapes_of
 from research.parallel.library.user_loss import KEY_NAMES
 from research.parallel.pipelines.orders import Order
-from research.parallel.spmd.compilation import prepare_process
+from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.layout import Axes
 
 
@@ -142,7 +142,7 @@ def shard(
         sharded._takes_all_devices = options.takes_all_devices
         return sharded
 
-    prepare_process()
+    prepare_own_loop()
     return on_devices(None, batch if timed else None)
 
 

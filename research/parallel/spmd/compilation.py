@@ -45,6 +45,7 @@ import numpy as np
 from jax.experimental.compilation_cache import compilation_cache
 from jax.stages import Compiled, Lowered
 
+from research.base.cache import cache_folder
 from research.base.private_folders import check_parents, make_private
 from research.errors import UserError
 from research.hosts.group.log import warn, warn_once
@@ -63,6 +64,7 @@ from research.hosts.system.accelerators import (
 )
 from research.hosts.system.jax_internals import hash_devices_with
 from research.parallel.spmd import mesh
+from research.parallel.spmd.cache_upkeep import remove_old_programs, report_faults_once
 
 COMPILE_SECONDS = 3600
 """Time that a process waits for the others to compile."""
@@ -94,6 +96,12 @@ WITHOUT_CUDNN = "xla_gpu_experimental_disable_binary_libraries"
 JAX 0.12.1 on, XLA tries to build them for absent GPUs too, and fails. The option also replaces
 cuDNN's convolutions, so only a program that has failed gets it."""
 
+_THRESHOLDS = {
+    "jax_persistent_cache_min_compile_time_secs": (1.0, 0.0),
+    "jax_persistent_cache_min_entry_size_bytes": (0, -1),
+}
+"""The settings that keep small programs out of JAX's cache: JAX's default, and our value."""
+
 _folders: set[str] = set()  # of our caches, as opposed to one that the program has chosen
 _refused: set[Path] = set()
 
@@ -105,20 +113,47 @@ def enable_compilation_cache(folder: Path) -> None:
     Without a folder that only this user can change, prints a warning and caches nothing.
     Several processes with GPUs use only a cache that the user has configured in JAX.
     """
-    if count() > 1 and mesh.platform() == "gpu":
+    is_allowed = jax.config.values["jax_enable_compilation_cache"]
+    if not is_allowed or (count() > 1 and mesh.platform() == "gpu"):
         return
+    is_new = str(folder) not in _folders
     _folders.add(str(folder))
     is_ours = jax.config.values["jax_compilation_cache_dir"] in (None, *_folders)
     if _needs_equal_fingerprints() or (is_ours and not _is_safe(folder)):
         _disable_cache()
         return
     if is_ours:
-        jax.config.update("jax_compilation_cache_dir", str(folder))
-        if "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS" not in os.environ:
-            jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.1)
-        jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
+        _use_folder(folder)
+        if is_new and is_first():
+            remove_old_programs(folder)
     if count() > 1 and jax.default_backend() == "cpu":
         hash_devices_with(_hash_devices)
+
+
+def _use_folder(folder: Path) -> None:
+    if jax.config.values["jax_compilation_cache_dir"] != str(folder):
+        jax.config.update("jax_compilation_cache_dir", str(folder))
+        compilation_cache.reset_cache()
+    # A start compiles hundreds of small programs, such as those of an initialization.
+    for name, (default, ours) in _THRESHOLDS.items():
+        if jax.config.values[name] == default and name.upper() not in os.environ:
+            jax.config.update(name, ours)
+    report_faults_once(folder)
+
+
+def prepare_own_loop() -> None:
+    """Is `prepare_process` for a user's own loop, which also gets the cache of runs.
+
+    Several CPU processes get none. They do not wait for each other's compilation, so the first
+    collective of one that has found its program could time out.
+    """
+    prepare_process()
+    if count() > 1 and mesh.platform() == "cpu":
+        return
+    try:
+        enable_compilation_cache(cache_folder() / "xla")
+    except UserError as error:
+        warn_once(f"compiled programs are not cached, because {error}")
 
 
 def prepare_process() -> None:

@@ -25,7 +25,7 @@ from research.parallel.library.options import Options
 from research.parallel.library.shard import options_of
 from research.parallel.library.trees import EVERYWHERE, hide_static, restore_static
 from research.parallel.library.user_loss import user_constraints
-from research.parallel.spmd.compilation import prepare_process
+from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.mesh import AXES, describe
 from research.parallel.steps.modules import (
     after_update_of,
@@ -229,7 +229,7 @@ class Jit:
         Returns:
             The result of `create()`, with the shardings that the step needs.
         """
-        prepare_process()
+        prepare_own_loop()
         one_device = as_mesh({}, (self._devices or jax.local_devices())[:1])
         creation = _creation_of(with_user_flags(create), one_device)
         state = shapes_on_no_mesh(merge_modules(creation.shapes))
@@ -269,7 +269,7 @@ class Jit:
         """
         if self._planner.last is not None:
             return call
-        prepare_process()
+        prepare_own_loop()
         try:
             planned = self._planned(call)
         except (TypeError, IndexError):
