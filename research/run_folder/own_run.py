@@ -23,13 +23,15 @@ from research.errors import UserError
 from research.hosts.group.consistency import check_same_run
 from research.hosts.group.processes import join_for_run
 from research.parallel.jaxprs.strict_flags import lifting_flags, with_user_flags
-from research.parallel.spmd.compilation import prepare_process
+from research.parallel.library.stored_plans import storing_plans
+from research.parallel.spmd.compilation import prepare_own_loop
 from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_config import hyperparameters
 from research.run_folder.own_epochs import Batch, EpochLoop
 from research.run_folder.own_loop import OwnLoop, running
 from research.run_folder.own_metrics import Metric, flat_metrics
 from research.run_folder.own_objects import OwnObjects
+from research.run_folder.own_plans import keep_plans, read_plans
 from research.run_folder.own_position import OwnPosition, accessors_of, is_library_loader
 from research.run_folder.storage.kept_steps import Criterion
 
@@ -136,7 +138,7 @@ def open_run(
     join_for_run()
     check_same_run(**settings, epochs=epochs)
     with opened_for_loop(settings) as opening, ExitStack() as life:
-        prepare_process()
+        prepare_own_loop()
         opening = opening._replace(
             hyperparameters=values, epochs=epochs, flops_per_step=flops_per_step
         )
@@ -151,6 +153,8 @@ class OwnRun:
         self._position = position
         self._life = life
         self._objects = OwnObjects()
+        self._plans = read_plans(opening.folder)
+        life.enter_context(storing_plans(self._plans))
         self._restored: OwnLoop | None = None
         self.path: Path = opening.folder.path
         """The run folder. For an address, it is this host's copy."""
@@ -183,6 +187,7 @@ class OwnRun:
         create = with_user_flags(create)
         loop = running(self._opening, self._position, self._objects, create, kind, step)
         self._restored = self._life.enter_context(loop)
+        keep_plans(self._opening.folder, self._plans)
         return self._restored.recorded.state
 
     def register(self, **objects: object) -> None:

@@ -1,14 +1,16 @@
 """Shards a loss by the plan that `choice/` finds for some devices, and says which one that is."""
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 
 import jax
 
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.group.log import log, silenced
+from research.hosts.group.log import log, silenced, warn
 from research.parallel.compiling.memory_budget import Limit
 from research.parallel.gradients.planned import ALONE
 from research.parallel.jaxprs.surroundings import Attempt
@@ -26,13 +28,24 @@ from research.parallel.library.choice.timing import (
 )
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.sharded import Sharded
+from research.parallel.library.stored_plans import current_plans, question_of
 from research.parallel.library.trial_step import TrialStep
 
 
 def with_chosen_plan(
     problem: Problem, devices: Sequence[jax.Device], timed_batch: Tree | None = None
 ) -> Sharded:
-    """Returns the loss with the best plan: by the formulas, or by its time on a `timed_batch`."""
+    """Returns the loss with the best plan: by the formulas, or by its time on a `timed_batch`.
+
+    An open run keeps the plan that it has had before.
+    """
+    stored = current_plans()
+    question = question_of(problem, devices, is_timed=timed_batch is not None)
+    if plan := stored.get(question):
+        try:
+            return _with_stored_plan(problem, plan, devices)
+        except UserError as error:
+            warn(f"this run had {plan}, but must choose again, so its rounding changes: {error}")
     arguments = problem.parameters, problem.batch, problem.others
     choice = Choice(problem, Machine.of(devices, arguments))
     devices = devices[: choice.machine.size]
@@ -54,6 +67,26 @@ def with_chosen_plan(
         best = estimate.plan
         reason = choice.reason_for(estimate)
     log(f"{_caller(problem)} chose {best} for {choice.machine}: {reason}")
+    stored.put(question, best)
+    return sharded
+
+
+def _with_stored_plan(problem: Problem, plan: Plan, devices: Sequence[jax.Device]) -> Sharded:
+    """Returns the loss with a `plan`. It searches only if the compiled step needs more memory."""
+    machine = Machine.of(devices, (problem.parameters, problem.batch, problem.others))
+    used = devices[: math.prod(plan.mesh.values())]
+
+    def attempts() -> Iterator[Attempt]:
+        yield Attempt(plan.remat, plan.microbatches)
+        choice = Choice(problem, machine)
+        for estimate in choice.ranking:
+            if estimate.plan == plan and (limit := _limit(problem, choice, estimate)):
+                yield from islice(limit.attempts(), 1, None)
+
+    memory_gb = problem.settings.memory_gb or machine.memory_gb
+    limit = None if memory_gb is None else Limit(memory_gb, attempts, chosen_for=len(used))
+    sharded = with_plan(problem, plan, used, limit)
+    log(f"{_caller(problem)} takes {plan}, as this run did before")
     return sharded
 
 

@@ -8,6 +8,7 @@ uncommitted.patch  the changes of the code in the user's repository since its co
 format.json        the number of the folder's format
 environment.json   each start's versions, devices, git commit, command, `Segment` and `Evaluated`
 kernels.json       on accelerators: the kernels that have failed their trial
+plans.json         an own loop: the plans that Reigen has chosen for its losses
 data.json          name and digest of the data
 schema.json        how raw records become inputs, and what the outputs mean
 tokenizer.json     the tokenizer, if the data are text
