@@ -1,5 +1,7 @@
 """An initialization compiles each kind of weight once, and keeps the numbers of `jax.jit`."""
 
+import re
+import threading
 from collections import Counter
 
 import jax
@@ -10,6 +12,7 @@ import pytest
 from flax import linen, nnx
 
 import research
+from research.parallel.compiling import phases
 from research.parallel.library.meshes import as_mesh, create_on
 
 X = np.ones((8, 16), "f4")
@@ -108,3 +111,32 @@ def test_a_large_array_that_several_weights_share_is_not_replicated(monkeypatch)
     found = on_four_devices(doubled, 8)
     jax.tree.map(np.testing.assert_array_equal, found, jax.jit(lambda: doubled(8))())
     assert calls == []  # it stays one program
+
+
+def test_a_long_start_shows_its_phase_and_then_its_times(monkeypatch, capsys):
+    shown = threading.Event()
+
+    def log(text):
+        print(text)
+        if text.startswith("still planning"):
+            shown.set()
+
+    monkeypatch.setattr(phases, "LONG", 0.05)
+    monkeypatch.setattr(phases, "log", log)
+
+    @research.jit(mesh={"fsdp": 2})
+    def step(weights, x):
+        assert shown.wait(60)  # the first trace lasts until its phase has shown itself
+        return weights - research.grad(lambda w: (x @ w).sum())(weights)
+
+    step(step.init(lambda: jnp.ones((16, 16)), X), X)
+    report = capsys.readouterr().out.splitlines()[-1]
+    assert report.startswith("the first step came after")
+    assert {*re.findall(r"\d+ s (\w+)", report)} == {
+        "initializing",
+        "planning",
+        "tracing",
+        "compiling",
+    }
+    step(np.ones((16, 16), "f4"), X)
+    assert "first step" not in capsys.readouterr().out

@@ -4,6 +4,7 @@ shard.py           the function, which checks its arguments           options.py
 choice/            the plan for a loss without a mesh
 sharded.py         the object that it returns
 mesh_step.py       the `jit` of a whole step, also for `research.jit`  step_shardings.py, objects.py
+creation.py        an initialization, in which each kind of weight compiles once
 shortcuts.py       its known calls, which go straight to JAX
 user_loss.py       the user's function, with its weights in a list    trees.py, explicit_axes.py
 placement.py       the sharding of each weight                        frozen_weights.py

@@ -33,6 +33,7 @@ from research.parallel.compiling.checked_programs import (
 )
 from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
 from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
+from research.parallel.compiling.phases import phase, report_start
 from research.parallel.dimensions.work import work_of
 from research.parallel.gradients.planned import ALONE
 from research.parallel.gradients.step import guards
@@ -181,6 +182,7 @@ class MeshStep:
         self._program_of = cache(self._program)
         self._local_arguments = cache(LocalArguments)
         self._known: dict[Signature, _Prepared] = {}
+        self._started: set[Signature] = set()
         self._shortcuts = Shortcuts[_Prepared](self._hidden)
         self._has_static_results = False
         self._calls_python = False
@@ -227,6 +229,15 @@ class MeshStep:
     def in_full(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         """Runs any call. It looks at each leaf, and may plan and compile."""
         flat = self.flat(arguments, named)
+        if flat.signature in self._started or is_tracing():
+            return self._run(flat, arguments, named)
+        with phase("compiling"):
+            result = self._run(flat, arguments, named)
+        self._started.add(flat.signature)
+        report_start()
+        return result
+
+    def _run(self, flat: Flat, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         prepared = self._prepared(flat)
         plan, program, targets = prepared
         _warn_of_clash(plan.mesh)
@@ -377,7 +388,7 @@ class MeshStep:
             call = arguments, named
             rewrites = guards(may_map=plan.mesh.size > 1, is_finished=OUTERMOST.value.is_guarded)
             causes: list[str] = []
-            with _FINDINGS.changed(slow_batches=causes):
+            with phase("tracing"), _FINDINGS.changed(slow_batches=causes):
                 result = call_rewritten(partial(constrained, call), *rewrites, finish=finished)
             if causes:
                 self._slow_batches[Flat.of(call).signature.forms] = causes[0]

@@ -16,6 +16,7 @@ from research.hosts.group.log import warn_once
 from research.hosts.group.processes import count
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import is_traced
+from research.parallel.compiling.phases import phase
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.creation import created
 from research.parallel.library.explicit_axes import call_with_explicit_axes
@@ -95,7 +96,7 @@ def create_on(
     arguments = hide_static(arguments, EVERYWHERE)  # any number may be a size
     named = with_axes(mesh, annotated_names)
     arguments = moved(arguments, mesh, named)
-    with mesh_context(named):
+    with phase("initializing"), mesh_context(named):
         program, shapes = make_jaxpr(create, return_shape=True)(*arguments)
         specs = [sharding.spec for sharding in jax.tree.leaves(shardings_of(shapes))]
         shardings = [NamedSharding(named, spec) for spec in specs]

@@ -14,6 +14,7 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.hosts.launcher.supervision import is_elastic
 from research.parallel.compiling.memory_budget import LEVELS, Limit
+from research.parallel.compiling.phases import phase
 from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.library.choice.choosing import ADAM_STATE, Optimizer, Problem
@@ -148,7 +149,7 @@ class Options:
     ) -> Sharded:
         """Returns the loss on these `devices` (None: the process's). Given a `timed_batch`, a
         stopwatch chooses its plan."""
-        with spelled_as_arguments(), no_strict_flags():
+        with phase("planning"), spelled_as_arguments(), no_strict_flags():
             if self.mesh is None:
                 devices = jax.devices() if devices is None else devices
                 problem = self.problem(example, devices[0])

@@ -16,6 +16,7 @@ from research.base import Tree
 from research.errors import UserError, located
 from research.hosts.system.jax_internals import is_tracing, without_devices
 from research.parallel.compiling.checked_programs import Returned, is_traced
+from research.parallel.compiling.phases import phase
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.library.comparison import Function
@@ -314,7 +315,7 @@ def _creation_of(create: Callable[[], Tree], mesh: Mesh) -> _Creation:
             shapes = jax.eval_shape(lambda: hide_settings(function()))
         return _Creation(function, restore_static(shapes), names)
 
-    with user_constraints():
+    with phase("initializing"), user_constraints():
         try:
             return with_names(partial(traced, on_our_mesh), names=[])
         except AssertionError:  # Flax's, if an annotation holds the script's own mesh

@@ -22,6 +22,7 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.hosts.system import jax_internals
 from research.parallel.compiling.checked_programs import Compilation, is_traced
+from research.parallel.compiling.phases import phase
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import MATMULS
 from research.parallel.jaxprs.rewriting import equations_of, place_of
@@ -77,7 +78,7 @@ class Planner:
             shared = _shared_mesh(call.leaves)
             planned = self._without_loss.get((call.signature, shared))
             if planned is None:
-                with spelled_as_arguments():
+                with phase("planning"), spelled_as_arguments():
                     planned = self._new(step, call, shared)
                 if planned.main is None:
                     self._without_loss[call.signature, shared] = planned
