@@ -95,7 +95,7 @@ def _key_of(leaves: Sequence[Tree], structure: PyTreeDef) -> Hashable:
 
 def _by_place(call: Call) -> dict[Place, Tree]:
     arguments, named = call
-    return {**dict(enumerate(arguments)), **named}
+    return dict([*enumerate(arguments), *named.items()])
 
 
 def _without(call: Call, places: set[Place]) -> Call:

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 import jax
 
+from research.base import Tree
 from research.base.formats import Json
 from research.parallel.library.choice.choosing import Problem
 from research.parallel.library.choice.plans import Plan
@@ -40,7 +41,7 @@ class StoredPlans:
         self.on_change()
 
 
-def _hashable(value: object) -> object:
+def _hashable(value: Tree) -> Tree:
     return tuple(map(_hashable, value)) if isinstance(value, list) else value
 
 
