@@ -37,12 +37,13 @@ from research.parallel.layer_stacks.rows import LayerOrder
 from research.run_folder.lifecycle import open_checkpoints
 from research.run_folder.recorder import MetricsLogger, first_not_finite
 from research.run_folder.storage.checkpoints import Checkpoints
-from research.run_folder.storage.folder import Outcome, RunFolder
+from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
 from research.run_folder.storage.metrics import JsonLines, Record, read
 from research.run_folder.storage.remote_checkpoints import copied
 from research.run_folder.storage.remote_runs import working_folder
 from research.run_folder.storage.state_checks import StateGuard, Worst, examine
 from research.run_folder.storage.translation import Translation, Weights, by_path
+from research.run_folder.timing.goodput import GOODPUT, Times
 from research.runs.branches import Fork, origin_of_branch, origin_of_weights
 from research.runs.loop.loop import StepFunction, Steps, is_recorded, log_layers
 from research.runs.loop.probe import Arrays, LayerLog, Probe, by_name, norms_in
@@ -556,6 +557,8 @@ class Stepper:
         if self._training.compiling_seconds:
             with errors_as_warnings("step.json was not written"):
                 record_step(folder, self._training, self._setup.mesh, self._origin.fork or 0)
+        times = Times(step=self._step, useful_steps=self._step, useful_seconds=self._seconds)
+        write_atomically(folder.path / GOODPUT, times.to_text())
         state = "finished" if self._step >= steps else "stopped"
         Outcome(state, self._step, steps).write(folder.path)
         RunPage(folder, records, self.experiment, self._training).close()

@@ -66,6 +66,10 @@ class Times:
         lost = self.start_seconds + self.save_seconds + self.repeated_seconds
         return self.useful_seconds / max(self.useful_seconds + lost, 1e-9)
 
+    def to_text(self) -> str:
+        """Returns the content of `goodput.json`."""
+        return json.dumps({"goodput": self.goodput} | asdict(self), indent=2) + "\n"
+
     def go_back_to(self, step: int) -> None:
         """Counts the steps after `step` as lost, each with the mean time of a useful step."""
         steps = min(self.step - step, self.useful_steps)
@@ -127,9 +131,8 @@ class Goodput:
             return
         path = self._folder.path / GOODPUT
         part = path.with_name(f".{GOODPUT}.part")
-        content = {"goodput": self.times.goodput} | asdict(self.times)
         with errors_as_warnings(f"{path} is behind, and the run continues"):
-            part.write_text(json.dumps(content, indent=2) + "\n")
+            part.write_text(self.times.to_text())
             os.replace(part, path)
 
     def _count(self) -> None:
