@@ -12,7 +12,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from functools import cache, partial
@@ -33,6 +33,7 @@ from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
+from research.run_folder.creation.tracing import TracedState, traced_state
 from research.run_folder.hooks import attach_folder_features, log_loop_utilization
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
@@ -43,7 +44,7 @@ from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
 from research.run_folder.recorder import Agenda
 from research.run_folder.storage.checkpoints import BestCheckpoint, NoFiniteCheckpoint, OtherState
-from research.run_folder.storage.folder import Outcome
+from research.run_folder.storage.folder import Outcome, complete_steps
 from research.run_folder.storage.metrics import Record
 from research.run_folder.storage.state_checks import Arrays, NotFinite, Worst, examine
 from research.run_folder.storage.translation import Descriptions
@@ -76,8 +77,10 @@ def running(
     """Yields a restored run, and closes it. It is `run_to_end.running` without an algorithm."""
     folder = opening.folder
     config = RunConfig(**opening.settings)
+    has_checkpoint = not opening.is_new and on_process_0(lambda: complete_steps(folder.checkpoints))
+    traced = traced_state(create) if has_checkpoint else None
     # A second call of `create` would advance the user's random generators.
-    first_state = cache(create)
+    first_state = cache(create if traced is None else traced.take)
     tree = OwnTree(first_state())
     if opening.is_new:
         if position:
@@ -93,6 +96,8 @@ def running(
             # Flax leaves cycles that hold weights.
             loop.on_reading += [first_state.cache_clear, gc.collect]
             loop.first_step = first_step
+            if traced is not None:
+                loop.guard.find_first_values = partial(_first_values, traced, tree)
             loop.restore_tree(tree, position, objects, first_state, restoring=not opening.is_new)
             first_state.cache_clear()
             loop.start_uploads()
@@ -122,6 +127,12 @@ def running(
         if is_interactive():
             raise
         raise _exit_for(stopped, folder.path) from None
+
+
+def _first_values(traced: TracedState, tree: OwnTree, names: Sequence[str]) -> dict[str, Worst]:
+    """Returns the worst value with which these arrays would begin, if they were only traced."""
+    name_at = dict(zip(tree.positions(names), names, strict=True))
+    return {name_at[position]: worst for position, worst in traced.worst_values([*name_at]).items()}
 
 
 def _exit_for(stopped: Preempted, path: Path) -> SystemExit:
@@ -238,8 +249,7 @@ class OwnLoop(OpenRun):
             if not jnp.issubdtype(like.dtype, jnp.inexact):
                 self.guard.allow({name: Worst.INFINITY})
         if restoring:
-            arrays = self._tree.numbers(self._tree.recorded(created, step=0))
-            self.guard.allow(examine(arrays).worst)
+            self.guard.allow(examine(self._tree.first_numbers(created)).worst)
 
     def _newest_checkpoint(self, abstract: Tree, model: Descriptions) -> tuple[int, Tree]:
         """Returns the newest checkpoint that a save would accept, unlike earlier releases."""

@@ -165,9 +165,10 @@ class OwnRun:
     ) -> State:
         """Returns the newest intact state of the run, or else `create()`. Also moves the `data`.
 
-        The state can be any pytree. `create` is always called, because its result has today's
-        shardings. That result is freed before a checkpoint is read. Objects that the loop changes
-        in place, such as NNX's modules, are filled in place, and shared ones stay shared.
+        The state can be any pytree. A resume needs today's shardings, so it traces `create`, as
+        `jax.eval_shape` does. If that does not tell all, it runs `create`, and frees the result
+        before a checkpoint is read. Objects that the loop changes in place, such as NNX's modules,
+        are filled in place, and shared ones stay shared.
 
         If `create` reads a checkpoint of your own, `step` is the number of steps that it has had,
         or a function that finds this number in the state. The run then begins after that step.

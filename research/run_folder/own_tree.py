@@ -121,7 +121,7 @@ class OwnTree:
     """The structure of a state. It holds none of its arrays."""
 
     def __init__(self, state: Tree):
-        """Raises UserError if a checkpoint could not bring `state` back."""
+        """Raises UserError if a checkpoint could not bring `state` back. It may have shapes."""
         self._nodes = OwnNodes(state)
         leaves = _by_name(state)
         self._names = list(leaves)
@@ -169,6 +169,15 @@ class OwnTree:
             casts.append(cast)
         if casts:
             warn(f"{casts[0]}, so it is cast (arrays that are cast: {len(casts)})")
+
+    def positions(self, names: Sequence[str]) -> list[int]:
+        """Returns the numbers of these leaves in the flat state."""
+        return [self._names.index(name) for name in names]
+
+    def first_numbers(self, created: Tree) -> dict[str, Array]:
+        """Returns the stored leaves of the `created` state, except those that are only shapes."""
+        leaves = dict(zip(self._names, jax.tree.leaves(created), strict=True))
+        return {n: _numbers(leaves[n]) for n in self._stored if isinstance(leaves[n], NUMBERS)}
 
     def started(self, state: Tree) -> Tree:
         """Returns the created `state` in the same objects in which a resume would return it."""
@@ -411,7 +420,7 @@ def _outline_of(state: Tree, leaves: Mapping[str, Tree]) -> Outline:
                 constants[name] = leaf
         elif isinstance(leaf, jax.Array) and is_key(leaf):
             key_impls[name] = str(jax.random.key_impl(leaf))
-        elif not isinstance(leaf, Array | np.generic):
+        elif not isinstance(leaf, Array | np.generic | jax.ShapeDtypeStruct):
             python_numbers.append(name)
     return Outline(nesting_of(state, iter(leaves)), constants, python_numbers, key_impls)
 
@@ -519,7 +528,8 @@ def _differing_keys(leaves: Mapping[str, Tree]) -> dict[str, list[np.ndarray]]:
 
 
 def _is_stored(leaf: Tree) -> bool:
-    return isinstance(leaf, NUMBERS) and np.size(leaf) > 0  # Orbax saves no empty array
+    is_numeric = isinstance(leaf, NUMBERS | jax.ShapeDtypeStruct)
+    return is_numeric and np.size(leaf) > 0  # Orbax saves no empty array
 
 
 def _numbers(leaf: Tree) -> Array:
@@ -541,26 +551,41 @@ def _as_stored(leaf: Tree, like: jax.ShapeDtypeStruct | np.ndarray) -> Array:
 
 
 def _described(leaf: Tree) -> _Leaf:
-    array = _numbers(leaf)
-    on_host = np.broadcast_to(np.zeros((), array.dtype), array.shape)  # takes no memory
-    if isinstance(leaf, np.ndarray):
-        return _Leaf(on_host, np.asarray)
+    if isinstance(leaf, jax.ShapeDtypeStruct):
+        return _described_shape(leaf)
     if not isinstance(leaf, jax.Array):
+        on_host = _on_host(np.asarray(leaf))
+        if isinstance(leaf, np.ndarray):
+            return _Leaf(on_host, np.asarray)
         kind = type(leaf)
         is_python = not isinstance(leaf, np.generic)
         return _Leaf(on_host, lambda stored: kind(stored[()]), is_python, is_weak=is_python)
     if is_key(leaf):
-        numbers = _described(array)
+        numbers = _described(_numbers(leaf))
         impl = jax.random.key_impl(leaf)
         return numbers._replace(
             revive=lambda stored: jax.random.wrap_key_data(numbers.revive(stored), impl=impl)
         )
-    if leaf.weak_type and not leaf.shape:  # a strong float32 would widen the bfloat16 it meets
+    is_free = not leaf.committed and len(leaf.devices()) == 1
+    sharding = None if is_free else leaf.sharding
+    return _described_shape(
+        jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding, weak_type=leaf.weak_type)
+    )
+
+
+def _described_shape(array: jax.ShapeDtypeStruct) -> _Leaf:
+    """Describes an array of JAX. One without a sharding is free to join any mesh."""
+    on_host = _on_host(array)
+    is_weak = array.weak_type
+    if is_weak and not array.shape:  # a strong float32 would widen the bfloat16 it meets
         return _Leaf(on_host, lambda stored: jnp.asarray(stored.item()), is_weak=True)
-    is_weak = leaf.weak_type
-    if not leaf.committed and len(leaf.devices()) == 1:
+    if array.sharding is None:
         return _Leaf(on_host, jnp.asarray, is_weak=is_weak)
-    if not _is_global(leaf):
-        return _Leaf(on_host, partial(jax.device_put, device=leaf.sharding), is_weak=is_weak)
-    like = jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=leaf.sharding)
+    if count() > 1 and array.sharding.is_fully_addressable:
+        return _Leaf(on_host, partial(jax.device_put, device=array.sharding), is_weak=is_weak)
+    like = jax.ShapeDtypeStruct(array.shape, array.dtype, sharding=array.sharding)
     return _Leaf(like, lambda stored: stored, is_weak=is_weak)
+
+
+def _on_host(array: np.ndarray | jax.ShapeDtypeStruct) -> np.ndarray:
+    return np.broadcast_to(np.zeros((), array.dtype), array.shape)  # takes no memory

@@ -108,6 +108,8 @@ class StateGuard:
     def __init__(self) -> None:
         self._allowed: dict[str, Worst] = {}
         self._has_warned_of_drift = False
+        self.find_first_values: Callable[[Sequence[str]], Mapping[str, Worst]] = lambda names: {}
+        """Returns the worst values with which arrays began, if that is not known in advance."""
 
     def allow(self, worst: Mapping[str, Worst]) -> None:
         """Allows these values too."""
@@ -149,10 +151,13 @@ class StateGuard:
 
     def first_violation(self, worst: Mapping[str, Worst]) -> NotFinite | None:
         """Returns the first array with a value that is not allowed."""
-        for name, value in worst.items():
-            if value > self._allowed.get(name, Worst.FINITE):
-                return NotFinite(name, value)
-        return None
+        if suspects := self._violations(worst):
+            self.allow(self.find_first_values([flaw.name for flaw in suspects]))
+        return next(iter(self._violations(worst)), None)
+
+    def _violations(self, worst: Mapping[str, Worst]) -> list[NotFinite]:
+        flaws = (NotFinite(name, value) for name, value in worst.items())
+        return [flaw for flaw in flaws if flaw.worst > self._allowed.get(flaw.name, Worst.FINITE)]
 
     def _warn_of_drift(self, findings: Findings, step: int) -> None:
         if findings.difference and not self._has_warned_of_drift:
