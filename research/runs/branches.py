@@ -66,7 +66,7 @@ from research.runs.storage.guarantee import (
     compare_units,
     is_private,
 )
-from research.runs.storage.origin import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Origin
+from research.runs.storage.parent import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Parent
 from research.runs.storage.provenance import identity_of_run
 
 NO_FIXED_ORDER = (
@@ -90,15 +90,15 @@ class Fork(NamedTuple):
         return Fork(chosen_checkpoint(parent, self.step), self.skip_batches, self.step == "best")
 
 
-def origin_of_weights(given: Experiment, run_setup: RunSetup) -> Origin:
+def origin_of_weights(given: Experiment, run_setup: RunSetup) -> Parent:
     """Returns the run or the files from which a new run has its weights. The Hub counts as none."""
     if (place := run_setup.experiment.run.initialize_from) is None:
-        return Origin()
+        return Parent()
     if run_setup.training.account is not None:
         log(f"ε does not cover the data on which {place} was trained")
     kind, path, step = find_start(place)
     if kind == "huggingface" and not path.exists():
-        return Origin()
+        return Parent()
     parent = RunFolder(path.parent if path.is_file() else working_folder(path))
     is_best = find_start(given.run.initialize_from or place).step == "best"
     number = step if isinstance(step, int) else None
@@ -107,19 +107,19 @@ def origin_of_weights(given: Experiment, run_setup: RunSetup) -> Origin:
     is_unknown = kind != "run" and ancestors == (UNKNOWN_ANCESTOR,)
     if is_unknown and given.run.public_weights:
         ancestors = (PUBLIC_ANCESTOR,)
-    origin = Origin(takes="weights", ancestors=ancestors, is_complete=True)
+    origin = Parent(takes="weights", ancestors=ancestors, is_complete=True)
     return origin if is_unknown else replace(origin, run=str(path), step=number)
 
 
-def origin_of_branch(parent: RunFolder, step: int, fork: Fork) -> Origin:
+def origin_of_branch(parent: RunFolder, step: int, fork: Fork) -> Parent:
     """Returns the origin of a run that continues `parent` after `step`."""
-    return Origin(
+    return Parent(
         run=str(parent.path.absolute()),
         step=step,
         takes="state",
         group=identity_of_run(parent.path).group,
         skip_batches=fork.skip_batches,
-        offset=Origin.read(parent.path).offset,
+        offset=Parent.read(parent.path).offset,
         ancestors=tuple(ancestors_of(parent, step, fork.is_best, examine(parent))),
         is_complete=True,
     )
@@ -189,7 +189,7 @@ def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fo
 
 def copy_arrays(parent: RunFolder, mirror: RunFolder) -> None:
     """Gives the mirror of a new branch the arrays of its checkpoint, which its address lacks."""
-    step = str(Origin.read(mirror.path).step)
+    step = str(Parent.read(mirror.path).step)
     source, target = parent.checkpoints / step, mirror.checkpoints / step
     fetch_files(source)
     for name in digests.listed(target):
@@ -255,7 +255,7 @@ def with_privacy_of_branch(
     would not hold with that.
     """
     account, distillation = run_setup.training.account, run_setup.experiment.distillation
-    parent = Origin.read(folder.path)
+    parent = Parent.read(folder.path)
     has_noisy_labels = distillation and distillation.uses_secret
     if has_noisy_labels or (account is not None and account.event.groups):
         reason = "its labels are noisy" if has_noisy_labels else "its steps depend on each other"
@@ -291,7 +291,7 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     """Fits the copy in a branch's folder to its data and its algorithm, and returns the experiment
     that its checkpoint then has. Raises UserError if the weights do not fit its model."""
     experiment, training = run_setup.experiment, run_setup.training
-    parent = Origin.read(folder.path)
+    parent = Parent.read(folder.path)
     step, data = parent.step or 0, run_setup.data
     print_summary(branch=f"of {shown_path(str(parent.run))} at step {step}")
     known = (data.loaded_digest, data.digest, data.earlier_digest)
@@ -376,7 +376,7 @@ def _has_other_state(run_setup: RunSetup, folder: RunFolder, saved: Experiment, 
     if (saved.adapter is None) != (experiment.adapter is None):
         raise UserError(
             "a branch cannot add or remove an --adapter: start a new run with "
-            f"--run.initialize-from {Origin.read(folder.path).run}@{step}"
+            f"--run.initialize-from {Parent.read(folder.path).run}@{step}"
         )
     parts = ("algorithm", "optimizer", "model", "objective", "adapter", "data")
     if all(getattr(saved, name) == getattr(experiment, name) for name in parts):

@@ -109,7 +109,7 @@ from research.runs.preparation.saved_experiment import (
 )
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.results.load import Run, forget
-from research.runs.storage.origin import Origin
+from research.runs.storage.parent import Parent
 from research.runs.storage.tokenizer_origin import tokenizer_origin
 
 
@@ -169,7 +169,7 @@ class Opening:
         setup = new_setup(self.given, prepare)
         if self.config is not None and self.config.name == "config.json":
             _check_repeated_data(setup, RunFolder(self.config.parent))
-        self.record_new(setup, origin_of_weights(self.given, setup) if is_first() else Origin())
+        self.record_new(setup, origin_of_weights(self.given, setup) if is_first() else Parent())
         if self.config is not None and jax.process_count() == 1 and not self.launch:
             again = f"`research resume {shlex.quote(str(self.given.run.directory))}`"
             print_summary(to_stop=f"Ctrl-C or `kill -9 {os.getpid()}`, and continue with {again}")
@@ -209,7 +209,7 @@ class Opening:
             self.saved = adopt(setup, folder, saved)
             # A branch that is killed from now on must not resume with the settings of its parent.
             if is_first() and not formats.needs_number(folder.format):
-                self._record_changes(experiment, Origin.read(folder.path).step or 0)
+                self._record_changes(experiment, Parent.read(folder.path).step or 0)
             barrier("run folder")
         return setup
 
@@ -229,7 +229,7 @@ class Opening:
         (consumed := stored.continued(setup, saved, step)).move_data(setup, step)
         return consumed
 
-    def record_new(self, setup: RunSetup, origin: Origin, consumed: Consumed | None = None) -> None:
+    def record_new(self, setup: RunSetup, origin: Parent, consumed: Consumed | None = None) -> None:
         """Makes the folder a run. All processes call it."""
         check_storable(setup.experiment.to_json(), "experiment")
         folder, place = self.folder, str(self.given.run.directory)

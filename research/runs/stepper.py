@@ -70,7 +70,7 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import Run, chosen_step, run_at
 from research.runs.results.trained_model import TrainedModel
-from research.runs.storage.origin import UNKNOWN_ANCESTOR, Origin
+from research.runs.storage.parent import UNKNOWN_ANCESTOR, Parent
 
 if TYPE_CHECKING:
     import pandas
@@ -164,7 +164,7 @@ class Stepper:
         stop_saved_script()
         join(uses_preemption_service=False)
         self._records: list[Record] = []
-        self._origin = Origin()  # only process 0 needs it
+        self._origin = Parent()  # only process 0 needs it
         self._parent: RunFolder | None = None
         self._consumed: Consumed | None = None
         self._has_lost_epsilon = False
@@ -392,7 +392,7 @@ class Stepper:
                 "the steps still clip and add noise, but have no ε and no budget, since Reigen has "
                 "not drawn all their batches: for an ε, call only `step()`, without a batch"
             )
-        origin = self._origin or Origin(takes="weights", is_complete=True)
+        origin = self._origin or Parent(takes="weights", is_complete=True)
         if UNKNOWN_ANCESTOR not in origin.ancestors:
             self._origin = replace(origin, ancestors=(*origin.ancestors, UNKNOWN_ANCESTOR))
 

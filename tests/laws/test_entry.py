@@ -15,7 +15,7 @@ from research.errors import Preempted, RunError, UserError
 from research.run_folder.storage.folder import RunFolder
 from research.runs.branches import Fork
 from research.runs.loop import run_to_end
-from research.runs.storage.origin import Origin
+from research.runs.storage.parent import Parent
 from tests.laws.entries import EXPERIMENT, X, Y, by_hand, check_sequence, with_ray
 from tests.laws.run_folders import complete
 
@@ -109,7 +109,7 @@ def test_later_generations_resume_a_branch():
 def test_an_elastic_launch_begins_a_branch(parent, research, tmp_path):
     words = "branch", parent, "--step", 2, "--run.steps", 4, "--run.directory", tmp_path / "new"
     research("launch", "--processes", 1, "--elastic", "1:1", "--", *words, "--cpu-devices", 1)
-    assert Origin.read(tmp_path / "new").fork == 2 and complete(tmp_path / "new")[-1] == 4
+    assert Parent.read(tmp_path / "new").fork == 2 and complete(tmp_path / "new")[-1] == 4
 
 
 @pytest.mark.exhaustive

@@ -34,7 +34,7 @@ from research.runs.storage.guarantee import (
     judge,
     violations_of_ancestors,
 )
-from research.runs.storage.origin import Origin
+from research.runs.storage.parent import Parent
 from tests.laws import test_sensitivity_from_files as files
 
 X = np.random.default_rng(0).normal(size=(200, 2)).astype(np.float32)
@@ -204,7 +204,7 @@ def test_a_copy_with_other_settings_is_the_same_data(write, change, tmp_path):
         folder.write("environment", {})
         return folder
 
-    origin = Origin(ancestors=ancestors_of(recorded("parent", range(60))), is_complete=True)
+    origin = Parent(ancestors=ancestors_of(recorded("parent", range(60))), is_complete=True)
     for name, units, expected in (
         ("copy", range(60), [SEEN_BY_PARENT]),
         ("new", range(60, 120), []),
@@ -223,7 +223,7 @@ def described(path, data, **changes):
 
 
 def has_seen(parent, child):
-    Origin(ancestors=ancestors_of(parent), is_complete=True).write(child.path)
+    Parent(ancestors=ancestors_of(parent), is_complete=True).write(child.path)
     found = violations_of_ancestors(child)
     (child.path / "parent.json").unlink()  # it may be the next parent
     return found == [SEEN_BY_PARENT]

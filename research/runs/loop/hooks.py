@@ -64,7 +64,7 @@ from research.runs.preparation.saved_experiment import complete_source, resume_c
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import Run, run_at
 from research.runs.results.sample import texts_of
-from research.runs.storage.origin import Origin
+from research.runs.storage.parent import Parent
 from research.runs.storage.table import BYTES, StoredRun
 
 
@@ -227,7 +227,7 @@ def _keep_source(run: ActiveRun) -> None:
 
 def _bytes_at_last_change(run: ActiveRun) -> tuple[int, float] | None:
     """Returns the last logged step of an earlier algorithm and its bytes, if there is one."""
-    earlier, fork = run.folder.earlier_configs(), Origin.read(run.folder.path).fork
+    earlier, fork = run.folder.earlier_configs(), Parent.read(run.folder.path).fork
     later = [*(entry["config"] for entry in earlier), run.setup.experiment.to_json()][1:]
     changes = [] if fork is None else [fork]  # a branch has no earlier configs
     for old, new in zip(earlier, later, strict=True):

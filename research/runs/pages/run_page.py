@@ -45,7 +45,7 @@ from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clie
 from research.runs.plots.placement import model_placement
 from research.runs.plots.timeline import timeline
 from research.runs.storage.guarantee import privacy_warning, spent_on_votes
-from research.runs.storage.origin import Origin
+from research.runs.storage.parent import Parent
 from research.runs.storage.table import total_parts, with_totals
 
 LEFT_OUT = ("--run.directory", "--data.schema-text")
@@ -118,7 +118,7 @@ def page_content(folder: RunFolder, curves: Curves, state: str = "") -> Json:
     columns = with_totals(curves.arrays(), total_parts(folder, step_content))
     votes = spent_on_votes(folder)
     columns |= {name: np.full(len(columns["step"]), votes[name]) for name in votes}
-    origin = Origin.read(path)
+    origin = Parent.read(path)
     has_page = origin.run and os.path.isfile(f"{origin.run}/index.html")
     link = has_page and os.path.relpath(f"{origin.run}/index.html", path)
     return folder_content(folder, columns, curves.last, state) | {

@@ -15,7 +15,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import warn_once
 from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.origin import Origin
+from research.runs.storage.parent import Parent
 from research.runs.storage.table import total_parts
 
 FIRST_FORMAT = 8
@@ -74,7 +74,7 @@ class Consumed(NamedTuple):
         of_texts = [(step, count // (context or 1)) for step, count in units.get("tokens", ())]
         examples = units.get("examples") or (context and of_texts) or found.examples
         tokens = [(step, count * context) for step, count in examples]
-        return cls(sizes, examples, tokens, Origin.read(folder.path).offset, [], [], {})
+        return cls(sizes, examples, tokens, Parent.read(folder.path).offset, [], [], {})
 
     def write(self, folder: RunFolder) -> None:
         folder.write("consumed", self._asdict())

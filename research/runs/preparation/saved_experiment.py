@@ -69,7 +69,7 @@ from research.run_folder.storage.folder import (
 from research.run_folder.storage.metrics import keep_name_as_id
 from research.run_folder.storage.remote_runs import is_fetched, working_folder
 from research.runs.preparation.private_schema import without_private_preparation
-from research.runs.storage.origin import Origin
+from research.runs.storage.parent import Parent
 from research.runs.storage.provenance import Identity, record_identity
 from research.runs.storage.setting_changes import with_past_settings
 
@@ -120,7 +120,7 @@ def experiment_in(config: Path) -> Iterator[Experiment]:
         yield Experiment.load(config)
         return
     folder = RunFolder.existing(config.parent)
-    if folder.earlier_configs() or Origin.read(folder.path).takes == "state":
+    if folder.earlier_configs() or Parent.read(folder.path).takes == "state":
         warn(
             f"{folder.path} is a branch, or a resume has changed its settings: this run has its "
             "last settings from step 0, so it has other losses"

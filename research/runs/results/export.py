@@ -67,7 +67,7 @@ from research.runs.results.load import ChosenMesh, chosen_step, on_mesh
 from research.runs.results.sample import has_tokenizer, read_tokenizer
 from research.runs.results.trained_model import TrainedModel
 from research.runs.storage.guarantee import GUARANTEE, published_ancestors
-from research.runs.storage.origin import Origin
+from research.runs.storage.parent import Parent
 from research.runs.storage.tokenizer_origin import tokenizer_origin
 
 Format = Literal["auto", "huggingface", "jax"]
@@ -152,7 +152,7 @@ def export(
     on_process_0(lambda: _write_guarantee(guarantee, destination))
     if not is_run(destination):  # so that a private run from these weights can be judged
         ancestors = tuple(published_ancestors(folder, loaded.step, step == "best", brings_weights))
-        on_process_0(lambda: Origin(takes="weights", ancestors=ancestors).write(destination))
+        on_process_0(lambda: Parent(takes="weights", ancestors=ancestors).write(destination))
         on_process_0(lambda: _write_tokenizer_origin(folder, guarantee is not None, destination))
     log(f"exported step {loaded.step} of {folder.path} to {destination}")
     print_guarantee(guarantee)
@@ -231,7 +231,7 @@ def export_site_model(
             write_tokenizer(tokenizer, destination)
     _write_guarantee(guarantee, destination)
     if not is_run(destination):  # the origin of an earlier export
-        Origin.remove(destination)
+        Parent.remove(destination)
     log(f"exported the site's model of step {model.step} to {destination}")
     print_guarantee(guarantee)
     _report(problem, is_named)

@@ -65,7 +65,7 @@ from research.runs.storage.data_names import (
     names_of_data,
     places_of_data,
 )
-from research.runs.storage.origin import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Origin, is_of_run
+from research.runs.storage.parent import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Parent, is_of_run
 from research.runs.storage.tokenizer_origin import learns_tokenizer, tokenizer_origin
 
 GUARANTEE = "guarantee"
@@ -246,7 +246,7 @@ def undeclared_parent(folder: RunFolder) -> RunFolder | None:
     """Returns the run from which a run has its first weights. Returns None if there is none, if its
     folder is gone, or if it declares its own first weights public."""
     start = folder.read("config").get("run", {}).get("initialize_from")
-    parent = RunFolder(Path(Origin.read(folder.path).run or start or ""))
+    parent = RunFolder(Path(Parent.read(folder.path).run or start or ""))
     with contextlib.suppress(UserError, OSError):  # a parent that cannot be read proves nothing
         if parent.path.is_absolute() and is_of_run(parent):
             return None if _declares_public(parent) else parent
@@ -257,7 +257,7 @@ def _earlier_runs(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Any
     """Returns the ancestors of a run or an export without itself. Some may occur twice."""
     if _is_of_server(folder) and (folder.path.resolve().parent / START).exists():
         return [UNKNOWN_ANCESTOR]
-    record = Origin.read(folder.path)
+    record = Parent.read(folder.path)
     stored = list(record.ancestors)
     run = read_json(folder.path / "config.json").get("run")
     start = run.get("initialize_from") if isinstance(run, dict) else None
@@ -473,7 +473,7 @@ def privacy_warning(path: Path) -> str:
     """Returns the warning for the newest model of a private run, or an empty text if ε holds."""
     folder = RunFolder(path)
     try:
-        if Origin.read(path).fork is not None and not is_private(path):
+        if Parent.read(path).fork is not None and not is_private(path):
             return does_not_hold(["this branch of a private run has continued without noise"])
         step = max(complete_steps(folder.checkpoints), default=None)
         return warning_for(judge(folder, step, found=_student(folder).get("violations")))

@@ -22,7 +22,7 @@ from research.base import formats
 from research.base.configuration import IMPORT
 from research.base.user_code.source import DIGESTS, digest_of_source, read_source
 from research.run_folder.storage.folder import RunFolder, read_json
-from research.runs.storage.origin import Origin
+from research.runs.storage.parent import Parent
 from research.runs.storage.setting_changes import learning_settings, meaning_of
 
 SEED = "run.seed"
@@ -110,7 +110,7 @@ def identity_of_run(path: Path | str, as_given: bool = False) -> Identity:
 
 def _history(folder: RunFolder, config: dict[str, Any]) -> str:
     """Returns how a run differs from one that had its `config` from step 0."""
-    parent, phrases = Origin.read(folder.path), []
+    parent, phrases = Parent.read(folder.path), []
     periods = [(entry["before"] - 1, entry["config"]) for entry in folder.earlier_configs()]
     if (fork := parent.fork) is not None:
         phrases.append(f"branch of {parent.group[:8] or parent.run} at step {fork}")

@@ -28,7 +28,7 @@ from research.run_folder.storage.folder import (
 from research.run_folder.storage.logged_run import LoggedRun, is_run, run_folders
 from research.run_folder.storage.metrics import read_columns
 from research.run_folder.storage.seeds import groups_of
-from research.runs.storage.origin import Origin
+from research.runs.storage.parent import Parent
 from research.runs.storage.provenance import SEED, Identity, identity_of_run
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ class StoredRun(LoggedRun):
             config = formats.RUN.read(dict(outcome["config"]), folder.path / OUTCOME)
         super().__init__(folder, config, name)
         self.label = label
-        self.origin = Origin.read(self.path)
+        self.origin = Parent.read(self.path)
         self._step_content = read_json(self.path / "step.json")
         with self._checking_types():
             self.settings = settings_of(config)
@@ -285,7 +285,7 @@ def _distinct_names(paths: list[str], names: list[str]) -> list[str]:
 # Settings -----------------------------------------------------------------------------------------
 
 
-def _with_name_of_parent(history: str, origin: Origin) -> str:
+def _with_name_of_parent(history: str, origin: Parent) -> str:
     """Returns a history for readers. The digest stays, because two parents can have one name."""
     digest, name = origin.group[:8], Path(origin.run or "").name
     return history.replace(digest, f"{name} ({digest})", 1) if digest else history

@@ -34,7 +34,7 @@ from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import is_first
 from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
 from research.runs.storage.data_names import data_as_ancestor, data_settings
-from research.runs.storage.origin import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Origin, is_of_run
+from research.runs.storage.parent import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Parent, is_of_run
 
 RECORD = "tokenizer_origin"
 
@@ -46,7 +46,7 @@ class TokenizerOrigin:
     vocabulary: str = ""
     """Digest of the tokens. The record says nothing about a tokenizer that was edited since."""
     source: Json | None = None
-    """The training that made the tokenizer, as an entry of `Origin.ancestors` (None: unknown)."""
+    """The training that made the tokenizer, as an entry of `Parent.ancestors` (None: unknown)."""
     is_declared: bool = False
     """Whether a run has declared it public, with `--run.public-tokenizer`."""
 
@@ -123,7 +123,7 @@ def _from_settings(
     folder: RunFolder, config: Json, vocabulary: str, visited: tuple[Path, ...]
 ) -> TokenizerOrigin:
     data = data_settings(config)
-    parent = Origin.read(folder.path)
+    parent = Parent.read(folder.path)
     setting = data.get("tokenizer")
     start = config.get("run", {}).get("initialize_from")
     if setting in LEARNED:
@@ -156,7 +156,7 @@ def _origin_in(place: Path, vocabulary: str, visited: tuple[Path, ...]) -> Token
         folder = RunFolder(_folder_of(place))
         if not is_of_run(folder):
             origin = TokenizerOrigin.read(folder.path)
-            is_public = Origin.read(folder.path).ancestors == (PUBLIC_ANCESTOR,)
+            is_public = Parent.read(folder.path).ancestors == (PUBLIC_ANCESTOR,)
             if is_public and _has(place, vocabulary):
                 origin = TokenizerOrigin(vocabulary, PUBLIC_ANCESTOR)
         elif folder.path in visited:  # a branch names its own folder

@@ -19,8 +19,8 @@ def is_of_run(folder: RunFolder) -> bool:
 
 
 @dataclass(frozen=True)
-class Origin:
-    """The parent of a run or an export. `Origin()` stands for none, and is false."""
+class Parent:
+    """The parent of a run or an export. `Parent()` stands for none, and is false."""
 
     run: str | None = None
     """Folder of the parent, if it is known."""
@@ -38,7 +38,7 @@ class Origin:
     """Whether `ancestors` lacks nothing (see `research.runs.storage.guarantee`)."""
 
     def __bool__(self) -> bool:
-        return self != Origin()
+        return self != Parent()
 
     @property
     def fork(self) -> int | None:
@@ -46,8 +46,8 @@ class Origin:
         return self.step if self.takes == "state" else None
 
     @classmethod
-    def read(cls, folder: Path) -> "Origin":
-        """Returns the origin of a run or an export. Raises UserError if its file is damaged."""
+    def read(cls, folder: Path) -> "Parent":
+        """Returns the parent of a run or an export. Raises UserError if its file is damaged."""
         stored = read_json(path := folder / "parent.json")
         known = {f.name: stored[f.name] for f in fields(cls) if stored.get(f.name) is not None}
         kinds = {"run": str, "group": str, "step": int, "offset": int, "ancestors": list}
@@ -60,11 +60,11 @@ class Origin:
         return cls(**known)
 
     def write(self, folder: Path) -> None:
-        """Stores the origin, if there is one."""
+        """Stores the parent, if there is one."""
         if self:
             RunFolder(folder).write("parent", asdict(self))
 
     @staticmethod
     def remove(folder: Path) -> None:
-        """Deletes any stored origin, so that the weights in `folder` count as unknown."""
+        """Deletes any stored parent, so that the weights in `folder` count as unknown."""
         (folder / "parent.json").unlink(missing_ok=True)
