@@ -2,7 +2,8 @@
 
     research train configs/private_fine_tuning.py --data.public True --data.batch 30 \\
         --algorithm synchronous --run.directory runs/public
-    research train configs/private_fine_tuning.py --run.initialize-from runs/public
+    research train configs/private_fine_tuning.py --run.initialize-from runs/public \\
+        --run.public-weights True
 
 Each command takes some seconds. In one run each, the validation accuracy was 81 % after the
 pretraining, and 92 % after fine-tuning with ε = 1 at δ = 1e-4. Without the pretraining, it was

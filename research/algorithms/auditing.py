@@ -18,7 +18,7 @@ from research.errors import UserError
 from research.optimizers import Optimizer
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Audit, audit
-from research.privacy.accounting import NOT_OF_DATA
+from research.privacy.accounting import is_of_data
 
 DELTA = 1e-5
 """δ of the lower bound on ε, for runs without a privacy budget."""
@@ -74,7 +74,7 @@ class AuditableTraining(Training):
         if result is None:
             return {}, []
         line = result.summary(metrics.get("epsilon"))
-        if self.account is not None and {*self.account.violations} - {*NOT_OF_DATA}:
+        if self.account is not None and any(map(is_of_data, self.account.violations)):
             line += "; the ledger's ε does not hold, and canaries do not test preprocessing"
         return {"epsilon_at_least": result.epsilon}, [line]
 

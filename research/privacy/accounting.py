@@ -487,23 +487,8 @@ SEEN_BY_PARENT = "the initial weights were trained on the same data without nois
 OTHER_UNIT = "the steps of an earlier run protected another unit of privacy"
 UNKNOWN_UNIT = "nothing shows that the steps of an earlier run protected the same unit of privacy"
 UNKNOWN_WEIGHTS = "nothing shows that the initial weights were trained without the private data"
-BROUGHT_WEIGHTS = (
-    "nothing shows that the arrays which you gave to `from_loss`, or which your code brings along, "
-    "were made without the private data"
-)
-UNEXAMINED_CODE = (
-    "an earlier version did not record whether your code brings weights along (`research evaluate` "
-    "checks that)"
-)
-SEEN_BY_TOKENIZER = "the tokenizer was learned from the same data without noise"
-UNKNOWN_TOKENIZER = (
-    "nothing shows that the tokenizer was made without the private data (if it was, declare that "
-    "with --run.public-tokenizer True)"
-)
-COORDINATORS_TOKENIZER = (
-    "nothing shows that the coordinator's tokenizer was made without the private data (a site "
-    "counts only one from the Hub as public)"
-)
+SEEN_BY_TEACHER = "the teacher was trained on the same data without noise"
+PRIVATE_TEACHER = "the teacher comes from a private run, whose ε is not included"
 UNKNOWN_TEACHER = "nothing shows how the teacher was trained"
 ONLY_SITES_KNOW = "each site keeps its own ledger: export the model in the folder of a site"
 TRUE_LABELS = "some steps of the student have trained on the private examples"
@@ -519,20 +504,34 @@ UNBOUNDED_INFLUENCE = "the model mixes examples, so that clipping does not bound
 
 OF_STEPS = (BEST_STEP, STOPPED_EARLY, MAYBE_STOPPED_EARLY)
 """Reasons that concern one checkpoint of a run, and not the others."""
-OF_OWN_CODE = (BROUGHT_WEIGHTS, UNEXAMINED_CODE)
-"""Reasons that end when the user declares the weights public."""
-UNKNOWN_ORIGINS = (UNKNOWN_UNIT, UNKNOWN_WEIGHTS, *OF_OWN_CODE, UNKNOWN_TEACHER, ONLY_SITES_KNOW)
-UNPROVEN = (*UNKNOWN_ORIGINS, UNKNOWN_TOKENIZER, COORDINATORS_TOKENIZER, UNPROVEN_GHOST)
-"""Reasons that are a missing proof, and no known fault."""
-OF_ANCESTORS = (PRIVATE_PARENT, SEEN_BY_PARENT, CHOSEN_PARENT, OTHER_UNIT, *UNKNOWN_ORIGINS)
-OF_MODEL = (CROSSED_DEVICES, UNPROVEN_GHOST, UNBOUNDED_INFLUENCE)
-OF_TOKENIZER = (SEEN_BY_TOKENIZER, UNKNOWN_TOKENIZER, COORDINATORS_TOKENIZER)
-NOT_OF_DATA = (PUBLIC_SEED, CANARIES, *OF_ANCESTORS, *OF_TOKENIZER, *OF_MODEL, *OF_STEPS)
+OF_OWN_CODE = (
+    "nothing shows that the arrays which you gave to `from_loss`, or which your code brings along, "
+    "were made without the private data",
+    "an earlier version did not record whether your code brings weights along (`research evaluate` "
+    "checks that)",
+)
+"""Reasons in the records of version 0.11, which end when the user declares the weights public."""
+NO_PROOF = "nothing shows"
+"""The first words of each reason about a thing of unknown origin."""
+OF_ANCESTORS = (PRIVATE_PARENT, SEEN_BY_PARENT, CHOSEN_PARENT, OTHER_UNIT)
+OF_TEACHER = (SEEN_BY_TEACHER, PRIVATE_TEACHER)
+OF_MODEL = (CROSSED_DEVICES, UNBOUNDED_INFLUENCE)
+
+
+def is_unproven(reason: str) -> bool:
+    """Returns whether a reason is a missing proof, and no known fault."""
+    return reason.startswith(NO_PROOF) or reason in (ONLY_SITES_KNOW, UNPROVEN_GHOST, *OF_OWN_CODE)
+
+
+def is_of_data(reason: str) -> bool:
+    """Returns whether a reason is about the preprocessing of a run's data."""
+    others = (PUBLIC_SEED, CANARIES, *OF_ANCESTORS, *OF_TEACHER, *OF_MODEL, *OF_STEPS)
+    return reason not in others and not is_unproven(reason)
 
 
 def does_not_hold(violations: Sequence[str]) -> str:
     """Returns the warning for an ε with these `violations`."""
-    verb = "may" if {*violations} <= {*UNPROVEN} else "does"
+    verb = "may" if all(map(is_unproven, violations)) else "does"
     return f"ε {verb} not hold, because {'; '.join(violations)}"
 
 

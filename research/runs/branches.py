@@ -26,18 +26,19 @@ from research.base.paths import shown_path
 from research.data import Dataset, load_data
 from research.errors import Diverged, UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, print_summary, warn
+from research.hosts.group.log import print_summary, warn
 from research.hosts.group.processes import barrier, on_process_0
 from research.learner.state import as_weights
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.spmd.compilation import compile_on_all_processes
+from research.privacy.origins import without_ledger
 from research.run_folder.storage import digests
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import OUTCOME, RunFolder, complete_steps, write_atomically
 from research.run_folder.storage.kept_steps import Step
 from research.run_folder.storage.metrics import read, remove_records_after
 from research.run_folder.storage.remote_checkpoints import gather_checkpoints
-from research.run_folder.storage.remote_runs import fetch_files, working_folder
+from research.run_folder.storage.remote_runs import fetch_files
 from research.run_folder.storage.state_checks import StateGuard
 from research.run_folder.storage.translation import (
     Translation,
@@ -47,7 +48,8 @@ from research.run_folder.storage.translation import (
     shapes_of,
 )
 from research.run_folder.timing.goodput import GOODPUT
-from research.runs.preparation.brought_weights import examine
+from research.runs.origins.gathering import origins_of_branch
+from research.runs.origins.inheritance import has_records, origins_of_unit
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_weights import misfit_shapes
 from research.runs.preparation.pretrained import chosen_checkpoint, find_start, orbax_weights
@@ -62,11 +64,11 @@ from research.runs.preparation.restore import LoadedRun, loaded_beside, stored_m
 from research.runs.preparation.saved_experiment import CONFIG_FILE, save_experiment, take_over
 from research.runs.preparation.setup import RunSetup, check_trainable
 from research.runs.storage.guarantee import (
-    ancestors_of,
     compare_units,
     is_private,
 )
-from research.runs.storage.parent import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Parent
+from research.runs.storage.origin_list import ORIGINS, origins_of, write_origins
+from research.runs.storage.parent import Parent
 from research.runs.storage.provenance import identity_of_run
 
 NO_FIXED_ORDER = (
@@ -90,29 +92,20 @@ class Fork(NamedTuple):
         return Fork(chosen_checkpoint(parent, self.step), self.skip_batches, self.step == "best")
 
 
-def origin_of_weights(given: Experiment, run_setup: RunSetup) -> Parent:
+def parent_of_weights(run_setup: RunSetup) -> Parent:
     """Returns the run or the files from which a new run has its weights. The Hub counts as none."""
     if (place := run_setup.experiment.run.initialize_from) is None:
         return Parent()
-    if run_setup.training.account is not None:
-        log(f"ε does not cover the data on which {place} was trained")
     kind, path, step = find_start(place)
     if kind == "huggingface" and not path.exists():
         return Parent()
-    parent = RunFolder(path.parent if path.is_file() else working_folder(path))
-    is_best = find_start(given.run.initialize_from or place).step == "best"
-    number = step if isinstance(step, int) else None
-    brings_weights = examine(parent) if kind == "run" else None
-    ancestors = tuple(ancestors_of(parent, number, is_best, brings_weights))
-    is_unknown = kind != "run" and ancestors == (UNKNOWN_ANCESTOR,)
-    if is_unknown and given.run.public_weights:
-        ancestors = (PUBLIC_ANCESTOR,)
-    origin = Parent(takes="weights", ancestors=ancestors, is_complete=True)
-    return origin if is_unknown else replace(origin, run=str(path), step=number)
+    if kind != "run" and not has_records(RunFolder(path.parent if path.is_file() else path)):
+        return Parent(takes="weights")
+    return Parent(str(path), step if isinstance(step, int) else None, takes="weights")
 
 
-def origin_of_branch(parent: RunFolder, step: int, fork: Fork) -> Parent:
-    """Returns the origin of a run that continues `parent` after `step`."""
+def parent_of_branch(parent: RunFolder, step: int, fork: Fork) -> Parent:
+    """Returns the record of a run that continues `parent` after `step`."""
     return Parent(
         run=str(parent.path.absolute()),
         step=step,
@@ -120,8 +113,6 @@ def origin_of_branch(parent: RunFolder, step: int, fork: Fork) -> Parent:
         group=identity_of_run(parent.path).group,
         skip_batches=fork.skip_batches,
         offset=Parent.read(parent.path).offset,
-        ancestors=tuple(ancestors_of(parent, step, fork.is_best, examine(parent))),
-        is_complete=True,
     )
 
 
@@ -130,6 +121,7 @@ def origin_of_branch(parent: RunFolder, step: int, fork: Fork) -> Parent:
 NOT_INHERITED = (
     *(".*", "*.part", "privacy.key", "wandb*", "stacks", "index.html", "*.svg", "sample.txt"),
     *("evaluation*.json", "tasks.json", "result.json", "not_finite.json", "parent.json"),
+    f"{ORIGINS}.json",
     OUTCOME,
     GOODPUT,
 )
@@ -163,7 +155,8 @@ def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fo
     names = {name for name in names if not any(fnmatch(name, each) for each in NOT_INHERITED)}
     for name in sorted({*names, "privacy.key"} & {path.name for path in branch.path.iterdir()}):
         raise UserError(f"{branch.path} already has {name}: choose another --run.directory")
-    origin = origin_of_branch(parent, first, fork)
+    record = parent_of_branch(parent, first, fork)
+    origins = origins_of_branch(parent, first, fork.is_best)
     try:
         identity = branch.identity()
         # The checkpoints come first, because a running parent deletes them.
@@ -175,7 +168,8 @@ def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fo
         for checkpoint in branch.checkpoints.iterdir():
             digests.change_run(checkpoint, identity)
         branch.record_first_checkpoint(first)
-        origin.write(branch.path)
+        record.write(branch.path)
+        write_origins(branch.path, origins)
         copy_synced(parent.path / "config.json", branch.path / "config.json")  # makes it a run
         if fork.step is not None:
             remove_records_after(branch.metrics, first)
@@ -266,11 +260,14 @@ def with_privacy_of_branch(
     inherits = account is not None and is_private(folder.path) and shares_ledger(saved, changed)
 
     def record() -> None:
+        origins = origins_of(folder)
         if account is not None and inherits:  # the ε of the parent is included
             config, digest = run_setup.experiment.to_json(), run_setup.data.digest
             unit = compare_units(folder, config, account.budget.unit, digest)  # still the copy
-            last = parent.ancestors[-1] | {"is_private": False, "unit": unit}
-            replace(parent, ancestors=(*parent.ancestors[:-1], last)).write(folder.path)
+            origins += origins_of_unit(unit)
+        else:
+            origins = without_ledger(origins)
+        write_origins(folder.path, origins)
         for name in () if inherits else ("releases.json", "guarantee.json"):
             (folder.path / name).unlink(missing_ok=True)
 

@@ -34,6 +34,7 @@ from research.hosts.group.processes import (
     on_process_0,
 )
 from research.parallel.kernels.choices import KernelChoices
+from research.privacy.origins import Origin
 from research.run_folder.opening import (
     announce,
     created,
@@ -67,14 +68,14 @@ from research.runs.branches import (
     copy_arrays,
     copy_run,
     has_same_data,
-    origin_of_weights,
+    parent_of_weights,
     with_parents_encoding,
     with_privacy_of_branch,
 )
+from research.runs.origins.gathering import gather_origins
 from research.runs.pages.run_page import changed_options
 from research.runs.planning.inspect import check_measurements
 from research.runs.preparation.autotune import autotune
-from research.runs.preparation.brought_weights import record_brought_weights
 from research.runs.preparation.consumed import Consumed, with_budget
 from research.runs.preparation.evaluated import (
     evaluated_digests,
@@ -109,8 +110,8 @@ from research.runs.preparation.saved_experiment import (
 )
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.results.load import Run, forget
+from research.runs.storage.origin_list import write_origins
 from research.runs.storage.parent import Parent
-from research.runs.storage.tokenizer_origin import tokenizer_origin
 
 
 class New(NamedTuple):
@@ -169,7 +170,10 @@ class Opening:
         setup = new_setup(self.given, prepare)
         if self.config is not None and self.config.name == "config.json":
             _check_repeated_data(setup, RunFolder(self.config.parent))
-        self.record_new(setup, origin_of_weights(self.given, setup) if is_first() else Parent())
+        if is_first():
+            self.record_new(setup, parent_of_weights(setup), gather_origins(self.given, setup))
+        else:
+            self.record_new(setup, Parent(), [])
         if self.config is not None and jax.process_count() == 1 and not self.launch:
             again = f"`research resume {shlex.quote(str(self.given.run.directory))}`"
             print_summary(to_stop=f"Ctrl-C or `kill -9 {os.getpid()}`, and continue with {again}")
@@ -229,8 +233,14 @@ class Opening:
         (consumed := stored.continued(setup, saved, step)).move_data(setup, step)
         return consumed
 
-    def record_new(self, setup: RunSetup, origin: Parent, consumed: Consumed | None = None) -> None:
-        """Makes the folder a run. All processes call it."""
+    def record_new(
+        self,
+        setup: RunSetup,
+        parent: Parent,
+        origins: list[Origin],
+        consumed: Consumed | None = None,
+    ) -> None:
+        """Makes the folder a run. All processes call it, and process 0 knows where it starts."""
         check_storable(setup.experiment.to_json(), "experiment")
         folder, place = self.folder, str(self.given.run.directory)
         if is_first():
@@ -239,14 +249,13 @@ class Opening:
             start = {"evaluated": Evaluated(0, evaluated_digests(setup))._asdict()}
             folder.write("environment", self._environment(setup.experiment) | start)
             record_kernels(setup.kernels, folder)
-            origin.write(folder.path)
-            record_brought_weights(folder, setup, has_parent=bool(origin))
+            parent.write(folder.path)
+            write_origins(folder.path, origins)
             (consumed or Consumed.planned(setup.experiment, setup)).write(folder)
             announce(folder, place)
             remember_config(folder, setup.experiment, self.config)
             # config.json comes last, because it makes the folder a run. All settings are resolved.
             save_experiment(setup.experiment, folder, self.given)
-            tokenizer_origin(folder).write(folder.path)  # which follows from these settings
         barrier("run folder")
         if is_address(place):
             share(folder.path, place)

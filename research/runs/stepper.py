@@ -13,7 +13,6 @@ import math
 import tempfile
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,6 +33,7 @@ from research.optimizers import Parametrization
 from research.optimizers.groups import name_of
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.layer_stacks.rows import LayerOrder
+from research.privacy.origins import Origin
 from research.run_folder.lifecycle import open_checkpoints
 from research.run_folder.recorder import MetricsLogger, first_not_finite
 from research.run_folder.storage.checkpoints import Checkpoints
@@ -44,7 +44,7 @@ from research.run_folder.storage.remote_runs import working_folder
 from research.run_folder.storage.state_checks import StateGuard, Worst, examine
 from research.run_folder.storage.translation import Translation, Weights, by_path
 from research.run_folder.timing.goodput import GOODPUT, Times
-from research.runs.branches import Fork, origin_of_branch, origin_of_weights
+from research.runs.branches import Fork, parent_of_branch, parent_of_weights
 from research.runs.loop.loop import StepFunction, Steps, is_recorded, log_layers
 from research.runs.loop.probe import Arrays, LayerLog, Probe, by_name, norms_in
 from research.runs.opening import (
@@ -55,9 +55,9 @@ from research.runs.opening import (
     new_setup,
     opened,
 )
+from research.runs.origins.gathering import gather_origins, origins_of_branch, with_next_steps
 from research.runs.pages.run_page import RunPage, record_step
 from research.runs.plots.placement import with_places
-from research.runs.preparation.brought_weights import record_brought_weights
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.prepare import prepare
@@ -70,7 +70,8 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import Run, chosen_step, run_at
 from research.runs.results.trained_model import TrainedModel
-from research.runs.storage.parent import UNKNOWN_ANCESTOR, Parent
+from research.runs.storage.origin_list import write_origins
+from research.runs.storage.parent import Parent
 
 if TYPE_CHECKING:
     import pandas
@@ -164,7 +165,8 @@ class Stepper:
         stop_saved_script()
         join(uses_preemption_service=False)
         self._records: list[Record] = []
-        self._origin = Parent()  # only process 0 needs it
+        self._parent_record = Parent()  # only process 0 needs it, and the origins
+        self._origins: list[Origin] = []
         self._parent: RunFolder | None = None
         self._consumed: Consumed | None = None
         self._has_lost_epsilon = False
@@ -189,7 +191,8 @@ class Stepper:
         check_same_experiment(experiment)
         self._given, self._setup = experiment, new_setup(experiment, prepare)
         if is_first():
-            self._origin = origin_of_weights(experiment, self._setup)
+            self._parent_record = parent_of_weights(self._setup)
+            self._origins = gather_origins(experiment, self._setup)
         with jax.set_mesh(self._setup.mesh):
             self._state, self._step = new_state(self._setup), 0
             if (account := self._setup.training.account) is not None:
@@ -200,8 +203,7 @@ class Stepper:
                     # A finished optimizer of optax has no form in JSON.
                     config = json.dumps(self._setup.experiment.to_json(), default=repr)
                     files = {"config": json.loads(config)}
-                    self._origin.write(folder.path)
-                    record_brought_weights(folder, self._setup, has_parent=bool(self._origin))
+                    write_origins(folder.path, self._origins)
                     for name, content in (files | self._setup.data.files()).items():
                         folder.write(name, content)
                     report_guarantee(account, folder, self._setup.experiment)
@@ -240,7 +242,9 @@ class Stepper:
         self._guard.allow_inherited(by_path(self._state))
         self._records = [record for record in read(folder.metrics) if record["step"] <= self._step]
         self._consumed = opening.move_data(setup, self._step)
-        self._origin = origin_of_branch(folder, self._step, fork)
+        self._parent_record = parent_of_branch(folder, self._step, fork)
+        inherited = origins_of_branch(folder, self._step, fork.is_best)
+        self._origins = with_next_steps(inherited, folder, setup)
         batches, position = setup.training.batches, checkpoints.saved_position(self._step)
         if position and isinstance(batches, StreamBatches):
             batches.restore(position, self._step)
@@ -392,9 +396,9 @@ class Stepper:
                 "the steps still clip and add noise, but have no ε and no budget, since Reigen has "
                 "not drawn all their batches: for an ε, call only `step()`, without a batch"
             )
-        origin = self._origin or Parent(takes="weights", is_complete=True)
-        if UNKNOWN_ANCESTOR not in origin.ancestors:
-            self._origin = replace(origin, ancestors=(*origin.ancestors, UNKNOWN_ANCESTOR))
+        own_batches = Origin("weights", "the batches or states that a Stepper got", "unknown")
+        if own_batches not in self._origins:
+            self._origins.append(own_batches)
 
     def _check_private(self, what: str) -> None:
         """Raises UserError unless a private algorithm can continue without its ε."""
@@ -515,7 +519,7 @@ class Stepper:
             if parent is not None:
                 stack.enter_context(own_source(parent, for_training=True))
                 with contextlib.suppress(UserError):  # imports the modules that the new run keeps
-                    saved_experiment(parent, self._origin.step)
+                    saved_experiment(parent, self._parent_record.step)
             if place and not is_address(place):  # so that all processes get the error
                 on_process_0(RunFolder(working_folder(place)).create)
             request = New(in_directory(self._given, place), "stepper", config)
@@ -523,7 +527,7 @@ class Stepper:
             folder, setup = opening.folder, copy.copy(self._setup)
             setup.experiment = in_directory(self.experiment, opening.given.run.directory)
             self._write_privacy(folder)
-            opening.record_new(setup, self._origin, self._consumed)
+            opening.record_new(setup, self._parent_record, self._origins, self._consumed)
             if is_first() and (account := self._training.account) is not None:
                 record_guarantee(account, folder, self._step, account.epsilon_after(self._state, 0))
             elif is_first():  # a student of PATE has an ε too
@@ -556,7 +560,7 @@ class Stepper:
             folder.write("step", earlier)
         if self._training.compiling_seconds:
             with errors_as_warnings("step.json was not written"):
-                record_step(folder, self._training, self._setup.mesh, self._origin.fork or 0)
+                record_step(folder, self._training, self._setup.mesh, self._parent_record.fork or 0)
         times = Times(step=self._step, useful_steps=self._step, useful_seconds=self._seconds)
         write_atomically(folder.path / GOODPUT, times.to_text())
         state = "finished" if self._step >= steps else "stopped"

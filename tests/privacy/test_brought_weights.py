@@ -2,19 +2,22 @@
 
 import json
 from dataclasses import dataclass
+from functools import partial
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import linen, nnx
 
 import research
 from research import Experiment, Stepper
-from research.algorithms import DPSGD
-from research.privacy.accounting import BROUGHT_WEIGHTS, UNEXAMINED_CODE, UNKNOWN_WEIGHTS
+from research.algorithms import DPSGD, FedAvg
+from research.models.classifiers import ViTConfig
+from research.privacy.accounting import OF_OWN_CODE, PRIVATE_PARENT
 from research.run_folder.storage.folder import RunFolder
-from research.runs.preparation.brought_weights import brings_weights
+from research.runs.origins.arrays import origins_of_code
 from research.runs.storage.guarantee import judge, privacy_warning
 
 X = np.random.default_rng(0).normal(size=(32, 4)).astype("f4")
@@ -83,6 +86,24 @@ def squared_logits(outputs, batch):
     return jnp.sum(outputs**2), len(outputs), {}
 
 
+def weighted(outputs, batch, weights):
+    return jnp.sum((outputs * weights) ** 2), len(outputs), {}
+
+
+def pulling(learning_rate):
+    """Has no array in any variable, so that only its program shows one."""
+    pull = optax.stateless(lambda tree, _: jax.tree.map(lambda g: g + np.array([3, 1, 4, 1]), tree))
+    return optax.chain(pull, optax.sgd(learning_rate))
+
+
+def muon(learning_rate):
+    return optax.contrib.muon(learning_rate)
+
+
+def with_key(key):
+    return of_loss(lambda _: random_start(key))
+
+
 BRINGING = {
     "parameters": lambda: of_loss(TRAINED),
     "frozen": lambda: of_loss(frozen=TRAINED),
@@ -97,14 +118,34 @@ BRINGING = {
     "NumPy in a module": lambda: of_module(dense(lambda key: np.add(TRAINED, random_start(key)))),
     "field of a module": lambda: with_table(X[:4]),
     "loss of our model": lambda: of_module(research.LinearConfig(), loss=scaled_errors),
+    "indices": lambda: of_loss(loss=lambda w, x: squares(w, x[:, np.array([3, 1, 0, 0])])),
+    "partial": lambda: of_module(research.LinearConfig(), loss=partial(weighted, weights=TRAINED)),
+    "scalar of JAX": lambda: of_loss(loss=partial(squares, frozen=jnp.asarray(X).std())),
+    "finished optimizer": lambda: of_loss(optimizer=pulling(0.1)),
+    "server's optimizer": lambda: of_module(
+        research.LinearConfig(),
+        algorithm=FedAvg(
+            partition=research.data.IID(num_clients=2),
+            clients_per_round=2,
+            server_optimizer=research.optimizers.OwnScheduledOptimizer(function=pulling),
+        ),
+    ),
     "after_step": lambda: of_module(dense(random_start), after_step=pulled_back),
 }
 RANDOM = {
     "function": of_loss,
     "zeros of NumPy": lambda: of_loss(lambda key: np.zeros(4, "f4")),
-    "indices": lambda: of_loss(loss=lambda w, x: squares(w, x[:, np.array([3, 1, 0, 0])])),
+    "range": lambda: of_loss(loss=lambda w, x: squares(w, x * np.arange(0, 8, 2))),
+    "key": lambda: with_key(jax.random.key(7)),
+    "raw key": lambda: with_key(jax.random.split(jax.random.PRNGKey(7))[0]),
+    "Muon of Optax": lambda: of_module(research.LinearConfig(), optimizer=muon),
     "module": lambda: of_module(dense(random_start)),
     "causal mask": lambda: with_table(np.tri(4, dtype="f4")),
+    "our classifier": lambda: Experiment(
+        model=ViTConfig(layers=1, width=8, heads=1, hidden=8, size=8, patch=4),
+        data=research.ArraysConfig(train=(np.ones((16, 8, 8, 3), "u1"), np.arange(16) % 2)),
+        loss=squared_logits,
+    ).replace(**SETTINGS),
     "our transformer": lambda: Experiment(
         model=research.TransformerConfig(layers=1, width=16, heads=2),
         data=research.ArraysConfig(train=(np.arange(64).reshape(16, 4) % 5,) * 2),
@@ -115,26 +156,26 @@ RANDOM = {
 
 @pytest.mark.parametrize("case", BRINGING)
 def test_arrays_that_code_brings_along_are_found(case):
-    assert brings_weights(research.prepare(BRINGING[case]()))
+    assert origins_of_code(research.prepare(BRINGING[case]()))
 
 
 @pytest.mark.parametrize("case", RANDOM)
 def test_a_random_start_brings_nothing(case):
-    assert not brings_weights(research.prepare(RANDOM[case]()))
+    assert not origins_of_code(research.prepare(RANDOM[case]()))
 
 
 def stored(run):
     return RunFolder(run).read("guarantee")["violations"]
 
 
-def as_of_0_10(run):
-    """Gives a run the records of version 0.10.0, by which ε holds."""
+def as_of_0_11(run, violations=(), **brought):
+    """Gives a run the records of version 0.11.0. Version 0.10.0 had no `brought_weights.json`."""
     folder = RunFolder(run)
-    (folder.path / "brought_weights.json").unlink()
-    if parent := folder.read("parent", missing_ok=True):
-        folder.write("parent", parent | {"ancestors": parent["ancestors"][-1:]})
-    if guarantee := folder.read("guarantee", missing_ok=True):
-        folder.write("guarantee", guarantee | {"holds": True, "violations": []})
+    (folder.path / "origins.json").unlink()
+    if brought:
+        folder.write("brought_weights", brought)
+    verdict = {"holds": not violations, "violations": list(violations)}
+    folder.write("guarantee", folder.read("guarantee") | verdict)
     return folder
 
 
@@ -145,31 +186,34 @@ def in_own_folder(tmp_path, monkeypatch):
 
 def test_given_arrays_need_a_declaration_which_can_come_later(capsys):
     run = Stepper(of_loss(TRAINED), algorithm=PRIVATE).save()
-    assert stored(run) == [BROUGHT_WEIGHTS]
-    assert "--run.public-weights True" in capsys.readouterr().err
-    assert judge(as_of_0_10(run)) == (BROUGHT_WEIGHTS,)
+    [reason] = stored(run)
+    assert "`from_loss` got as `parameters`" in reason and "--run.public-weights True" in reason
+    assert f"ε may not hold, because {reason}\n" in capsys.readouterr().err
+    assert judge(as_of_0_11(run, OF_OWN_CODE[:1], has_any=True)) == (reason,)
     assert privacy_warning(run.path).startswith("ε may not hold")
-    assert stored(research.resume(run)) == [BROUGHT_WEIGHTS]
+    assert stored(research.resume(run)) == [reason]
     assert stored(research.resume(run, public_weights=True)) == []
+    assert stored(research.resume(run)) == []
     assert not privacy_warning(run.path)
+    assert judge(as_of_0_11(run, has_any=True, are_public=True)) == ()
 
 
 def test_descendants_inherit_the_doubt_and_the_declaration():
     def child_of(parent, **settings):
         return Stepper(of_loss(), algorithm=PRIVATE, initialize_from=parent, **settings).save()
 
-    stepper = Stepper(of_loss(trained_start, examples=-X))
-    child = child_of(parent := stepper.save())
-    assert stored(child) == [BROUGHT_WEIGHTS]
-    as_of_0_10(parent)
-    assert stored(child_of(parent)) == [BROUGHT_WEIGHTS]
-    assert judge(as_of_0_10(child)) == (UNEXAMINED_CODE,)
-    assert research.evaluate(child)["guarantee"]["violations"] == [BROUGHT_WEIGHTS]
+    private = of_loss(trained_start, examples=-X, algorithm=PRIVATE)
+    fault, doubt = stored(child_of(parent := Stepper(private).save()))
+    assert fault == PRIVATE_PARENT and "the array `TRAINED` in the initialization" in doubt
+    as_of_0_11(parent)
+    assert stored(child_of(parent)) == [fault, doubt]
+    assert stored(child_of(Stepper(private, public_weights=True).save())) == [PRIVATE_PARENT]
 
-    stepper = Stepper(of_loss(trained_start, examples=-X, public_weights=True))
-    assert stored(child_of(stepper.save())) == []
-    stepper.step(X[:8])  # the declaration is about the first weights, and not about later data
-    assert stored(child_of(stepper.save(), public_weights=True)) == [UNKNOWN_WEIGHTS]
+    # A declaration is about the first weights of a run, and not about its own data.
+    parent = Stepper(of_loss(trained_start, examples=-X, public_weights=True)).save("plain")
+    [doubt] = stored(child_of(parent))
+    assert "the training of `plain`" in doubt
+    assert stored(child_of(parent, public_weights=True)) == []
 
 
 @dataclass(frozen=True)
@@ -181,7 +225,16 @@ class RandomDense:
 def test_a_stored_run_with_a_random_start_gets_its_verdict_back():
     run = Stepper(of_module(RandomDense()), algorithm=PRIVATE).save()
     assert stored(run) == []
-    assert judge(folder := as_of_0_10(run)) == (UNEXAMINED_CODE,)
+    [doubt] = judge(folder := as_of_0_11(run, has_any=False))
+    assert "`research evaluate` examines" in doubt
     assert json.loads((research.export(run, "model") / "guarantee.json").read_text())["holds"]
     assert research.evaluate(run)["guarantee"]["holds"]
     assert judge(folder) == ()
+
+
+def test_a_stored_run_loses_its_verdict_for_an_array_that_its_version_missed():
+    experiment = of_module(research.LinearConfig(), optimizer=pulling)
+    run = Stepper(experiment, algorithm=PRIVATE).save()
+    as_of_0_11(run)
+    [doubt] = research.evaluate(run)["guarantee"]["violations"]
+    assert "in the optimizer" in doubt and stored(run) == [doubt]

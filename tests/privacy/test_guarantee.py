@@ -196,7 +196,7 @@ def test_the_warning_accompanies_epsilon_everywhere(tmp_path, capsys):
     plot_runs([path], "epsilon")
     assert warning in capsys.readouterr().err
 
-    for name in ("guarantee.json", "index.html"):  # a run of an earlier release has no verdict
+    for name in ("guarantee.json", "origins.json", "index.html"):  # as in an early release
         (path / name).unlink()
     assert "may not hold" in read_run(path)["privacy_warning"]
     resume(path)

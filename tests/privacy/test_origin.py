@@ -26,15 +26,13 @@ from research.privacy.accounting import (
     UNKNOWN_UNIT,
     UNKNOWN_WEIGHTS,
 )
+from research.privacy.origins import violations_of
 from research.run_folder.pages.html_page import content_of
 from research.run_folder.storage.folder import RunFolder
-from research.runs.storage.guarantee import (
-    ancestors_of,
-    compare_units,
-    judge,
-    violations_of_ancestors,
-)
-from research.runs.storage.parent import Parent
+from research.runs.origins.inheritance import training_of
+from research.runs.storage.data_names import private_data_of
+from research.runs.storage.guarantee import compare_units, judge
+from research.runs.storage.origin_list import origins_of
 from tests.laws import test_sensitivity_from_files as files
 
 X = np.random.default_rng(0).normal(size=(200, 2)).astype(np.float32)
@@ -64,6 +62,7 @@ def make_old(run, ancestors, **entries):
     folder = RunFolder(run)
     parent = folder.read("parent")
     del parent["is_complete"], parent["ancestors"]
+    (folder.path / "origins.json").unlink()
     folder.write("parent", parent | entries | ({"ancestors": ancestors} if ancestors else {}))
     if guarantee := folder.read("guarantee", missing_ok=True):
         folder.write("guarantee", guarantee | {"holds": True, "violations": []})
@@ -135,12 +134,14 @@ def test_steppers_remember_every_ancestor():
     stepper = Stepper(PLAIN, data=OTHER, initialize_from=seen)
     shutil.rmtree(seen)
     between = Stepper(other := stepper.save()).save()
-    private = Stepper(PRIVATE, initialize_from=between)
+    private = Stepper(PRIVATE, initialize_from=between, public_weights=True)
     assert private.step()["epsilon_holds"] == 0
     run = private.save()
     assert stored(run) == [SEEN_BY_PARENT]
+    of_seen, of_other, *_ = (origin for origin in origins_of(RunFolder(run)) if origin.data)
+    make_old(other, [{"data": of_seen.data}], is_complete=True)
     make_old(between, [])
-    old = make_old(run, RunFolder(run).read("parent")["ancestors"][-1:])
+    old = make_old(run, [{"data": of_other.data}])
     assert judge(old) == (SEEN_BY_PARENT,)
     shutil.rmtree(other)
     assert judge(old) == (UNKNOWN_WEIGHTS,)
@@ -151,14 +152,15 @@ def test_weights_of_unknown_origin_prove_nothing(tmp_path, capsys):
         return Stepper(PRIVATE, initialize_from=start, **settings).save()
 
     stepper = Stepper(PLAIN, data=OTHER)
-    assert stored(started_from(stepper.save())) == []
+    assert stored(started_from(stepper.save(), public_weights=True)) == []
     stepper.step({**stepper.next_batch(), "inputs": X[:8]})
-    assert stored(started_from(stepper.save())) == [UNKNOWN_WEIGHTS]
+    assert "the batches or states that a Stepper got" in stored(started_from(stepper.save()))[0]
     weights = {name.replace("/", "."): np.asarray(x) for name, x in stepper.parameters().items()}
     save_file(weights, tmp_path / "w.safetensors")
     (tmp_path / "data.json").write_text("[]")  # of another program
     run = started_from("w.safetensors")
-    assert stored(run) == [UNKNOWN_WEIGHTS]
+    [doubt] = stored(run)
+    assert "the weights in `w.safetensors`" in doubt and "--run.public-weights True" in doubt
     assert "ε may not hold" in capsys.readouterr().err
     assert judge(make_old(run, [])) == (UNKNOWN_WEIGHTS,)
     (tmp_path / "data.json").unlink()
@@ -204,13 +206,9 @@ def test_a_copy_with_other_settings_is_the_same_data(write, change, tmp_path):
         folder.write("environment", {})
         return folder
 
-    origin = Parent(ancestors=ancestors_of(recorded("parent", range(60))), is_complete=True)
-    for name, units, expected in (
-        ("copy", range(60), [SEEN_BY_PARENT]),
-        ("new", range(60, 120), []),
-    ):
-        origin.write((child := recorded(name, units, **change)).path)
-        assert violations_of_ancestors(child) == expected
+    parent = recorded("parent", range(60))
+    assert has_seen(parent, recorded("copy", range(60), **change))
+    assert not has_seen(parent, recorded("new", range(60, 120), **change))
 
 
 def described(path, data, **changes):
@@ -223,10 +221,7 @@ def described(path, data, **changes):
 
 
 def has_seen(parent, child):
-    Parent(ancestors=ancestors_of(parent), is_complete=True).write(child.path)
-    found = violations_of_ancestors(child)
-    (child.path / "parent.json").unlink()  # it may be the next parent
-    return found == [SEEN_BY_PARENT]
+    return violations_of(training_of(parent), private_data_of([child])) == [SEEN_BY_PARENT]
 
 
 @pytest.mark.parametrize(
@@ -280,9 +275,16 @@ def test_only_files_that_an_ancestor_has_read_and_a_run_trains_on_break_epsilon(
 
 def test_a_private_export_has_no_digest_of_records():
     run = Stepper(PRIVATE, initialize_from=Stepper(PLAIN).save()).save()
-    [digests] = [each["data"] for each in RunFolder(run).read("parent")["ancestors"]]
+    [digests] = [origin.data for origin in origins_of(RunFolder(run)) if origin.data]
     published = "".join(file.read_text() for file in research.export(run, "model").glob("*.json"))
     assert SEEN_BY_PARENT in published and not any(each in published for each in digests)
+
+
+def test_a_branch_does_not_extend_a_declaration_to_the_data_of_its_parent():
+    part = replace(PLAIN.data, train=(X[:100], Y[:100]))
+    parent = Stepper(PLAIN, data=part, steps=2, public_weights=True).save()
+    run = research.branch(parent, data=PLAIN.data, algorithm=PRIVATE.algorithm, steps=1)
+    assert stored(run) == [UNKNOWN_WEIGHTS]
 
 
 def test_a_branch_without_noise_voids_the_logged_epsilon():
@@ -339,14 +341,17 @@ def test_a_student_has_the_epsilon_of_its_labels_and_the_past_of_its_teacher():
     seen = Stepper(PLAIN).save()
     teacher = Stepper(members, initialize_from=seen).save()
     run = Stepper(PLAIN, distillation=PATE(str(teacher))).save()
-    (run.path / "guarantee.json").unlink()  # as in earlier versions
+    for name in ("guarantee.json", "origins.json"):  # as in earlier versions
+        (run.path / name).unlink()
     assert SEEN_BY_PARENT in research.run_table(run)["privacy_warning"][0]
     assert ", which does not hold" in run._repr_mimebundle_()["text/plain"]
     assert research.evaluate(run)["guarantee"]["violations"] == [SEEN_BY_PARENT]
     soft = Stepper(PLAIN, data=OTHER, distillation=SoftLabels(str(seen))).save()
     research.resume(soft, steps=1)
     research.resume(soft, steps=2, distillation=None)
-    assert stored(Stepper(PRIVATE, initialize_from=soft).save()) == [SEEN_BY_PARENT]
+    assert stored(Stepper(PRIVATE, initialize_from=soft, public_weights=True).save()) == [
+        SEEN_BY_PARENT
+    ]
 
 
 def contrastive(module, batch, context):

@@ -24,12 +24,13 @@ from research import Stepper
 from research.algorithms import DPSGD, DeepEnsemble, FedAvg, FedAvgDPSGD
 from research.data import PATE, Natural, SoftLabels
 from research.deployment.federation.final_model import guarantee_of_site
-from research.privacy.accounting import PRIVATE_PARENT, SEEN_BY_PARENT, UNKNOWN_WEIGHTS
+from research.privacy.accounting import PRIVATE_PARENT, SEEN_BY_PARENT, is_unproven
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from tests.deployment.federation.running import NAMES, Federation
 
 NOISE, BATCH = 2.0, 16
 PRIVATE = DPSGD(noise_multiplier=NOISE)
+UNKNOWN = "stands for every reason about a thing of unknown origin"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -78,9 +79,9 @@ def resume(run, experiment):
 
 def branch(run, experiment):
     def changed(saved):
-        return replace(
-            saved, data=experiment.data, algorithm=experiment.algorithm, distillation=None
-        )
+        settings = {"algorithm": experiment.algorithm, "distillation": None}
+        declared = saved.replace(public_weights=experiment.run.public_weights)
+        return replace(declared, data=experiment.data, **settings)
 
     return research.branch(run, changed, steps=next_step(run))
 
@@ -158,7 +159,8 @@ def check(run, route, steps, violations):
         assert ("privacy_warning" in research.run_table(run)) == bool(violations)
     expected = pld.PLDAccountant().compose(event, steps).get_epsilon(found["delta"])
     assert found["epsilon"] == pytest.approx(expected, abs=0.005)  # the grid
-    assert (found["holds"], {*found["violations"]}) == (not violations, violations)
+    reasons = {UNKNOWN if is_unproven(reason) else reason for reason in found["violations"]}
+    assert (found["holds"], reasons) == (not violations, violations)
 
 
 def pairs(firsts, seconds, in_ci):
@@ -181,11 +183,13 @@ WITHOUT_ORIGIN = {file, federation}
 def test_no_route_hides_training_without_noise(first, second):
     is_unknown = bool(WITHOUT_ORIGIN & {first, second})
     for table in ("secret",) if is_unknown or first is votes else ("secret", "public"):
+        # A declaration excuses the other tables, and never the secret one.
         expected = {SEEN_BY_PARENT} if table == "secret" else set()
-        expected = {UNKNOWN_WEIGHTS} if is_unknown else expected
+        expected = {UNKNOWN} if is_unknown else expected
         if first is votes and not is_unknown:  # a private export names no data
-            expected = {PRIVATE_PARENT, UNKNOWN_WEIGHTS if second is export else SEEN_BY_PARENT}
-        run = second(passed_on(table, first), on("secret", PRIVATE))
+            expected = {PRIVATE_PARENT} if second is export else {PRIVATE_PARENT, SEEN_BY_PARENT}
+        private = on("secret", PRIVATE).replace(public_weights=not is_unknown)
+        run = second(passed_on(table, first), private)
         check(run, second, 1, expected)
 
 
@@ -199,7 +203,7 @@ def test_earlier_private_steps_are_counted_or_named(first, second):
         if route in (resume, branch):
             steps += 1
         elif route in WITHOUT_ORIGIN:
-            steps, expected = 1, {UNKNOWN_WEIGHTS}
+            steps, expected = 1, {UNKNOWN}
         else:
             steps, expected = 1, expected | {PRIVATE_PARENT}
     check(

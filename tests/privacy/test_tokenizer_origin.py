@@ -1,6 +1,7 @@
 """ε holds only with a tokenizer that is known to be made without the private text."""
 
 import shutil
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -9,16 +10,18 @@ from huggingface_hub import constants
 import research
 from research.algorithms import DPSGD
 from research.data import ByteTokenizer, SubwordTokenizer
+from research.data.privacy_units import VOCABULARY
 from research.data.tokenizers.tokenizer import write_tokenizer
-from research.privacy.accounting import SEEN_BY_TOKENIZER, UNKNOWN_TOKENIZER, UNKNOWN_WEIGHTS
+from research.privacy.origins import PUBLIC_TOKENIZER, PUBLIC_WEIGHTS, unknown_reason
 from research.run_folder.storage.folder import RunFolder, read_json
-from research.runs.branches import origin_of_weights
+from research.runs.origins.gathering import complete_origins, gather_origins
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.pretrained_inputs import with_fixed_start
 from research.runs.storage.guarantee import judge
+from research.runs.storage.origin_list import origins_of, write_origins
 from research.tools.cli.main import main
 from tests.laws import test_sensitivity_from_files as files
-from tests.releases.stored import unpack
+from tests.releases.stored import edit, unpack
 
 PLAIN = research.Experiment(
     model=research.TransformerConfig(layers=1, width=8, heads=1),
@@ -28,6 +31,12 @@ PLAIN = research.Experiment(
 )
 PRIVATE = PLAIN.replace(algorithm=DPSGD(noise_multiplier=2.0))
 HUB = "some/model"
+SEEN_BY_TOKENIZER = VOCABULARY.reason
+UNKNOWN_TOKENIZER = unknown_reason(["the tokenizer"], PUBLIC_TOKENIZER)
+UNKNOWN_TEMPLATE = unknown_reason(["the chat template"], PUBLIC_TOKENIZER)
+OF_RUN = unknown_reason(["the tokenizer", "the training of `run`"], PUBLIC_WEIGHTS)
+OF_BARE = unknown_reason(["the weights in `bare`", "the tokenizer"], PUBLIC_WEIGHTS)
+TURNS = "{% for m in messages %}{{ m['content'] }}{% endfor %}"
 
 
 @pytest.fixture(scope="module")
@@ -39,10 +48,14 @@ def shared(tmp_path_factory):
         (folder / f"{name}.txt").write_text("".join(f"{name} note {n}\n" for n in range(200)))
     data = research.TextConfig(str(folder / "seen.txt"), "bpe", 264, context=8, batch=2)
     research.export(research.Stepper(PLAIN, data=data).save(folder / "run"), folder / "export")
-    records = shutil.ignore_patterns("parent.json", "tokenizer_origin.json")
+    records = shutil.ignore_patterns("origins.json")
     shutil.copytree(folder / "export", folder / "bare", ignore=records)
     cached = folder / "hub/models--some--model"
     shutil.copytree(folder / "bare", cached / "snapshots" / ("0" * 40))
+    edit(
+        cached / "snapshots" / ("0" * 40) / "tokenizer_config.json",
+        lambda settings: settings.update(chat_template=TURNS),
+    )
     (cached / "refs").mkdir()
     (cached / "refs/main").write_text("0" * 40)
     return folder
@@ -66,7 +79,7 @@ def verdict(tmp_path):
         (folder := RunFolder(tmp_path / "run")).create()
         for name, content in (setup.data.files() | {"config": setup.experiment.to_json()}).items():
             folder.write(name, content)
-        origin_of_weights(given, setup).write(folder.path)
+        write_origins(folder.path, gather_origins(given, setup))
         return list(judge(folder, found=()))
 
     return of_settings
@@ -84,9 +97,11 @@ CASES = {
         {"tokenizer": "export", "source": "seen.txt", "public_tokenizer": True},
         [SEEN_BY_TOKENIZER],
     ),
-    "with-its-run": ({"initialize_from": "run"}, []),
-    "with-its-export": ({"model": research.HuggingFace("export")}, []),
-    "with-unknown-weights": ({"model": research.HuggingFace("bare")}, [UNKNOWN_WEIGHTS]),
+    "with-its-run": ({"initialize_from": "run"}, [OF_RUN]),
+    "with-its-public-run": ({"initialize_from": "run", "public_weights": True}, []),
+    "with-its-export": ({"model": research.HuggingFace("export")}, [OF_RUN]),
+    "with-weights-of-the-hub": ({"model": research.HuggingFace(HUB)}, []),
+    "with-unknown-weights": ({"model": research.HuggingFace("bare")}, [OF_BARE]),
     "with-public-weights": ({"model": research.HuggingFace("bare"), "public_weights": True}, []),
 }
 
@@ -117,6 +132,28 @@ def test_tokens_keep_the_origin_of_their_tokenizer(tokenizer, expected, verdict,
     assert verdict(data=data) == expected
 
 
+@pytest.mark.parametrize(("text", "expected"), [("", []), (TURNS + "!", [UNKNOWN_TEMPLATE])])
+def test_only_the_template_of_a_public_tokenizer_is_public(text, expected, verdict, tmp_path):
+    chats, _ = files.chat(tmp_path, np.arange(40))
+    data = replace(chats, tokenizer=HUB, template=None, template_text=text, batch=2)
+    assert verdict(data=data) == expected
+
+    # A run of an earlier version has to load the tokenizer for this.
+    (tmp_path / "run/origins.json").unlink()
+    (folder := RunFolder(tmp_path / "run")).write("guarantee", {"violations": []})
+    assert "`research evaluate` examines" in judge(folder)[0]
+    complete_origins(folder)
+    assert list(judge(folder)) == expected
+
+
+def test_a_template_that_is_added_to_a_public_export_is_unknown(verdict, tmp_path):
+    run = research.Stepper(PLAIN, tokenizer=HUB).save(tmp_path / "plain")
+    exported = research.export(run, tmp_path / "export")
+    assert verdict(tokenizer=str(exported)) == []
+    edit(exported / "tokenizer_config.json", lambda settings: settings.update(chat_template="!"))
+    assert verdict(tokenizer=str(exported)) == [UNKNOWN_TEMPLATE]
+
+
 @pytest.mark.parametrize("write", [files.chat, files.labeled_texts])
 def test_other_kinds_of_text_need_an_origin_too(write, tmp_path):
     data, _ = write(tmp_path, np.arange(40))
@@ -124,7 +161,7 @@ def test_other_kinds_of_text_need_an_origin_too(write, tmp_path):
     config = PRIVATE.replace(data=data).to_json()
     for name, content in (data.load().files() | {"config": config}).items():
         folder.write(name, content)
-    assert judge(folder, found=()) == (UNKNOWN_TOKENIZER,)
+    assert "stayed out of the tokenizer" in judge(folder, found=())[0]
 
 
 def test_the_log_and_the_export_name_the_declaration_that_settles_it(tmp_path, capsys):
@@ -134,7 +171,8 @@ def test_the_log_and_the_export_name_the_declaration_that_settles_it(tmp_path, c
     exported = research.export(run, tmp_path / "export")
     assert read_json(exported / "guarantee.json")["violations"] == [UNKNOWN_TOKENIZER]
     # A digest of the tokenizer's text would confirm a guess about it.
-    assert read_json(exported / "tokenizer_origin.json")["source"] is None
+    assert any(origin.data for origin in origins_of(RunFolder(run)))
+    assert not any(origin.data for origin in origins_of(RunFolder(exported)))
     research.resume(run, public_tokenizer=True)
     assert RunFolder(run).read("guarantee")["holds"]
 

@@ -176,7 +176,8 @@ def test_a_branch_is_private_only_on_data_that_its_parent_has_not_seen(parent):
     assert judge(RunFolder(same)) == (SEEN_BY_PARENT,)
     data = ArraysConfig(train=(-X, Y), validation=(X, Y), batch=8, classes=2)
     other = branch(parent, step=4, algorithm=DPSGD(epsilon=3.0), data=data)
-    assert not judge(RunFolder(other))
+    assert "--run.public-weights True" in judge(RunFolder(other))[0]
+    assert not judge(RunFolder(research.resume(other, public_weights=True)))
     assert column(other, "epsilon")[-1] == pytest.approx(3.0, rel=0.02)
 
 

@@ -45,7 +45,7 @@ from research.deployment.federation.at_site.policy import (
     privacy_of,
     violations_of_schema,
 )
-from research.deployment.federation.base_model import BASE, TOKENIZER, pins_in
+from research.deployment.federation.base_model import BASE, pins_in
 from research.deployment.federation.deployable import (
     BUFFERS,
     MODEL,
@@ -66,14 +66,15 @@ from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.privacy import Account, Event
 from research.privacy.accounting import (
-    COORDINATORS_TOKENIZER,
     ONLY_SITES_KNOW,
-    OTHER_UNIT,
-    UNKNOWN_WEIGHTS,
     epsilon_of,
 )
+from research.privacy.origins import Origin
 from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
-from research.runs.preparation.brought_weights import brings_weights, runs_own_code
+from research.runs.origins.arrays import origins_of_code
+from research.runs.origins.gathering import examined_origins
+from research.runs.origins.inheritance import FEDERATED_WEIGHTS, origins_of_unit
+from research.runs.origins.settings import has_own_code
 from research.runs.preparation.saved_experiment import SCHEMA, own_source, saved_experiment
 from research.runs.preparation.setup import digest_of_code
 from research.runs.storage.guarantee import as_json, judge, settings_of_unit, warning_for
@@ -405,39 +406,52 @@ def guarantee_of_member(
             epsilon, found = ledger.epsilon(), ledger.violations
     elif (folder.path / RECEIPT).exists():
         epsilon = (read_receipt(folder)["privacy"] or {"epsilon": 0.0})["epsilon"]
-    if (folder.path / START).exists():
-        epsilon = max(epsilon, _total(folder).of_all(budget.delta)) if is_site else epsilon
-        found += _violations_of_start(folder) if is_site else [UNKNOWN_WEIGHTS]
-    pins = pins_in(folder.run.read("config"))
-    for part, reason in ((BASE, UNKNOWN_WEIGHTS), (TOKENIZER, COORDINATORS_TOKENIZER)):
-        if is_site and part in pins and not pins[part].name:  # only the Hub's count as public
-            found.append(reason)
-    has_weights = False
-    if runs_own_code(experiment):
-        with own_source(folder.run):
-            has_weights = brings_weights(setup_of_server(experiment, folder.sites))
-    if is_site and has_weights:  # a site does not rely on the coordinator's declaration
-        found.append(UNKNOWN_WEIGHTS)
+    if is_site and (folder.path / START).exists():
+        epsilon = max(epsilon, _total(folder).of_all(budget.delta))
+        found += violations_in(_total(folder).entries().values())
     found += [PERSONAL_MODEL] * (is_site and (personal or federated(experiment).local_statistics))
     run = folder.run if is_site or folder.evaluates else RunFolder(folder.path / "run")
-    verdict = judge(run, step, found=found, brings_weights=has_weights and not is_site)
-    return as_json(budget, step, epsilon, verdict)
+    if is_site:
+        origins = [*_origins_of_start(folder), *_origins_at_site(folder, experiment)]
+    elif (folder.path / START).exists():
+        origins = [*examined_origins(run), FEDERATED_WEIGHTS]
+    else:
+        origins = examined_origins(run)
+    return as_json(budget, step, epsilon, judge(run, step, found=found, origins=origins))
+
+
+def _origins_at_site(folder: FederationFolder, experiment: Experiment) -> list[Origin]:
+    """Returns the origins of what the coordinator has sent. A site relies on none of its
+    declarations, and counts only the Hub as public."""
+    config = folder.run.read("config")
+    origins = []
+    for part, pin in pins_in(config).items():
+        kind = "weights" if part == BASE else "tokenizer"
+        name = pin.name or f"the coordinator's {part}"
+        origins.append(Origin(kind, name, "public" if pin.name else "unknown"))
+    if config["data"].get("template_text"):
+        origins.append(Origin("template", "the coordinator's chat template", "unknown"))
+    if has_own_code(config):
+        with own_source(folder.run):
+            origins += origins_of_code(setup_of_server(experiment, folder.sites))
+    return [replace(origin, declaration="") for origin in origins]
 
 
 def _total(folder: FederationFolder) -> TotalLedger:
     return Policy.read(folder.path, folder.policy).total(folder)
 
 
-def _violations_of_start(folder: FederationFolder) -> list[str]:
-    """Returns why the ε of all experiments of a site does not cover one's initial weights."""
-    reasons, unit = violations_in(_total(folder).entries().values()), _unit_in(folder)
+def _origins_of_start(folder: FederationFolder) -> list[Origin]:
+    """Returns the earlier experiments in the initial weights. A site's total ε counts them."""
+    origins, unit = [], _unit_in(folder)
     while (folder.path / START).exists():
         if (parent := _parent_of(folder)) is None:
-            return [*reasons, UNKNOWN_WEIGHTS]
+            return [*origins, FEDERATED_WEIGHTS]
         folder = parent
-        is_other = not folder.evaluates and _unit_in(folder) not in (None, unit)
-        reasons += [OTHER_UNIT] if is_other and OTHER_UNIT not in reasons else []
-    return reasons
+        if not folder.evaluates:
+            origins.append(Origin("weights", f"the experiment `{folder.name}`", "counted"))
+            origins += origins_of_unit("same" if _unit_in(folder) in (None, unit) else "other")
+    return origins
 
 
 def _unit_in(folder: FederationFolder) -> list[Any] | None:

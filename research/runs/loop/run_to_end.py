@@ -24,8 +24,8 @@ from research.run_folder.storage.folder import Outcome
 from research.run_folder.storage.metrics import unlogged_record
 from research.runs.loop.hooks import ActiveRun, attach_features
 from research.runs.opening import Opening
+from research.runs.origins.gathering import complete_origins
 from research.runs.pages.run_page import record_step
-from research.runs.preparation.brought_weights import complete_brought_weights
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.prepare import check_devices
 from research.runs.preparation.privacy_faults import note_faults_of_model
@@ -38,7 +38,6 @@ from research.runs.preparation.summary import (
     print_inferred,
     print_result,
 )
-from research.runs.storage.tokenizer_origin import complete_tokenizer_origin
 
 
 @contextmanager
@@ -54,8 +53,7 @@ def running(
         attach_features(run)
         _print_introduction(setup)
         if restoring:
-            complete_brought_weights(folder, setup)
-            complete_tokenizer_origin(folder, setup.experiment.run.public_tokenizer)
+            complete_origins(folder, setup)
             note_faults_of_model(setup, folder)
         report_guarantee(setup.training.account, folder, setup.experiment)
         with naming_changed_state(opening.saved, setup.experiment):

@@ -14,21 +14,18 @@ from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, print_summary, warn
 from research.hosts.group.processes import is_first
 from research.privacy.accounting import (
-    BROUGHT_WEIGHTS,
     CANARIES,
     CHOSEN_PARENT,
     CROSSED_DEVICES,
-    NOT_OF_DATA,
     OF_STEPS,
     OTHER_UNIT,
     PRIVATE_PARENT,
+    PRIVATE_TEACHER,
     PUBLIC_SEED,
     SEEN_BY_PARENT,
-    SEEN_BY_TOKENIZER,
+    SEEN_BY_TEACHER,
     STOPPED_EARLY,
     UNBOUNDED_INFLUENCE,
-    UNEXAMINED_CODE,
-    UNKNOWN_TOKENIZER,
     UNKNOWN_UNIT,
     UNKNOWN_WEIGHTS,
     UNPROVEN_GHOST,
@@ -36,7 +33,10 @@ from research.privacy.accounting import (
     Budget,
     Event,
     does_not_hold,
+    is_of_data,
+    is_unproven,
 )
+from research.privacy.origins import Origin
 from research.run_folder.storage.checkpoints import AUTO, Criterion, Step
 from research.run_folder.storage.folder import RunFolder, complete_steps, read_json, state_at_end
 from research.run_folder.storage.metrics import Curves, read
@@ -134,17 +134,18 @@ def record_guarantee(
 
 
 def guarantee_of(
-    folder: RunFolder, loaded: LoadedRun, step: Step, brings_weights: bool | None = None
+    folder: RunFolder, loaded: LoadedRun, step: Step, origins: Sequence[Origin] | None = None
 ) -> dict[str, Any] | None:
     """Returns ε, δ, the unit and the verdict for a model, or None if its run is not private.
 
-    `step` is the user's choice of the checkpoint. The data are not needed.
+    `step` is the user's choice of the checkpoint, and `origins` replace those in the folder. The
+    data are not needed.
     """
     if (account := loaded.account) is None:
         if not (record := judge_student(folder)):
             return None
         is_best = is_best_step(folder, loaded, step)
-        verdict = judge(folder, loaded.step, is_best, record["violations"])
+        verdict = judge(folder, loaded.step, is_best, record["violations"], origins)
         budget = Budget(record["epsilon"], record["delta"], record["unit"])
         return as_json(budget, loaded.step, budget.epsilon, verdict)
     unit = recorded_guarantee(folder.path).get("unit", account.budget.unit)
@@ -154,7 +155,7 @@ def guarantee_of(
     account.budget = replace(account.budget, unit=unit, before=before)
     account.lost = lost_releases(folder)
     is_best = is_best_step(folder, loaded, step)
-    account.violations = judge(folder, loaded.step, is_best, brings_weights=brings_weights)
+    account.violations = judge(folder, loaded.step, is_best, origins=origins)
     return guarantee_in(account, loaded)
 
 
@@ -202,7 +203,9 @@ def warn_about_votes(
 
 
 def _warn(violations: Sequence[str], experiment: Experiment | None, where: str) -> None:
-    fix = "" if experiment is None else f": {where}, {fix_for(violations, experiment)}"
+    # The sentence about an unknown thing has its own fix, if there is one.
+    faults = [each for each in violations if each in FIXES_OF_SETTINGS or not is_unproven(each)]
+    fix = "" if experiment is None or not faults else f": {where}, {fix_for(faults, experiment)}"
     if {*violations} <= {*OF_STEPS}:
         fix = ": publish a step that was fixed before the run, such as --run.steps"
     warn(does_not_hold(violations) + fix)
@@ -229,11 +232,6 @@ FIXES = {
     privacy_units.SHARED_EXAMPLES: "use more data, or a larger --data.validation",
 }
 OF_SCHEMA = (privacy_units.SCALING, privacy_units.CATEGORIES, privacy_units.CLASSES)
-DECLARE_PUBLIC = (
-    "create all weights from a random key, or state --run.public-weights True if these arrays "
-    "never saw the private data"
-)
-PUBLIC_TOKENIZER = "tokenize by bytes, or with a tokenizer from the Hub"
 FIXES_OF_SETTINGS = {
     PUBLIC_SEED: "leave out --algorithm.seed or --algorithm.privacy.seed",
     CANARIES: "leave out --algorithm.canaries",
@@ -242,12 +240,9 @@ FIXES_OF_SETTINGS = {
     PRIVATE_PARENT: "start from public weights (or add up both ε, if the data overlap)",
     OTHER_UNIT: "protect this unit from the first step",
     UNKNOWN_UNIT: "train on these data from the first step",
-    UNKNOWN_WEIGHTS: "start from a run, its export or a name on the Hub (or declare the weights "
-    "public, as docs/differential_privacy.md shows)",
-    BROUGHT_WEIGHTS: DECLARE_PUBLIC,
-    UNEXAMINED_CODE: DECLARE_PUBLIC,
-    SEEN_BY_TOKENIZER: PUBLIC_TOKENIZER,
-    UNKNOWN_TOKENIZER: PUBLIC_TOKENIZER,
+    UNKNOWN_WEIGHTS: "start from random weights, or from public ones with --run.initialize-from",
+    SEEN_BY_TEACHER: "use a teacher that was trained on other data",
+    PRIVATE_TEACHER: "use a public teacher (or add up both ε, if the data overlap)",
     CROSSED_DEVICES: "train with this version from the first step",
     UNPROVEN_GHOST: "train with this version from the first step",
     UNBOUNDED_INFLUENCE: "let the model compute each example alone",
@@ -260,7 +255,7 @@ def fix_for(violations: Sequence[str], experiment: Experiment) -> str:
         inherited = privacy_units.ESTIMATES.reason, privacy_units.OTHER_ESTIMATES.reason
         violations = [reason for reason in violations if reason not in inherited]
     fixes = [fix for reason, fix in FIXES_OF_SETTINGS.items() if reason in violations]
-    if not fixes or {*violations} - {*NOT_OF_DATA}:
+    if not fixes or any(map(is_of_data, violations)):
         fixes.insert(0, _fix_of_data(violations, experiment))
     return ", and ".join(dict.fromkeys(fixes))
 

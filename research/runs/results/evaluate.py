@@ -29,9 +29,9 @@ from research.run_folder.storage.checkpoints import Step
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.metrics import MEDIA, MediaFiles
 from research.runs.loop.hooks import results_of
+from research.runs.origins.gathering import complete_origins
 from research.runs.pages.run_page import write_run_page
 from research.runs.plots.run_pictures import draw_evaluation
-from research.runs.preparation.brought_weights import complete_brought_weights
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import (
     guarantee_in,
@@ -100,7 +100,7 @@ def evaluate(
     with spinner("restoring"):
         placed = on_mesh(path)
         loaded = LoadedRun(folder, lambda e: with_data(placed(e).replace(change), data), step, True)
-    complete_brought_weights(folder)
+    complete_origins(folder)
     if file is not None:
         model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
         return evaluate_file(model, file, reading, folder, guarantee_of(folder, loaded, step))

@@ -14,6 +14,7 @@ An adapter that `peft` does not know is exported alone as `adapter.safetensors`,
 `weights.safetensors` without the frozen weights. `adapter.json` has its settings and its base.
 
 In all formats, a private model has `guarantee.json`: ε, δ, the unit, and whether ε holds.
+`origins.json` lists what the model was made from, and what each file holds.
 """
 
 import contextlib
@@ -21,6 +22,7 @@ import inspect
 import json
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
@@ -53,12 +55,17 @@ from research.models.wrapping.effects import methods_of
 from research.models.wrapping.lora import LoRA, unmerged
 from research.models.wrapping.modes import FLAGS, name_of, wrapped_linen
 from research.models.wrapping.sharding_annotations import call_sharded
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.rows import Layers
+from research.privacy.origins import Origin, declarations_in, violations_of, with_declarations
 from research.run_folder.storage.checkpoints import Step
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, write_atomically
 from research.run_folder.storage.translation import as_key, is_key
-from research.runs.preparation.brought_weights import examine
+from research.runs.origins.arrays import Program, origins_in_programs
+from research.runs.origins.gathering import examined_if_private
+from research.runs.origins.inheritance import origins_of_model
+from research.runs.origins.settings import content_of_file, undeclared_exports
 from research.runs.preparation.pretrained import is_hugging_face, is_run
 from research.runs.preparation.privacy_guarantee import guarantee_of, print_guarantee
 from research.runs.preparation.restore import LoadedRun, stored_modules
@@ -66,9 +73,9 @@ from research.runs.preparation.saved_experiment import SCHEMA, stored_schema, wi
 from research.runs.results.load import ChosenMesh, chosen_step, on_mesh
 from research.runs.results.sample import has_tokenizer, read_tokenizer
 from research.runs.results.trained_model import TrainedModel
-from research.runs.storage.guarantee import GUARANTEE, published_ancestors
+from research.runs.storage.guarantee import GUARANTEE
+from research.runs.storage.origin_list import ORIGINS, remove_origins, write_origins
 from research.runs.storage.parent import Parent
-from research.runs.storage.tokenizer_origin import tokenizer_origin
 
 Format = Literal["auto", "huggingface", "jax"]
 Function = Callable[[Any, Any], Any]
@@ -128,8 +135,9 @@ def export(
     folder = RunFolder.existing(path)
     _check_folder(destination)
     loaded = LoadedRun(folder, on_mesh(path, mesh), step, only_weights=True)
-    brings_weights = examine(folder)
-    guarantee = guarantee_of(folder, loaded, step, brings_weights)
+    origins = examined_if_private(folder)
+    guarantee = guarantee_of(folder, loaded, step, origins)
+    earlier_files = _files_in(destination)
     is_free = format == "auto" and not is_named
     experiment = loaded.experiment
     model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
@@ -149,11 +157,16 @@ def export(
         problem = export_function(model, destination, function, inputs)
         if isinstance(model.schema.inputs, TokenInputs):
             on_process_0(lambda: write_tokenizer(read_tokenizer(folder), destination))
+    if guarantee is not None:
+        added = undeclared_exports(_files_in(destination) - earlier_files)
+        added += _origins_of_function(model, experiment, function, inputs, problem)
+        if added:
+            origins = with_declarations([*origins, *added], declarations_in(origins))
+            guarantee = guarantee_of(folder, loaded, step, origins)
     on_process_0(lambda: _write_guarantee(guarantee, destination))
     if not is_run(destination):  # so that a private run from these weights can be judged
-        ancestors = tuple(published_ancestors(folder, loaded.step, step == "best", brings_weights))
-        on_process_0(lambda: Parent(takes="weights", ancestors=ancestors).write(destination))
-        on_process_0(lambda: _write_tokenizer_origin(folder, guarantee is not None, destination))
+        origins = origins_of_model(folder, origins, loaded.step, step == "best")
+        on_process_0(lambda: _publish_origins(origins, guarantee is not None, destination))
     log(f"exported step {loaded.step} of {folder.path} to {destination}")
     print_guarantee(guarantee)
     _report(problem, is_named)
@@ -198,11 +211,38 @@ def _write_guarantee(guarantee: dict[str, Any] | None, destination: Path) -> Non
         write_atomically(file, json.dumps(guarantee, indent=2, ensure_ascii=False) + "\n")
 
 
-def _write_tokenizer_origin(folder: RunFolder, is_private: bool, destination: Path) -> None:
-    origin = tokenizer_origin(folder)
-    if is_private:
-        origin = origin.without_digests_of_data()
-    origin.write(destination)
+def _files_in(destination: Path) -> set[str]:
+    """Returns the names of an export's files, without the records of its verdict."""
+    records = {f"{GUARANTEE}.json", f"{ORIGINS}.json"}
+    return {path.name for path in matching(destination, "*")} - records
+
+
+def _publish_origins(origins: list[Origin], is_private: bool, destination: Path) -> None:
+    if is_private:  # a digest of data would confirm a guess about a record
+        origins = [replace(origin, data=(), has_file_digests=False) for origin in origins]
+    contents = {name: content_of_file(name) for name in sorted(_files_in(destination))}
+    Parent.remove(destination)
+    write_origins(destination, origins, {name: holds for name, holds in contents.items() if holds})
+
+
+def _origins_of_function(
+    model: TrainedModel,
+    experiment: Experiment,
+    function: str | Function | None,
+    inputs: Any,
+    problem: str | None,
+) -> list[Origin]:
+    """Returns the origins of the arrays that a named `function` has brought into `function.jax`."""
+    if function is None or problem:
+        return []
+    modules = stored_modules(model._functions, model._state)
+    weights, pure = _pure_function(model, modules, _call_of(modules[0], function), decodes=False)
+    shapes = {name: jax.ShapeDtypeStruct(a.shape, a.dtype) for name, a in weights.items()}
+    types = model.input_types if inputs is None else _types_of(inputs)
+    record = jax.tree.map(lambda t: jax.ShapeDtypeStruct((1, *t.shape), t.dtype), types)
+    program = Program("the exported function", make_jaxpr(pure)(shapes, record))
+    code = find(function) if isinstance(function, str) and ":" in function else function
+    return origins_in_programs([program], code, experiment, model._functions.single)
 
 
 def export_site_model(
@@ -219,6 +259,7 @@ def export_site_model(
     is_named, problem = function is not None or inputs is not None, None
     _check_options(is_named, only_adapter, format)
     _check_folder(destination)
+    earlier_files = _files_in(destination)
     is_free = format == "auto" and not is_named
     tokenizer = site_tokenizer(experiment.data) if isinstance(experiment.data, Texts) else None
     if only_adapter:
@@ -229,9 +270,16 @@ def export_site_model(
         problem = export_function(model, destination, function, inputs)
         if tokenizer is not None:
             write_tokenizer(tokenizer, destination)
+    if guarantee is not None:
+        added = undeclared_exports(_files_in(destination) - earlier_files)
+        added += _origins_of_function(model, experiment, function, inputs, problem)
+        reasons = violations_of(replace(origin, declaration="") for origin in added)
+        violations = [*guarantee["violations"], *reasons]
+        guarantee = guarantee | {"holds": not violations, "violations": violations}
     _write_guarantee(guarantee, destination)
-    if not is_run(destination):  # the origin of an earlier export
+    if not is_run(destination):  # the records of an earlier export
         Parent.remove(destination)
+        remove_origins(destination)
     log(f"exported the site's model of step {model.step} to {destination}")
     print_guarantee(guarantee)
     _report(problem, is_named)

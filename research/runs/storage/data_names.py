@@ -1,26 +1,16 @@
-"""Digests by which a run recognizes that an earlier run has read its data."""
+"""Digests by which a run recognizes that an earlier run has read its data.
+
+A `description` is the content of `data.json`, and `settings` are the result of `data_settings`.
+"""
 
 import hashlib
+from collections.abc import Iterable
+from dataclasses import replace
 
 from research.base.formats import Json
 from research.data.files.file_digests import HELD_OUT_MARK, PARTIAL
+from research.privacy.origins import Origin, PrivateData
 from research.run_folder.storage.folder import RunFolder, read_json
-
-
-def data_as_ancestor(folder: RunFolder) -> Json:
-    """Returns the entry of `ancestors` for a run that has read its data without noise."""
-    has_digests = read_json(folder.path / "data.json").get("has_file_digests")
-    return {"data": names_of_data(folder)} | ({"has_file_digests": True} if has_digests else {})
-
-
-def names_of_data(folder: RunFolder, only_trained: bool = False) -> list[str]:
-    """Returns digests of the place of a run's data, of its examples, and of its files' bytes."""
-    data = read_json(folder.path / "data.json")
-    names = [*places_of_data(folder), data.get("loaded_digest", data.get("digest"))]
-    for word in data.get("raw_digest", "").split():
-        if word != PARTIAL and not (only_trained and word.startswith(HELD_OUT_MARK)):
-            names.append(word.removeprefix(HELD_OUT_MARK))
-    return [_hashed(name) for name in names if name]
 
 
 def data_settings(config: Json) -> Json:
@@ -29,19 +19,43 @@ def data_settings(config: Json) -> Json:
     return {} if ":" in data.get("type", "") else data
 
 
-def places_of_data(folder: RunFolder) -> list[object]:
-    """Returns the settings that say where a run's data are."""
-    settings = data_settings(folder.read("config"))
+def data_of(folder: RunFolder) -> tuple[Json, Json]:
+    """Returns the description and the settings of a run's data."""
+    settings = data_settings(folder.read("config", missing_ok=True))
+    return read_json(folder.path / "data.json"), settings
+
+
+def learned_from(origin: Origin, description: Json, settings: Json) -> Origin:
+    """Returns the `origin` of a thing that was learned from these data without noise."""
+    names = _names(description, settings, only_trained=False)
+    has_file_digests = bool(description.get("has_file_digests"))
+    return replace(origin, data=tuple(names), has_file_digests=has_file_digests)
+
+
+def private_data_of(runs: Iterable[RunFolder]) -> PrivateData:
+    """Returns the digests of the data on which these `runs` train."""
+    names, folders = set[str](), set[str]()
+    for run in runs:
+        description, settings = data_of(run)
+        names.update(_names(description, settings, only_trained=True))
+        for path in _places(settings):
+            if isinstance(path, str):
+                folders.update(_hashed(path[:end]) for end, mark in enumerate(path) if mark == "/")
+    return PrivateData(frozenset(names), frozenset(folders))
+
+
+def _names(description: Json, settings: Json, only_trained: bool) -> list[str]:
+    """Returns digests of the place of the data, of their examples, and of their files' bytes."""
+    names = [*_places(settings), description.get("loaded_digest", description.get("digest"))]
+    for word in description.get("raw_digest", "").split():
+        if word != PARTIAL and not (only_trained and word.startswith(HELD_OUT_MARK)):
+            names.append(word.removeprefix(HELD_OUT_MARK))
+    return [_hashed(name) for name in names if name]
+
+
+def _places(settings: Json) -> list[object]:
     return [*map(settings.get, ("path", "source", "name", "train")), *settings.get("sources", ())]
 
 
 def _hashed(name: object) -> str:
     return hashlib.sha256(repr(name).encode()).hexdigest()[:16]
-
-
-def has_seen(ancestor: Json, names: set[str], places: list[object]) -> bool:
-    """Returns whether an ancestor has read data with one of these `names` and `places`. Without a
-    digest for each of its files, it may have read all that is below its folder."""
-    paths = [] if ancestor.get("has_file_digests") else [p for p in places if isinstance(p, str)]
-    folders = {_hashed(p[:end]) for p in paths for end, mark in enumerate(p) if mark == "/"}
-    return not (names | folders).isdisjoint(ancestor.get("data", ()))

@@ -9,64 +9,39 @@ holds, violations      whether ε holds for this model, and why not
 chosen_steps           the steps at which a callback has stopped the run
 votes                  for PATE: the noise and the number of labels of each vote of a teacher
 
-`ancestors` in `parent.json` lists the runs whose training is in the initial weights. So the verdict
-needs none of their folders. Earlier versions could leave some out. Their lists lack
-`is_complete`, and are completed from the folders that still exist.
-
-`brought_weights.json` says whether the user's code has brought weights along (`has_any`), and has
-a declaration that came after the training (`are_public`). Earlier versions did not write it. So
-some functions take `brings_weights` from a caller that has examined the code.
-
-`tokenizer_origin.json` says from which text the tokenizer was learned.
+Everything that the run has read beside its data is in `origins.json`, for which
+`research.privacy.origins` has the rule. So the verdict needs no folder of an earlier run.
 """
 
 import contextlib
-import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from research.base.configuration import has_own_parts
 from research.base.formats import has_unchecked_groups
-from research.base.paths import is_address
 from research.data.dataset import OF_SITES
 from research.data.privacy_units import MEMBERS, OTHER_SPLIT
 from research.data.schema import Schema
 from research.errors import UserError
 from research.privacy.accounting import (
     BEST_STEP,
-    BROUGHT_WEIGHTS,
     CANARIES,
-    CHOSEN_PARENT,
     MAYBE_STOPPED_EARLY,
-    OF_OWN_CODE,
     OF_STEPS,
     ONLY_SITES_KNOW,
-    OTHER_UNIT,
-    PRIVATE_PARENT,
     PUBLIC_SEED,
-    SEEN_BY_PARENT,
-    SEEN_BY_TOKENIZER,
     TRUE_LABELS,
-    UNEXAMINED_CODE,
     UNKNOWN_TEACHER,
-    UNKNOWN_TOKENIZER,
-    UNKNOWN_UNIT,
-    UNKNOWN_WEIGHTS,
     Budget,
     does_not_hold,
     pld_epsilon,
 )
+from research.privacy.origins import Origin, awaits_declaration, violations_of
 from research.privacy.votes import events_of_labels
 from research.run_folder.storage.folder import RunFolder, complete_steps, read_json
-from research.runs.storage.data_names import (
-    data_as_ancestor,
-    has_seen,
-    names_of_data,
-    places_of_data,
-)
-from research.runs.storage.parent import PUBLIC_ANCESTOR, UNKNOWN_ANCESTOR, Parent, is_of_run
-from research.runs.storage.tokenizer_origin import learns_tokenizer, tokenizer_origin
+from research.runs.storage.data_names import private_data_of
+from research.runs.storage.origin_list import origins_of
+from research.runs.storage.parent import Parent
 
 GUARANTEE = "guarantee"
 """Name of the JSON file that says whether the ε of a run or an export holds."""
@@ -75,14 +50,6 @@ SECRET = "privacy.key"
 NEVER_CHECKED = "the preprocessing of this run's data was never checked"
 UNCHECKED = f"ε may not hold, because {NEVER_CHECKED}: `research evaluate` checks it"
 
-BROUGHT_ANCESTOR = {"is_brought": True}
-"""The entry for weights that the user's code has brought along."""
-UNEXAMINED_ANCESTOR = {"is_unexamined": True}
-"""The entry for code of which nobody knows whether it has."""
-BROUGHT = "brought_weights"
-"""Name of the JSON file about these weights."""
-CODE = ("model", "loss", "objective", "after_step")
-"""The parts of an experiment that can bring weights along."""
 START = "start.safetensors"
 """File with the initial weights of a federation. The server has it beside its run folder."""
 
@@ -92,22 +59,22 @@ def judge(
     step: int | None = None,
     is_best: bool = False,
     found: Sequence[str] | None = None,
-    brings_weights: bool | None = None,
+    origins: Sequence[Origin] | None = None,
 ) -> tuple[str, ...]:
     """Returns the reasons why ε does not hold for the model of `step` (None: for any model).
 
     `is_best` says that evaluations have chosen the step. `found` are the reasons that a look at the
-    data has just found (None: the data were not read). Reasons of earlier steps stay, even if the
-    run has continued with other settings. Raises UserError if `guarantee.json` is damaged.
+    data has just found (None: the data were not read). `origins` replace those in the folder.
+    Reasons of earlier steps stay, even if the run has continued with other settings. Raises
+    UserError if `guarantee.json` is damaged.
     """
     config, recorded = folder.read("config", missing_ok=True), recorded_violations(folder.path)
     reasons = [reason for reason in recorded or () if reason not in OF_STEPS]
     reasons += [*(found or ()), *violations_of_settings(config)]
-    reasons += violations_of_ancestors(folder, brings_weights=brings_weights)
-    if _declares_public(folder):
-        reasons = [reason for reason in reasons if reason not in OF_OWN_CODE]
-    if UNKNOWN_TOKENIZER in reasons and tokenizer_origin(folder).is_declared:
-        reasons = [reason for reason in reasons if reason != UNKNOWN_TOKENIZER]
+    # The origins say whether these still apply.
+    reasons = [reason for reason in reasons if not awaits_declaration(reason)]
+    origins = origins_of(folder) if origins is None else origins
+    reasons += violations_of(origins, private_data_of([folder, *_voting_teachers(folder)]))
     if found is None and not _has_checked_data(folder, config, recorded):
         reasons.append(NEVER_CHECKED)
     elif found is None and recorded is None and not config.get("algorithm", {}).get("privacy"):
@@ -121,11 +88,10 @@ def judge(
 
 def violations_of_settings(config: Mapping[str, Any]) -> list[str]:
     """Returns the reasons that follow from a private experiment, given as in `config.json`."""
-    algorithm, parent = config.get("algorithm", {}), config.get("run", {}).get("initialize_from")
+    algorithm = config.get("algorithm", {})
     applies = {
         PUBLIC_SEED: (algorithm.get("privacy") or algorithm).get("seed") is not None,
         CANARIES: bool(algorithm.get("canaries")),
-        PRIVATE_PARENT: isinstance(parent, str) and is_private(Path(parent)),
     }
     return [reason for reason in applies if applies[reason]]
 
@@ -135,158 +101,38 @@ def is_private(path: Path) -> bool:
     return (path / f"{GUARANTEE}.json").exists() or (path / "releases.json").exists()
 
 
-def ancestors_of(
-    folder: RunFolder,
-    step: int | None = None,
-    is_best: bool = False,
-    brings_weights: bool | None = None,
-) -> list[Any]:
-    """Returns the runs whose training is in a model of a run or an export, the oldest first."""
-    records = ("environment.json", "parent.json")
-    if not is_private(folder.path) and not any((folder.path / name).exists() for name in records):
-        return [UNKNOWN_ANCESTOR]  # any config.json or data.json there is another program's
-    own = _as_ancestor(folder, step, is_best)
-    starts = _distillations(folder) if (folder.path / "data.json").exists() else []
-    teachers = [run for each in starts if each for run in _runs_of_teacher(each)]
-    return [*_origins(folder, brings_weights), *teachers, *own] or [UNKNOWN_ANCESTOR]
-
-
-def published_ancestors(
-    folder: RunFolder, step: int, is_best: bool, brings_weights: bool | None = None
-) -> list[Any]:
-    """Returns `ancestors_of` for an export. That of a private model has no digest of any data,
-    because a digest would confirm a guess about a record."""
-    runs = ancestors_of(folder, step, is_best, brings_weights)
-    is_secret = runs[-1].get("is_private")
-    return [UNKNOWN_ANCESTOR if is_secret and "data" in run else run for run in runs]
-
-
-def _as_ancestor(folder: RunFolder, step: int | None, is_best: bool = False) -> list[Any]:
+def has_noise(folder: RunFolder) -> bool:
+    """Returns whether a run or an export is private, or a student of PATE without a record yet."""
+    if is_private(folder.path):
+        return True
     is_run = (folder.path / "data.json").exists()
-    if is_private(folder.path) or (is_run and any("noise" in d for d in _distillations(folder))):
-        is_chosen = is_best or (is_run and str(step) in chosen_steps(folder))
-        return [{"is_private": True, "is_chosen": is_chosen}]
-    if _is_of_server(folder):
-        return [UNKNOWN_ANCESTOR]
-    return [data_as_ancestor(folder)] if is_run else []
+    return is_run and any("noise" in distillation for distillation in _distillations(folder))
 
 
-def _configs(folder: RunFolder) -> list[dict[str, Any]]:
+def is_of_server(folder: RunFolder) -> bool:
+    """Returns whether a run is that of a federation's server, which has no data of its own."""
+    return bool(read_json(folder.path / "data.json").get("name") == OF_SITES)
+
+
+def configs_of(folder: RunFolder) -> list[dict[str, Any]]:
     """Returns each config with which a run has trained."""
     return [*(each["config"] for each in folder.earlier_configs()), folder.read("config", True)]
 
 
 def _distillations(folder: RunFolder) -> list[dict[str, Any]]:
     """Returns the distillation, or {}, of each config with which a run has trained."""
-    return [each.get("distillation") or {} for each in _configs(folder)]
+    return [each.get("distillation") or {} for each in configs_of(folder)]
 
 
-def _runs_of_teacher(distillation: Mapping[str, Any]) -> list[Any]:
-    """Returns the runs whose training is in a teacher's labels, and in no ε of its votes."""
-    with contextlib.suppress(UserError):
-        teacher = RunFolder.existing(Path(distillation["teacher"]))
-        if not any(_distillations(teacher)):  # folders may be reused, in a circle
-            return _origins(teacher) if "noise" in distillation else ancestors_of(teacher)
-    return [UNKNOWN_ANCESTOR]
-
-
-def _is_of_server(folder: RunFolder) -> bool:
-    return bool(read_json(folder.path / "data.json").get("name") == OF_SITES)
-
-
-def _origins(folder: RunFolder, brings_weights: bool | None = None) -> list[Any]:
-    """Returns the earlier runs of a run or an export, and an entry for weights of its own code."""
-    if brings_weights is None:
-        brings_weights = has_brought_weights(folder)
-    origins = _earlier_runs(folder)
-    if brings_weights is None:
-        origins.append(UNEXAMINED_ANCESTOR)
-    elif brings_weights:
-        origins.append(BROUGHT_ANCESTOR)
-    if is_of_run(folder) and _declares_public(folder):
-        of_code = BROUGHT_ANCESTOR, UNEXAMINED_ANCESTOR
-        return [PUBLIC_ANCESTOR if origin in of_code else origin for origin in origins]
-    return origins
-
-
-def _declares_public(folder: RunFolder) -> bool:
-    setting = folder.read("config", missing_ok=True).get("run", {}).get("public_weights")
-    return folder.read(BROUGHT, missing_ok=True).get("are_public", setting) is True
-
-
-def has_brought_weights(folder: RunFolder, visited: tuple[Path, ...] = ()) -> bool | None:
-    """Returns whether the user's code has brought weights into a run, or None if only that code can
-    tell. For a run of an earlier version, this includes its parents whose folders still exist."""
-    if not is_of_run(folder):
-        return False
-    if isinstance(recorded := folder.read(BROUGHT, missing_ok=True).get("has_any"), bool):
-        return recorded
-    configs = _configs(folder)
-    if any(map(has_given_arrays, configs)):
-        return True
-    of_parent: bool | None = False
-    parent = undeclared_parent(folder)
-    if parent is not None and parent.path not in visited:  # folders may be reused, in a circle
-        of_parent = has_brought_weights(parent, (*visited, parent.path))
-    has_code = has_own_parts([config.get(name) for config in configs for name in CODE])
-    return None if has_code and not of_parent else of_parent
-
-
-def has_given_arrays(config: Mapping[str, Any]) -> bool:
-    """Returns whether `from_loss` got arrays as its parameters, its state or its frozen weights."""
-    # The size of the base model's weights reaches the model through μP.
-    models = config.get("model", {}), config.get("mup", {}).get("base_model") or {}
-    trees = [
-        tree for model in models if model.get("type") == "TreeModel" for tree in model.values()
-    ]
-    return any(isinstance(tree, dict) and tree.get("type") == "InMemory" for tree in trees)
-
-
-def undeclared_parent(folder: RunFolder) -> RunFolder | None:
-    """Returns the run from which a run has its first weights. Returns None if there is none, if its
-    folder is gone, or if it declares its own first weights public."""
-    start = folder.read("config").get("run", {}).get("initialize_from")
-    parent = RunFolder(Path(Parent.read(folder.path).run or start or ""))
-    with contextlib.suppress(UserError, OSError):  # a parent that cannot be read proves nothing
-        if parent.path.is_absolute() and is_of_run(parent):
-            return None if _declares_public(parent) else parent
-    return None
-
-
-def _earlier_runs(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Any]:
-    """Returns the ancestors of a run or an export without itself. Some may occur twice."""
-    if _is_of_server(folder) and (folder.path.resolve().parent / START).exists():
-        return [UNKNOWN_ANCESTOR]
-    record = Parent.read(folder.path)
-    stored = list(record.ancestors)
-    run = read_json(folder.path / "config.json").get("run")
-    start = run.get("initialize_from") if isinstance(run, dict) else None
-    path = Path(record.run or start or "")
-    if record.is_complete or not (path.is_absolute() or is_address(path)):
-        return stored
-    parent = RunFolder(path.parent if os.path.isfile(path) else path)
-    has_ledger_of_parent = bool(stored) and stored[-1].get("is_private") is False
-    with contextlib.suppress(UserError, OSError):  # a parent that cannot be read proves nothing
-        if path not in visited:
-            own = _as_ancestor(parent, record.step)
-            earlier = _earlier_runs(parent, (*visited, path))
-            if not stored:
-                return [*earlier, *own] or [UNKNOWN_ANCESTOR]
-            if has_ledger_of_parent and _histories(parent) & _histories(folder):
-                unit, data = recorded_guarantee(folder.path).get("unit"), folder.read("data")
-                found = compare_units(parent, folder.read("config"), unit, data["digest"])
-                old, new = (f.read("schema", True).get("releases", ()) for f in (parent, folder))
-                return [*earlier, *stored, {"unit": found, "is_private": len(new) < len(old)}]
-            if own in (stored[-1:], [UNKNOWN_ANCESTOR]):  # or another run has taken the folder
-                return [*earlier, *own, *stored]
-    has_new_data = record.offset < 0
-    if has_ledger_of_parent and (has_new_data or folder.read("config")["algorithm"].get("privacy")):
-        stored.append({"unit": "unknown"})
-    return stored or [UNKNOWN_ANCESTOR]
-
-
-def _histories(folder: RunFolder) -> set[str]:
-    return {*folder.read("releases", missing_ok=True).get("branches", ())}
+def _voting_teachers(folder: RunFolder) -> list[RunFolder]:
+    """Returns the teachers of PATE whose folders exist. The ε of their student is about their
+    data."""
+    teachers = []
+    for distillation in _distillations(folder):
+        if "noise" in distillation:
+            with contextlib.suppress(UserError):
+                teachers.append(RunFolder.existing(Path(distillation["teacher"])))
+    return teachers
 
 
 def compare_units(
@@ -316,35 +162,6 @@ def settings_of_unit(config: Mapping[str, Any], unit: str | None) -> list[Any]:
     return settings
 
 
-def violations_of_ancestors(
-    folder: RunFolder, owner: RunFolder | None = None, brings_weights: bool | None = None
-) -> list[str]:
-    """Returns why a run's initial weights or its tokenizer break ε for its data, or for those of
-    the run `owner`."""
-    ancestors = _origins(folder, brings_weights)
-    tokenizer = tokenizer_origin(folder)
-    if not ancestors and tokenizer.source == PUBLIC_ANCESTOR:
-        return []
-    data = {*names_of_data(owner or folder, only_trained=True)}, places_of_data(owner or folder)
-    # A tokenizer that comes with the weights shares their verdict. One that the run has learned
-    # itself is among the couplings of its data.
-    is_judged = tokenizer.source in (PUBLIC_ANCESTOR, *ancestors) or learns_tokenizer(folder)
-    is_seen = not is_judged and has_seen(tokenizer.source or {}, *data)
-    applies = {
-        PRIVATE_PARENT: any(run.get("is_private") for run in ancestors),
-        SEEN_BY_PARENT: any(has_seen(run, *data) for run in ancestors),
-        CHOSEN_PARENT: any(run.get("is_chosen") for run in ancestors),
-        OTHER_UNIT: any(run.get("unit") == "other" for run in ancestors),
-        UNKNOWN_UNIT: any(run.get("unit") == "unknown" for run in ancestors),
-        UNKNOWN_WEIGHTS: UNKNOWN_ANCESTOR in ancestors,
-        BROUGHT_WEIGHTS: BROUGHT_ANCESTOR in ancestors,
-        UNEXAMINED_CODE: UNEXAMINED_ANCESTOR in ancestors,
-        SEEN_BY_TOKENIZER: is_seen,
-        UNKNOWN_TOKENIZER: not (is_judged or is_seen or tokenizer.is_declared),
-    }
-    return [reason for reason in applies if applies[reason]]
-
-
 def violations_of_teacher(config: Any, data: Any, name: str, labels: int) -> list[str]:
     """Returns why ε fails for a teacher with this config.json and data.json, whose student has so
     many `labels` for the data `name`."""
@@ -355,7 +172,7 @@ def violations_of_teacher(config: Any, data: Any, name: str, labels: int) -> lis
         reasons.append("one more record changes the augmentation of other members' examples")
     if data["name"] == name and data["examples"]["validation"] != labels:
         reasons.append(OTHER_SPLIT.reason)
-    return reasons + [UNKNOWN_TEACHER] * bool(config.get("distillation"))
+    return reasons
 
 
 def judge_student(folder: RunFolder, continued: Any = None) -> dict[str, Any]:
@@ -383,7 +200,7 @@ def judge_student(folder: RunFolder, continued: Any = None) -> dict[str, Any]:
         found += violations_of_teacher(settings, seen, data["name"], labels)
         if (schema := teacher.path / "schema.json").exists():
             found += [c.reason for c in Schema.read(schema).couplings_of_estimates("vote")]
-        found += violations_of_ancestors(teacher) + violations_of_ancestors(folder, teacher)
+        found += violations_of(origins_of(folder), private_data_of([teacher]))  # it may be new
         unit, delta = unit_of_votes(settings["data"], seen["examples"]["train"])
         step = complete_steps(teacher.checkpoints)[-1:]
         votes[f"{teacher.known_identity()} {step} {each['noise']:g}"] = [each["noise"], labels]
@@ -439,7 +256,7 @@ def _has_checked_data(
     folder: RunFolder, config: Mapping[str, Any], recorded: list[str] | None
 ) -> bool:
     if recorded is None:  # the sites of a federation always prepare their records alone
-        return _is_of_server(folder)
+        return is_of_server(folder)
     is_old_cycle = has_unchecked_groups(config, folder.format)
     return bool(recorded) or not is_old_cycle or "chosen_steps" in recorded_guarantee(folder.path)
 

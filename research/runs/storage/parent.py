@@ -7,15 +7,18 @@ from typing import Any, Literal
 from research.errors import UserError
 from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
 
-UNKNOWN_ANCESTOR = {"is_unknown": True}
-"""The entry of `ancestors` for training on data that nothing records."""
 PUBLIC_ANCESTOR = {"is_public": True}
-"""The entry for weights that the user has declared public."""
+"""The entry of `ancestors` with which a user declares the files in a folder public."""
 
 
 def is_of_run(folder: RunFolder) -> bool:
     """Returns whether config.json is that of a run. An export has that of another program."""
     return all((folder.path / f"{name}.json").exists() for name in ("config", "data"))
+
+
+def is_declared_public(folder: RunFolder) -> bool:
+    """Returns whether the `parent.json` of a folder that is no run declares its files public."""
+    return not is_of_run(folder) and Parent.read(folder.path).ancestors == (PUBLIC_ANCESTOR,)
 
 
 @dataclass(frozen=True)
@@ -33,9 +36,9 @@ class Parent:
     offset: int = 0
     """Number of examples by which new or skipped data were ahead, in versions up to 0.7."""
     ancestors: tuple[dict[str, Any], ...] = ()
-    """The facts of all earlier runs that the verdict on privacy needs, the oldest first."""
+    """The facts about earlier runs for the verdict on privacy, in versions up to 0.11."""
     is_complete: bool = False
-    """Whether `ancestors` lacks nothing (see `research.runs.storage.guarantee`)."""
+    """Whether `ancestors` lacks nothing (see `research.compatibility.origins`)."""
 
     def __bool__(self) -> bool:
         return self != Parent()
@@ -66,5 +69,5 @@ class Parent:
 
     @staticmethod
     def remove(folder: Path) -> None:
-        """Deletes any stored parent, so that the weights in `folder` count as unknown."""
+        """Deletes any stored parent, which would describe the earlier weights in `folder`."""
         (folder / "parent.json").unlink(missing_ok=True)

@@ -33,6 +33,7 @@ from research.deployment.federation.folders import accept, submit
 from research.deployment.federation.receipt import make_receipt, verify, write_receipt
 from research.errors import UserError
 from research.privacy.accounting import OTHER_UNIT, UNKNOWN_WEIGHTS
+from research.privacy.origins import unknown_reason
 from research.tools.cli.main import main
 from tests.deployment.federation.running import NAMES, Federation, command
 from tests.deployment.federation.test_first_round import experiment_for, written
@@ -198,7 +199,8 @@ class OwnLinear:
 def test_a_site_vouches_for_no_weights_in_the_code_of_a_model(finished, tmp_path):
     federation, experiment = finished
     copy = shutil.copytree(federation.path, tmp_path / "copy")
-    for name, expected in ("random", []), ("trained", [UNKNOWN_WEIGHTS]):
+    doubt = unknown_reason(["an array float32[2] in the initialization"])
+    for name, expected in ("random", []), ("trained", [doubt]):
         changed = experiment.replace(model=OwnLinear(name == "trained"), public_weights=True)
         site = accept(copy / "sites/east", submit(changed, copy, name))
         assert guarantee_of_site(site.path, 2)["violations"] == expected

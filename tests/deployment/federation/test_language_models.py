@@ -37,7 +37,7 @@ from research.deployment.federation.folders import FederationFolder, accept, sub
 from research.deployment.federation.messages import SiteMessage, decode, to_arrays
 from research.deployment.federation.receipt import guarantee_of_member
 from research.deployment.federation.server_setup import rehearse
-from research.privacy.accounting import COORDINATORS_TOKENIZER
+from research.privacy.origins import unknown_reason
 from tests.deployment.federation.running import NAMES, SECURE, Federation, at, command, power_cut
 
 SITES = NAMES[:3]
@@ -212,7 +212,7 @@ def test_a_site_vouches_for_no_tokenizer_of_the_coordinator(texts, tmp_path):
     )
     site = federation_of(texts, tmp_path / "f", experiment).folder("east")
     violations = guarantee_of_member(site, site.experiment(), 2)["violations"]
-    assert COORDINATORS_TOKENIZER in violations
+    assert unknown_reason(["the coordinator's tokenizer"]) in violations
 
 
 @pytest.fixture(scope="module")

@@ -166,7 +166,9 @@ def test_the_verdict_knows_the_data_of_every_ancestor(tmp_path):
     other = ArraysConfig(train=(-X, Y), validation=(X, Y), batch=8, classes=2)
     first = research.train(experiment)
     second = research.train(experiment, data=other, initialize_from=research.export(first, "out"))
-    private = experiment.replace(algorithm=DPSGD(noise_multiplier=3.0), steps=1)
+    private = experiment.replace(
+        algorithm=DPSGD(noise_multiplier=3.0), steps=1, public_weights=True
+    )
     seen = research.train(private, initialize_from=second)
     unseen = research.train(private, initialize_from=first, data=other)
     for folder in (first, second, tmp_path / "out"):

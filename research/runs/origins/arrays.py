@@ -1,0 +1,295 @@
+"""Finds the arrays that a user's code brings along. No run knows from which data they were made.
+
+    def init(key): return {"w": normal(key, (8,))}        computed from the key: the seed
+    def loss(w, x): ... jnp.arange(8) ...                 computed from numbers: a setting
+    def init(key): return {"w": np.load("w.npy")}         a constant of the traced program
+
+The programs of the initialization, the loss, its gradient, `after_step` and the optimizer show such
+arrays as constants, whatever their dtype. A Python number counts as a setting. So does a constant
+that its shape and a setting decide, such as a range or a causal mask.
+"""
+
+import inspect
+from collections.abc import Iterable, Iterator
+from dataclasses import fields
+from functools import partial
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from flax import nnx
+from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
+
+from research.base import Tree
+from research.base.configuration import is_shipped
+from research.base.user_code.source import own_parts
+from research.experiment import Experiment
+from research.learner import Batch, Learner
+from research.learner.objectives import totals_of
+from research.learner.state import without_shardings
+from research.losses import Loss
+from research.losses.objective import ROWS, at_step
+from research.models.wrapping.building import ONE_DEVICE, traced_module
+from research.models.wrapping.concrete_values import NeedsValues
+from research.models.wrapping.tracing import Trace, on_one_device, outputs_of
+from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer
+from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.jaxprs.tracing import make_jaxpr
+from research.privacy.origins import PUBLIC_WEIGHTS, Origin
+from research.runs.origins.closures import Array, arrays_in_reach
+from research.runs.origins.settings import TRACED_CODE, TRANSFORMS, given_arrays
+from research.runs.preparation.setup import RunSetup
+
+MASKED = -1e4
+"""A number that is this low hides a score from a softmax, and carries nothing else."""
+
+MUON_COEFFICIENTS = inspect.signature(optax.contrib.muon).parameters["ns_coeffs"].default
+"""The only array that an optimizer or a schedule of Optax brings along by default."""
+
+
+class Program(NamedTuple):
+    """A traced part of a run."""
+
+    place: str
+    """Its name in a verdict."""
+    jaxpr: ClosedJaxpr
+
+
+def origins_of_code(setup: RunSetup) -> list[Origin]:
+    """Returns the origins of the arrays in the user's code. It only traces that code."""
+    experiment = setup.experiment
+    origins = given_arrays(experiment.to_json())
+    try:
+        programs = list(_programs(setup, has_given_arrays=bool(origins)))
+    except NeedsValues:  # NumPy has computed a part of the weights, from whatever source
+        programs = []
+        origins.append(_unknown("the weights that NumPy computes in the initialization"))
+    traced = [getattr(experiment, name) for name in TRACED_CODE]
+    origins += origins_in_programs(programs, traced, experiment, setup.training.functions.single)
+
+    transforms = [getattr(experiment.data, name, None) for name in TRANSFORMS]
+    origins += _origins_in_reach(transforms, "a transform of the data")
+    origins += _origins_in_reach(experiment.algorithm, "the algorithm")
+    return origins
+
+
+def origins_in_programs(
+    programs: Iterable[Program], code: object, experiment: Experiment, learner: Learner
+) -> list[Origin]:
+    """Returns the origins of the arrays that some `programs` of the user's `code` close over."""
+    variables = list(arrays_in_reach(code))
+    # A program shows a scalar of NumPy as a number, like a setting.
+    origins = [
+        _unknown(f"the NumPy scalar `{name}` in your code")
+        for name, array in variables
+        if array.ndim == 0 and not isinstance(array, jax.Array) and not _is_plain(array)
+    ]
+    constants: list[tuple[str, Array]] = []
+    for place, program in programs:
+        constants += [(place, array) for array in _constants(program) if not _is_plain(array)]
+        if _has_callback(program):
+            origins.append(_unknown(f"a callback in {place}"))
+    known = _constants_of_libraries(experiment, learner) if constants else []
+    for place, array in constants:
+        if not any(_has_values_of(array, each) for each in known):
+            names = (name for name, variable in variables if _has_values_of(array, variable))
+            origins.append(_unknown_array(next(names, ""), array, place))
+    return list(dict.fromkeys(origins))
+
+
+def _origins_in_reach(code: object, place: str) -> list[Origin]:
+    """Returns the origins of the arrays that some `code` without a traced program refers to."""
+    variables = arrays_in_reach(code)
+    return [_unknown_array(name, x, place) for name, x in variables if not _is_plain(x)]
+
+
+def _unknown_array(name: str, array: Array, place: str) -> Origin:
+    if name:
+        return _unknown(f"the array `{name}` in {place}")
+    return _unknown(f"an array {array.dtype}[{'×'.join(map(str, array.shape))}] in {place}")
+
+
+def _unknown(name: str) -> Origin:
+    return Origin("arrays", name, "unknown", PUBLIC_WEIGHTS)
+
+
+# The programs -------------------------------------------------------------------------------------
+
+
+def _programs(setup: RunSetup, has_given_arrays: bool) -> Iterator[Program]:
+    """Yields each program in which the user's code runs."""
+    experiment, learner = setup.experiment, setup.training.functions.single
+    # Given arrays may be huge, and share their declaration with all else in the initialization.
+    if not is_shipped(type(experiment.model)) and not has_given_arrays:
+        yield Program("the initialization", _initialization(setup))
+    if any(own_parts([experiment.model, experiment.loss, experiment.objective])):
+        training = _loss(setup, train=True)
+        yield Program("the model or its loss", training.program)
+        yield Program("the model or its loss", _gradient(training, learner))
+        # An export serializes the model in evaluation mode.
+        yield Program("the model or its loss", _loss(setup, train=False).program)
+    if learner.after_step.function is not None:
+        yield Program("`after_step`", _after_step(learner))
+    if _is_own(experiment.optimizer):
+        yield Program("the optimizer", _update(learner.optimizer, learner))
+    for field in fields(experiment.algorithm):
+        outer = getattr(experiment.algorithm, field.name)
+        if isinstance(outer, Optimizer) and _is_own(outer):
+            optimizer = learner.fitted(outer.build(experiment.run.steps), is_outer=True)
+            yield Program("the algorithm", _update(optimizer, learner))
+
+
+def _is_own(optimizer: Optimizer) -> bool:
+    return isinstance(optimizer, OwnOptimizer | OwnScheduledOptimizer) or any(own_parts(optimizer))
+
+
+def _initialization(setup: RunSetup) -> ClosedJaxpr:
+    model, specification = setup.training.setup.model, setup.data.specification
+
+    def variables(seed: jax.Array) -> Tree:
+        key = jax.random.key(seed)
+        return nnx.state(traced_module(model, specification, key, ONE_DEVICE))
+
+    program: ClosedJaxpr = make_jaxpr(variables)(0)
+    return program
+
+
+def _loss(setup: RunSetup, train: bool) -> Trace:
+    """Returns a trace of the model with its loss, whose first output is the differentiated sum."""
+    learner = setup.training.functions.single
+
+    def totals(module: nnx.Module, batch: Batch) -> Tree:
+        sums, extras = totals_of(learner.loss, module, batch, train)
+        return sums.loss + sum(extras.penalties.values()), sums
+
+    compares_examples = isinstance(learner.loss, Loss) and learner.loss.compares_examples
+    rows = setup.experiment.data.batch if compares_examples else ROWS
+    return learner.analysis.traced(totals, rows)
+
+
+def _gradient(trace: Trace, learner: Learner) -> ClosedJaxpr:
+    """Returns the gradient of a traced loss. Only it shows the rules of custom derivatives."""
+
+    def loss(parameters: Tree, others: Tree) -> jax.Array:
+        inputs = others._replace(parameters=parameters)
+        total: jax.Array = jaxpr_as_fun(trace.program)(*jax.tree.leaves(inputs))[0]
+        return total
+
+    gradient = jax.grad(loss, allow_int=True)
+    with on_one_device(learner.mesh):
+        program: ClosedJaxpr = make_jaxpr(gradient)(trace.inputs.parameters, trace.inputs)
+    return program
+
+
+def _after_step(learner: Learner) -> ClosedJaxpr:
+    def changed(frozen: Tree, parameters: Tree, buffers: Tree) -> Tree:
+        with learner.frozen.replaced(frozen), at_step(jnp.int32(0)):
+            return learner.after_step(jax.random.key(0), parameters, buffers)
+
+    state = learner.abstract_model
+    shapes = without_shardings((learner.frozen.abstract, state.parameters, state.buffers))
+    with on_one_device(learner.mesh):
+        program: ClosedJaxpr = make_jaxpr(changed)(*shapes)
+    return program
+
+
+def _update(optimizer: optax.GradientTransformationExtraArgs, learner: Learner) -> ClosedJaxpr:
+    def first_update(parameters: Tree, loss: jax.Array) -> Tree:
+        return optimizer.update(parameters, optimizer.init(parameters), parameters, value=loss)
+
+    with jax.set_mesh(learner.mesh):
+        program: ClosedJaxpr = make_jaxpr(first_update)(learner.shards, 0.0)
+    return program
+
+
+# Their constants ----------------------------------------------------------------------------------
+
+
+def _constants(program: Jaxpr | ClosedJaxpr) -> Iterator[Array]:
+    """Yields the constant arrays of a program and of its calls, except for raw random keys."""
+    jaxpr: Jaxpr = getattr(program, "jaxpr", program)
+    values = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False))
+    readers = [equation for equation in jaxpr.eqns if equation.primitive.name != "random_wrap"]
+    for atom in (*jaxpr.outvars, *(atom for equation in readers for atom in equation.invars)):
+        if isinstance(atom, Literal):
+            if np.ndim(atom.val):
+                yield np.asarray(atom.val)
+        elif atom in values:
+            value = values.pop(atom)
+            yield value if isinstance(value, jax.Array) else np.asarray(value[...])
+    for equation in jaxpr.eqns:
+        for body in jax.tree.leaves(equation.params):
+            if hasattr(body, "eqns"):
+                yield from _constants(body)
+
+
+def _has_callback(program: ClosedJaxpr) -> bool:
+    """Returns whether a program gets values from Python while it runs."""
+    equations = equations_of(program)
+    return any("callback" in each.primitive.name and each.outvars for each in equations)
+
+
+def _constants_of_libraries(experiment: Experiment, learner: Learner) -> list[Array]:
+    """Returns the arrays that Optax and a built-in model compute from their settings."""
+    known: list[Array] = [np.array(MUON_COEFFICIENTS)]
+    if is_shipped(type(experiment.model)):
+        for train in (True, False):
+            known += _constants(learner.analysis.traced(partial(outputs_of, train=train)).program)
+    return known
+
+
+def _has_values_of(constant: Array, array: Array) -> bool:
+    """Returns whether a `constant` of a program is `array`, which JAX may have narrowed."""
+    if constant is array:
+        return True
+    if constant.shape != array.shape or not (_is_readable(constant) and _is_readable(array)):
+        return False
+    if jax.dtypes.canonicalize_dtype(array.dtype) != jax.dtypes.canonicalize_dtype(constant.dtype):
+        return False
+    return np.array_equal(constant, np.asarray(array).astype(constant.dtype))
+
+
+def _is_readable(array: Array) -> bool:
+    if isinstance(array, jax.Array) and (array.is_deleted() or not array.is_fully_addressable):
+        return False
+    return jnp.issubdtype(array.dtype, jnp.number) or array.dtype == bool
+
+
+def _is_plain(array: Array) -> bool:
+    """Returns whether an array is a random key, or follows from its shape.
+
+    Such arrays are `np.zeros(8)`, `np.arange(0, 8, 2)`, `np.eye(8)` and `np.tri(8) * -1e9`. In
+    contrast, `np.full(8, 0.37)` may hold a mean.
+    """
+    if jnp.issubdtype(array.dtype, jax.dtypes.prng_key):
+        return True
+    if not _is_readable(array):
+        return False
+    values = np.squeeze(np.asarray(array))
+    if values.dtype == np.uint32 and values.shape == (2,) and values[0] == 0:  # `PRNGKey(seed)`
+        return True
+    if values.ndim == 2 and len(values) == len(values.T) > 2:
+        below = np.tri(len(values), k=-1, dtype=bool)
+        return all(map(_is_filled, (values[below], values.diagonal(), values.T[below])))
+    return _is_range(values) or _is_filled(values)
+
+
+def _is_filled(values: np.ndarray) -> bool:
+    """Returns whether all `values` are 0, all are 1, all are -1, or all are one masked score."""
+    if not values.size:
+        return True
+    first = complex(values.flat[0])
+    is_neutral = first in (0, 1, -1) or first.real <= MASKED
+    return is_neutral and bool((values == values.flat[0]).all())
+
+
+def _is_range(values: np.ndarray) -> bool:
+    """Returns whether `values` count from 0 or 1 in whole steps. Two numbers show no step."""
+    if values.ndim != 1 or len(values) < 2 or values.dtype == bool:
+        return False
+    first, second = (complex(value).real for value in values[:2])
+    step = second - first if len(values) > 2 else 1.0
+    is_counted = first in (0, 1) and step.is_integer() and step > 0
+    return is_counted and np.array_equal(values, first + step * np.arange(len(values)))

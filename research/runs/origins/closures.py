@@ -1,0 +1,104 @@
+"""Finds the arrays that a user's Python code refers to, without running it.
+
+A traced program cannot tell `x / DEVIATION` from `x / 2.0` if `DEVIATION = data.std()`, and a
+transform of the data has no traced program at all. But the function holds the array in a variable.
+"""
+
+import dataclasses
+import sys
+from collections.abc import Iterator
+from functools import partial
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+from research.base.user_code.modules import is_installed
+from research.data.arrays import InMemory
+
+Array = jax.Array | np.ndarray | np.generic
+
+
+class Variable(NamedTuple):
+    """A value, and the name by which the code refers to it or to its container."""
+
+    name: str
+    value: object
+
+
+def arrays_in_reach(root: object) -> Iterator[tuple[str, Array]]:
+    """Yields the arrays and NumPy scalars that a setting holds, each with its name.
+
+    It follows containers, attributes, and the variables of the user's functions and classes. It
+    does not look into installed libraries.
+    """
+    waiting = [Variable("", root)]
+    seen: dict[int, object] = {}  # keeps the values alive, so that no id is used twice
+    while waiting:
+        name, value = waiting.pop()
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if isinstance(value, Array):
+            yield name, value
+        elif not isinstance(value, str | bytes | int | float | None):
+            waiting.extend(Variable(inner or name, part) for inner, part in _parts_of(value))
+
+
+def _parts_of(value: object) -> Iterator[tuple[str, object]]:
+    """Yields the values that `value` refers to, with their names if they have any."""
+    if isinstance(value, dict):
+        yield from (("", item) for item in value.values())
+    elif isinstance(value, list | tuple | set | frozenset):
+        yield from (("", item) for item in value)
+    elif isinstance(value, partial):
+        yield from [("", value.func), ("", value.args), *value.keywords.items()]
+    elif isinstance(value, MethodType):
+        yield from [("", value.__func__), ("", value.__self__)]
+    elif isinstance(value, InMemory):
+        if value.size is None:  # a function without a name; arrays are reported as settings
+            yield "", value.value
+    elif isinstance(value, type):
+        for base in filter(_is_of_user, value.__mro__):
+            yield from vars(base).items()
+    elif isinstance(value, FunctionType) and not is_installed(value.__code__.co_filename):
+        yield from _variables_of(value)
+    elif dataclasses.is_dataclass(value) or _is_of_user(type(value)):
+        yield from [("", type(value)), *getattr(value, "__dict__", {}).items()]
+    elif callable(value) or isinstance(value, classmethod):  # a decorator, such as `jax.jit`
+        yield "", getattr(value, "__wrapped__", None)
+
+
+def _variables_of(function: FunctionType) -> Iterator[tuple[str, object]]:
+    """Yields a function's defaults, its closure, and the global variables that it names."""
+    yield "", function.__defaults__
+    yield from (function.__kwdefaults__ or {}).items()
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            yield name, cell.cell_contents
+        except ValueError:  # the variable has no value yet
+            continue
+    names = sorted(_names_in(function.__code__))
+    for name in names:
+        value = function.__globals__.get(name)
+        if not isinstance(value, ModuleType):
+            yield name, value
+        elif _is_file_of_user(value):  # as in `statistics.MEAN`
+            yield from ((inner, vars(value)[inner]) for inner in names if inner in vars(value))
+
+
+def _names_in(code: CodeType) -> set[str]:
+    """Returns the global variables and attributes that some code or its inner functions name."""
+    inner = (_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    return set(code.co_names).union(*inner)
+
+
+def _is_of_user(kind: type) -> bool:
+    module = sys.modules.get(kind.__module__)
+    return kind.__module__ == "__main__" or module is None or _is_file_of_user(module)
+
+
+def _is_file_of_user(module: ModuleType) -> bool:
+    file = getattr(module, "__file__", None)
+    return file is not None and not is_installed(file)

@@ -1,0 +1,79 @@
+"""The list of origins in a folder. Only this file reads and writes `origins.json`.
+
+A run lists what it has read. An export adds the training of its model, and says for each of its
+files what it holds. A folder of `research tokenize` lists its tokenizer. Folders of earlier
+versions have no list, so `research.compatibility.origins` makes one from their other records.
+"""
+
+import typing
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict
+from pathlib import Path
+
+from research.base.formats import Json
+from research.errors import UserError
+from research.privacy.origins import (
+    KINDS,
+    PUBLIC_TOKENIZER,
+    PUBLIC_WEIGHTS,
+    Origin,
+    Source,
+    with_declarations,
+)
+from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
+from research.runs.storage.parent import is_declared_public
+
+ORIGINS = "origins"
+
+DECLARATIONS = {"public_weights": PUBLIC_WEIGHTS, "public_tokenizer": PUBLIC_TOKENIZER}
+"""The declarations, by their field in `RunConfig`."""
+
+
+def declarations_of(run: Mapping[str, object]) -> set[str]:
+    """Returns the declarations among the settings of a `run`."""
+    return {declaration for field, declaration in DECLARATIONS.items() if run.get(field) is True}
+
+
+def origins_of(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Origin]:
+    """Returns the origins in a folder. Raises UserError if its records are damaged.
+
+    `visited` are the folders whose lists wait for this one. Folders may be reused, in a circle.
+    """
+    path = folder.path / f"{ORIGINS}.json"
+    if not path.exists():
+        from research.compatibility.origins import origins_of_stored
+
+        return origins_of_stored(folder, visited)
+    try:
+        origins = [_from_json(entry) for entry in read_json(path)[ORIGINS]]
+    except (TypeError, ValueError, AttributeError):
+        raise UserError(f"{path} has an entry that is no origin: {RESTORE}") from None
+    if is_declared_public(folder):
+        return with_declarations(origins, DECLARATIONS.values())
+    return origins
+
+
+def write_origins(
+    folder: Path, origins: Iterable[Origin], files: Mapping[str, str] | None = None
+) -> None:
+    """Stores the `origins` in a folder. `files` says what each file of an export holds."""
+    entries = [
+        {name: value for name, value in asdict(origin).items() if value} for origin in origins
+    ]
+    content: Json = {ORIGINS: entries} if files is None else {ORIGINS: entries, "files": files}
+    RunFolder(folder).write(ORIGINS, content)
+
+
+def remove_origins(folder: Path) -> None:
+    """Deletes any list, so that the things in `folder` count as unknown."""
+    (folder / f"{ORIGINS}.json").unlink(missing_ok=True)
+
+
+def _from_json(entry: Json) -> Origin:
+    data = entry.get("data", [])
+    origin = Origin(**entry | {"data": tuple(data)})
+    texts = origin.name, origin.declaration, origin.content, *data
+    is_known = origin.kind in KINDS and origin.source in typing.get_args(Source)
+    if not (is_known and isinstance(data, list) and all(isinstance(text, str) for text in texts)):
+        raise ValueError(entry)
+    return origin
