@@ -281,7 +281,8 @@ def test_a_stored_run_that_fails_the_test_continues_without_its_verdict(tmp_path
     research.train(experiment(Model("plain"), directory=str(tmp_path / "run")))
     monkeypatch.setitem(IDIOMS, "plain", with_neighbor)  # as after a change of a library
     research.resume(tmp_path / "run")
-    assert judge(RunFolder(tmp_path / "run")) == (UNBOUNDED_INFLUENCE,)
+    fault, doubt = judge(RunFolder(tmp_path / "run"))
+    assert fault == UNBOUNDED_INFLUENCE and "a callback in the model" in doubt
 
 
 def test_gradients_of_ragged_dot_are_those_of_dense_experts():
