@@ -44,7 +44,7 @@ _OTHERS = bytes(set(range(256)) - set(b"0123456789"))
 
 
 class Different(NamedTuple):
-    """The different texts of some cells, without spaces around them."""
+    """The different texts of some cells, usually without spaces around them."""
 
     texts: Any
     """An Arrow array."""
@@ -52,10 +52,12 @@ class Different(NamedTuple):
     """Position of each cell among the `texts`, int32 `[cells]`. A null is after the last one."""
 
 
-def different_texts(cells: Any) -> Different:
+def different_texts(cells: Any, keeps_white_space: bool = False) -> Different:
     """Returns the different texts of an Arrow array."""
     encoded = cells.dictionary_encode()
-    texts = pc.utf8_trim_whitespace(pc.replace_substring(encoded.dictionary, "\u00a0", " "))
+    texts = encoded.dictionary
+    if not keeps_white_space:
+        texts = pc.utf8_trim_whitespace(pc.replace_substring(texts, "\u00a0", " "))
     codes = encoded.indices.fill_null(len(texts)) if encoded.null_count else encoded.indices
     return Different(texts, codes.to_numpy())
 
@@ -184,7 +186,8 @@ class ColumnReader:
             self._add_stored(values, lines, cells.is_typed)
         elif self._is_text or (cells.is_typed and self.format is None):
             self._is_text = True
-            self._add_texts(different_texts(values), lines, cells.is_typed)
+            texts = different_texts(values, self._reading.options.keeps_white_space)
+            self._add_texts(texts, lines, cells.is_typed)
         else:
             self._add_written(cells, lines)
         self._rows += len(lines)

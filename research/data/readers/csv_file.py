@@ -5,6 +5,9 @@ since it tells the line of each mistake and refuses a quote that does not end.
 
 Most files with tabs quote nothing. In them, a line whose quotes would join values or rows is read
 as it is written.
+
+Spaces after a separator are a part of a document, unless a quote follows them, or the header has
+them too, as in `id, text`.
 """
 
 import contextlib
@@ -14,7 +17,7 @@ import itertools
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -33,6 +36,16 @@ BLOCK = 2**22
 ARROW_BLOCK = 2**19
 """Number of bytes that Arrow converts at once, which fit the cache. Python parses longer rows."""
 EXAMINED_CHARACTERS = 2**20
+
+
+class _Record(NamedTuple):
+    """A row as it is parsed."""
+
+    line: int
+    values: list[str]
+    """Its values, without the spaces between a separator and a value."""
+    as_written: list[str]
+    """The same with these spaces, if the options keep white space."""
 
 
 def csv_batches(text: TextFile, reading: Reading) -> Iterator[Batch]:
@@ -57,9 +70,11 @@ def csv_batches(text: TextFile, reading: Reading) -> Iterator[Batch]:
     if separator == "\t" and not (reading.options.legacy or reading.options.legacy_files):
         tabs = next(filter(None, (line.count("\t") for line in start.split("\n"))), 0)
     rows = _rows(start, 1, text, reading, tabs)
-    header = find_header([row for row in rows if any(row[1])], reading)
-    parser = _Parser(header, reading)
-    yield parser.of_rows(row for row in rows if row[0] > header.line - header.is_row)
+    stripped = [(row.line, _stripped(row.values)) for row in rows]
+    header = find_header([(line, values) for line, values in stripped if any(values)], reading)
+    is_padded = _is_padded(next(row for row in rows if row.line == header.line))
+    parser = _Parser(header, reading, is_padded)
+    yield parser.of_rows(row for row in rows if row.line > header.line - header.is_row)
     while (line := text.line) and (block := _block(text, BLOCK * parser.scale)):
         batch = parser.of_block(block, line)
         yield batch or parser.of_rows(_rows(block.decode(), line, text, reading, tabs))
@@ -119,7 +134,7 @@ def _long_cells() -> Iterator[None]:
         csv.field_size_limit(before)
 
 
-def _rows(block: str, first: int, text: TextFile, reading: Reading, tabs: int = 0) -> list[Row]:
+def _rows(block: str, first: int, text: TextFile, reading: Reading, tabs: int = 0) -> list[_Record]:
     """Returns the rows that begin in a block, whose first line has the number `first`.
 
     The last row may continue in `text`. A line with so many `tabs` may have stray quotes.
@@ -142,12 +157,13 @@ def _rows(block: str, first: int, text: TextFile, reading: Reading, tabs: int = 
             yield line
 
     reader = csv.reader(unread(), delimiter=separator, skipinitialspace=True, strict=True)
-    rows: list[Row] = []
+    rows: list[_Record] = []
     with _long_cells():
         while (start := done) < len(lines):
             if tabs and '"' in lines[start] and _has_stray_quotes(ahead(start), tabs):
                 reading.note("quotes that enclose no whole value are read as a part of the text")
-                rows.append((first + start, _stripped(lines[start].split("\t"))))
+                values = lines[start].removesuffix("\n").split("\t")
+                rows.append(_Record(first + start, values, values))
                 done += 1
                 continue
             try:
@@ -167,10 +183,32 @@ def _rows(block: str, first: int, text: TextFile, reading: Reading, tabs: int = 
                     f"a value in quotes runs from line {first + start} to "
                     f"{first + done - 1} and looks like rows: check its quotes"
                 )
-            rows.append((first + start, _stripped(values)))
-    if not any(any(values) for _, values in rows[1:]):
+            as_written = values
+            if reading.options.keeps_white_space:
+                as_written = _with_indentation(values, lines[start:done], separator)
+            rows.append(_Record(first + start, values, as_written))
+    if not any(any(_stripped(row.values)) for row in rows[1:]):
         reading.check()  # an open quote has taken all rows
     return rows
+
+
+def _with_indentation(values: list[str], lines: list[str], separator: str) -> list[str]:
+    """Returns the `values` of a row in some `lines`, with the spaces before unquoted ones.
+
+    pandas writes the text `  x = 1` without quotes. But people write `1, "a, b"`, where the space
+    belongs to the separator. Such a row keeps its `values`.
+    """
+    with contextlib.suppress(csv.Error, ValueError):
+        [as_written] = csv.reader(lines, delimiter=separator, strict=True)
+        if [value.lstrip(" ") for value in as_written] == [value.lstrip(" ") for value in values]:
+            return as_written
+    return values
+
+
+def _is_padded(header: _Record) -> bool:
+    """Returns whether a space follows each separator in the `header`."""
+    later_names = header.as_written[1:]
+    return bool(later_names) and all(name.startswith(" ") for name in later_names)
 
 
 def _stripped(values: list[str]) -> list[str]:
@@ -198,8 +236,11 @@ def _has_rows(values: list[str], separator: str) -> bool:
 class _Parser:
     """Turns the lines below a header into batches."""
 
-    def __init__(self, header: Header, reading: Reading):
+    def __init__(self, header: Header, reading: Reading, is_padded: bool):
         self._header, self._reading = header, reading
+        self._skips_spaces = is_padded and reading.options.keeps_white_space
+        if self._skips_spaces:
+            reading.note("spaces after a separator are left out, because the header has them too")
         self._separator = reading.separator or ","
         self._width = len(header.cells)
         self.scale = min(self._width // 250 + 1, 16)
@@ -212,10 +253,11 @@ class _Parser:
         self._left_out: Counter[str] = Counter()
         self._last: Row = (0, [])
 
-    def of_rows(self, rows: Iterable[Row]) -> Batch:
+    def of_rows(self, rows: Iterable[_Record]) -> Batch:
         """Returns the batch of some parsed rows. Reports those with too few or too many values."""
         width, kept = self._width, []
-        for line, values in rows:
+        for row in rows:
+            line, values = row.line, _stripped(row.values)
             if not any(values):
                 self._left_out["are empty"] += bool(values) or width == 1
             elif len(values) < width or any(values[width:]):
@@ -229,9 +271,10 @@ class _Parser:
             elif self._drops_headers and values[:width] == self._header.cells:
                 self._left_out["repeat the names of the columns"] += 1
             else:
+                self._last, self._values = (line, values), len(values)
+                if self._reading.options.keeps_white_space:
+                    values = row.values if self._skips_spaces else row.as_written
                 kept.append((line, values))
-        if kept:
-            self._last, self._values = kept[-1], len(kept[-1][1])
         columns = {
             name: Cells(pa.array([values[place] for _, values in kept], pa.string()))
             for name, place in self._header.places.items()
@@ -240,7 +283,7 @@ class _Parser:
 
     def of_block(self, content: bytes, first: int) -> Batch | None:
         """Returns the batch of a block, or None unless all its rows are like the last one."""
-        if not self._separator.isascii():
+        if not self._separator.isascii() or self._skips_spaces:
             return None
         has_quotes = b'"' in content
         if has_quotes and not self._has_plain_quotes(content):

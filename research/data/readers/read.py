@@ -87,13 +87,15 @@ def read_records(
     is_record: Callable[[Any], bool],
     part: tuple[int, Any] | None = None,
     alone: tuple[str, ...] = (),
+    strips_cells: bool = False,
 ) -> Generator[tuple[str, Any], None, None]:
     """Yields the place and the value of each record in JSON, JSON Lines, Parquet or Arrow, or in a
     spreadsheet, whose cells are all texts.
 
     `is_record` is that of `json_content`. A `part` has the position of some lines in the file, and
     an open file with only these. A spreadsheet with a single column needs one of the names `alone`.
-    Raises UserError at the first mistake.
+    Its cells keep their white space, unless it `strips_cells`. Raises UserError at the first
+    mistake.
     """
     from research.data.readers import interface, json_file, parquet_file
 
@@ -102,7 +104,7 @@ def read_records(
         yield from ((f"row {number} of {path}", row) for number, row in rows)
         return
     if is_spreadsheet(path):
-        yield from _spreadsheet_records(path, alone)
+        yield from _spreadsheet_records(path, alone, strips_cells)
         return
     name = f"{path} from byte {part[0]:,}" if part and part[0] else str(path)
     reading, halves = _reading(name, None, iter, whole=False), 0
@@ -123,10 +125,11 @@ def read_records(
 
 
 def _spreadsheet_records(
-    path: Path, alone: tuple[str, ...]
+    path: Path, alone: tuple[str, ...], strips_cells: bool
 ) -> Iterator[tuple[str, dict[str, str]]]:
     """Yields the place and the cells of each row. An empty cell is an empty text."""
-    reading = _reading(path, ReadOptions(names=alone, only_texts=True), iter, whole=False)
+    options = ReadOptions(names=alone, only_texts=True, keeps_white_space=not strips_cells)
+    reading = _reading(path, options, iter, whole=False)
     try:
         for table in _tables(path, reading):
             columns = [column.texts.values() for column in table.columns.values()]

@@ -144,6 +144,9 @@ class ReadOptions:
     """Whether to find files, and to read quotes between tabs, as versions up to 0.5 did."""
     only_texts: bool = False
     """Whether all further columns are among `names`. One of lists is then empty."""
+    keeps_white_space: bool = False
+    """Whether texts keep the white space at their ends and their no-break spaces, as documents
+    must. Otherwise `a ` and `a` are the same category."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -44,6 +44,7 @@ from research.data.texts.conversations import (
     with_template,
 )
 from research.data.texts.text import pretrained_tokenizer
+from research.data.texts.text_files import may_have_spreadsheets, notes_on_stripped_cells
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
 
@@ -132,6 +133,11 @@ class ChatConfig:
     """Chat template as a text, if there is no --data.template. A run keeps its template here."""
     max_bytes: PositiveInt | None = field(default=2**21, kw_only=True, metadata={IF_ABSENT: None})
     """Largest text of a conversation. A tokenizer needs hundreds of times as much memory."""
+    strip_cells: bool = field(
+        default=False, kw_only=True, metadata={IF_ABSENT: may_have_spreadsheets}
+    )
+    """Whether the cells of CSV and workbooks lose the white space at their ends, as in runs of
+    versions up to 0.11."""
 
     def load(self) -> Dataset:
         """Reads all conversations, and counts everything that training will not see.
@@ -157,6 +163,8 @@ class ChatConfig:
         records.used = sum(len(own) for groups in by_split.values() for own in groups.values())
         names = sorted({client for groups in by_split.values() for client in groups})
         groups, notes, units = by_split["train"], found.notes, None
+        if self.strip_cells:
+            notes = [*notes, *notes_on_stripped_cells(files)]
         fraction = 0.0 if "validation" in by_split else self.validation_fraction
         couplings, clients = [PACKING, SPLIT] if self.pack else [SPLIT], None
         if self.person is None and self.unit is None:
@@ -222,7 +230,8 @@ class ChatConfig:
         """Returns the conversations of each split that has files, their persons by the `id` of
         their tokens, and the digest of the files. Adds to the `account` and to `dropped`."""
         stated: dict[int, str] = {}  # the field `split`, by the `id` of the tokens
-        fields, read = dict[str, None](), {self.client, self.person}
+        names = self.client, self.person
+        fields, read = dict[str, None](), {*names}
         by_split: dict[str, Groups] = {}
         content, persons, files, total = hashlib.sha256(), {}, found.clients(), 0
         for split, paths in found.by_split().items():
@@ -230,7 +239,7 @@ class ChatConfig:
             content.update(b"" if split == "train" else split.encode())
             for path in paths:
                 file = files[path] if self.files_are_clients else ""
-                for place, row, line in read_records(path):
+                for place, row, line in read_records(path, self.strip_cells, names):
                     content.update(line)
                     record = to_conversation(row, place, self.legacy_files)
                     fields |= dict.fromkeys(row)

@@ -17,7 +17,7 @@ import itertools
 import json
 import re
 from collections import Counter
-from collections.abc import Generator, Iterator
+from collections.abc import Collection, Generator, Iterator
 from copy import copy, deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -107,11 +107,22 @@ def _has_records(path: Path) -> bool:
         return re.match(rb"\W*\[", file.peek(100)[:100]) is not None
 
 
-def read_records(path: Path) -> Generator[tuple[str, dict[str, Any], bytes], None, None]:
-    """Yields the records of a file, each with its place and with its bytes for a digest."""
-    records: Iterator[tuple[str, Any]] = reader.read_records(path, _is_conversation, alone=LISTS)
+def read_records(
+    path: Path, strips_cells: bool = False, names: Collection[str | None] = ()
+) -> Generator[tuple[str, dict[str, Any], bytes], None, None]:
+    """Yields the records of a file, each with its place and with its bytes for a digest.
+
+    The texts in a spreadsheet keep their white space, unless it `strips_cells`. Its columns with
+    `names`, such as those of clients, are no texts.
+    """
+    records: Iterator[tuple[str, Any]] = reader.read_records(
+        path, _is_conversation, alone=LISTS, strips_cells=strips_cells
+    )
     if reader.is_spreadsheet(path):
         for place, cells in records:
+            for name in cells:
+                if name in names or name.lower() in (*NO_TEXTS, "split"):
+                    cells[name] = cells[name].replace("\u00a0", " ").strip()
             yield place, _with_values(cells), json.dumps(cells).encode()
         return
     lines, start = _stored_lines(path), list(itertools.islice(records, 1))

@@ -32,7 +32,7 @@ from research.data.source import Example, RowSource, Source
 from research.data.splits import split_by_files, split_by_unit
 from research.data.texts.client_texts import client_windows, read_speeches, split_texts
 from research.data.texts.passages import without_trained_passages
-from research.data.texts.text_files import TABLES, FileText, TextReader
+from research.data.texts.text_files import TABLES, FileText, TextReader, may_have_spreadsheets
 from research.data.tokenizers.tokenizer import (
     ByteTokenizer,
     CharacterTokenizer,
@@ -299,6 +299,10 @@ def _may_have_tables(stored: Mapping[str, Any]) -> bool:
     return source not in NAMES and ending(Path(source)) not in TEXT_SUFFIXES
 
 
+def _may_have_cells(stored: Mapping[str, Any]) -> bool:
+    return _may_have_tables(stored) and may_have_spreadsheets(stored)
+
+
 @dataclass(frozen=True)
 class TextConfig:
     """A text that is divided into sequences of tokens.
@@ -350,6 +354,9 @@ class TextConfig:
     place of its share of the training data."""
     legacy_files: bool = field(default=False, kw_only=True)
     """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
+    strip_cells: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: _may_have_cells})
+    """Whether the cells of CSV and workbooks lose the white space at their ends, as in runs of
+    versions up to 0.11."""
 
     def load(self) -> Dataset:
         """Reads, splits and tokenizes the text.
@@ -384,7 +391,7 @@ class TextConfig:
 
     @property
     def _reader(self) -> TextReader:
-        return TextReader(self.column, self.verbatim)
+        return TextReader(self.column, self.verbatim, self.strip_cells)
 
     def _load(self, found: FileSplits | None) -> Dataset:
         if self.unit is not None:

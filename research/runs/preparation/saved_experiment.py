@@ -540,6 +540,7 @@ def _filled(stored: Any, current: Any) -> Any:
         defaults: dict[str, Any] = {"joins_layers": False, "joins_adapters": False}
         defaults |= {"find_matrices": "use", "find_layers": "auto", "windows": "consecutive"}
         defaults |= {"sends_frozen": False, "restarts_schedules": False, "verbatim": False}
+        defaults |= {"strip_cells": False}
         current = {key: defaults.get(key, value) for key, value in current.items()}
         return current | {key: _filled(value, current.get(key)) for key, value in stored.items()}
     if isinstance(stored, list) and isinstance(current, list) and len(stored) == len(current):

@@ -223,7 +223,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
         "ImageFolderConfig": "class_weights",
         "LabeledTextConfig": "context",
     },
-    READING: {"data": "verbatim"},
+    READING: {"data": "verbatim strip_cells"},
     ENCODING: {"data": "inputs ignore problem classes categories scaling dates tokenizer"},
     SCHEMA: {"data": "schema_text"},
     HELD_OUT: {"data": "validation validation_fraction test test_fraction hold_out"},

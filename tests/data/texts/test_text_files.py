@@ -15,7 +15,11 @@ import pytest
 from research.base.configuration import from_json, to_json
 from research.data import Dataset, TextConfig, read_rows
 from research.data.federated.one_site import read_site
+from research.data.readers import csv_file
+from research.data.texts.chat import ChatConfig
 from research.data.texts.conversations import find_conversations, read_records, to_conversation
+from research.data.texts.text_files import TextReader
+from research.data.tokenizers.tokenizer import ByteTokenizer, write_tokenizer
 from research.errors import UserError
 
 DOCUMENTS = [f'Note {number}:\nthe "café", open.' for number in range(20)]
@@ -106,6 +110,62 @@ def test_a_stored_run_keeps_its_text_and_gets_a_note(notes: Path) -> None:
     data = from_json(TextConfig, stored).load()
     assert data.digest == digest_of(LINES)
     assert "--data.verbatim False" in data.notes[0]
+
+
+# pandas quotes only the first of these.
+CODE = ["    y = x\n    return y\n", "  x = 1 ", "\tpass", "a\u00a0b\u00a0", " 7 ", " NA"] * 40
+FORMATS = {
+    "code.csv": lambda table, path: table.to_csv(path, index=False),
+    "code.tsv": lambda table, path: table.to_csv(path, index=False, sep="\t"),
+    "quoted.csv": lambda table, path: table.to_csv(path, index=False, quoting=csv.QUOTE_ALL),
+    "code.xlsx": lambda table, path: table.to_excel(path, index=False),
+    "code.jsonl": lambda table, path: table.to_json(path, orient="records", lines=True),
+    "code.parquet": lambda table, path: table.to_parquet(path),
+}
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_every_format_keeps_the_white_space(name: str, tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(csv_file, "EXAMINED_ROWS", 20)  # so that Arrow parses the other lines
+    table = pd.DataFrame({"prompt": CODE[::-1], "completion": CODE})
+    FORMATS[name](table, path := tmp_path / name)
+    assert TextReader("completion").read(path).documents == CODE
+    conversations = [to_conversation(row, place) for place, row, _ in read_records(path)]
+    texts = [[message["content"] for message in each.messages] for each in conversations]
+    assert texts == table.to_numpy().tolist()
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"), [("id,text", ["a, b", " c ", " d"]), ("id, text", ["a, b", " c ", "d"])]
+)
+def test_a_space_after_a_comma_can_belong_to_it(
+    header: str, expected: list[str], tmp_path: Path
+) -> None:
+    (path := tmp_path / "typed.csv").write_text(f'{header}\n1, "a, b"\n2, " c "\n3, d\n')
+    assert TextReader().read(path).documents == expected
+
+
+def test_names_in_a_spreadsheet_of_chats_are_no_texts(tmp_path: Path) -> None:
+    rows = [["prompt", "completion", "label", "ward"], [" a", "b ", " TRUE ", "east "]]
+    write_csv(path := tmp_path / "chats.csv", rows)
+    [(_, row, _)] = read_records(path, names=("ward",))
+    assert row == {"prompt": " a", "completion": "b ", "label": True, "ward": "east"}
+
+
+@pytest.mark.parametrize("kind", [TextConfig, ChatConfig])
+def test_a_stored_run_keeps_its_stripped_cells(kind: Any, tmp_path: Path) -> None:
+    stripped = [text.replace("\u00a0", " ").strip() for text in CODE]
+    for name, texts in ("code.csv", CODE), ("stripped.csv", stripped):
+        table = pd.DataFrame({"text": texts, "prompt": texts, "completion": texts})
+        table.to_csv(tmp_path / name, index=False)
+    write_tokenizer(ByteTokenizer(), tmp_path)
+    new = kind(str(tmp_path / "code.csv"), str(tmp_path), context=64, batch=2)
+    stored = to_json(new)
+    del stored["strip_cells"]
+    data = from_json(kind, stored).load()
+    assert data.digest == replace(new, source=str(tmp_path / "stripped.csv")).load().digest
+    assert data.digest != new.load().digest
+    assert any("--data.strip-cells False" in note for note in data.notes)
 
 
 def write_csv(path: Path, rows: list[list[str]]) -> None:
