@@ -133,12 +133,12 @@ class RunConfig:
     count. The run sets `tokens` from it (None: `steps`)."""
 
     public_weights: bool = False
-    """Whether you declare that weights without a recorded origin never saw private data: a bare
-    file of weights, arrays given to `from_loss`, and arrays that your code brings along."""
+    """Whether you declare that the initial weights, a teacher, arrays given to `from_loss`, and
+    arrays that your code brings along never saw the private data. The Hub needs no declaration."""
 
     public_tokenizer: bool = False
-    """Whether you declare that a tokenizer from a folder was made without the private data. Bytes,
-    a name on the Hub, and the tokenizer of the initial weights need no declaration."""
+    """Whether you declare that a tokenizer from a folder, and a chat template, were made without
+    the private data. Bytes, the Hub, and the initial weights' tokenizer need no declaration."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch_schedule", as_texts(self.batch_schedule))
