@@ -182,8 +182,8 @@ def _of_ancestor(entry: Json) -> list[Origin]:
     """Returns the origins for an entry of `ancestors`."""
     origins = []
     if "data" in entry:
-        digests = {"data": tuple(entry["data"]), "has_file_digests": "has_file_digests" in entry}
-        origins.append(Origin("weights", WEIGHTS, "unknown", PUBLIC_WEIGHTS, **digests))
+        training = Origin("weights", WEIGHTS, "unknown", PUBLIC_WEIGHTS, data=tuple(entry["data"]))
+        origins.append(replace(training, has_file_digests="has_file_digests" in entry))
     if "is_private" in entry:
         origins.append(
             Origin("weights", WEIGHTS, "uncounted" if entry["is_private"] else "counted")

@@ -156,12 +156,22 @@ RANDOM = {
 
 @pytest.mark.parametrize("case", BRINGING)
 def test_arrays_that_code_brings_along_are_found(case):
-    assert origins_of_code(research.prepare(BRINGING[case]()))
+    names = [origin.name for origin in origins_of_code(research.prepare(BRINGING[case]()))]
+    assert names and not any("trace fails" in name for name in names)
 
 
 @pytest.mark.parametrize("case", RANDOM)
 def test_a_random_start_brings_nothing(case):
     assert not origins_of_code(research.prepare(RANDOM[case]()))
+
+
+def test_a_program_that_cannot_be_traced_proves_nothing():
+    def update(gradients, state, parameters):
+        raise NotImplementedError
+
+    broken = optax.GradientTransformation(lambda parameters: (), update)
+    [origin] = origins_of_code(research.prepare(of_loss(optimizer=broken)))
+    assert origin.name == "the optimizer, whose trace fails with NotImplementedError"
 
 
 def stored(run):

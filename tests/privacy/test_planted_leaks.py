@@ -322,6 +322,7 @@ def test_the_records_of_a_new_run_give_the_verdict(case, tmp_path):
     Opening(folder, given).record_new(setup, parent_of_weights(setup), gather_origins(given, setup))
     violations = judge(folder, found=setup.training.account.violations)
     assert bool(violations) == (case in PLANTED), violations
+    assert "trace fails" not in str(violations)
 
 
 @pytest.mark.exhaustive

@@ -443,7 +443,8 @@ def _total(folder: FederationFolder) -> TotalLedger:
 
 def _origins_of_start(folder: FederationFolder) -> list[Origin]:
     """Returns the earlier experiments in the initial weights. A site's total ε counts them."""
-    origins, unit = [], _unit_in(folder)
+    origins: list[Origin] = []
+    unit = _unit_in(folder)
     while (folder.path / START).exists():
         if (parent := _parent_of(folder)) is None:
             return [*origins, FEDERATED_WEIGHTS]

@@ -10,9 +10,9 @@ that its shape and a setting decide, such as a range or a causal mask.
 """
 
 import inspect
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple
 
 import jax
@@ -25,6 +25,7 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 from research.base import Tree
 from research.base.configuration import is_shipped
 from research.base.user_code.source import own_parts
+from research.errors import UserError
 from research.experiment import Experiment
 from research.learner import Batch, Learner
 from research.learner.objectives import totals_of
@@ -50,22 +51,18 @@ MUON_COEFFICIENTS = inspect.signature(optax.contrib.muon).parameters["ns_coeffs"
 
 
 class Program(NamedTuple):
-    """A traced part of a run."""
+    """A part of a run, which JAX can trace."""
 
     place: str
     """Its name in a verdict."""
-    jaxpr: ClosedJaxpr
+    trace: Callable[[], ClosedJaxpr]
 
 
 def origins_of_code(setup: RunSetup) -> list[Origin]:
     """Returns the origins of the arrays in the user's code. It only traces that code."""
     experiment = setup.experiment
     origins = given_arrays(experiment.to_json())
-    try:
-        programs = list(_programs(setup, has_given_arrays=bool(origins)))
-    except NeedsValues:  # NumPy has computed a part of the weights, from whatever source
-        programs = []
-        origins.append(_unknown("the weights that NumPy computes in the initialization"))
+    programs = _programs(setup, has_given_arrays=bool(origins))
     traced = [getattr(experiment, name) for name in TRACED_CODE]
     origins += origins_in_programs(programs, traced, experiment, setup.training.functions.single)
 
@@ -87,7 +84,16 @@ def origins_in_programs(
         if array.ndim == 0 and not isinstance(array, jax.Array) and not _is_plain(array)
     ]
     constants: list[tuple[str, Array]] = []
-    for place, program in programs:
+    for place, trace in programs:
+        try:
+            program = trace()
+        except NeedsValues:  # NumPy has computed a part of it, from whatever source
+            origins.append(_unknown(f"what NumPy computes in {place}"))
+            continue
+        except (UserError, ValueError, TypeError, NotImplementedError) as error:
+            # A run may train without this program. If it needs it, its step reports the error.
+            origins.append(_unknown(f"{place}, whose trace fails with {type(error).__name__}"))
+            continue
         constants += [(place, array) for array in _constants(program) if not _is_plain(array)]
         if _has_callback(program):
             origins.append(_unknown(f"a callback in {place}"))
@@ -123,22 +129,22 @@ def _programs(setup: RunSetup, has_given_arrays: bool) -> Iterator[Program]:
     experiment, learner = setup.experiment, setup.training.functions.single
     # Given arrays may be huge, and share their declaration with all else in the initialization.
     if not is_shipped(type(experiment.model)) and not has_given_arrays:
-        yield Program("the initialization", _initialization(setup))
+        yield Program("the initialization", partial(_initialization, setup))
     if any(own_parts([experiment.model, experiment.loss, experiment.objective])):
-        training = _loss(setup, train=True)
-        yield Program("the model or its loss", training.program)
-        yield Program("the model or its loss", _gradient(training, learner))
+        training = cache(partial(_loss, setup, train=True))
+        yield Program("the model or its loss", lambda: training().program)
+        yield Program("the model or its loss", lambda: _gradient(training(), learner))
         # An export serializes the model in evaluation mode.
-        yield Program("the model or its loss", _loss(setup, train=False).program)
+        yield Program("the model or its loss", lambda: _loss(setup, train=False).program)
     if learner.after_step.function is not None:
-        yield Program("`after_step`", _after_step(learner))
+        yield Program("`after_step`", partial(_after_step, learner))
     if _is_own(experiment.optimizer):
-        yield Program("the optimizer", _update(learner.optimizer, learner))
+        yield Program("the optimizer", partial(_update, learner.optimizer, learner))
     for field in fields(experiment.algorithm):
         outer = getattr(experiment.algorithm, field.name)
         if isinstance(outer, Optimizer) and _is_own(outer):
             optimizer = learner.fitted(outer.build(experiment.run.steps), is_outer=True)
-            yield Program("the algorithm", _update(optimizer, learner))
+            yield Program("the algorithm", partial(_update, optimizer, learner))
 
 
 def _is_own(optimizer: Optimizer) -> bool:

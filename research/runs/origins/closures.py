@@ -5,6 +5,7 @@ transform of the data has no traced program at all. But the function holds the a
 """
 
 import dataclasses
+import dis
 import sys
 from collections.abc import Iterator
 from functools import partial
@@ -64,8 +65,11 @@ def _parts_of(value: object) -> Iterator[tuple[str, object]]:
             yield from vars(base).items()
     elif isinstance(value, FunctionType) and not is_installed(value.__code__.co_filename):
         yield from _variables_of(value)
-    elif dataclasses.is_dataclass(value) or _is_of_user(type(value)):
+    elif _is_of_user(type(value)):
         yield from [("", type(value)), *getattr(value, "__dict__", {}).items()]
+    elif dataclasses.is_dataclass(value):
+        names = [field.name for field in dataclasses.fields(value)]
+        yield from ((name, getattr(value, name, None)) for name in names)
     elif callable(value) or isinstance(value, classmethod):  # a decorator, such as `jax.jit`
         yield "", getattr(value, "__wrapped__", None)
 
@@ -79,19 +83,22 @@ def _variables_of(function: FunctionType) -> Iterator[tuple[str, object]]:
             yield name, cell.cell_contents
         except ValueError:  # the variable has no value yet
             continue
-    names = sorted(_names_in(function.__code__))
-    for name in names:
+    attributes = _names_in(function.__code__, ("LOAD_ATTR", "LOAD_METHOD"))
+    for name in _names_in(function.__code__, ("LOAD_GLOBAL", "LOAD_NAME")):
         value = function.__globals__.get(name)
         if not isinstance(value, ModuleType):
             yield name, value
         elif _is_file_of_user(value):  # as in `statistics.MEAN`
-            yield from ((inner, vars(value)[inner]) for inner in names if inner in vars(value))
+            yield from ((attribute, vars(value).get(attribute)) for attribute in attributes)
 
 
-def _names_in(code: CodeType) -> set[str]:
-    """Returns the global variables and attributes that some code or its inner functions name."""
-    inner = (_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
-    return set(code.co_names).union(*inner)
+def _names_in(code: CodeType, operations: tuple[str, ...]) -> list[str]:
+    """Returns the names that some code or its inner functions read with these `operations`."""
+    names = [each.argval for each in dis.get_instructions(code) if each.opname in operations]
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            names += _names_in(constant, operations)
+    return names
 
 
 def _is_of_user(kind: type) -> bool:

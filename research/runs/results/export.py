@@ -240,7 +240,7 @@ def _origins_of_function(
     shapes = {name: jax.ShapeDtypeStruct(a.shape, a.dtype) for name, a in weights.items()}
     types = model.input_types if inputs is None else _types_of(inputs)
     record = jax.tree.map(lambda t: jax.ShapeDtypeStruct((1, *t.shape), t.dtype), types)
-    program = Program("the exported function", make_jaxpr(pure)(shapes, record))
+    program = Program("the exported function", lambda: make_jaxpr(pure)(shapes, record))
     code = find(function) if isinstance(function, str) and ":" in function else function
     return origins_in_programs([program], code, experiment, model._functions.single)
 

@@ -7,7 +7,7 @@ versions have no list, so `research.compatibility.origins` makes one from their 
 
 import typing
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from research.base.formats import Json
@@ -71,7 +71,7 @@ def remove_origins(folder: Path) -> None:
 
 def _from_json(entry: Json) -> Origin:
     data = entry.get("data", [])
-    origin = Origin(**entry | {"data": tuple(data)})
+    origin = replace(Origin(**entry), data=tuple(data))
     texts = origin.name, origin.declaration, origin.content, *data
     is_known = origin.kind in KINDS and origin.source in typing.get_args(Source)
     if not (is_known and isinstance(data, list) and all(isinstance(text, str) for text in texts)):
