@@ -418,7 +418,10 @@ class Uses:
         removed = (*numbers.collapsed_slice_dims, *numbers.operand_batching_dims)
         for name, axes in table.views:
             remaining = [each for axis, each in enumerate(axes) if axis not in removed]
-            if len(NONE.union(*remaining)) < 2:
+            # Under `vmap`, `table[token]` keeps the dimension of the rows, with the size 1.
+            sizes = equation.params["slice_sizes"]
+            whole = [each for each, size in zip(axes, sizes, strict=True) if size > 1]
+            if len(NONE.union(*whole)) < 2:
                 self.embeddings.add(name)
                 continue
             placed = dict(zip(numbers.offset_dims, remaining, strict=True))
