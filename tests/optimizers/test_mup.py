@@ -207,6 +207,133 @@ def test_a_multiplier_that_no_weight_can_absorb_names_its_line(plain, edited, co
     assert "Embed_0/embedding" in multipliers_of(Tied(64, **edited), Tied(4, **plain))
 
 
+def multipliers_and_roles(score, shapes):
+    """Returns μP from the width 4 to 64 for `score(weights, tokens)`."""
+
+    def weights(width):
+        return {name: np.ones(shape, "float32") for name, shape in shapes(width).items()}
+
+    mup = derive_mup(score, weights(64), TOKENS, base_weights=weights(4))
+    multipliers = {name: each.multiplier for name, each in mup.weights.items()}
+    return multipliers, {name: each.role for name, each in mup.weights.items()}
+
+
+def unit(x):
+    return x / jnp.linalg.norm(x, axis=-1, keepdims=True)
+
+
+PRODUCTS = {
+    # The multiplier that turns each form into a mean over the width.
+    "einsum": (lambda u, v: jnp.einsum("btd,btd->bt", u, v), 1 / 16),
+    "sum": (lambda u, v: (u * v).sum(-1), 1 / 16),
+    "vecdot": (jnp.vecdot, 1 / 16),
+    "all pairs": (lambda u, v: (u[:, None] * v[:, :, None]).sum(-1), 1 / 16),
+    "heads": (lambda u, v: (u * v).astype("bfloat16").reshape(2, 5, 2, -1).sum(-1), 1 / 16),
+    "masked": (lambda u, v: jnp.sum(u * v, -1, where=TOKENS[..., None] > 0), 1 / 16),
+    "two calls": (lambda u, v: jax.jit(lambda x: x.sum(-1))(jax.jit(jnp.multiply)(u, v)), 1 / 16),
+    "root inside": (lambda u, v: (u * v / jnp.sqrt(u.shape[-1])).sum(-1), 1 / 4),
+    "mean": (lambda u, v: (u * v).mean(-1), 1),
+    "over tokens": (lambda u, v: (u * v).sum(1), 1),
+    "cosine": (partial(optax.cosine_similarity, epsilon=1e-6), 1),
+    "unit vectors": (lambda u, v: unit(u) @ unit(v).mT, 1),
+}
+
+
+@pytest.mark.parametrize("form", PRODUCTS)
+def test_a_multiplier_is_found_however_the_product_is_written(form):
+    product, expected = PRODUCTS[form]
+    multipliers, _ = multipliers_and_roles(
+        lambda w, tokens: product(w["users"][tokens], w["items"][tokens]),
+        lambda width: {"users": (7, width), "items": (7, width)},
+    )
+    assert multipliers["users"] * multipliers["items"] == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("layer", "shape", "role"),
+    [
+        (lambda h, w: h @ w, lambda n: (n,), "output"),
+        (lambda h, w: (h * w).sum(-1), lambda n: (n,), "output"),
+        (lambda h, w: (h[..., None] * w).sum(-2), lambda n: (n, n), "hidden"),
+        (lambda h, w: (h * w).sum(1), lambda n: (n,), "input"),
+    ],
+)
+def test_a_weight_has_its_role_however_its_product_is_written(layer, shape, role):
+    _, roles = multipliers_and_roles(
+        lambda w, tokens: layer(jnp.tanh(w["table"][tokens]), w["layer"]),
+        lambda width: {"table": (7, width), "layer": shape(width)},
+    )
+    assert roles == {"table": "input", "layer": role}
+
+
+@pytest.mark.parametrize(
+    "scores",
+    [
+        lambda u, v, temperature: jnp.exp(temperature) * unit(u) @ unit(v).mT,
+        lambda u, v, temperature: u @ v.mT * temperature / u.shape[-1],
+        lambda u, v, temperature: u @ v.mT / temperature / u.shape[-1],
+    ],
+)
+def test_a_trained_temperature_hides_no_constant(scores):
+    multipliers, _ = multipliers_and_roles(
+        lambda w, tokens: scores(w["users"][tokens], w["items"][tokens], w["temperature"]),
+        lambda width: {"users": (7, width), "items": (7, width), "temperature": ()},
+    )
+    assert {*multipliers.values()} == {1}
+
+
+def test_a_lookup_under_vmap_is_an_embedding():
+    def score(w, token):  # as Equinox writes a model
+        return w["table"] @ (jnp.tanh(w["table"][token]) * w["scale"])
+
+    found = multipliers_and_roles(
+        lambda w, tokens: jax.vmap(score, (None, 0))(w, tokens[0]),
+        lambda width: {"table": (7, width), "scale": (width,)},
+    )
+    assert found == ({"table": 1, "scale": 1 / 16}, {"table": "input", "scale": "input"})
+
+
+def gemma_head(w, tokens, edit):
+    x = w["table"][tokens] * len(w["norm"]) ** 0.5
+    x = x * jax.lax.rsqrt((x * x).mean(-1, keepdims=True) + 1e-6) * (1 + w["norm"])
+    return edit(x @ w["table"].T)
+
+
+def scaled_self_attention(w, tokens, edit):
+    x = jnp.tanh(w["table"][tokens])
+    return edit(x @ x.mT / len(w["norm"]) ** 0.5)
+
+
+def scaled_shared_table(w, tokens, edit):
+    scaled = w["table"][tokens] * len(w["norm"]) ** 0.5
+    return edit((scaled * w["table"][tokens[::-1]]).sum(-1))
+
+
+def recurrent_head(w, tokens, edit):
+    def step(state, x):
+        return jnp.tanh(state + x), (state * x).sum(-1)
+
+    inputs = w["table"][tokens.T]
+    return edit(jax.lax.scan(step, jnp.zeros(inputs.shape[1:]), inputs)[1])
+
+
+@pytest.mark.parametrize(
+    "model", [gemma_head, scaled_self_attention, scaled_shared_table, recurrent_head]
+)
+def test_the_edit_that_an_error_asks_for_is_accepted(model):
+    def derive(power):
+        def edited(w, tokens):
+            return model(w, tokens, lambda result: result * (4 / len(w["norm"])) ** power)
+
+        multipliers_and_roles(edited, lambda width: {"table": (7, width), "norm": (width,)})
+
+    with pytest.raises(UserError, match="multiply its result by") as error:
+        derive(power=0)
+    advice = {"by base width / width": 1, "by √(base width / width)": 0.5}
+    [power] = [power for words, power in advice.items() if words in str(error.value)]
+    derive(power)
+
+
 @pytest.mark.parametrize(
     ("change", "message"),
     [

@@ -5,12 +5,11 @@ Four cases also need a multiplier, which some weights absorb:
 
     a table or an output layer with a constant such as √width      that weight undoes the constant
     an output layer that is tied to the embedding, 1/width         the last norm's scale and bias
-    wider heads, 1/d in the place of 1/√d                          the weights of queries or keys
+    a product of two activations, such as wider heads, 1/d         the weights of queries or keys
     more layers, 1/depth                                           the last weights of each branch
 """
 
 import math
-from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple, get_args
@@ -211,6 +210,8 @@ def _growth(name: str, model: TracedModel, base: TracedModel, roles: Mapping[str
     growth = _Growth(
         ratio(widths & inputs), ratio(widths - inputs), ratio(layers), fan_out / fan_in
     )
+    if widths and not is_matrix and name not in model.uses.embeddings:
+        growth = _with_inputs_of_product(growth, name, model, base)
 
     if pattern := first_match(roles, name):
         return _with_role(growth, roles[pattern], pattern)
@@ -220,6 +221,19 @@ def _growth(name: str, model: TracedModel, base: TracedModel, roles: Mapping[str
             f"{name} grows from {list(base_shape)} to {list(shape)}, but no matmul shows its "
             f"inputs: state its role in `roles` (--mup.roles {name} hidden)"
         )
+    return growth
+
+
+def _with_inputs_of_product(
+    growth: _Growth, name: str, model: TracedModel, base: TracedModel
+) -> _Growth:
+    """Returns the growth of a weight that is no matrix of a matmul, but may still be summed over:
+    `w` is an output layer in `h @ w` for a vector, and in `(h * w).sum(-1)`."""
+    for site in model.products.uses("weight", name):
+        inputs = _growth_of_terms(site, model, base)
+        if inputs != 1 and model.products.found[site].applies_weight:
+            outputs = growth.outputs / inputs
+            return growth._replace(inputs=inputs, outputs=outputs)
     return growth
 
 
@@ -256,49 +270,36 @@ def _depth_multipliers(growths: Mapping[str, _Growth], ends: Sequence[str]) -> d
     }
 
 
+class _Need(NamedTuple):
+    """A multiplier that a product lacks."""
+
+    multiplier: float
+    growth: float
+    """Growth of the number of terms in its sums."""
+    what: str
+    """The product, as an error names it."""
+
+
 def _width_multipliers(
     model: TracedModel, base: TracedModel, growths: Mapping[str, _Growth]
 ) -> dict[str, float]:
     """Returns the multipliers that some weights absorb. Raises UserError if none can."""
-    products, base_products = model.products, base.products
-    multipliers: dict[str, float] = defaultdict(lambda: 1.0)
-
-    def absorb(site: Site | None, multiplier: float, what: str, fix: str) -> None:
-        if math.isclose(multiplier, 1, rel_tol=ROUNDING):
-            return
-        absorbers = products.absorbers(site) if site else ()
+    multipliers = _inverse_constants(model, base, growths)
+    needs = _needs(model, base, growths, multipliers)
+    while needs:
+        site, need = next(iter(needs.items()))
+        alike = [other for other in needs if _is_one(needs[other].multiplier / need.multiplier)]
+        absorbers, scaled = model.products.absorbers(site, alike)
         if not absorbers:
-            raise UserError(
-                f"μP must multiply {what} by {multiplier:.4g}, and no weight can absorb that: "
-                f"{fix}, or set `multipliers` (--mup.multipliers) to False to go without"
-            ).at(products.found[site].place if site else None)
+            raise _unabsorbed(need).at(model.products.found[site].place)
         for name in absorbers:
-            multipliers[name] *= multiplier
+            multipliers[name] *= need.multiplier
+        needs = {other: needs[other] for other in needs if other not in scaled}
 
-    for name, growth in growths.items():
-        is_table = name in model.uses.embeddings
-        if is_table or growth.role == "output":
-            own_gain = _gain(
-                products.last_use("lookup" if is_table else "weight", name), model, base
-            )
-            if not math.isclose(own_gain, 1, rel_tol=ROUNDING):
-                multipliers[name] /= own_gain
-        if growth.role == "input" and model.uses.is_tied(name):
-            site = products.last_use("weight", name)
-            multiplier = 1 / (growth.outputs * multipliers[name] * _gain(site, model, base))
-            what = f"the output layer that is tied to {name}"
-            absorb(site, multiplier, what, "multiply its result by base width / width")
-
-    unknown_places = [*products.kernels]
-    for site, product in products.found.items():
-        if site.kind != "activations":
-            continue
-        if site not in base_products.found:
+    unknown_places = [*model.products.kernels]
+    for site, product in model.products.found.items():
+        if site.kind == "activations" and site not in base.products.found:
             unknown_places.append(product.place or "the model")
-        elif (head_growth := product.terms / base_products.found[site].terms) != 1:
-            what = f"this product of two activations with {product.terms} terms"
-            fix = f"{SCALE_ATTENTION}, or add heads of equal width"
-            absorb(site, 1 / (head_growth * _gain(site, model, base)), what, fix)
     for place in unknown_places:
         warn_once(
             f"{place}: μP cannot compare this kernel or matmul with the base model's: if it is "
@@ -307,8 +308,85 @@ def _width_multipliers(
     return multipliers
 
 
-def _gain(site: Site | None, model: TracedModel, base: TracedModel) -> float:
+def _inverse_constants(
+    model: TracedModel, base: TracedModel, growths: Mapping[str, _Growth]
+) -> dict[str, float]:
+    """Returns the multipliers by which tables and output layers undo the model's own constants."""
+    multipliers = dict.fromkeys(growths, 1.0)
+    for name, growth in growths.items():
+        if name in model.uses.embeddings:  # √width may scale the inputs, but not the targets
+            sites = model.products.uses("lookup", name)
+        elif growth.role == "output":
+            sites = model.products.uses("weight", name)[-1:]
+        else:
+            continue
+        gain = max((_gain(site, model, base) for site in sites), default=1.0)
+        if not _is_one(gain):
+            multipliers[name] = 1 / gain
+    return multipliers
+
+
+def _needs(
+    model: TracedModel,
+    base: TracedModel,
+    growths: Mapping[str, _Growth],
+    inverse_constants: Mapping[str, float],
+) -> dict[Site, _Need]:
+    """Returns the tied output layers and the products of two activations that lack a multiplier.
+    Training aligns their operands, so each must be a mean over the width, and no sum."""
+    products = model.products
+
+    def undone(sites: Sequence[Site]) -> float:
+        """Returns how much of an operand's constant its own weights have undone."""
+        names = [name for site in sites for name in products.found[site].weights]
+        return max((inverse_constants[name] for name in names), default=1.0)
+
+    def need(site: Site, multiplier_of_weight: float, what: str) -> _Need:
+        growth = _growth_of_terms(site, model, base)
+        gain = _gain(site, model, base) * math.prod(map(undone, products.found[site].inputs))
+        multiplier = 1 / (growth * gain * multiplier_of_weight) if growth != 1 else 1.0
+        return _Need(multiplier, growth, what)
+
+    needs = {}
+    for name, growth in growths.items():
+        if growth.role == "input" and (model.uses.is_tied(name) or name in model.uses.embeddings):
+            for site in products.uses("weight", name):
+                if products.found[site].applies_weight:
+                    what = f"the output layer that is tied to {name}"
+                    own = inverse_constants[name] if name in site.carriers[0] else 1.0
+                    needs[site] = need(site, own, what)
+    for site, product in products.found.items():
+        if site.kind == "activations":
+            what = f"this product of two activations with {product.terms} terms"
+            needs[site] = need(site, 1.0, what)
+    return {site: need for site, need in needs.items() if not _is_one(need.multiplier)}
+
+
+def _unabsorbed(need: _Need) -> UserError:
+    """Returns the error that asks for exactly the factor that is missing."""
+    power = -math.log(need.multiplier) / math.log(need.growth)
+    powers = {1.0: "base width / width", 0.5: "√(base width / width)"}
+    factor = powers.get(round(power, 2), f"(base width / width)^{power:.4g}")
+    return UserError(
+        f"μP must multiply {need.what} by {need.multiplier:.4g}, and no weight can absorb that: "
+        f"keep its present constants and multiply its result by {factor}, where the width is the "
+        "dimension that it sums over, or set `multipliers` (--mup.multipliers) to False to go "
+        "without"
+    )
+
+
+def _is_one(ratio: float) -> bool:
+    return math.isclose(ratio, 1, rel_tol=ROUNDING)
+
+
+def _gain(site: Site, model: TracedModel, base: TracedModel) -> float:
     """Returns the growth of the model's own constant at a product."""
-    if site is None or site not in base.products.found:
+    if site not in base.products.found:
         return 1.0
     return model.products.found[site].gain / base.products.found[site].gain
+
+
+def _growth_of_terms(site: Site, model: TracedModel, base: TracedModel) -> float:
+    if site not in base.products.found:
+        return 1.0
+    return model.products.found[site].terms / base.products.found[site].terms
