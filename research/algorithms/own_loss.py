@@ -25,6 +25,7 @@ from flax.nnx.traversals import flatten_mapping
 from jax.tree_util import PyTreeDef
 
 from research.algorithms.algorithm import Functions
+from research.algorithms.integer_state import find_seeds, with_offset
 from research.algorithms.own_state import Role, is_float, leaves_of, with_folded_keys
 from research.base import Tree
 from research.base.configuration import adapter
@@ -378,26 +379,29 @@ class TreeLoss:
     def __call__(self, module: TreeModule, batch: Batch, context: Context) -> Summed:
         return SummedLoss(self)(module, batch, context)
 
-    def prepared(
-        self, module: TreeModule, batch: Batch, context: Context
-    ) -> tuple[UserLoss, Arguments]:
-        """Returns the user's loss, in the form that `results` calls, and its arguments."""
-        roles = dict(text.split("=") for text in self.arguments)
-        trees = tuple(map(module.tree_of, PARTS))
-        if any(leaf.role is Role.KEY for leaf in leaves_of(trees)):
-            # Otherwise all replicas and clients would draw the same dropout masks.
-            trees = with_folded_keys(trees, *jax.random.bits(context.rngs.trees(), (2,)))
-        values = dict(zip(PARTS, trees, strict=True))
-        named = {}
-        for name, role in roles.items():
+    @property
+    def _roles(self) -> dict[str, str]:
+        """What each further argument gets, by its name: `key`, `mode`, `state` or `frozen`."""
+        return dict(text.split("=") for text in self.arguments)
+
+    def keys_and_modes(self, context: Context) -> dict[str, jax.Array | bool]:
+        """Returns the further arguments that are no trees, by their names."""
+        named: dict[str, jax.Array | bool] = {}
+        for name, role in self._roles.items():
             if role == "mode":
                 named[name] = FLAGS[name] == context.training
-            else:
-                named[name] = context.rngs.loss() if role == "key" else values[role]
+            elif role == "key":
+                named[name] = context.rngs.loss()
+        return named
 
-        loss = UserLoss(self._checked_call, self._has_pair or self.has_count, values["parameters"])
+    def prepared(
+        self, trees: dict[str, Tree], batch: Batch, keys_and_modes: dict[str, jax.Array | bool]
+    ) -> tuple[UserLoss, Arguments]:
+        """Returns the user's loss, in the form that `results` calls, and its arguments."""
+        named = {name: trees[role] for name, role in self._roles.items() if role in PARTS}
+        loss = UserLoss(self._checked_call, self._has_pair or self.has_count, trees["parameters"])
         examples = batch if self.form is None else as_tree(batch, self.form)
-        return loss, loss.arguments(values["parameters"], examples, (), named)
+        return loss, loss.arguments(trees["parameters"], examples, (), named | keys_and_modes)
 
     @property
     def has_state(self) -> bool:
@@ -460,6 +464,8 @@ class SummedLoss:
     loss: TreeLoss
     _findings: dict[bool, dict[str, Finding]] = field(default_factory=dict, compare=False)
     """What the program shows about each mean, in training and in evaluation."""
+    _seeds: dict[bool, set[str]] = field(default_factory=dict, compare=False)
+    """The names of the seeds among the integers of the trees, in training and in evaluation."""
 
     @property
     def __name__(self) -> str:
@@ -477,9 +483,27 @@ class SummedLoss:
         return all(finding.is_separable for finding in self._findings[training].values())
 
     def __call__(self, module: TreeModule, batch: Batch, context: Context) -> Summed:
-        loss, arguments = self.loss.prepared(module, batch, context)
+        # Without new keys and seeds, all replicas and clients would draw the same dropout masks.
+        trees = {part: module.tree_of(part) for part in PARTS}
+        if any(leaf.role is Role.KEY for leaf in leaves_of(trees)):
+            trees = with_folded_keys(trees, *jax.random.bits(context.rngs.trees(), (2,)))
+        keys_and_modes = self.loss.keys_and_modes(context)
+
+        def mean_loss(trees: dict[str, Tree]) -> jax.Array:
+            loss, arguments = self.loss.prepared(trees, batch, keys_and_modes)
+            return loss(*arguments)[0]
+
+        if context.training not in self._seeds:
+            self._seeds[context.training] = find_seeds(mean_loss, trees)
+        if seeds := self._seeds[context.training]:
+            offset = jax.random.bits(context.rngs.trees(), dtype=jnp.uint32)
+            trees = with_offset(trees, seeds, offset)
+
+        loss, arguments = self.loss.prepared(trees, batch, keys_and_modes)
         means, returned_count, state = self.loss.results(loss, *arguments)
         if self.loss.has_state and context.training:
+            if seeds:
+                state = with_offset({"state": state}, seeds, -offset)["state"]
             _store_state(module, state)
 
         def scalars(*arguments: Tree) -> list[jax.Array]:

@@ -99,7 +99,7 @@ def _role_of_field(field: str, fields: Sequence[str], outer: Role) -> Role:
 
 def _role_of_array(name: str, array: jax.Array, outer: Role) -> Role:
     is_called_key = re.search(r"(key|rng)s?$|rngs\.", name, re.IGNORECASE)
-    if _is_typed_key(array) or (is_called_key and _may_be_legacy_key(name, array)):
+    if _is_typed_key(array) or (is_called_key and may_be_legacy_key(name, array)):
         return Role.KEY
     return outer if is_float(array) or outer is Role.OPTIMIZER else Role.LOCAL
 
@@ -214,14 +214,15 @@ def _is_typed_key(leaf: Tree) -> bool:
     return _has_dtype(leaf, jax.dtypes.prng_key)
 
 
-def _may_be_legacy_key(name: str, leaf: Tree) -> bool:
+def may_be_legacy_key(name: str, leaf: Tree) -> bool:
+    """Returns whether an array has the dtype and the shape of `jax.random.PRNGKey`."""
     # The counters of NNX for a stack of two layers have the dtype and the shape of a key.
     if not _has_dtype(leaf, np.uint32) or name.endswith("count"):
         return False
     return bool(leaf.shape[-1:] == jax.eval_shape(jax.random.PRNGKey, 0).shape)
 
 
-def with_folded_keys(state: State, *numbers: jax.Array | int) -> State:
+def with_folded_keys(state: Tree, *numbers: jax.Array | int) -> Tree:
     """Returns `state` with the `numbers` folded into its keys, typed or legacy and of any shape."""
     keys = [leaf.value for leaf in leaves_of(state) if leaf.role is Role.KEY]
     return replaced(state, _folded(keys, *numbers), Role.KEY) if keys else state
@@ -242,7 +243,7 @@ def _folded(keys: list[jax.Array], *numbers: jax.Array | int) -> list[jax.Array]
 def warn_of_legacy_keys(state: State, owners: str) -> None:
     """Warns of arrays that may be keys or data. `owners` names those that have a copy."""
     for leaf in leaves_of(state):
-        if leaf.role is not Role.KEY and _may_be_legacy_key(leaf.name, leaf.value):
+        if leaf.role is not Role.KEY and may_be_legacy_key(leaf.name, leaf.value):
             warn_once(
                 f"if state.{leaf.name} is a key of `jax.random.PRNGKey`, all {owners} draw the "
                 "same random numbers: create it with `jax.random.key`, so that each gets its own"
@@ -252,7 +253,7 @@ def warn_of_legacy_keys(state: State, owners: str) -> None:
 def warn_of_constant_key(step: Jaxpr, inputs: Tree, owners: str) -> None:
     """Warns if a `step` draws random numbers, although its `inputs` have no key."""
     for leaf in leaves_of(inputs):
-        if leaf.role is Role.KEY or _may_be_legacy_key(leaf.name, leaf.value):
+        if leaf.role is Role.KEY or may_be_legacy_key(leaf.name, leaf.value):
             return
     if any(equation.primitive.name in DRAWS for equation in equations_of(step)):
         warn_once(

@@ -44,6 +44,7 @@ from research.algorithms.federated.engine.method import (
     Server,
 )
 from research.algorithms.federated.engine.parts import fill, select_like
+from research.algorithms.integer_state import as_summand, from_mean
 from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.communication.collective import DEVICE, Replicas
@@ -148,7 +149,7 @@ class UpdateSums(NamedTuple):
 
     weight: jax.Array  # Σ p_k
     updates: Tree  # Σ p_k·(delta, extra); () if updates are stored side by side
-    buffers: Tree  # Σ p_k·buffers; 0 for constants
+    buffers: Tree  # Σ p_k·as_summand(buffers); 0 for constants
     metrics: Sums  # of all local steps
     answered: jax.Array  # number of clients
 
@@ -276,6 +277,9 @@ class Round:
         def weighted(array: jax.Array) -> jax.Array:
             return jnp.where(answered, weight * array, 0)
 
+        def summand(_: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
+            return weighted(as_summand(old, new))
+
         buffers, kept = update.result.buffers, update.state
         if isinstance(client_state, WithStatistics):
             buffers, kept = (), WithStatistics(kept, select_like(client_state.statistics, buffers))
@@ -283,7 +287,7 @@ class Round:
         sums = UpdateSums(
             weight,
             () if stacks else jax.tree.map(weighted, message),
-            self.model.with_statistics(zeros, lambda _, x: weighted(x), buffers),
+            self.model.with_statistics(zeros, summand, state.buffers, buffers),
             jax.tree.map(lambda x: jnp.where(answered, x, 0), update.result.metrics),
             answered.astype(jnp.float32),
         )
@@ -383,7 +387,7 @@ class Round:
         if not self.algorithm.local_statistics:
             buffers = self.model.with_statistics(
                 buffers,
-                lambda old, total: jnp.where(enough, total / sums.weight, old).astype(old.dtype),
+                lambda old, total: jnp.where(enough, from_mean(old, total / sums.weight), old),
                 sums.buffers,
             )
         parameters = jax.lax.optimization_barrier(parameters)

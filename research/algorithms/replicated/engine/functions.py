@@ -26,6 +26,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import Functions
+from research.algorithms.integer_state import mean_of_rows
 from research.algorithms.replicated.engine.rule import (
     Rule,
     ScheduledMessages,
@@ -367,15 +368,11 @@ class ReplicatedFunctions(Functions):
 
     def _average_model(self, state: ReplicatedState) -> TrainState:
         """Returns the state of one model with the mean parameters and buffers of all replicas."""
-
-        def average(leaf: jax.Array) -> jax.Array:
-            return jnp.mean(leaf, axis=0).astype(leaf.dtype)
-
         parameters, buffers = self.single.trained(state), state.replicas.buffers
         buffers = self.single.with_statistics(
-            replica_at(buffers, 0), lambda _, stacked: average(stacked), buffers
+            replica_at(buffers, 0), lambda _, stacked: mean_of_rows(stacked), buffers
         )
-        return TrainState(state.step, jax.tree.map(average, parameters), buffers, ())
+        return TrainState(state.step, jax.tree.map(mean_of_rows, parameters), buffers, ())
 
 
 def step_on_devices(
