@@ -62,7 +62,10 @@ def mup_of(
             raise UserError("--mup needs a base model: add its sizes, as in --mup.base width 128")
         return RunningMuP()
     _check_parts(experiment)
-    copies = [_plain(each) for each in (experiment, _base_experiment(experiment, specification))]
+    copies = [
+        without_kernels(experiment),
+        without_kernels(_base_experiment(experiment, specification)),
+    ]
     models = [computing_model(each) for each in copies]
     structures = [Structure(abstract_module(model, specification)) for model in models]
     shapes, base_shapes = (nnx.to_pure_dict(each.parameters) for each in structures)
@@ -122,7 +125,7 @@ def _like(setting: object, size: int) -> int | tuple[int, ...]:
     return size
 
 
-def _plain(experiment: Experiment) -> Experiment:
+def without_kernels(experiment: Experiment) -> Experiment:
     """Returns `experiment` without the kernels of our transformer, which would hide its matmuls."""
     if not isinstance(experiment.model, TransformerConfig):
         return experiment
@@ -138,15 +141,17 @@ def _branch_ends(model: ModelConfig) -> tuple[str, ...]:
     return "blocks/attention/output", "blocks/mlp/down"
 
 
+def result_of(loss: Objective, module: nnx.Module, batch: Batch) -> Tree:
+    """Returns the model's outputs in training, or the loss if the objective calls the model."""
+    if isinstance(loss, Loss):
+        return outputs_of(module, batch)
+    return totals_of(loss, module, batch, train=True)[0].loss
+
+
 def _traced(
     structure: Structure, loss: Objective, specification: Specification, mesh: Mesh
 ) -> TracedModel:
-    def call(module: nnx.Module, batch: Batch) -> Tree:
-        if isinstance(loss, Loss):
-            return outputs_of(module, batch)
-        return totals_of(loss, module, batch, train=True)[0].loss
-
-    trace = trace_of(structure, call, specification.batch(ROWS), mesh)
+    trace = trace_of(structure, partial(result_of, loss), specification.batch(ROWS), mesh)
     return TracedModel(trace.program.jaxpr, trace.inputs.parameters)
 
 
