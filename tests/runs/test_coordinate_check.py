@@ -66,7 +66,6 @@ def test_a_model_fails_without_any_one_factor(name, monkeypatch):
         wrong = Parametrization({**weights, **changed})
         monkeypatch.setattr(preparation, "parametrization_of", lambda *_, wrong=wrong: wrong)
         verdicts[factor] = checked(narrow, wide).failures
-    print("LOO", name, len(verdicts), [f for f in verdicts if not verdicts[f]])
     assert verdicts
     assert [factor for factor, failures in verdicts.items() if not failures] == []
 
@@ -186,9 +185,10 @@ def test_a_layer_has_the_constants_and_norms_that_follow_it():
     np.testing.assert_allclose(outputs["table × w"].values, 3, rtol=1e-6)  # float32
 
 
-def test_the_update_of_a_layer_is_the_product_with_the_change_of_its_weight():
+@pytest.mark.parametrize("layer", [lambda w, x: x @ w.T, lambda w, x: (x[:, None] * w).sum(-1)])
+def test_the_update_of_a_layer_is_the_product_with_the_change_of_its_weight(layer):
     w, x = np.random.default_rng(0).normal(size=(2, 4, 4)).astype("float32")
-    program = jax.make_jaxpr(lambda w, x: x @ w.T)(w, x)
+    program = jax.make_jaxpr(layer)(w, x)
     graph = Graph(
         program, [Operand(w, Node(weights=("w",)), w - 0.5), Operand(x, Node(has_data=True))]
     )

@@ -47,8 +47,8 @@ class Contraction(NamedTuple):
     value: np.ndarray
     terms: int
     """Number of terms in each of its sums."""
-    update: float = math.nan
-    """The size of ΔW·x, if it is a matmul W·x with a weight that has changed by ΔW."""
+    update: float
+    """The size of ΔW·x, if it is a product W·x with a weight that has changed by ΔW."""
 
 
 @dataclass(eq=False, repr=False)
@@ -85,7 +85,7 @@ class Operand(NamedTuple):
     value: jax.Array
     node: Node
     initial: jax.Array | None = None
-    """The value of a weight before the first step."""
+    """The value of a weight before the first step, or that of a product with that weight."""
 
     def row(self, index: int) -> "Operand":
         return Operand(
@@ -143,12 +143,17 @@ class Graph:
             return operands
         values = _apply(equation, [operand.value for operand in operands])
         results = [self._result(equation, operands, value) for value in values]
-        if any(result.node.is_weight for result in results):  # such as a transposed matrix
-            initial = _apply(
-                equation, [x.value if x.initial is None else x.initial for x in operands]
-            )
-            return [x._replace(initial=value) for x, value in zip(results, initial, strict=True)]
-        return results
+        is_of_weights = any(result.node.is_weight for result in results)  # as in a transposition
+        may_be_summed = primitive.name in ("mul", *COPIES)
+        if not (is_of_weights or may_be_summed):
+            return results
+        # Only copies pass on the initial value of an activation, so that it is one weight's.
+        counted = [x.initial if x.node.is_weight or len(operands) == 1 else None for x in operands]
+        if all(initial is None for initial in counted):
+            return results
+        before = [x.value if old is None else old for x, old in zip(operands, counted, strict=True)]
+        initials = _apply(equation, before)
+        return [x._replace(initial=old) for x, old in zip(results, initials, strict=True)]
 
     def _scan(self, equation: JaxprEqn, operands: list[Operand]) -> list[Operand]:
         [body] = bodies_of(equation)
@@ -204,12 +209,11 @@ class Graph:
             if sum(size > 1 for size in equation.params["slice_sizes"]) > 1:
                 node.has_data = False  # the data chooses an expert's matrix, which stays a weight
             else:
-                self._contract(equation, result, "lookup", node.operands[:1])
+                self._contract(equation, operands, result, "lookup", node.operands[:1])
         elif name in MATMULS:
-            update = _size_of_update(equation, operands)
-            self._contract(equation, result, "matmul", node.operands[:2], update)
+            self._contract(equation, operands, result, "matmul", node.operands[:2])
         elif name == "reduce_sum":
-            self._contract(equation, result, "sum", _factors_of(node.operands[0]))
+            self._contract(equation, operands, result, "sum", _factors_of(node.operands[0]))
         elif _hides_contractions(equation):
             node.kernel = place_of(equation) or name
         return result
@@ -217,10 +221,10 @@ class Graph:
     def _contract(
         self,
         equation: JaxprEqn,
+        operands: Sequence[Operand],
         result: Operand,
         form: Form,
         factors: Sequence[Node],
-        update: float = math.nan,
     ) -> None:
         """Names a contraction after its weight or its `factors`, and keeps its value."""
         weight = next((factor for factor in factors if factor.is_weight), None)
@@ -233,6 +237,7 @@ class Graph:
             first = Identity(form, name, has_weight=weight is not None)
             self._identities[calls] = first._replace(number=self._counts[first])
             self._counts[first] += 1
+        update = math.nan if form == "lookup" else _size_of_update(equation, operands)
         result.node.contraction = Contraction(
             self._identities[calls], as_vector(result.value), terms_of(equation), update
         )
@@ -244,11 +249,14 @@ def _apply(equation: JaxprEqn, values: Sequence[jax.Array]) -> list[jax.Array]:
     return results if primitive.multiple_results else [results]
 
 
-def _size_of_update(matmul: JaxprEqn, operands: Sequence[Operand]) -> float:
-    if all(operand.initial is None for operand in operands):
-        return math.nan
-    values = [x.value if x.initial is None else x.value - x.initial for x in operands]
-    return size_of(_apply(matmul, values)[0])
+def _size_of_update(contraction: JaxprEqn, operands: Sequence[Operand]) -> float:
+    """Returns the size of ΔW·x for a matmul with a weight, or for the sum of a product with one."""
+    for side, operand in enumerate(operands):
+        if operand.initial is not None and (operand.node.is_weight or len(operands) == 1):
+            values = [each.value for each in operands]
+            values[side] = operand.value - operand.initial
+            return size_of(_apply(contraction, values)[0])
+    return math.nan
 
 
 def _factors_of(node: Node) -> Sequence[Node]:
