@@ -1,40 +1,43 @@
 """A user's loss and pytrees as the model and the objective of a run, and so of every algorithm.
 
-    parameters, state, frozen        TreeModel      a module with one variable for each array
-    loss(parameters, batch, ...)     TreeLoss       objective(module, batch, context)
-    an optimizer of optax            on_user_tree   one for the nested dicts of a learner
+    the user gives                   a run stores    and computes with
+    parameters, state, frozen        TreeModel       TreeModule, with one variable for each array
+    loss(parameters, batch, ...)     TreeLoss        SummedLoss(module, batch, context)
+
+A user's loss returns a mean, but a learner adds up the sums and counts of its microbatches and
+devices. `SummedLoss.__call__` has the steps from one to the other.
 
 The variables have the paths that `research.shard` gives the arrays, so the same rules and blocks
-name them. Frozen weights lie between the parameters, so that a block of LoRA includes its base.
+name them (`own_trees.py`). Runs name the classes with `@adapter`, so these stay in this module.
 """
 
 import inspect
 import re
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, fields, is_dataclass, replace
-from functools import cache, reduce, wraps
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, fields, is_dataclass
+from functools import cache, cached_property, partial, reduce, wraps
 from operator import getitem
 from typing import ClassVar, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 from flax import nnx
 from flax.nnx.traversals import flatten_mapping
 from jax.tree_util import PyTreeDef
 
 from research.algorithms.algorithm import Functions
 from research.algorithms.integer_state import find_seeds, with_offset
-from research.algorithms.own_state import Role, is_float, leaves_of, with_folded_keys
+from research.algorithms.own_state import Leaf, Role, is_float, leaves_of, with_folded_keys
+from research.algorithms.own_trees import free_paths, generator_of, restored, stored
 from research.base import Tree
 from research.base.configuration import adapter
 from research.base.plain_text import listed
 from research.data.arrays import InMemory
-from research.data.trees import as_tree, form_of, structure_of
+from research.data.trees import as_tree
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.hosts.group.processes import to_host
 from research.learner import Batch, Learner
 from research.losses.loss import OWN_COUNT, RESERVED, Objective, scaled
 from research.losses.means import Count, Finding, Formulas, find_counts
@@ -42,10 +45,9 @@ from research.losses.objective import Context, FunctionObjective, function_name
 from research.models.frozen import freeze
 from research.models.specification import Specification
 from research.models.wrapping.modes import FLAGS, is_key
-from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer
 from research.parallel.layer_stacks.paths import Path, nested
-from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
-from research.parallel.library.user_loss import KEY_NAMES, Arguments, UserLoss
+from research.parallel.library.trees import hide_static, names_of, restore_static
+from research.parallel.library.user_loss import KEY_NAMES, Arguments, Others, UserLoss
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.axis_names import annotations_of
 
@@ -68,19 +70,14 @@ def _only_arrays(tree: Tree, part: str) -> Tree:
     return hide_static(tree, frozenset() if part == "state" else frozenset({()}))
 
 
-def _kind_of_key(array: Tree) -> str | None:
-    is_typed_key = jnp.issubdtype(jnp.result_type(array), jax.dtypes.prng_key)
-    return str(jax.random.key_impl(array)) if is_typed_key else None
-
-
 @dataclass(frozen=True)
 class _Places:
     """Where a module has the arrays of one tree."""
 
     structure: PyTreeDef
     paths: tuple[Path, ...]
-    keys: tuple[str | None, ...]
-    """The generator of each array that is a random key. The module has its numbers."""
+    generators: tuple[str | None, ...]
+    """The generator of each array that is a random key. The module has the key's numbers."""
 
 
 @adapter
@@ -96,11 +93,12 @@ class TreeModule(nnx.Module):
             )
         variables: dict[Path, nnx.Variable] = {}
         places = []
+        reserved = {*dir(TreeModule), *dir(type(TreeModule))}
         for part in PARTS:
             arrays, structure = jax.tree.flatten(trees[part])
-            paths = _free_paths(trees[part], part, [*variables])
+            paths = free_paths(trees[part], part, taken=[*variables], reserved=reserved)
             variables.update(zip(paths, _variables(trees[part], part), strict=True))
-            places.append(_Places(structure, tuple(paths), tuple(map(_kind_of_key, arrays))))
+            places.append(_Places(structure, tuple(paths), tuple(map(generator_of, arrays))))
         self._places = tuple(places)
         for name, node in nested(variables).items():
             setattr(self, name, nnx.data(node))
@@ -122,16 +120,17 @@ class TreeModule(nnx.Module):
         """Returns the user's `parameters`, `state` or `frozen` weights."""
         places = self.places_of(part)
         arrays = []
-        for variable, kind in zip(self.variables_of(part), places.keys, strict=True):
+        for variable, generator in zip(self.variables_of(part), places.generators, strict=True):
             array = variable.get_value()
-            arrays.append(jax.random.wrap_key_data(array, impl=kind) if kind else array)
+            arrays.append(jax.random.wrap_key_data(array, impl=generator) if generator else array)
         return restore_static(places.structure.unflatten(arrays))
 
 
 def _variables(tree: Tree, part: str) -> list[nnx.Variable]:
+    """Returns a variable for each array. Integers among the parameters do not train."""
     variables = []
     for leaf, annotation in zip(jax.tree.leaves(tree), annotations_of(tree), strict=True):
-        array = jax.random.key_data(leaf) if _kind_of_key(leaf) else leaf
+        array = jax.random.key_data(leaf) if generator_of(leaf) else leaf
         is_weight = part == "frozen" or (part == "parameters" and is_float(array))
         kind = nnx.Param if is_weight else nnx.Variable
         variable = kind(array)
@@ -142,38 +141,6 @@ def _variables(tree: Tree, part: str) -> list[nnx.Variable]:
             variable.set_metadata(out_sharding=annotation.names, sharding_rules=rules)
         variables.append(variable)
     return variables
-
-
-def _free_paths(tree: Tree, part: str, taken: list[Path]) -> list[Path]:
-    """Returns a path for each array: its own if that fits beside the `taken` ones, and otherwise
-    one below the name of the `part`."""
-    names = [names_of(path) for path, _ in jax.tree.leaves_with_path(tree)]
-    has_words = {path[:n] for path in names for n, key in enumerate(path) if not key.isdecimal()}
-    paths: list[Path] = [
-        tuple(key if path[:n] in has_words else int(key) for n, key in enumerate(path))
-        for path in names
-    ]
-    folders = {path[:n] for path in taken for n in range(len(path))}
-    # The base of LoRA is `query`, beside the trained `query.a` and `query.b`.
-    between = [(*path, part) if path in folders else path for path in paths]
-    choices = [[(root, *path) for path in paths] for root in (part, f"{part}_tree")]
-    for choice in choices if part == "state" else (between, *choices):
-        if _can_nest([*taken, *choice]):
-            return choice
-    raise UserError(
-        f"two entries of `{part}` have the same path, since / in a key separates names: rename one"
-    )
-
-
-def _can_nest(paths: Sequence[Path]) -> bool:
-    """Returns whether a module can have a variable at each of these `paths`."""
-    kinds: dict[Path, type] = {(): str}  # of the keys in each dict, which JAX must sort
-    for path in paths:
-        if any(kinds.setdefault(path[:n], type(k)) is not type(k) for n, k in enumerate(path)):
-            return False
-    if len({*paths}) < len(paths) or any(path in kinds for path in paths):
-        return False
-    return not any(hasattr(TreeModule, path[0]) for path in paths)
 
 
 Given = InMemory | Callable[..., Tree] | None
@@ -200,7 +167,7 @@ class TreeModel:
             if isinstance(value, type):
                 object.__setattr__(self, part, _as_function(value))
             elif not (value is None or is_function or isinstance(value, InMemory)):
-                object.__setattr__(self, part, _kept(_only_arrays(value, part), part))
+                object.__setattr__(self, part, stored(_only_arrays(value, part), part))
 
     def build(self, specification: Specification, rngs: nnx.Rngs) -> TreeModule:
         key = rngs.params()  # one for all parts, which the user's `init` may create together
@@ -208,7 +175,7 @@ class TreeModel:
         for part in PARTS:
             given = getattr(self, part)
             if isinstance(given, InMemory):
-                trees[part] = _restored(given, part)
+                trees[part] = restored(given, part)
             else:
                 trees[part] = None if given is None else _only_arrays(_created(given, key), part)
         return TreeModule(jax.tree.map(jnp.asarray, trees))
@@ -231,16 +198,20 @@ class TreeModel:
         )
 
     def _placed(self, part: str, module: TreeModule, abstract: Tree) -> Tree:
-        """Returns the given arrays of a `part` like the `abstract` ones of a learner, so that no
-        program has them as constants on every device. Returns None if it has stacked them."""
+        """Returns the given arrays of a `part`, sharded like the `abstract` ones of a learner.
+
+        `build` would return them as constants of a program, which every device holds whole. None
+        leaves them to `build` all the same: if a function creates them, or the learner stacks them.
+        """
         given = getattr(self, part)
         if not isinstance(given, InMemory):
             return None
-        leaves = jax.tree.leaves(_restored(given, part))
+        leaves = jax.tree.leaves(restored(given, part))
         arrays = dict(zip(module.places_of(part).paths, leaves, strict=True))
         wanted = flatten_mapping(abstract)
-        if any(path not in arrays or arrays[path].shape != wanted[path].shape for path in wanted):
-            return None
+        for path, like in wanted.items():
+            if path not in arrays or arrays[path].shape != like.shape:
+                return None
 
         def place(array: np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array:
             return jax.make_array_from_callback(like.shape, like.sharding, array.__getitem__)
@@ -261,83 +232,62 @@ def _created(create: Callable[..., Tree], key: jax.Array) -> Tree:
     return create(key=key) if is_named else create(key)
 
 
-def _kept(tree: Tree, part: str) -> InMemory:
-    """Returns a copy of `tree` for a run folder, whose files know neither bfloat16 nor keys."""
-    arrays = {"form": np.array(form_of(tree))}
-    for number, leaf in enumerate(jax.tree.leaves(tree)):
-        if isinstance(leaf, jax.ShapeDtypeStruct):
-            raise UserError(
-                f"`{part}` has shapes without values: give arrays, or a function of a key that "
-                "returns them"
-            )
-        if isinstance(leaf, np.ndarray) and leaf.dtype.kind in "OSU":
-            raise UserError(f"`{part}` has an array of the dtype {leaf.dtype}: use numbers")
-        if kind := _kind_of_key(leaf):
-            arrays[f"{number} key {kind}"] = to_host(jax.random.key_data(leaf))
-        else:
-            array = np.array(to_host(leaf), jnp.result_type(leaf), order="C")
-            arrays[f"{number} bytes {array.dtype.name}"] = array[..., None].view(np.uint8)
-    return InMemory.of(arrays)
-
-
-def _restored(kept: InMemory, part: str) -> Tree:
-    """Inverts `_kept`."""
-    try:
-        arrays = dict(kept.value)
-    except UserError:
-        if kept.is_kept:
-            raise
-        raise UserError(
-            f"the arrays of `{part}` were too large for the run folder: first repeat the run's "
-            "call of `Experiment.from_loss`, and keep its result in a variable"
-        ) from None
-    structure = structure_of(str(arrays.pop("form")))
-    leaves = []
-    for label, array in arrays.items():
-        _, content, kind = label.split()
-        if content == "key":
-            leaves.append(jax.random.wrap_key_data(array, impl=kind))
-        else:
-            leaves.append(array.view(jnp.dtype(kind))[..., 0])
-    return structure.unflatten(leaves)
-
-
 # The objective ------------------------------------------------------------------------------------
 
 
 def arguments_of(loss: Callable[..., Tree], trees: list[str]) -> dict[str, str]:
     """Returns what each argument of `loss` after the batch gets: `key`, `mode`, or one of the given
-    `trees`. Raises UserError if their names leave that open."""
+    `trees`. Raises UserError if their names leave that open.
+
+    With the tree `state`, `loss(w, batch, rng, train, stats, eps=0.1)` has the roles rng: key,
+    train: mode, and stats: state. `stats` is the only unknown name, and `state` the only tree left.
+    """
     if not callable(loss):
         raise UserError(f"the loss is {loss!r:.60}, but must be a function(parameters, batch)")
     roles = {}
     unknown = []
     for argument in [*inspect.signature(loss).parameters.values()][2:]:
-        name = argument.name
-        is_required = argument.default is argument.empty
         if argument.kind in (argument.VAR_POSITIONAL, argument.VAR_KEYWORD):
             continue
-        if name in trees:
-            roles[name] = name
-        elif name in FLAGS:
-            roles[name] = "mode"
-        elif is_key(argument) or (is_required and re.search(KEY_NAMES, name, re.IGNORECASE)):
-            roles[name] = "key"
-        elif is_required:
-            unknown.append(name)
+        if role := _role_by_name(argument, trees):
+            roles[argument.name] = role
+        elif argument.default is argument.empty:
+            unknown.append(argument.name)
+
     unused = [tree for tree in trees if tree not in roles]
-    if len(unknown) == len(unused) <= 1 and not {*unknown} & {*PARTS}:
-        return roles | dict(zip(unknown, unused, strict=True))
+    if not unknown and not unused:
+        return roles
     if not unknown:
         raise UserError(f"the loss has no argument for `{unused[0]}`: add one with this name")
+    # An argument `frozen` never gets the state: the user has forgotten to give that tree.
+    if len(unknown) == len(unused) == 1 and unknown[0] not in PARTS:
+        return roles | {unknown[0]: unused[0]}
     raise UserError(
         f"the loss also needs {', '.join(unknown)}, but can get only `key`, `training`, and the "
         "`state` and `frozen` that you give to `from_loss`: use these names, or add defaults"
     )
 
 
+def _role_by_name(argument: inspect.Parameter, trees: list[str]) -> str | None:
+    if argument.name in trees:
+        return argument.name
+    if argument.name in FLAGS:
+        return "mode"
+    is_required = argument.default is argument.empty
+    if is_key(argument) or (is_required and re.search(KEY_NAMES, argument.name, re.IGNORECASE)):
+        return "key"
+    return None
+
+
 Summed = tuple[jax.Array, jax.Array | int, dict[str, jax.Array]]
 """The result of an objective: the sum of the losses, their count, and sums of metrics."""
+
+
+class Call(NamedTuple):
+    """A user's loss and its arguments, in the form in which `research.shard` calls one."""
+
+    loss: UserLoss
+    arguments: Arguments
 
 
 class Results(NamedTuple):
@@ -352,7 +302,14 @@ class Results(NamedTuple):
 @adapter
 @dataclass(frozen=True)
 class TreeLoss:
-    """The loss of `Experiment.from_loss`, as the objective of a `TreeModule`."""
+    """The loss of `Experiment.from_loss`, as the objective of a `TreeModule`.
+
+    The user's function returns one of these. With `has_count`, `mean` is `(mean, count)`.
+
+                           without a state     with a state
+        without has_aux    mean                mean, state
+        with has_aux       mean, metrics       mean, (state, metrics)
+    """
 
     function: Callable[..., Tree]
     """The user's loss."""
@@ -394,53 +351,60 @@ class TreeLoss:
                 named[name] = context.rngs.loss()
         return named
 
-    def prepared(
+    def call_with(
         self, trees: dict[str, Tree], batch: Batch, keys_and_modes: dict[str, jax.Array | bool]
-    ) -> tuple[UserLoss, Arguments]:
-        """Returns the user's loss, in the form that `results` calls, and its arguments."""
+    ) -> Call:
+        """Returns the call of the user's loss with these `PARTS`, and a run's `batch`."""
         named = {name: trees[role] for name, role in self._roles.items() if role in PARTS}
         loss = UserLoss(self._checked_call, self._has_pair or self.has_count, trees["parameters"])
         examples = batch if self.form is None else as_tree(batch, self.form)
-        return loss, loss.arguments(trees["parameters"], examples, (), named | keys_and_modes)
+        return Call(loss, loss.arguments(trees["parameters"], examples, (), named | keys_and_modes))
 
     @property
     def has_state(self) -> bool:
-        return any(text.endswith("=state") for text in self.arguments)
+        return "state" in self._roles.values()
 
     @property
     def _has_pair(self) -> bool:
+        """Whether the function returns a state or metrics after its mean."""
         return self.has_aux or self.has_state
 
     def _checked_call(self, parameters: Tree, batch: Tree, /, **named: Tree) -> Tree:
-        nodes = jax.tree.leaves((parameters, named), lambda node: isinstance(node, nnx.RngCount))
-        counters = [(x, x.get_raw_value()) for x in nodes if isinstance(x, nnx.RngCount)]
-        result = self.function(parameters, batch, **named)
-        for counter, before in counters:  # no change to warn of, since each step has new keys
-            counter.set_raw_value(before)
-        lacks_state = not _is_pair(result) or (self.has_aux and not _is_pair(result[1]))
-        if self.has_state and lacks_state:
+        """Calls the user's function. Raises UserError if its result has another form."""
+        with _restoring_counters((parameters, named)):
+            result = self.function(parameters, batch, **named)
+        if self.has_state:
+            self._check_state_is_returned(result)
+        return self._with_count_last(result) if self.has_count else result
+
+    def _check_state_is_returned(self, result: Tree) -> None:
+        if not _is_pair(result) or (self.has_aux and not _is_pair(result[1])):
             expected = "loss, (state, metrics)" if self.has_aux else "loss, state"
             raise UserError(
                 f"{self.__name__} gets a state, so it must return `{expected}`: return that, or "
                 "give a tree that never changes as frozen="
             )
-        return self._with_count_last(result) if self.has_count else result
 
     def _with_count_last(self, result: Tree) -> Tree:
-        """Turns `(mean, count), aux` into `mean, (aux, count)`."""
-        first, aux = result if self._has_pair and _is_pair(result) else (result, None)
-        is_complete = _is_pair(first) and (first is not result or not self._has_pair)
-        if not is_complete or not all(map(_is_number, first)):
+        """Turns `(mean, count), aux` into `mean, (aux, count)`, which JAX differentiates."""
+        if not self._has_pair:
+            mean_and_count, aux = result, None
+        elif _is_pair(result):
+            mean_and_count, aux = result
+        else:
+            mean_and_count = aux = None
+        if not (_is_pair(mean_and_count) and all(map(_is_number, mean_and_count))):
             expected = "(mean, count), ..." if self._has_pair else "mean, count"
             raise UserError(
                 f"{self.__name__} has has_count=True, so it must return `{expected}` with two "
                 "scalars: return that, or leave has_count out"
             )
-        return first[0], (aux, first[1])
+        mean, count = mean_and_count
+        return mean, (aux, count)
 
-    def results(self, loss: UserLoss, *arguments: Tree) -> Results:
-        """Calls the `prepared` loss."""
-        mean, aux = loss(*arguments)
+    def results(self, call: Call) -> Results:
+        """Calls the user's loss, and names its results."""
+        mean, aux = call.loss(*call.arguments)
         count = state = None
         if self.has_count:
             aux, count = aux
@@ -484,60 +448,95 @@ class SummedLoss:
 
     def __call__(self, module: TreeModule, batch: Batch, context: Context) -> Summed:
         # Without new keys and seeds, all replicas and clients would draw the same dropout masks.
-        trees = {part: module.tree_of(part) for part in PARTS}
-        if any(leaf.role is Role.KEY for leaf in leaves_of(trees)):
-            trees = with_folded_keys(trees, *jax.random.bits(context.rngs.trees(), (2,)))
-        keys_and_modes = self.loss.keys_and_modes(context)
-
-        def mean_loss(trees: dict[str, Tree]) -> jax.Array:
-            loss, arguments = self.loss.prepared(trees, batch, keys_and_modes)
-            return loss(*arguments)[0]
-
-        if context.training not in self._seeds:
-            self._seeds[context.training] = find_seeds(mean_loss, trees)
-        if seeds := self._seeds[context.training]:
+        trees = _trees_with_new_keys(module, context)
+        call_with = partial(
+            self.loss.call_with, batch=batch, keys_and_modes=self.loss.keys_and_modes(context)
+        )
+        seeds = self._seeds_in(trees, call_with, context.training)
+        if seeds:
             offset = jax.random.bits(context.rngs.trees(), dtype=jnp.uint32)
             trees = with_offset(trees, seeds, offset)
 
-        loss, arguments = self.loss.prepared(trees, batch, keys_and_modes)
-        means, returned_count, state = self.loss.results(loss, *arguments)
-        if self.loss.has_state and context.training:
-            if seeds:
-                state = with_offset({"state": state}, seeds, -offset)["state"]
-            _store_state(module, state)
+        call = call_with(trees)
+        results = self.loss.results(call)
 
-        def scalars(*arguments: Tree) -> list[jax.Array]:
-            return [*self.loss.results(loss, *arguments).means.values()]
+        if self.loss.has_state and context.training:
+            changed = {"state": results.state}
+            if seeds:
+                changed = with_offset(changed, seeds, -offset)
+            _store_state(module, changed["state"])
+        return self._sums(call, results, context)
+
+    def _seeds_in(
+        self, trees: dict[str, Tree], call_with: Callable[[Tree], Call], training: bool
+    ) -> set[str]:
+        def mean_loss(trees: dict[str, Tree]) -> jax.Array:
+            call = call_with(trees)
+            return call.loss(*call.arguments)[0]
+
+        if training not in self._seeds:
+            self._seeds[training] = find_seeds(mean_loss, trees)
+        return self._seeds[training]
+
+    def _sums(self, call: Call, results: Results, context: Context) -> Summed:
+        """Returns each mean times its count. The mean 2 over 7 unmasked tokens gives 14 and 7."""
+
+        def means_of(weights: list[jax.Array], batch: Tree, others: Others) -> list[jax.Array]:
+            traced_call = Call(call.loss, Arguments(weights, batch, others))
+            return [*self.loss.results(traced_call).means.values()]
 
         if context.training not in self._findings:
-            findings = find_counts(scalars, *arguments)
-            self._findings[context.training] = dict(zip(means, findings, strict=True))
+            findings = find_counts(means_of, *call.arguments)
+            self._findings[context.training] = dict(zip(results.means, findings, strict=True))
         kinds = {name: found.kind for name, found in self._findings[context.training].items()}
         rows = len(context.keys)
-        if returned_count is None and Count.COMPUTED not in kinds.values():
-            sums = {name: mean * rows for name, mean in means.items()}
+        if results.returned_count is None and Count.COMPUTED not in kinds.values():
+            sums = {name: mean * rows for name, mean in results.means.items()}
             return sums.pop("loss"), rows, sums
 
-        formulas = cache(lambda: Formulas(scalars, *arguments))
-
-        def count_of(name: str) -> jax.Array:
-            count = None
-            if returned_count is not None and (name == "loss" or kinds[name] is Count.UNKNOWN):
-                count = jax.lax.stop_gradient(returned_count)
-            elif kinds[name] is Count.COMPUTED:
-                count = formulas().count_of([*means].index(name), *arguments[1:])
-            # A sum of weights can be negative, but a learner divides only by positive counts.
-            return jnp.abs(jnp.asarray(rows if count is None else count, jnp.float32))
-
-        count = count_of("loss")
+        counts = _Counts(call.arguments, means_of, kinds, results.returned_count, rows)
+        count = counts.of("loss")
         sums = {}
-        for name, mean in means.items():
+        for name, mean in results.means.items():
             if name == "loss" or context.training:
                 sums[name] = scaled(count, mean)
             else:  # an accuracy of whole sequences has another count than a loss of tokens
-                own_count = sums[name + OWN_COUNT] = count_of(name)
+                own_count = counts.of(name)
+                sums[name + OWN_COUNT] = own_count
                 sums[name] = scaled(own_count, mean)
         return sums.pop("loss"), count, sums
+
+
+@dataclass
+class _Counts:
+    """The numbers by which one call of a loss has divided its means."""
+
+    arguments: Arguments
+    means_of: Callable[..., list[jax.Array]]
+    """Returns the means for such `arguments`, in the order of `kinds`."""
+    kinds: dict[str, Count]
+    returned_count: jax.Array | None
+    rows: int
+
+    def of(self, name: str) -> jax.Array:
+        """Returns the count of a mean, from the first source that has one.
+
+        1. the count that the loss returns, for itself and for metrics whose count is unknown;
+        2. the divisor in the program, such as `mask.sum()` in `(errors * mask).sum() / mask.sum()`;
+        3. the number of examples.
+        """
+        kind = self.kinds[name]
+        count = None
+        if self.returned_count is not None and (name == "loss" or kind is Count.UNKNOWN):
+            count = jax.lax.stop_gradient(self.returned_count)
+        elif kind is Count.COMPUTED:
+            count = self._formulas.count_of([*self.kinds].index(name), *self.arguments[1:])
+        # A sum of weights can be negative, but a learner divides only by positive counts.
+        return jnp.abs(jnp.asarray(self.rows if count is None else count, jnp.float32))
+
+    @cached_property
+    def _formulas(self) -> Formulas:
+        return Formulas(self.means_of, *self.arguments)
 
 
 def has_count_of_kind(objective: Objective, kind: Count) -> bool:
@@ -560,10 +559,47 @@ def _is_number(value: Tree) -> bool:
     return isinstance(value, jax.Array | np.number | int | float) and not jnp.ndim(value)
 
 
+def _trees_with_new_keys(module: TreeModule, context: Context) -> dict[str, Tree]:
+    """Returns the user's `PARTS`, with the random numbers of this call folded into their keys."""
+    trees = {part: module.tree_of(part) for part in PARTS}
+    if any(leaf.role is Role.KEY for leaf in leaves_of(trees)):
+        return with_folded_keys(trees, *jax.random.bits(context.rngs.trees(), (2,)))
+    return trees
+
+
+@contextmanager
+def _restoring_counters(trees: Tree) -> Iterator[None]:
+    """Undoes the counting of NNX's generators. Each step has new keys, so it changes nothing that
+    the user must hear of."""
+    nodes = jax.tree.leaves(trees, is_leaf=lambda node: isinstance(node, nnx.RngCount))
+    counters = [(node, node.get_raw_value()) for node in nodes if isinstance(node, nnx.RngCount)]
+    yield
+    for counter, before in counters:
+        counter.set_raw_value(before)
+
+
 def _store_state(module: TreeModule, state: Tree) -> None:
     """Gives `module` the `state` that a loss has returned. Raises UserError for other shapes."""
     before = {leaf.name: leaf for leaf in leaves_of(hide_static(module.tree_of("state")))}
     after = {leaf.name: leaf for leaf in leaves_of(hide_static(state))}
+    _check_same_shapes(before, after)
+    keys = {name for name, leaf in before.items() if leaf.role is Role.KEY}
+    for name, variable in zip(before, module.variables_of("state"), strict=True):
+        old = before[name].value
+        new = after[name].value
+        # Each step derives its own keys. So `rngs.key` stays as it is, and with it `rngs.count`.
+        is_of_generator = re.sub("count$", "key", name) in keys
+        if is_of_generator or new is old:
+            continue
+        if is_float(new) and not is_float(old):
+            raise UserError(
+                f"`{name or 'the array'}` of the state is {variable.dtype} before the loss, but "
+                "has floats after it: begin with floats, such as 0.0"
+            )
+        variable.set_value(jnp.asarray(new, variable.dtype))
+
+
+def _check_same_shapes(before: dict[str, Leaf], after: dict[str, Leaf]) -> None:
     for name in before | after:
         old = list(jnp.shape(before[name].value)) if name in before else "absent"
         new = list(jnp.shape(after[name].value)) if name in after else "absent"
@@ -572,22 +608,13 @@ def _store_state(module: TreeModule, state: Tree) -> None:
                 f"`{name or 'the array'}` of the state is {old} before the loss, but {new} after "
                 "it: return a state with the same names and shapes, and metrics with has_aux=True"
             )
-    # Each step derives its own keys, so generators stay as they are, with the counters of NNX.
-    keys = {name for name, leaf in before.items() if leaf.role is Role.KEY}
-    for name, variable in zip(before, module.variables_of("state"), strict=True):
-        array = after[name].value
-        if re.sub("count$", "key", name) in keys or array is before[name].value:
-            continue
-        if is_float(array) and not is_float(before[name].value):
-            raise UserError(
-                f"`{name or 'the array'}` of the state is {variable.dtype} before the loss, but "
-                "has floats after it: begin with floats, such as 0.0"
-            )
-        variable.set_value(jnp.asarray(array, variable.dtype))
 
 
 def _metrics(aux: Tree) -> dict[str, jax.Array]:
-    """Returns the scalars among the further results of a loss, by name."""
+    """Returns the scalars among the further results of a loss, by name.
+
+    `{"accuracy": a}` gives `accuracy`, a single scalar `aux`, and a tuple `aux.0` and `aux.1`.
+    """
     metrics = {}
     others = []
     for path, leaf in jax.tree.leaves_with_path(aux):
@@ -601,62 +628,3 @@ def _metrics(aux: Tree) -> dict[str, jax.Array]:
     if others:
         warn_once(f"only scalars are logged, and not {listed(others, 3)}: return their means")
     return metrics
-
-
-# The optimizer ------------------------------------------------------------------------------------
-
-
-def on_user_tree(optimizer: Optimizer, module: TreeModule) -> Optimizer:
-    """Returns `optimizer`. One of optax sees the user's own tree, which its masks describe.
-
-    Its state is stored as nested dicts, so that it is sharded and stacked like the parameters.
-    """
-    if not isinstance(optimizer, OwnOptimizer | OwnScheduledOptimizer):
-        return optimizer
-    places = module.places_of("parameters")
-    trains = [isinstance(variable, nnx.Param) for variable in module.variables_of("parameters")]
-    numbers = [number if is_trained else None for number, is_trained in enumerate(trains)]
-    theirs = restore_static(places.structure.unflatten(numbers), as_none=True)
-    ours = nested({places.paths[number]: number for number in jax.tree.leaves(numbers)})
-    if jax.tree_util.all_leaves([theirs]):  # a single array looks like every counter
-        return optimizer
-
-    def translated(method: Callable[..., Tree]) -> Callable[..., Tree]:
-        def call(*trees: Tree, **extra: Tree) -> Tree:
-            result = method(*(_renested(tree, ours, theirs) for tree in trees), **extra)
-            return _renested(result, theirs, ours)
-
-        return call
-
-    @wraps(optimizer.function, updated=())
-    def function(*steps_or_rate: int | optax.Schedule, **arguments: float) -> Tree:
-        built = optimizer.function(*steps_or_rate, **arguments)
-        if not isinstance(built, optax.GradientTransformation | optax.MultiSteps):
-            return built  # `OwnOptimizer` refuses it
-        if not isinstance(built, optax.MultiSteps):
-            built = optax.with_extra_args_support(built)
-        return optax.GradientTransformationExtraArgs(*map(translated, (built.init, built.update)))
-
-    return replace(optimizer, function=function)
-
-
-def _renested(tree: Tree, source: Tree, target: Tree) -> Tree:
-    """Returns `tree`, in which each part like `source` is like `target`. The leaves of these two
-    are the numbers of the parameters."""
-    numbers = jax.tree.leaves(source)
-    structure: Tree = jax.tree.structure(source)
-
-    def is_like_source(node: Tree) -> bool:
-        try:
-            parts = structure.flatten_up_to(node)
-        except ValueError:
-            return False
-        return all(isinstance(part, ARRAYS | optax.MaskedNode) for part in parts)
-
-    def convert(node: Tree) -> Tree:
-        if not is_like_source(node):
-            return node
-        parts = dict(zip(numbers, structure.flatten_up_to(node), strict=True))
-        return jax.tree.map(parts.get, target)
-
-    return jax.tree.map(convert, tree, is_leaf=is_like_source)

@@ -28,8 +28,8 @@ from research.algorithms.own_loss import (
     TreeModule,
     has_count_of_kind,
     is_sum_of_examples,
-    on_user_tree,
 )
+from research.algorithms.own_optimizer import on_user_tree
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
 from research.base.cache import cache_folder
