@@ -328,6 +328,7 @@ class Uses:
     def __init__(self) -> None:
         self.matrices: dict[str, tuple[frozenset[int], frozenset[int]]] = {}  # inputs, outputs
         self.embeddings: set[str] = set()
+        self.embeddings_under_vmap: set[str] = set()
         self.hidden: set[str] = set()
         self.order: dict[str, None] = {}
         self.scanned: set[tuple[str, int]] = set()  # parameter, dimension
@@ -423,6 +424,8 @@ class Uses:
             whole = [each for each, size in zip(axes, sizes, strict=True) if size > 1]
             if len(NONE.union(*whole)) < 2:
                 self.embeddings.add(name)
+                if len(NONE.union(*remaining)) >= 2:
+                    self.embeddings_under_vmap.add(name)
                 continue
             placed = dict(zip(numbers.offset_dims, remaining, strict=True))
             rank = len(_shape(equation.outvars[0]))

@@ -1,5 +1,6 @@
 """A run applies μP as a user's loop does, in every family, and the coordinate check sees it."""
 
+import json
 from dataclasses import dataclass
 from functools import partial
 
@@ -212,6 +213,32 @@ def test_sizes_of_the_wrong_kind_name_the_right_one():
         research.coordinate_check(of_loss(16), [4, 16])
     with pytest.raises(UserError, match="bias = False, which is no size: .* `base_model`"):
         MuP(base={"width": 4, "bias": False})
+
+
+def overlooked(weights, tokens):
+    """Has a summed product that no weight can scale, a vector as a layer, and a table in `vmap`."""
+    shared = weights["shared"][tokens]
+    rows = jax.vmap(lambda token: weights["table"][token])(tokens)
+    scores = (shared * shared[::-1]).sum(-1) + jnp.tanh(shared) @ weights["vector"]
+    return (scores + (jnp.tanh(rows) @ weights["table"].T).sum(-1)).mean()
+
+
+def test_a_run_of_version_0_11_keeps_its_factors(tmp_path):
+    def experiment(width):
+        shapes = {"shared": (8, width), "table": (8, width), "vector": (width,)}
+        weights = {name: np.ones(shape, "float32") for name, shape in shapes.items()}
+        return Experiment.from_loss(overlooked, weights, np.arange(8))
+
+    new = experiment(16).replace(mup=experiment(4))
+    with pytest.raises(UserError, match="no weight can absorb"):
+        prepare(new)
+    Stepper(new.replace({"mup.matmuls_only": True})).save(tmp_path / "run")
+    config = json.loads((tmp_path / "run" / "config.json").read_text())
+    del config["mup"]["matmuls_only"]
+    (tmp_path / "run" / "config.json").write_text(json.dumps(config))
+    weights = Stepper(tmp_path / "run").mup.weights
+    found = {name: (each.role, each.multiplier) for name, each in weights.items()}
+    assert found == {"shared": ("input", 1), "table": ("output", 1), "vector": ("input", 1)}
 
 
 def test_none_switches_mup_off():

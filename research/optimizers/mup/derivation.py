@@ -42,15 +42,19 @@ SCALE_ATTENTION = "scale the scores by √(base head_dim) / head_dim"
 
 
 class TracedModel:
-    """A program whose first inputs are the `weights`, which may be abstract."""
+    """A program whose first inputs are the `weights`, which may be abstract. Stored runs
+    keep their factors with `matmuls_only`: see `research.MuP`."""
 
-    def __init__(self, jaxpr: Jaxpr, weights: Tree):
+    def __init__(self, jaxpr: Jaxpr, weights: Tree, matmuls_only: bool = False):
         self._jaxpr = jaxpr
+        self.matmuls_only = matmuls_only
         self.uses, self.weights = uses_in(jaxpr, weights)
+        if matmuls_only:
+            self.uses.embeddings -= self.uses.embeddings_under_vmap
 
     @cached_property
     def products(self) -> Products:
-        return Products.of(self._jaxpr, list(self.weights), self.uses.embeddings)
+        return Products.of(self._jaxpr, list(self.weights), self.uses.embeddings, self.matmuls_only)
 
 
 def derive_mup(
@@ -210,7 +214,8 @@ def _growth(name: str, model: TracedModel, base: TracedModel, roles: Mapping[str
     growth = _Growth(
         ratio(widths & inputs), ratio(widths - inputs), ratio(layers), fan_out / fan_in
     )
-    if widths and not is_matrix and name not in model.uses.embeddings:
+    is_other_weight = not is_matrix and name not in model.uses.embeddings
+    if widths and is_other_weight and not model.matmuls_only:
         growth = _with_inputs_of_product(growth, name, model, base)
 
     if pattern := first_match(roles, name):
@@ -291,7 +296,11 @@ def _width_multipliers(
         alike = [other for other in needs if _is_one(needs[other].multiplier / need.multiplier)]
         absorbers, scaled = model.products.absorbers(site, alike)
         if not absorbers:
-            raise _unabsorbed(need).at(model.products.found[site].place)
+            error = _unabsorbed(need).at(model.products.found[site].place)
+            if not model.matmuls_only:
+                raise error
+            warn_once(str(error))
+            scaled = {site}
         for name in absorbers:
             multipliers[name] *= need.multiplier
         needs = {other: needs[other] for other in needs if other not in scaled}

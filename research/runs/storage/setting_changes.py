@@ -122,7 +122,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     LOCATION: {"data": "path source sources template schema"},
     TRAINING: {
         "": "model loss objective independent_examples after_step optimizer algorithm adapter mup",
-        "mup": "base base_model base_objective roles branch_ends multipliers muon",
+        "mup": "base base_model base_objective roles branch_ends multipliers muon matmuls_only",
         "run": "seed batch_schedule",
         "data": """
             batch context weights weight_schedule windows epochs class_weights pack
