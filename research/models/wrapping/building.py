@@ -89,6 +89,12 @@ class _Building(NamedTuple):
 _BUILDING = Scoped(_Building())
 
 
+def mesh_of_build() -> AbstractMesh:
+    """Returns the mesh of the program that is building a module, which a run hides from `build`."""
+    mesh = jax.sharding.get_abstract_mesh()
+    return _BUILDING.now.mesh if mesh.empty else mesh
+
+
 def traced_module(
     config: Any, specification: Specification, key: jax.Array, mesh: AbstractMesh
 ) -> nnx.Module:
