@@ -92,6 +92,7 @@ if TYPE_CHECKING:
     from research.parallel.library.shard import shard
     from research.parallel.steps.gradient import grad, value_and_grad
     from research.parallel.steps.jit import jit
+    from research.pytorch.entry import from_torch
     from research.run_folder.own_run import OwnRun, open_run
     from research.runs.coordinate_check import coordinate_check
     from research.runs.planning.exploration import inspect, plan
@@ -169,6 +170,7 @@ __all__ = [
     "create_virtual_devices",
     "evaluate",
     "export",
+    "from_torch",
     "grad",
     "harness_model",
     "inspect",
@@ -229,6 +231,7 @@ _MODULES = {
     "create_virtual_devices": "research.hosts.system.cpu",
     "join_processes": "research.hosts.group.processes",
     "evaluate": "research.runs.results.evaluate",
+    "from_torch": "research.pytorch.entry",
     "load": "research.deployment.load",
     "branch": "research.runs.train",
     "resume": "research.runs.train",

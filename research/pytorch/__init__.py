@@ -1,0 +1,10 @@
+"""`research.from_torch`: a PyTorch module as an ordinary NNX module.
+
+    module ──► twin ──► torch.export ──► Graph ──► operations/ ──► JAX
+               twin.py  capture.py       graph.py  a rule for each ATen operation
+                        watch.py         simplify.py
+
+`module.py` has the NNX module, which runs a graph for each mode and input shape. `weights.py` moves
+the weights in and out, and `check.py` compares the result with PyTorch's autograd.
+No other folder imports this one, or asks whether a model came from PyTorch.
+"""

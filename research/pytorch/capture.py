@@ -1,0 +1,350 @@
+"""Makes the `Graph` of one call with `torch.export`.
+
+PyTorch traces the twin, removes all writes in place, and decomposes the operations that have no
+rule. This file then copies that graph into our record, and refuses what JAX cannot run.
+"""
+
+import keyword
+import logging
+import operator
+import re
+import traceback
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import jax
+import numpy as np
+import torch
+from torch import fx
+from torch._decomp import get_decompositions
+from torch.export import ExportedProgram
+from torch.export.graph_signature import InputKind, OutputKind
+from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
+
+from research.base import Tree
+from research.errors import UserError, in_one_line
+from research.pytorch.graph import Graph, Node, Origin, Reference, parameters_of, pruned
+from research.pytorch.operations.table import Rule
+from research.pytorch.simplify import simplified
+from research.pytorch.tensors import Signature, jax_dtype, shape_of, to_numpy, torch_dtype
+from research.pytorch.twin import Twin, first_names
+from research.pytorch.watch import Watcher, line_of, origin_of
+
+aten = torch.ops.aten
+
+PLACEMENT = ("device", "layout", "memory_format", "non_blocking", "pin_memory", "cudnn_enable")
+PLACEMENT += ("cudnn_enabled", "generator")
+"""Arguments that say where and how PyTorch computes or stores a result. No rule gets them."""
+
+FURTHER_DECOMPOSITIONS = (aten.col2im, aten.grid_sampler_2d, aten.upsample_bicubic2d, aten.var_mean)
+"""Operations that `torch.export` would keep, although PyTorch defines them by simpler ones."""
+
+ROOT = "module"
+"""The attribute of the exported wrapper that holds the user's module."""
+
+
+def capture(twin: Twin, signature: Signature, rules: Mapping[str, Rule]) -> Graph:
+    """Returns the graph of a call in the twin's present mode. Raises UserError if it has none."""
+    call = _Call(twin.module, signature)
+    tensors = tuple(twin.fake(x.shape, torch_dtype(x.dtype)) for x in signature.shapes)
+    with _quiet(), torch.inference_mode(False), torch.enable_grad(), _explained(twin.module):
+        program = torch.export.export(call, tensors, strict=False)
+        program = program.run_decompositions(_decompositions(rules))
+    graph = pruned(_record(program, call.found.outputs, first_names(twin.module)))
+    _refuse_carried_tensors(graph, program, call.found.assigned)
+    _refuse_unknown_operations(graph, rules)
+    _refuse_other_arguments(graph, rules)
+    return simplified(graph, rules)
+
+
+# The export ---------------------------------------------------------------------------------------
+
+
+class _Findings:
+    """What a traced call shows beside its graph. The export resets attributes of modules."""
+
+    outputs: Tree = None
+    """What the module has returned, with a `_Position` for each tensor."""
+    assigned: Sequence[str] = ()
+    """The plain attributes to which the call has assigned another tensor."""
+
+
+class _Position:
+    """The place of a tensor among the flat outputs."""
+
+    def __init__(self, number: int):
+        self.number = number
+
+
+class _Call(torch.nn.Module):
+    """The user's module as a function from tensors to tensors, under a `Watcher`."""
+
+    def __init__(self, module: torch.nn.Module, signature: Signature):
+        super().__init__()
+        self.add_module(ROOT, module)
+        self.signature = signature
+        self.found = _Findings()
+
+    def forward(self, *tensors: torch.Tensor) -> list[torch.Tensor]:
+        module = self.get_submodule(ROOT)
+        before = _plain_attributes(module)
+        watcher = Watcher(module)
+        # Errors are explained in here, because the export would print its whole graph with them.
+        with _explained(module), watcher:
+            outputs = self.signature.call(module, tensors)
+        watcher.refuse_forgotten_history(jax.tree.leaves(outputs))
+        self.found.assigned = _assigned_tensors(before, _plain_attributes(module))
+
+        flat: list[torch.Tensor] = []
+
+        def numbered(leaf: Tree) -> Tree:
+            if isinstance(leaf, torch.SymInt | torch.SymFloat | torch.SymBool):
+                raise UserError("the module returns a number from `.item()`: return the tensor")
+            if not isinstance(leaf, torch.Tensor):
+                return leaf
+            flat.append(leaf)
+            return _Position(len(flat) - 1)
+
+        self.found.outputs = jax.tree.map(numbered, outputs)
+        return flat
+
+
+def _plain_attributes(module: torch.nn.Module) -> dict[str, object]:
+    """Returns the numbers and tensors that the submodules hold outside of their state, by name."""
+    return {
+        f"{prefix}.{name}".lstrip("."): value
+        for prefix, submodule in module.named_modules()
+        for name, value in vars(submodule).items()
+        if isinstance(value, int | float | torch.Tensor)
+    }
+
+
+def _assigned_tensors(before: dict[str, object], after: dict[str, object]) -> list[str]:
+    """Returns the attributes that have another tensor. Raises UserError if a number has changed,
+    such as a counter of steps, which would have its first value for ever."""
+    for name, old in before.items():
+        if not isinstance(old, torch.Tensor) and after.get(name) != old:
+            raise UserError(
+                f"a call changes the attribute `{name}`, but a graph keeps no state in Python: if "
+                "it is a cache, call the module once before, else make it a buffer or an input"
+            )
+    tensors = (name for name, old in before.items() if isinstance(old, torch.Tensor))
+    return [name for name in tensors if after.get(name) is not before[name]]
+
+
+def _decompositions(rules: Mapping[str, Rule]) -> Tree:
+    table = torch.export.default_decompositions()
+    table.update(get_decompositions(FURTHER_DECOMPOSITIONS))
+    for operation in list(table.keys()):
+        if str(operation) in rules:
+            table.pop(operation)
+    return table
+
+
+@contextmanager
+def _quiet() -> Iterator[None]:
+    """Hides PyTorch's warnings and logs about its own export, on which the user cannot act."""
+    before = logging.root.manager.disable
+    logging.disable(logging.ERROR)
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            yield
+    finally:
+        logging.disable(before)
+
+
+@contextmanager
+def _explained(module: torch.nn.Module) -> Iterator[None]:
+    """Turns an error of the module or of its export into one sentence."""
+    try:
+        yield
+    except UserError:
+        raise
+    except Exception as error:  # the user's code can raise any
+        origin = origin_of(list(traceback.walk_tb(error.__traceback__))[::-1], module)
+        if isinstance(error, GuardOnDataDependentSymNode):
+            raise UserError(
+                f"{origin} branches on the value of a tensor, which is unknown while it is traced: "
+                "select with `torch.where`, or choose a setting of the model that avoids the branch"
+            ) from error
+        raise UserError(
+            f"torch.export fails in {origin} ({in_one_line(error)}): make sure that PyTorch can "
+            "call the module with these inputs, and that this line computes only with tensors"
+        ) from error
+
+
+# Our record ---------------------------------------------------------------------------------------
+
+
+class _Sources(NamedTuple):
+    """The placeholders of an exported program, as the fields of a `Graph`."""
+
+    inputs: list[str]
+    variables: dict[str, str]
+    constants: dict[str, np.ndarray]
+
+
+def _record(program: ExportedProgram, outputs: Tree, names: Mapping[str, str]) -> Graph:
+    """Returns the graph of an exported program. `names` has the first name of each tied tensor."""
+    sources = _sources(program, names)
+    calls = (node for node in program.graph.nodes if node.op == "call_function")
+    nodes = tuple(_node(node) for node in calls if node.target is not operator.getitem)
+
+    returned, updates = [], {}
+    values = program.graph.output_node().args[0]
+    for value, specification in zip(values, program.graph_signature.output_specs, strict=True):
+        target = (specification.target or "").removeprefix(f"{ROOT}.")
+        if specification.kind == OutputKind.USER_OUTPUT:
+            returned.append(_argument(value))
+        elif specification.kind == OutputKind.BUFFER_MUTATION and target in names:
+            updates[names[target]] = _argument(value)
+        elif specification.kind != OutputKind.USER_INPUT_MUTATION:  # JAX's inputs never change
+            raise UserError(
+                f"a call changes `{target}` in place, which is no buffer: change weights in your "
+                "training step, and keep other state with `register_buffer`"
+            )
+
+    def resolved(leaf: Tree) -> Tree:
+        return returned[leaf.number] if isinstance(leaf, _Position) else leaf
+
+    return Graph(
+        inputs=tuple(sources.inputs),
+        variables=sources.variables,
+        constants=sources.constants,
+        nodes=nodes,
+        outputs=jax.tree.map(resolved, outputs),
+        updates=updates,
+    )
+
+
+def _sources(program: ExportedProgram, names: Mapping[str, str]) -> _Sources:
+    sources = _Sources([], {}, {})
+    unread = {node.name for node in program.graph.find_nodes(op="placeholder") if not node.users}
+    for specification in program.graph_signature.input_specs:
+        name = specification.arg.name
+        target = (specification.target or "").removeprefix(f"{ROOT}.")
+        if specification.kind == InputKind.USER_INPUT:
+            sources.inputs.append(name)
+        elif specification.kind in (InputKind.PARAMETER, InputKind.BUFFER):
+            sources.variables[name] = names[target]
+        elif name not in unread:
+            constant = program.constants[specification.target]
+            if constant.requires_grad or constant.is_meta:
+                raise UserError(
+                    f"the module reads `{target}`, a tensor that needs a gradient or has no values, "
+                    "but is neither its parameter nor its buffer: register it as one"
+                )
+            sources.constants[name] = to_numpy(constant)
+    return sources
+
+
+def _node(node: fx.Node) -> Node:
+    origin = _origin(node)
+    if isinstance(node.target, torch._ops.OpOverload):
+        arguments = named_arguments(node.target, node.args, node.kwargs)
+    else:  # control flow, or arithmetic on the result of `.item()`
+        arguments = {"arguments": list(node.args)}
+    operation = str(node.target)
+    if operation == "aten.as_strided.default" and not _is_contiguous(arguments["x"]):
+        operation = "aten.as_strided.of_a_view"  # it has no rule, because JAX has no strides
+    arguments = {name: _argument(value) for name, value in arguments.items()}
+    return Node(node.name, operation, arguments, _result(node.meta.get("val")), origin)
+
+
+def _is_contiguous(node: fx.Node) -> bool:
+    return node.meta["val"].is_contiguous() and node.meta["val"].storage_offset() == 0
+
+
+def named_arguments(
+    operation: torch._ops.OpOverload, given: Sequence[Tree], named: Mapping[str, Tree]
+) -> dict[str, Tree]:
+    """Returns all arguments of an operation with their defaults, under the names of a rule."""
+    arguments = {}
+    for position, argument in enumerate(operation._schema.arguments):
+        if argument.name in PLACEMENT:
+            continue
+        name = "x" if argument.name == "self" else argument.name
+        if keyword.iskeyword(name):
+            name += "_"
+        if position < len(given):
+            arguments[name] = given[position]
+        else:
+            arguments[name] = named.get(argument.name, argument.default_value)
+    return arguments
+
+
+def _argument(value: Tree) -> Tree:
+    if isinstance(value, fx.Node) and value.target is operator.getitem:
+        source, index = value.args
+        return Reference(source.name, index)  # type: ignore[union-attr, arg-type]
+    if isinstance(value, fx.Node):
+        return Reference(value.name)
+    if isinstance(value, list | tuple):
+        return [_argument(element) for element in value]
+    return jax_dtype(value) if isinstance(value, torch.dtype) else value
+
+
+def _result(value: Tree) -> Tree:
+    """Returns the shape and dtype of a result, or None if the data decide its shape or value."""
+    if isinstance(value, list | tuple):
+        return tuple(map(_result, value))
+    if isinstance(value, torch.Tensor) and all(isinstance(size, int) for size in value.shape):
+        return shape_of(value)
+    return None
+
+
+def _origin(node: fx.Node) -> Origin:
+    paths = [path for path, _ in node.meta.get("nn_module_stack", {}).values()]
+    submodule = paths[-1].removeprefix(ROOT).lstrip(".") if paths else ""
+    frames = re.findall(r'File "([^"]+)", line (\d+)', node.meta.get("stack_trace") or "")
+    return Origin(submodule, line_of(reversed(frames)))
+
+
+# What JAX cannot run ------------------------------------------------------------------------------
+
+
+def _refuse_carried_tensors(
+    graph: Graph, program: ExportedProgram, assigned: Sequence[str]
+) -> None:
+    """Raises UserError if a call reads a plain attribute and then replaces it."""
+    specifications = program.graph_signature.input_specs
+    read = {each.target for each in specifications if each.arg.name in graph.constants}
+    for name in assigned:
+        if f"{ROOT}.{name}" in read:
+            raise UserError(
+                f"a call replaces the tensor `{name}`, but a graph keeps no state in plain "
+                "attributes: create it with `register_buffer`"
+            )
+
+
+def _refuse_unknown_operations(graph: Graph, rules: Mapping[str, Rule]) -> None:
+    for node in graph.nodes:
+        if node.result is None:
+            raise UserError(
+                f"{node.origin} takes a size or a Python number from the values of a tensor "
+                f"({node.operation}), but JAX needs fixed shapes: keep numbers in tensors, and "
+                "mask with `torch.where` instead of selecting elements"
+            )
+    unknown: dict[str, Origin] = {}
+    for node in graph.nodes:
+        if node.operation not in rules:
+            unknown.setdefault(node.operation, node.origin)
+    if unknown:
+        listed = ", ".join(f"{operation} in {origin}" for operation, origin in unknown.items())
+        raise UserError(
+            f"there is no rule for {listed}: write each in JAX, and give it to `from_torch` as "
+            f'operations={{"{next(iter(unknown))}": function}}'
+        )
+
+
+def _refuse_other_arguments(graph: Graph, rules: Mapping[str, Rule]) -> None:
+    """Raises UserError unless each rule takes exactly the arguments of its operation."""
+    for node in graph.nodes:
+        if parameters_of(rules[node.operation]) - {"result", "draw"} != node.arguments.keys():
+            raise UserError(
+                f"the rule for {node.operation} in {node.origin} must take all its arguments by "
+                f"name: define it as `def rule({', '.join(node.arguments)})`"
+            )

@@ -1,0 +1,269 @@
+"""Compares a converted call with PyTorch's own: outputs, new buffers, and gradients by autograd.
+
+The comparison must be able to fail, and must not fail by rounding:
+
+- Both sides get the same random numbers, so that dropout is compared too.
+- A weight that is all zeros gets small values. LoRA's B would hide the gradient of its A.
+- A difference counts only if it is well above PyTorch's own response to rounded weights.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from research.base import Tree
+from research.errors import UserError, in_one_line
+from research.pytorch.capture import named_arguments
+from research.pytorch.graph import Graph, run
+from research.pytorch.operations.random import Shape
+from research.pytorch.operations.table import Rule
+from research.pytorch.tensors import Signature, to_numpy, to_tensor
+from research.pytorch.twin import Modes, copy_with, narrowed, set_modes, tensors_of
+
+MAX_BYTES = 8 * 2**30
+"""The most memory that a comparison may need, by `estimated_bytes`."""
+TOLERANCE = 1e-3
+"""A relative difference that needs no explanation."""
+MARGIN = 5
+"""How much a difference may exceed the effect of rounding the weights."""
+
+Arrays = dict[str, np.ndarray]
+
+
+class Call(NamedTuple):
+    """A call of a PyTorch module."""
+
+    module: torch.nn.Module
+    modes: Modes
+    signature: Signature
+    arrays: Sequence[np.ndarray]
+
+
+class Results(NamedTuple):
+    """What one side has computed, by the names that an error gives it."""
+
+    values: Arrays
+    gradients: Arrays
+
+
+def estimated_bytes(module: torch.nn.Module, graph: Graph) -> int:
+    """Returns the memory of a comparison: weights and gradients on both sides, and activations."""
+    weights = sum(tensor.numel() for tensor in tensors_of(module).values())
+    activations = sum(x.size for node in graph.nodes for x in jax.tree.leaves(node.result))
+    return 4 * (6 * weights + activations)
+
+
+def compare(call: Call, graph: Graph, rules: Mapping[str, Rule]) -> None:
+    """Raises UserError unless `graph` computes what PyTorch does for this `call`."""
+    weights = _revealing_weights(call.module)
+    expected = _in_torch(call, weights)
+    actual = _in_jax(call, weights, graph, rules)
+    differences = _differences(actual, expected)
+    if max(differences.values(), default=0) <= TOLERANCE:
+        return
+    rounding = _differences(_in_torch(call, _rounded(weights, call.module)), expected)
+    typical = float(np.median([*rounding.values()]))  # a single sample of noise may be near 0
+    for name, difference in differences.items():
+        if not difference <= TOLERANCE + MARGIN * min(max(rounding[name], typical), 0.1):
+            how = f"by {difference:.2%}" if math.isfinite(difference) else "in its shape or NaNs"
+            raise UserError(
+                f"{name} of the converted {type(call.module).__name__} differs from PyTorch's "
+                f"{how}: check your own `operations`, and look for code that behaves differently "
+                "under torch.export, or pass check=False to accept the difference"
+            )
+
+
+def _is_float(array: Tree) -> bool:
+    return jnp.issubdtype(array.dtype, jnp.floating)
+
+
+def _revealing_weights(module: torch.nn.Module) -> Arrays:
+    generator = np.random.default_rng(0)
+    weights = {name: to_numpy(tensor) for name, tensor in tensors_of(module).items()}
+    for name, _ in module.named_parameters():
+        if _is_float(weights[name]) and not weights[name].any():
+            noise = 0.02 * generator.standard_normal(weights[name].shape)
+            weights[name] = np.asarray(noise, weights[name].dtype)
+    return weights
+
+
+def _rounded(weights: Arrays, module: torch.nn.Module) -> Arrays:
+    """Returns the weights with errors in the last bits of the parameters."""
+    generator = np.random.default_rng(1)
+    rounded = dict(weights)
+    for name, _ in module.named_parameters():
+        if _is_float(weight := weights[name]):
+            size = max(float(jnp.finfo(weight.dtype).eps), 1e-6)
+            factors = 1 + size * generator.standard_normal(weight.shape, np.float32)
+            rounded[name] = np.asarray(weight * factors, weight.dtype)
+    return rounded
+
+
+def _cotangent(number: int, shape: Shape) -> np.ndarray:
+    """Returns a random direction of length about 1, so that logits do not drown out a loss."""
+    if not shape:
+        return np.ones((), np.float32)
+    direction = np.random.default_rng(number).standard_normal(shape, np.float32)
+    return direction / np.float32(math.sqrt(max(direction.size, 1)))
+
+
+def _named_outputs(outputs: Tree, kind: type) -> dict[str, Tree]:
+    leaves = jax.tree.leaves_with_path(outputs)
+    return {
+        f"the output{jax.tree_util.keystr(path)}": x for path, x in leaves if isinstance(x, kind)
+    }
+
+
+def _differences(actual: Results, expected: Results) -> dict[str, float]:
+    """Returns the relative difference of each result, the values before the gradients."""
+    differences = {
+        name: _difference(actual.values.get(name), value, floor=1e-6)
+        for name, value in expected.values.items()
+    }
+    # Some gradients are zero but for rounding, such as that of the keys' bias in attention.
+    floor = 1e-3 * max(map(_norm, expected.gradients.values()), default=0)
+    for name, gradient in expected.gradients.items():
+        differences[name] = _difference(actual.gradients.get(name), gradient, floor)
+    return differences
+
+
+def _norm(array: np.ndarray) -> float:
+    return float(np.linalg.norm(array[np.isfinite(array)].astype(np.complex128)))
+
+
+def _difference(actual: np.ndarray | None, expected: np.ndarray, floor: float) -> float:
+    if actual is None or actual.shape != expected.shape:
+        return math.inf
+    wide = np.complex128 if np.iscomplexobj(expected) else np.float64
+    actual, expected = actual.astype(wide), expected.astype(wide)
+    # The smallest float in a masked logit would hide all differences beside it.
+    is_usual = np.abs(expected) < 1e30
+    if not np.allclose(actual[~is_usual], expected[~is_usual], equal_nan=True):
+        return math.inf
+    error = float(np.linalg.norm(actual[is_usual] - expected[is_usual]))
+    if not math.isfinite(error):
+        return math.inf
+    return error and error / max(_norm(expected[is_usual]), floor, 1e-30)
+
+
+# The two sides ------------------------------------------------------------------------------------
+
+
+def _in_torch(call: Call, weights: Arrays) -> Results:
+    with torch.inference_mode(False), torch.enable_grad(), torch.random.fork_rng(devices=[]):
+        module = copy_with(call.module, lambda name, x: to_tensor(weights[name]).to(narrowed(x)))
+        set_modes(module, call.modes)
+        inputs = [to_tensor(array).requires_grad_(_is_float(array)) for array in call.arrays]
+        try:
+            with _SameDraws():  # a module may write into its inputs, so it gets copies
+                returned = call.signature.call(module, [tensor.clone() for tensor in inputs])
+        except Exception as error:  # the user's code can raise any
+            raise UserError(
+                f"PyTorch cannot call the module with the example ({in_one_line(error)}): give "
+                "`from_torch` valid inputs, such as a batch of your data"
+            ) from error
+        outputs = _named_outputs(returned, torch.Tensor)
+        terms = [
+            (output.float() * torch.from_numpy(_cotangent(number, output.shape))).sum()
+            for number, output in enumerate(outputs.values())
+            if output.requires_grad and output.is_floating_point()
+        ]
+        if terms:
+            torch.stack(terms).sum().backward()
+
+    sources = {f"`{name}`": x for name, x in module.named_parameters()}
+    sources |= {f"input {number}": x for number, x in enumerate(inputs)}
+    buffers = {f"the buffer `{name}`": x for name, x in module.named_buffers() if name in weights}
+    gradients = {
+        f"the gradient of {name}": torch.zeros_like(x) if x.grad is None else x.grad.to_dense()
+        for name, x in sources.items()
+        if x.requires_grad and x.is_floating_point()
+    }
+    values = outputs | buffers
+    return Results(*({name: to_numpy(x) for name, x in d.items()} for d in (values, gradients)))
+
+
+def _in_jax(call: Call, weights: Arrays, graph: Graph, rules: Mapping[str, Rule]) -> Results:
+    trained = [name for name, x in call.module.named_parameters() if x.requires_grad]
+    arrays = {f"`{name}`": weight for name, weight in weights.items()}
+    arrays |= {f"input {number}": array for number, array in enumerate(call.arrays)}
+    inputs = [f"input {number}" for number in range(len(call.arrays))]
+    sources = [name for name in (*(f"`{x}`" for x in trained), *inputs) if _is_float(arrays[name])]
+
+    def total(differentiated: Tree, others: Tree) -> tuple[jax.Array, Tree]:
+        given = differentiated | others
+        variables = {name: given[f"`{name}`"] for name in weights}
+        returned, updates = run(graph, rules, [given[x] for x in inputs], variables, _FixedDraws())
+        outputs = _named_outputs(returned, jax.Array)
+        terms = [
+            (output.astype(jnp.float32) * _cotangent(number, output.shape)).sum()
+            for number, output in enumerate(outputs.values())
+            if _is_float(output)
+        ]
+        new = variables | updates
+        buffers = {f"the buffer `{name}`": new[name] for name, _ in call.module.named_buffers()}
+        return sum(terms, jnp.zeros(())), outputs | buffers
+
+    differentiated = {name: arrays.pop(name) for name in sources}
+    with jax.default_matmul_precision("highest"):
+        gradients, values = jax.jit(jax.grad(total, has_aux=True))(differentiated, arrays)
+    gradients = {f"the gradient of {name}": gradient for name, gradient in gradients.items()}
+    return Results(*jax.device_get((values, gradients)))
+
+
+# The same random numbers --------------------------------------------------------------------------
+
+
+class _FixedDraws:
+    """Random numbers that depend only on how many are drawn, so that their order does not matter."""
+
+    def bernoulli(self, p: Tree, shape: Shape) -> Tree:
+        return self.uniform(shape) < p
+
+    def uniform(self, shape: Shape) -> Tree:
+        return jnp.asarray(_numbers(np.random.default_rng(0).random, shape))
+
+    def normal(self, shape: Shape) -> Tree:
+        return jnp.asarray(_numbers(np.random.default_rng(0).standard_normal, shape))
+
+
+def _numbers(draw: Callable[..., Tree], shape: Shape) -> np.ndarray:
+    return np.asarray(draw(tuple(shape), np.float32))
+
+
+class _SameDraws(TorchDispatchMode):
+    """Gives PyTorch the numbers of `_FixedDraws`."""
+
+    def __torch_dispatch__(
+        self, operation: Tree, types: Tree, arguments: Tree = (), keywords: Tree = None
+    ) -> Tree:
+        result = operation(*arguments, **(keywords or {}))
+        if torch.Tag.nondeterministic_seeded not in operation.tags:
+            return result
+        if not isinstance(result, torch.Tensor):
+            return result  # such as attention, which draws nothing in this kernel
+        named = named_arguments(operation, arguments, keywords or {})
+        uniform = torch.from_numpy(_numbers(np.random.default_rng(0).random, result.shape))
+        normal = torch.from_numpy(_numbers(np.random.default_rng(0).standard_normal, result.shape))
+        match operation.overloadpacket.__name__.rstrip("_").removesuffix("_like"):
+            case "bernoulli":
+                result.copy_(uniform < named.get("p", named["x"]))
+            case "rand" | "uniform":
+                low = named.get("from_", 0)
+                result.copy_(low + (named.get("to", 1) - low) * uniform)
+            case "randn" | "normal":
+                result.copy_(named.get("mean", 0) + named.get("std", 1) * normal)
+            case "exponential":
+                result.copy_(-torch.log1p(-uniform) / named["lambd"])
+            case "randint":
+                low = named.get("low", 0)
+                result.copy_(low + ((named["high"] - low) * uniform).floor())
+            case "randperm":
+                result.copy_(uniform.argsort(stable=True))
+        return result

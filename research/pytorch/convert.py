@@ -1,0 +1,102 @@
+"""The steps of a conversion, in their order."""
+
+import warnings
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import jax
+import numpy as np
+import torch
+
+from research.base import Tree
+from research.errors import UserError
+from research.models.wrapping.concrete_values import outside_of_traces
+from research.pytorch.check import MAX_BYTES, Call, compare, estimated_bytes
+from research.pytorch.graph import Graph, run
+from research.pytorch.module import Program, TorchModule, modes_of
+from research.pytorch.operations import RULES
+from research.pytorch.operations.random import KeyedDraws
+from research.pytorch.operations.table import Rule, full_name
+from research.pytorch.tensors import Signature, arrays_of, shape_of, to_numpy
+from research.pytorch.twin import tensors_of
+from research.pytorch.watch import refuse_backward_hooks
+from research.pytorch.weights import initial_values
+
+
+def convert(
+    module: torch.nn.Module,
+    inputs: Sequence[Tree],
+    keywords: Mapping[str, Tree],
+    safetensors: str | Path | None,
+    operations: Mapping[str, Rule],
+    check: bool,
+) -> TorchModule:
+    """Returns the NNX module for `research.from_torch`, which describes the arguments."""
+    _refuse_other_objects(module)
+    refuse_backward_hooks(module)
+    rules = RULES | {full_name(str(name)): rule for name, rule in operations.items()}
+    program = Program(module, rules)
+    model = TorchModule(module, program, initial_values(module, safetensors), jax.random.key(0))
+
+    modes = modes_of(model)
+    signature = Signature.of(inputs, keywords)
+    graph = program.graph(modes, signature)
+    arrays = arrays_of(inputs, keywords)
+    with outside_of_traces():  # a run builds its model inside of a trace
+        _try_rules(module, graph, signature, rules)
+        if check and (reason := _reason_not_to_compare(module, graph, arrays)):
+            warnings.warn(
+                f"the converted {type(module).__name__} was not compared with PyTorch, because "
+                f"{reason}: convert a small version of it once, and pass check=False here",
+                stacklevel=3,
+            )
+        elif check:
+            example = [to_numpy(x) if torch.is_tensor(x) else _canonical(x) for x in arrays]
+            compare(Call(module, modes, signature, example), graph, rules)
+    return model
+
+
+def _refuse_other_objects(module: object) -> None:
+    if not isinstance(module, torch.nn.Module):
+        raise UserError(
+            f"`from_torch` needs a torch.nn.Module, but got a {type(module).__name__}: create or "
+            "load the module with PyTorch, and pass it with example inputs"
+        )
+    if isinstance(module, torch.jit.ScriptModule):
+        raise UserError("`from_torch` cannot read TorchScript: pass the module that was scripted")
+    for name, tensor in tensors_of(module).items():
+        if torch.nn.parameter.is_lazy(tensor):
+            raise UserError(f"`{name}` has no shape yet: call the module once in PyTorch")
+        if tensor.layout != torch.strided or type(tensor.data) is not torch.Tensor:
+            raise UserError(
+                f"`{name}` is a sparse, quantized or distributed tensor: load the module with "
+                "plain tensors"
+            )
+
+
+def _try_rules(
+    module: torch.nn.Module, graph: Graph, signature: Signature, rules: Mapping[str, Rule]
+) -> None:
+    """Traces the graph, so that a rule refuses now, and not in the first step."""
+
+    def call(inputs: Tree, variables: Tree, key: jax.Array) -> None:
+        run(graph, rules, inputs, variables, KeyedDraws(lambda: key))
+
+    shapes = {name: shape_of(tensor) for name, tensor in tensors_of(module).items()}
+    jax.eval_shape(call, signature.shapes, shapes, jax.random.key(0))
+
+
+def _reason_not_to_compare(module: torch.nn.Module, graph: Graph, arrays: list[Tree]) -> str | None:
+    if any(tensor.is_meta for tensor in tensors_of(module).values()):
+        return "it is on the device `meta`"
+    for array in arrays:
+        is_shape = isinstance(array, jax.ShapeDtypeStruct | jax.core.Tracer)
+        if is_shape or getattr(array, "is_meta", False):
+            return "the example has no values"
+    if (size := estimated_bytes(module, graph)) > MAX_BYTES:
+        return f"that would take about {size / 1e9:.0f} GB with this example"
+    return None
+
+
+def _canonical(array: Tree) -> np.ndarray:
+    return np.asarray(array, shape_of(array).dtype)

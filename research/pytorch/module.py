@@ -1,0 +1,203 @@
+"""The NNX module that stands for a PyTorch module.
+
+It has the same tree of submodules, which hold only variables and their mode:
+
+    layers.0.attention.weight       model.layers[0].attention.weight      nnx.Param
+    layers.0.norm.running_mean      model.layers[0].norm.running_mean     nnx.BatchStat
+
+Only the root can be called. It runs the graph for its present mode and for the shapes of its
+inputs. PyTorch makes each graph once, while JAX traces, so a compiled step never calls it.
+"""
+
+from collections.abc import Iterator, Mapping
+
+import jax
+import jax.numpy as jnp
+import torch
+from flax import nnx
+
+from research.base import Tree
+from research.errors import UserError
+from research.models.frozen import freeze
+from research.pytorch.capture import capture
+from research.pytorch.graph import Graph, run
+from research.pytorch.operations.random import KeyedDraws
+from research.pytorch.operations.table import Rule
+from research.pytorch.tensors import Signature, arrays_of, to_numpy
+from research.pytorch.twin import Modes, Twin, set_modes, tensors_of
+from research.pytorch.weights import write_back
+
+LISTS = (torch.nn.ModuleList, torch.nn.Sequential)
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+
+
+class Frozen(nnx.Variable):
+    """A parameter that does not require a gradient in PyTorch."""
+
+
+class Buffer(nnx.Variable):
+    """A buffer of PyTorch, other than a statistic of BatchNorm."""
+
+
+class Program:
+    """The graphs of a PyTorch module. All copies of its NNX module share them."""
+
+    def __init__(self, module: torch.nn.Module, rules: Mapping[str, Rule]):
+        self.rules = rules
+        self.names = tuple(tensors_of(module))
+        self._twin = Twin(module)
+        self._graphs: dict[tuple[Modes, Signature], Graph] = {}
+
+    def graph(self, modes: Modes, signature: Signature) -> Graph:
+        """Returns the graph of a call, which is made at its first use."""
+        if (modes, signature) not in self._graphs:
+            set_modes(self._twin.module, modes)
+            self._graphs[modes, signature] = capture(self._twin, signature, self.rules)
+        return self._graphs[modes, signature]
+
+    def __deepcopy__(self, memo: dict[int, object]) -> "Program":
+        return self
+
+    def __repr__(self) -> str:
+        return type(self._twin.module).__name__
+
+
+class Submodule(nnx.Module):
+    """The variables of one PyTorch module, and its submodules."""
+
+    def __init__(self, deterministic: bool):
+        self.deterministic = deterministic
+        """Whether it is in evaluation mode. Flax's `train()` and `eval()` set this attribute."""
+
+    def set_view(self, deterministic: bool | None = None, **others: Tree) -> dict[str, Tree]:
+        """Sets the mode for `nnx.view`, and returns the options that are not its own."""
+        if deterministic is not None:
+            self.deterministic = deterministic
+        return others
+
+
+class TorchModule(Submodule):
+    """The result of `research.from_torch`, which is called like the PyTorch module."""
+
+    def __init__(
+        self, module: torch.nn.Module, program: Program, values: Mapping[str, Tree], key: jax.Array
+    ):
+        """`values` has an array or a shape for each of the `tensors_of(module)`."""
+        super().__init__(deterministic=not module.training)
+        self._program = program
+        self.rngs = nnx.Rngs(dropout=key)
+        _fill(self, module, "", values)
+
+    def __call__(self, *inputs: Tree, **keywords: Tree) -> Tree:
+        """Returns the outputs of the PyTorch module, and updates the buffers that it changes."""
+        graph = self._program.graph(modes_of(self), Signature.of(inputs, keywords))
+        arrays = [_as_array(array) for array in arrays_of(inputs, keywords)]
+        variables = variables_of(self)
+        values = {name: _value(name, variables[name]) for name in graph.variables.values()}
+        draw = KeyedDraws(self.rngs.dropout)
+        outputs, updates = run(graph, self._program.rules, arrays, values, draw)
+        for name, value in updates.items():
+            variables[name].set_value(value.astype(values[name].dtype))
+        return outputs
+
+    def to_torch(self, module: torch.nn.Module) -> torch.nn.Module:
+        """Writes all parameters and buffers into the PyTorch `module`, and returns it.
+
+        Its tensors keep their dtypes and devices, but those on `meta` move to the CPU. On several
+        hosts, all processes must call this.
+
+        Raises:
+            UserError: if `module` has other tensors. It is then left as it was.
+        """
+        variables = variables_of(self)
+        write_back(module, {name: _value(name, variables[name]) for name in variables})
+        return module
+
+
+def _as_array(array: Tree) -> jax.Array:
+    return jnp.asarray(to_numpy(array) if isinstance(array, torch.Tensor) else array)
+
+
+def _value(name: str, variable: nnx.Variable) -> jax.Array:
+    value = variable.get_value()
+    if isinstance(value, jax.ShapeDtypeStruct):
+        raise UserError(
+            f"`{name}` has no values, because the PyTorch module is on the device `meta`: give "
+            "`from_torch` its weights as safetensors=FOLDER"
+        )
+    return value
+
+
+# The tree -----------------------------------------------------------------------------------------
+
+
+def _fill(
+    node: Submodule, module: torch.nn.Module, prefix: str, values: Mapping[str, Tree]
+) -> None:
+    """Gives `node` the variables and the submodules of `module`."""
+    tensors = {**module._parameters, **module._buffers}
+    members: dict[str, Tree] = {
+        name: _variable(name, tensor, values[prefix + name])
+        for name, tensor in tensors.items()
+        if tensor is not None and prefix + name in values  # a tied one has only its first name
+    }
+    for name, child in module._modules.items():
+        if child is not None:
+            members[name] = _mirror(child, f"{prefix}{name}.", values)
+    for name, member in members.items():
+        if hasattr(node, name):
+            raise UserError(f"`{prefix}{name}` has a name that an NNX module needs: rename it")
+        setattr(node, name, member)
+
+
+def _mirror(module: torch.nn.Module, prefix: str, values: Mapping[str, Tree]) -> nnx.Module:
+    if _is_list(module):
+        children = enumerate(module._modules.values())
+        return nnx.List([_mirror(child, f"{prefix}{i}.", values) for i, child in children])
+    node = Submodule(deterministic=not module.training)
+    _fill(node, module, prefix, values)
+    return node
+
+
+def _is_list(module: torch.nn.Module) -> bool:
+    """Returns whether `module` holds only submodules, whose names are 0, 1, 2, and so on."""
+    if not isinstance(module, LISTS) or module._parameters or module._buffers:
+        return False
+    names = [name for name, child in module._modules.items() if child is not None]
+    return names == [str(number) for number in range(len(module))]
+
+
+def _variable(name: str, tensor: torch.Tensor, value: Tree) -> nnx.Variable:
+    if not isinstance(tensor, torch.nn.Parameter):
+        return nnx.BatchStat(value) if name in STATISTICS else Buffer(value)
+    if tensor.requires_grad:
+        return nnx.Param(value)
+    frozen = Frozen(value)
+    freeze(frozen)  # a run then neither sends it nor stores it in each checkpoint
+    return frozen
+
+
+def variables_of(model: TorchModule) -> dict[str, nnx.Variable]:
+    """Returns the variables by their names in PyTorch."""
+    variables = {}
+    for name in model._program.names:
+        node: Tree = model
+        for part in name.split("."):
+            node = node[int(part)] if isinstance(node, nnx.List) else getattr(node, part)
+        variables[name] = node
+    return variables
+
+
+def modes_of(model: TorchModule) -> Modes:
+    """Returns whether each submodule trains."""
+
+    def walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, bool]]:
+        if isinstance(node, Submodule):
+            yield ".".join(path), not node.deterministic
+            for name, child in sorted(vars(node).items()):
+                yield from walk(child, (*path, name))
+        elif isinstance(node, nnx.List):
+            for number, child in enumerate(node):
+                yield from walk(child, (*path, str(number)))
+
+    return tuple(walk(model, ()))

@@ -1,0 +1,92 @@
+"""Copies of a PyTorch module with other tensors. The user's module is never called or changed."""
+
+import copy
+from collections.abc import Callable
+
+import torch
+from torch._subclasses.fake_tensor import FakeTensorMode
+
+from research.errors import UserError, in_one_line
+from research.pytorch.tensors import jax_dtype
+
+Modes = tuple[tuple[str, bool], ...]
+"""Whether each submodule trains, by its name. A parent comes before its children."""
+
+
+def tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Returns the parameters and buffers. A tied one appears once, under its first name."""
+    return dict(module.named_parameters()) | dict(module.named_buffers())
+
+
+def first_names(module: torch.nn.Module) -> dict[str, str]:
+    """Returns the name in `tensors_of` for every name of a parameter or a buffer."""
+    first = {id(tensor): name for name, tensor in tensors_of(module).items()}
+    parameters = module.named_parameters(remove_duplicate=False)
+    buffers = module.named_buffers(remove_duplicate=False)
+    return {name: first[id(tensor)] for name, tensor in (*parameters, *buffers)}
+
+
+def copy_with(
+    module: torch.nn.Module, replace: Callable[[str, torch.Tensor], torch.Tensor]
+) -> torch.nn.Module:
+    """Returns a copy of `module` with `replace(name, tensor)` for each parameter and buffer."""
+    replaced: dict[int, object] = {}
+    for submodule in module.modules():
+        for value in vars(submodule).values():
+            # `weight_norm` keeps a computed weight as an attribute, which PyTorch cannot copy.
+            if isinstance(value, torch.Tensor) and not isinstance(value, torch.nn.Parameter):
+                replaced[id(value)] = value.detach().clone() if value.is_meta else _on_cpu(value)
+    for name, tensor in tensors_of(module).items():
+        new = replace(name, tensor)
+        if isinstance(tensor, torch.nn.Parameter):
+            new = torch.nn.Parameter(new, tensor.requires_grad)
+        replaced[id(tensor)] = new
+    try:
+        return copy.deepcopy(module, replaced)
+    except (TypeError, RuntimeError) as error:
+        raise UserError(
+            f"{type(module).__name__} cannot be copied ({in_one_line(error)}): remove the "
+            "attribute that `copy.deepcopy` refuses, or convert the module before you wrap it"
+        ) from error
+
+
+def _on_cpu(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to("cpu", copy=True)
+
+
+def narrowed(tensor: torch.Tensor) -> torch.dtype:
+    """Returns the dtype of a weight in a copy: float32 for float64, unless JAX has 64 bits."""
+    is_float = tensor.is_floating_point() or tensor.is_complex()
+    return getattr(torch, jax_dtype(tensor.dtype).name) if is_float else tensor.dtype
+
+
+class Twin:
+    """A module without its weights, from which graphs for new shapes and modes are made.
+
+    Its tensors are *fake*: they have no memory, but claim to be on the CPU. On the device `meta`,
+    a model would take other branches, and could not meet the tensors that it creates.
+    """
+
+    def __init__(self, module: torch.nn.Module):
+        self._fake_mode = FakeTensorMode()
+        self.module = copy_with(module, lambda _, x: self.fake(x.shape, narrowed(x)))
+
+    def fake(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+        """Returns a tensor without memory."""
+        with self._fake_mode:
+            return torch.empty(shape, dtype=dtype, device="cpu")
+
+
+def set_modes(module: torch.nn.Module, modes: Modes) -> None:
+    """Puts each submodule into its mode.
+
+    It calls `train` only where a mode differs from the parent's. So a module that overrides `train`
+    still decides for its children, as one does that keeps its BatchNorm frozen.
+    """
+    trains = dict(modes)
+    for name, mode in modes:
+        parent = name.rpartition(".")[0]
+        while parent not in trains:  # a list has no mode of its own
+            parent = parent.rpartition(".")[0]
+        if not name or mode != trains[parent]:
+            module.get_submodule(name).train(mode)

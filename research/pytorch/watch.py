@@ -1,0 +1,231 @@
+"""Watches a module while it is exported, for what the exported graph would forget.
+
+The graph keeps `detach`, so `.data` and `no_grad` are written with it:
+
+    with torch.no_grad():               y = x.detach().exp()
+        y = x.exp()
+
+All else is refused: backward hooks, the backward pass of an `autograd.Function`, writes that autograd
+does not see, and branches on random numbers.
+"""
+
+import inspect
+import os
+import random
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from types import FrameType
+
+import numpy as np
+import torch
+from torch.autograd.function import BackwardCFunction
+from torch.nn.modules import module as all_modules
+from torch.utils._pytree import tree_leaves, tree_map
+
+from research.base import Tree
+from research.errors import UserError
+from research.pytorch.graph import Origin
+
+_NOT_THE_MODEL = (os.path.dirname(torch.__file__) + os.sep, os.path.dirname(__file__) + os.sep, "<")
+_APPLY = torch.autograd.Function.apply.__func__.__code__  # type: ignore[attr-defined]
+_INSTEAD_OF_HOOKS = "remove it, and change the gradients in your JAX step instead"
+_STRAIGHT_THROUGH = "`x + (new - x).detach()`, which passes the gradient through"
+_AT_RATE_0 = {"lt": False, "le": False, "gt": True, "ge": True}
+"""The result of each comparison of a uniform number with 0."""
+_WRITES = ("__setitem__", "__iand__", "__ior__", "__ixor__", "__ipow__", "__imod__", "__idiv__")
+
+
+def line_of(frames: Iterable[tuple[str, int | str | None]]) -> str | None:
+    """Returns the first of some files and lines that belongs to the model, and not to PyTorch."""
+    own = (f"{file}:{line}" for file, line in frames if not file.startswith(_NOT_THE_MODEL))
+    return next(own, None)
+
+
+def origin_of(frames: Sequence[tuple[FrameType, int]], root: torch.nn.Module) -> Origin:
+    """Returns the submodule of `root` and the line that run in some frames, the innermost first."""
+    names = {id(submodule): name for name, submodule in root.named_modules()}
+    callers = (id(frame.f_locals.get("self")) for frame, _ in frames)
+    submodule = next((names[caller] for caller in callers if caller in names), "")
+    return Origin(submodule, line_of((frame.f_code.co_filename, line) for frame, line in frames))
+
+
+def refuse_backward_hooks(module: torch.nn.Module) -> None:
+    """Raises UserError if a hook could change a gradient. Forward hooks are part of the graph."""
+    hooked = []
+    if all_modules._global_backward_hooks or all_modules._global_backward_pre_hooks:
+        hooked.append("every module")
+    for name, submodule in module.named_modules():
+        if submodule._backward_hooks or submodule._backward_pre_hooks:
+            hooked.append(f"`{name or type(module).__name__}`")
+    for name, parameter in module.named_parameters():
+        if parameter._backward_hooks or parameter._post_accumulate_grad_hooks:
+            hooked.append(f"`{name}`")
+    if hooked:
+        others = f" and {len(hooked) - 1} more" if hooked[1:] else ""
+        raise UserError(
+            f"a backward hook on {hooked[0]}{others} would be lost: {_INSTEAD_OF_HOOKS}"
+        )
+
+
+def _tensors(tree: Tree) -> list[torch.Tensor]:
+    return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, torch.Tensor)]
+
+
+def _memory(tensor: torch.Tensor) -> int:
+    """Returns a number that a tensor shares with its views, also with detached ones."""
+    try:
+        return tensor.untyped_storage()._cdata
+    except NotImplementedError:  # a tensor inside of `torch.vmap`
+        return id(tensor)
+
+
+def _is_in_place(name: str, keywords: dict[str, Tree]) -> bool:
+    is_method = name.endswith("_") and not name.endswith("__") and name != "requires_grad_"
+    return is_method or name in _WRITES or keywords.get("inplace") is True
+
+
+class Watcher(torch.overrides.TorchFunctionMode):
+    """A mode that sees each call of a function of PyTorch while `module` runs."""
+
+    def __init__(self, module: torch.nn.Module):
+        super().__init__()
+        self._module = module
+        # These keep their tensors alive, so that no other tensor gets the same number.
+        self._detached: dict[int, torch.Tensor] = {}
+        """The results of `detach` and `.data` and their views, by `id`."""
+        self._overwritten: dict[int, tuple[torch.Tensor, Origin]] = {}
+        """The writes that autograd has not seen, by their `_memory`."""
+        self._uniform: dict[int, torch.Tensor] = {}
+        """The results of `torch.rand`, by `id`."""
+        self._coins: dict[int, tuple[torch.Tensor, bool | None]] = {}
+        """The comparisons of these with a number, by `id`, and their results if those are certain."""
+        self._generators = _states_of_generators()
+
+    def __torch_function__(
+        self,
+        function: Callable[..., Tree],
+        types: Tree,
+        arguments: Tree = (),
+        keywords: Tree = None,
+    ) -> Tree:
+        keywords = keywords or {}
+        if function == torch.Tensor.data.__get__:  # type: ignore[attr-defined]
+            function = torch.Tensor.detach
+        name = getattr(function, "__name__", "")
+        if name == "__get__":  # a shape, a dtype, or a view such as `x.T`
+            is_view = isinstance(result := function(*arguments), torch.Tensor)
+            return result.detach() if is_view and not torch.is_grad_enabled() else result
+        if name == "__bool__" and id(arguments[0]) in self._coins:
+            return self._branch_on_coin(arguments[0])
+        self._refuse_forgotten_call(function, name)
+        self.refuse_forgotten_history((arguments, keywords))
+
+        target = arguments[0] if arguments and isinstance(arguments[0], torch.Tensor) else None
+        writes = target is not None and _is_in_place(name, keywords)
+        is_unseen = not torch.is_grad_enabled() or (writes and id(target) in self._detached)
+        if is_unseen:
+            self._refuse_running_function()
+            result = _call_detached(function, arguments, keywords)
+        else:
+            result = function(*arguments, **keywords)
+
+        if target is not None and writes and is_unseen:
+            self._overwritten[_memory(target)] = (target, self.origin())
+        if target is not None and (name == "detach" or id(target) in self._detached):
+            views = (x for x in _tensors(result) if _memory(x) == _memory(target))
+            self._detached |= {id(view): view for view in views}
+        self._follow_random_numbers(name, arguments, result)
+        return result
+
+    def origin(self) -> Origin:
+        """Returns the place in the module that is running."""
+        return origin_of(list(traceback.walk_stack(inspect.currentframe())), self._module)
+
+    # Gradients ------------------------------------------------------------------------------------
+
+    def _refuse_forgotten_call(self, function: Tree, name: str) -> None:
+        if name == "register_hook":
+            raise UserError(
+                f"a backward hook in {self.origin()} would be lost: {_INSTEAD_OF_HOOKS}"
+            )
+        if function == torch.Tensor.data.__set__:  # type: ignore[attr-defined]
+            raise UserError(
+                f"{self.origin()} assigns to `.data`, which the graph would forget: use "
+                f"`buffer.copy_(new)`, or {_STRAIGHT_THROUGH}"
+            )
+
+    def refuse_forgotten_history(self, values: Tree) -> None:
+        """Raises UserError if autograd and the graph would disagree about how `values` arose."""
+        if _states_of_generators() != self._generators:
+            raise UserError(
+                f"{self.origin()} follows a random draw of Python or NumPy, which the graph would "
+                "fix for all steps: switch it off, as with `apply_spec_augment=False`, or draw a "
+                "tensor with PyTorch"
+            )
+        for tensor in _tensors(values):
+            if isinstance(tensor.grad_fn, BackwardCFunction):
+                self._refuse_function(tensor.grad_fn._forward_cls)  # type: ignore[attr-defined]
+            if self._overwritten and tensor.requires_grad and _memory(tensor) in self._overwritten:
+                _, origin = self._overwritten[_memory(tensor)]
+                raise UserError(
+                    f"{origin} overwrites a tensor that has a gradient, unseen by autograd: change "
+                    f"weights in your training step, and for other tensors write {_STRAIGHT_THROUGH}"
+                )
+
+    def _refuse_running_function(self) -> None:
+        """Raises UserError inside the `forward` of an `autograd.Function`, which has no gradients."""
+        for frame, _ in traceback.walk_stack(inspect.currentframe()):
+            if frame.f_code is _APPLY:
+                self._refuse_function(frame.f_locals["cls"])
+
+    def _refuse_function(self, function: type) -> None:
+        # The graph keeps a `torch.library.custom_op` as one operation, whose rule has its gradient.
+        if function.__name__.startswith("GeneratedBackwardFor"):
+            return
+        fix = "make it a `torch.library.custom_op`, and give `from_torch` a rule for that"
+        if function.__name__ == "CheckpointFunction":
+            fix = "switch off gradient checkpointing, and use the option `remat` instead"
+        raise UserError(
+            f"{self.origin()} uses the autograd.Function {function.__name__}, whose backward pass "
+            f"the graph would forget: {fix}"
+        )
+
+    # Random branches ------------------------------------------------------------------------------
+
+    def _follow_random_numbers(self, name: str, arguments: Tree, result: Tree) -> None:
+        """Notes LayerDrop's `torch.rand([]) < rate`, which many models also test with rate 0."""
+        if name == "rand":
+            self._uniform[id(result)] = result
+        elif name.strip("_") in _AT_RATE_0 and id(arguments[0]) in self._uniform:
+            is_certain = isinstance(arguments[1], int | float) and arguments[1] <= 0
+            self._coins[id(result)] = (result, _AT_RATE_0[name.strip("_")] if is_certain else None)
+
+    def _branch_on_coin(self, coin: torch.Tensor) -> bool:
+        _, outcome = self._coins[id(coin)]
+        if outcome is None:
+            raise UserError(
+                f"{self.origin()} branches on a random number, which the graph would fix for all "
+                "steps: switch that off, as with `layerdrop=0`, or select with `torch.where`"
+            )
+        return outcome
+
+
+def _states_of_generators() -> tuple[object, ...]:
+    _, keys, *position = np.random.get_state()  # noqa: NPY002 (models draw from this generator)
+    return random.getstate(), np.asarray(keys).tobytes(), position
+
+
+def _call_detached(function: Callable[..., Tree], arguments: Tree, keywords: Tree) -> Tree:
+    """Calls `function` with detached tensors. If it returns one as it is, the caller gets theirs."""
+    originals = {}
+
+    def detach(leaf: Tree) -> Tree:
+        if not (isinstance(leaf, torch.Tensor) and (leaf.is_floating_point() or leaf.is_complex())):
+            return leaf
+        detached = leaf.detach()
+        originals[id(detached)] = leaf
+        return detached
+
+    arguments, keywords = tree_map(detach, (arguments, keywords))
+    result = function(*arguments, **keywords)
+    return originals.get(id(result), result)

@@ -1,0 +1,179 @@
+"""Moves weights from a PyTorch module or from safetensors files into JAX, and back.
+
+From files, each device reads one slice of each tensor, so no host holds the whole model. Inside
+`train_step.init` or a run's `build`, a callback reads that slice, and XLA then moves the values to
+the sharding that the step needs.
+"""
+
+import math
+import warnings
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import torch
+from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec, use_abstract_mesh
+
+from research.base import Tree
+from research.errors import UserError
+from research.hosts.group.processes import to_host
+from research.hosts.system.jax_internals import is_tracing
+from research.models.huggingface.hub import find_model
+from research.models.huggingface.tensors import FLOATS, WeightFiles
+from research.models.wrapping.building import mesh_of_build
+from research.pytorch.tensors import shape_of, to_numpy, to_tensor
+from research.pytorch.twin import copy_with, first_names, tensors_of
+
+
+def initial_values(module: torch.nn.Module, safetensors: str | Path | None) -> dict[str, Tree]:
+    """Returns an array for each of the `tensors_of(module)`, or a shape if it has no values."""
+    tensors = tensors_of(module) | _computed_buffers(module)
+    values = {} if safetensors is None else _stored_values(module, tensors, str(safetensors))
+    for name, tensor in tensors.items():
+        if name not in values:
+            values[name] = shape_of(tensor) if tensor.is_meta else jnp.asarray(to_numpy(tensor))
+    return values
+
+
+def _computed_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Returns the buffers on `meta` that no checkpoint has, such as the frequencies of a rotary
+    embedding. A model of `transformers` computes them in `initialize_weights`."""
+    stored = module.state_dict().keys()
+    names = {name for name, x in module.named_buffers() if x.is_meta and name not in stored}
+    if not names or not hasattr(module, "initialize_weights"):
+        return {}
+
+    def initialized(fill: int) -> dict[str, torch.Tensor]:
+        def replace(name: str, tensor: torch.Tensor) -> torch.Tensor:
+            return torch.full_like(tensor, fill, device="cpu" if name in names else "meta")
+
+        copy = copy_with(module, replace)
+        for submodule in copy.modules():
+            submodule._is_hf_initialized = False  # type: ignore[assignment]
+        copy.initialize_weights()  # type: ignore[operator]
+        return dict(copy.named_buffers())
+
+    # A buffer that it does not compute keeps its fill.
+    first, second = initialized(0), initialized(1)
+    return {name: first[name] for name in names if torch.equal(first[name], second[name])}
+
+
+# From files ---------------------------------------------------------------------------------------
+
+
+def _stored_values(
+    module: torch.nn.Module, tensors: Mapping[str, torch.Tensor], place: str
+) -> dict[str, jax.Array]:
+    """Returns the tensors that the files have. Raises UserError if one on `meta` is missing."""
+    files = WeightFiles(Path(place) if Path(place).is_file() else find_model(place))
+    keys = {}
+    used = set()
+    for name, first in first_names(module).items():
+        for key in _keys_in_files(module, name):
+            if key in files.tensors:
+                keys.setdefault(first, key)
+                used.add(key)
+                break
+
+    missing = [name for name, tensor in tensors.items() if tensor.is_meta and name not in keys]
+    if missing:
+        raise UserError(
+            f"{place} lacks {_some(missing)} of the module: create new layers on the CPU, and "
+            "save the weights under the module's own names, as "
+            "`save_pretrained(folder, save_original_format=False)` does"
+        )
+    for name, key in keys.items():
+        stored = files.tensors[key]
+        shape = tuple(tensors[name].shape)
+        if stored.shape != shape or (stored.dtype in FLOATS) != tensors[name].is_floating_point():
+            raise UserError(
+                f"{key} in {place} is {stored.dtype}{list(stored.shape)}, but the module has "
+                f"{tensors[name].dtype}{list(shape)}: use the config of these weights"
+            )
+    if unused := sorted(files.tensors.keys() - used):
+        warnings.warn(f"the module has no place for {_some(unused)} in {place}", stacklevel=4)
+    return {name: _read(files, key, shape_of(tensors[name])) for name, key in keys.items()}
+
+
+def _keys_in_files(module: torch.nn.Module, name: str) -> list[str]:
+    """Returns the names that a tensor may have in a file: its own, that without peft's wrappers,
+    and that in a model of `transformers` with or without its head."""
+    unwrapped = name.removeprefix("base_model.model.").replace(".base_layer.", ".")
+    keys = [name, unwrapped]
+    if prefix := getattr(module, "base_model_prefix", ""):
+        keys += [unwrapped.removeprefix(f"{prefix}."), f"{prefix}.{unwrapped}"]
+    return keys
+
+
+def _some(names: list[str]) -> str:
+    return f"`{names[0]}`" + (f" and {len(names) - 1} more tensors" if names[1:] else "")
+
+
+def _read(files: WeightFiles, key: str, like: jax.ShapeDtypeStruct) -> jax.Array:
+    """Returns a tensor, of which each device reads a slice."""
+
+    def read(part: tuple[slice, ...]) -> np.ndarray:
+        return np.asarray(files.read(key, part), like.dtype)
+
+    if not is_tracing():
+        mesh = jax.make_mesh((jax.device_count(),), ("fsdp",), (jax.sharding.AxisType.Auto,))
+        axis = _divided_axis(like.shape, mesh.size)
+        spec = PartitionSpec() if axis is None else PartitionSpec(*[None] * axis, "fsdp")
+        return jax.make_array_from_callback(like.shape, NamedSharding(mesh, spec), read)
+    mesh_in_trace = mesh_of_build()
+    if mesh_in_trace.empty:
+        return jax.pure_callback(partial(read, ()), like)
+    return _read_on_mesh(read, like, mesh_in_trace)
+
+
+def _read_on_mesh(read: Tree, like: jax.ShapeDtypeStruct, mesh: AbstractMesh) -> jax.Array:
+    names = tuple(name for name in mesh.axis_names if name not in mesh.manual_axes)
+    num_slices = math.prod(mesh.shape[name] for name in names)
+    axis = _divided_axis(like.shape, num_slices)
+
+    def read_slice() -> jax.Array:
+        if axis is None:
+            return jax.pure_callback(partial(read, ()), like)
+        size = like.shape[axis] // num_slices
+
+        def read_number(number: np.ndarray) -> np.ndarray:
+            start = int(number) * size
+            return read((slice(None),) * axis + (slice(start, start + size),))
+
+        part = like.update(shape=(*like.shape[:axis], size, *like.shape[axis + 1 :]))
+        return jax.pure_callback(read_number, part, jax.lax.axis_index(names))
+
+    spec = PartitionSpec() if axis is None else PartitionSpec(*[None] * axis, names)
+    with use_abstract_mesh(mesh):
+        options = {"in_specs": (), "out_specs": spec, "axis_names": set(names), "check_vma": False}
+        return jax.shard_map(read_slice, **options)()
+
+
+def _divided_axis(shape: tuple[int, ...], parts: int) -> int | None:
+    return next((axis for axis, size in enumerate(shape) if size % parts == 0), None)
+
+
+# Back to PyTorch ----------------------------------------------------------------------------------
+
+
+def write_back(module: torch.nn.Module, values: Mapping[str, jax.Array]) -> None:
+    """Writes `values` into the tensors of `module`, one at a time."""
+    tensors = tensors_of(module)
+    shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+    own_shapes = {name: value.shape for name, value in values.items()}
+    if different := sorted({name for name, _ in shapes.items() ^ own_shapes.items()}):
+        raise UserError(
+            f"this {type(module).__name__} differs from the converted module in "
+            f"{_some(different)}: give `to_torch` a module with the same config and adapters"
+        )
+    for name, tensor in tensors.items():
+        value = to_tensor(to_host(values[name])).to(tensor.dtype)
+        if tensor.is_meta:
+            if isinstance(tensor, torch.nn.Parameter):
+                value = torch.nn.Parameter(value, tensor.requires_grad)
+            torch.utils.swap_tensors(tensor, value)  # in place, so that tied weights stay tied
+        else:
+            tensor.detach().copy_(value)
