@@ -38,7 +38,7 @@ PLACEMENT = ("device", "layout", "memory_format", "non_blocking", "pin_memory", 
 PLACEMENT += ("cudnn_enabled", "generator")
 """Arguments that say where and how PyTorch computes or stores a result. No rule gets them."""
 
-FURTHER_DECOMPOSITIONS = (aten.col2im, aten.grid_sampler_2d, aten.upsample_bicubic2d, aten.var_mean)
+FURTHER_DECOMPOSITIONS = (aten.col2im, aten.grid_sampler_2d, aten.upsample_bicubic2d)
 """Operations that `torch.export` would keep, although PyTorch defines them by simpler ones."""
 
 ROOT = "module"
@@ -234,7 +234,7 @@ def _sources(program: ExportedProgram, names: Mapping[str, str]) -> _Sources:
             constant = program.constants[specification.target]
             if constant.requires_grad or constant.is_meta:
                 raise UserError(
-                    f"the module reads `{target}`, a tensor that needs a gradient or has no values, "
+                    f"the module reads `{target}`, which needs a gradient or is on `meta`, "
                     "but is neither its parameter nor its buffer: register it as one"
                 )
             sources.constants[name] = to_numpy(constant)

@@ -155,15 +155,18 @@ def _difference(actual: np.ndarray | None, expected: np.ndarray, floor: float) -
 # The two sides ------------------------------------------------------------------------------------
 
 
-def _in_torch(call: Call, weights: Arrays) -> Results:
+def _in_torch(call: Call, weights: Arrays, of_inputs: bool = True) -> Results:
+    """Returns PyTorch's results, by default also with the gradients `of_inputs`."""
     with torch.inference_mode(False), torch.enable_grad(), torch.random.fork_rng(devices=[]):
         module = copy_with(call.module, lambda name, x: to_tensor(weights[name]).to(narrowed(x)))
         set_modes(module, call.modes)
-        inputs = [to_tensor(array).requires_grad_(_is_float(array)) for array in call.arrays]
+        inputs = [to_tensor(x).requires_grad_(of_inputs and _is_float(x)) for x in call.arrays]
         try:
             with _SameDraws():  # a module may write into its inputs, so it gets copies
                 returned = call.signature.call(module, [tensor.clone() for tensor in inputs])
         except Exception as error:  # the user's code can raise any
+            if of_inputs:  # wav2vec 2.0 refuses inputs that have a gradient
+                return _in_torch(call, weights, of_inputs=False)
             raise UserError(
                 f"PyTorch cannot call the module with the example ({in_one_line(error)}): give "
                 "`from_torch` valid inputs, such as a batch of your data"
@@ -221,7 +224,7 @@ def _in_jax(call: Call, weights: Arrays, graph: Graph, rules: Mapping[str, Rule]
 
 
 class _FixedDraws:
-    """Random numbers that depend only on how many are drawn, so that their order does not matter."""
+    """Random numbers that depend only on their count, so that the order of draws is free."""
 
     def bernoulli(self, p: Tree, shape: Shape) -> Tree:
         return self.uniform(shape) < p

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from research.base import Tree
 from research.base.optional_packages import install_command
-from research.errors import UserError
+from research.errors import UserError, place_of_caller
 
 if TYPE_CHECKING:
     import torch
@@ -60,4 +60,9 @@ def from_torch(
         raise UserError(f"`from_torch` needs PyTorch: run `{install_command('torch')}`")
     from research.pytorch.convert import convert
 
-    return convert(module, example_inputs, example_keywords, safetensors, operations or {}, check)
+    operations = operations or {}
+    try:
+        return convert(module, example_inputs, example_keywords, safetensors, operations, check)
+    except UserError as error:
+        error.at(place_of_caller())  # the cause often lies in a library
+        raise

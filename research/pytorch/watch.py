@@ -5,8 +5,8 @@ The graph keeps `detach`, so `.data` and `no_grad` are written with it:
     with torch.no_grad():               y = x.detach().exp()
         y = x.exp()
 
-All else is refused: backward hooks, the backward pass of an `autograd.Function`, writes that autograd
-does not see, and branches on random numbers.
+All else is refused: backward hooks, the backward pass of an `autograd.Function`, writes that
+autograd does not see, and branches on random numbers.
 """
 
 import inspect
@@ -98,7 +98,7 @@ class Watcher(torch.overrides.TorchFunctionMode):
         self._uniform: dict[int, torch.Tensor] = {}
         """The results of `torch.rand`, by `id`."""
         self._coins: dict[int, tuple[torch.Tensor, bool | None]] = {}
-        """The comparisons of these with a number, by `id`, and their results if those are certain."""
+        """The comparisons of these with a number, by `id`, and their results if certain."""
         self._generators = _states_of_generators()
 
     def __torch_function__(
@@ -117,7 +117,7 @@ class Watcher(torch.overrides.TorchFunctionMode):
             return result.detach() if is_view and not torch.is_grad_enabled() else result
         if name == "__bool__" and id(arguments[0]) in self._coins:
             return self._branch_on_coin(arguments[0])
-        self._refuse_forgotten_call(function, name)
+        self._refuse_forgotten_call(function, name, keywords)
         self.refuse_forgotten_history((arguments, keywords))
 
         target = arguments[0] if arguments and isinstance(arguments[0], torch.Tensor) else None
@@ -143,7 +143,12 @@ class Watcher(torch.overrides.TorchFunctionMode):
 
     # Gradients ------------------------------------------------------------------------------------
 
-    def _refuse_forgotten_call(self, function: Tree, name: str) -> None:
+    def _refuse_forgotten_call(self, function: Tree, name: str, keywords: Tree) -> None:
+        if keywords.get("generator") is not None:
+            raise UserError(
+                f"{self.origin()} draws from its own torch.Generator, whose numbers JAX cannot "
+                "repeat: leave out `generator`, or keep fixed numbers in a buffer"
+            )
         if name == "register_hook":
             raise UserError(
                 f"a backward hook in {self.origin()} would be lost: {_INSTEAD_OF_HOOKS}"
@@ -169,11 +174,11 @@ class Watcher(torch.overrides.TorchFunctionMode):
                 _, origin = self._overwritten[_memory(tensor)]
                 raise UserError(
                     f"{origin} overwrites a tensor that has a gradient, unseen by autograd: change "
-                    f"weights in your training step, and for other tensors write {_STRAIGHT_THROUGH}"
+                    f"weights in your training step, and else write {_STRAIGHT_THROUGH}"
                 )
 
     def _refuse_running_function(self) -> None:
-        """Raises UserError inside the `forward` of an `autograd.Function`, which has no gradients."""
+        """Raises UserError inside the `forward` of an `autograd.Function`."""
         for frame, _ in traceback.walk_stack(inspect.currentframe()):
             if frame.f_code is _APPLY:
                 self._refuse_function(frame.f_locals["cls"])
@@ -182,7 +187,7 @@ class Watcher(torch.overrides.TorchFunctionMode):
         # The graph keeps a `torch.library.custom_op` as one operation, whose rule has its gradient.
         if function.__name__.startswith("GeneratedBackwardFor"):
             return
-        fix = "make it a `torch.library.custom_op`, and give `from_torch` a rule for that"
+        fix = "write it with plain operations and `detach`, or as a `custom_op` with your own rule"
         if function.__name__ == "CheckpointFunction":
             fix = "switch off gradient checkpointing, and use the option `remat` instead"
         raise UserError(
@@ -216,7 +221,7 @@ def _states_of_generators() -> tuple[object, ...]:
 
 
 def _call_detached(function: Callable[..., Tree], arguments: Tree, keywords: Tree) -> Tree:
-    """Calls `function` with detached tensors. If it returns one as it is, the caller gets theirs."""
+    """Calls `function` with detached tensors. A write in place returns its original target."""
     originals = {}
 
     def detach(leaf: Tree) -> Tree:

@@ -67,10 +67,14 @@ def _unit_uniform(result: Result, draw: Draws) -> Array:
     return jnp.minimum(draw.uniform(result.shape), largest).astype(result.dtype)
 
 
-rule("rand")(lambda size, dtype, result, draw: _unit_uniform(result, draw))
+def _unit_normal(result: Result, draw: Draws) -> Array:
+    return draw.normal(result.shape).astype(result.dtype)
+
+
+rule("rand", "rand.generator")(lambda size, dtype, result, draw: _unit_uniform(result, draw))
 rule("rand_like")(lambda x, dtype, result, draw: _unit_uniform(result, draw))
-rule("randn")(lambda size, dtype, result, draw: draw.normal(size).astype(result.dtype))
-rule("randn_like")(lambda x, dtype, result, draw: draw.normal(x.shape).astype(result.dtype))
+rule("randn", "randn.generator")(lambda size, dtype, result, draw: _unit_normal(result, draw))
+rule("randn_like")(lambda x, dtype, result, draw: _unit_normal(result, draw))
 
 
 @rule("uniform")
@@ -90,17 +94,17 @@ def _exponential(x: Array, lambd: float, draw: Draws) -> Array:
     return (-jnp.log1p(-uniform) / lambd).astype(x.dtype)
 
 
-@rule("randint.low")
+@rule("randint.low", "randint.low_generator")
 def _randint(low: int, high: int, size: Shape, dtype: DType, result: Result, draw: Draws) -> Array:
     require(high - low <= 2**16, "more than 65,536 values")  # a float32 has too few for more
     return (low + jnp.floor((high - low) * draw.uniform(size)).astype(int)).astype(result.dtype)
 
 
-@rule("randint")
+@rule("randint", "randint.generator")
 def _randint_from_0(high: int, size: Shape, dtype: DType, result: Result, draw: Draws) -> Array:
     return _randint(0, high, size, dtype, result, draw)
 
 
-@rule("randperm")
+@rule("randperm", "randperm.generator")
 def _randperm(n: int, dtype: DType, result: Result, draw: Draws) -> Array:
     return jnp.argsort(draw.uniform((n,))).astype(result.dtype)

@@ -109,6 +109,16 @@ def _std(x: Array, dim: Dims, correction: float | None, keepdim: bool) -> Array:
     return _root(_var(widened(x), dim, correction, keepdim), 2).astype(x.dtype)
 
 
+@rule("var_mean.correction")
+def _var_mean(x: Array, dim: Dims, correction: float | None, keepdim: bool) -> Pair:
+    return _var(x, dim, correction, keepdim), x.mean(_axes(x, dim), keepdims=keepdim)
+
+
+@rule("std_mean.correction")
+def _std_mean(x: Array, dim: Dims, correction: float | None, keepdim: bool) -> Pair:
+    return _std(x, dim, correction, keepdim), x.mean(_axes(x, dim), keepdims=keepdim)
+
+
 @rule("linalg_vector_norm")
 def _norm(x: Array, ord: float, dim: Dims, keepdim: bool, dtype: DType, result: Result) -> Array:
     require(ord >= 0, f"ord={ord}")
