@@ -161,7 +161,7 @@ def main() -> None:
     print(results.goal("workloads above 1.05 ×", sum(ratio > 1.05 for ratio in ratios), 3))
     print(results.goal("largest ratio", max(ratios), 1.2, " ×"))
     result = {"benchmark": "chosen_plans", "provenance": provenance, "workloads": compared}
-    timed = "llama-8b" if "llama-8b" in names else names[0]
+    timed = names[0] if options.quick else "llama-8b"
     seconds = seconds_of_choice(TASKS[timed])
     result["CPU seconds of the choice"] = seconds
     print(results.goal(f"CPU time of the choice for {timed}", seconds, 10, " s"))

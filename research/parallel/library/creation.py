@@ -85,9 +85,8 @@ def _needed(jaxpr: Jaxpr) -> list[JaxprEqn]:
     `keys[0]` and `keys[1]` are of one kind."""
     equations = []
     for equation in needed_for(jaxpr.eqns, jaxpr.outvars):
-        is_slice = equation.primitive.name == "slice" and {*(equation.params["strides"] or ())} <= {
-            1
-        }
+        strides = equation.params.get("strides") or ()
+        is_slice = equation.primitive.name == "slice" and all(stride == 1 for stride in strides)
         if not is_slice or not 0 < math.prod(shape(equation.invars[0])) <= SMALL:
             equations.append(equation)
             continue
