@@ -1,8 +1,17 @@
-"""Fits given weights to a model by their paths. Those of Hugging Face are renamed first."""
+"""Gives a model the weights of `--run.initialize-from`.
+
+Weights from a run, an Orbax tree or safetensors are matched by their paths, in three steps:
+
+1. `match_paths` finds the stored path of each array of the model.
+2. The layers in `--run.new-layers` drop out, and so does a head for another number of classes.
+3. All other arrays must have their stored shapes. Arrays without a match start new.
+
+A Hugging Face model has other names and layouts, which `research.models.huggingface` translates.
+"""
 
 import math
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -15,6 +24,7 @@ from research.base.plain_text import listed
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log
+from research.learner import Learner
 from research.learner.state import as_weights
 from research.models import huggingface
 from research.models.classifiers import ClassifierConfig
@@ -24,6 +34,7 @@ from research.models.wrapping.lora import ADAPTER_MATRICES
 from research.parallel.layer_stacks.rows import PADDING, LayerOrder
 from research.parallel.layer_stacks.stored_parameters import possible_stacks
 from research.run_folder.storage.translation import (
+    Shape,
     Translation,
     Weights,
     as_key,
@@ -38,33 +49,59 @@ COLLECTIONS = ("params", "parameters", "batch_stats", "buffers")
 """First parts of paths that say what kind of array follows."""
 
 
-def _renamed(stored: Collection[str], wanted: Collection[str]) -> dict[str, str]:
+def match_paths(stored: Collection[str], wanted: Collection[str]) -> dict[str, str]:
     """Returns the stored path for each of the `wanted` ones that has any.
 
-    If no paths are equal, the model may be a part of the stored tree, or the other way around.
+    Paths match if they are spelled alike, as `params/dense/kernel/value` and `dense.kernel` are. If
+    none do, one tree may be a part of the other, and the prefix with the most matches wins:
+
+        stored `encoder.dense.kernel`, wanted `dense.kernel`    the model is a part of the weights
+        stored `dense.kernel`, wanted `body.dense.kernel`       all weights are a part of the model
     """
+    stored_by_key = {_plain(path): path for path in stored}
+    wanted_by_key = {_plain(path): path for path in wanted}
 
-    def plain(name: str) -> str:
-        parts = name.replace("/", ".").removesuffix(".value").split(".")
-        return ".".join([*(part for part in parts[:-1] if part not in COLLECTIONS), parts[-1]])
+    def below_stored(prefix: str) -> dict[str, str]:
+        keys = [key for key in wanted_by_key if prefix + key in stored_by_key]
+        return {wanted_by_key[key]: stored_by_key[prefix + key] for key in keys}
 
-    def beginnings(names: Iterable[str]) -> list[str]:
-        found = {".".join(n.split(".")[:-1][:depth]) + "." for n in names for depth in (1, 2, 3)}
-        return sorted(found, key=lambda text: (text.count("."), len(text), text))
+    def below_wanted(prefix: str) -> dict[str, str]:
+        if any(prefix + key not in wanted_by_key for key in stored_by_key):
+            return {}
+        return {wanted_by_key[prefix + key]: path for key, path in stored_by_key.items()}
 
-    there, here = {plain(n): n for n in stored}, {plain(n): n for n in wanted}
-    if pairs := {name: there[key] for key, name in here.items() if key in there}:
-        return pairs | {name: name for name in wanted if name in stored}
-    choices = [
-        {name: there[start + key] for key, name in here.items() if start + key in there}
-        for start in beginnings(there)
-    ]
-    choices += [
-        {here[start + key]: name for key, name in there.items()}
-        for start in beginnings(here)
-        if all(start + key in here for key in there)
-    ]
-    return max(choices, key=len, default={})
+    if matches := below_stored(""):
+        # Two paths can be spelled alike. An equal one then comes first.
+        return matches | {path: path for path in wanted if path in stored}
+    candidates = [below_stored(prefix) for prefix in _prefixes(stored_by_key)]
+    candidates += [below_wanted(prefix) for prefix in _prefixes(wanted_by_key)]
+    return max(candidates, key=len, default={})
+
+
+def _plain(path: str) -> str:
+    """Returns `dense.kernel` for `params/dense/kernel/value`, as Flax may store that array."""
+    *layers, name = path.replace("/", ".").removesuffix(".value").split(".")
+    return ".".join([*(layer for layer in layers if layer not in COLLECTIONS), name])
+
+
+def _prefixes(paths: Iterable[str]) -> list[str]:
+    """Returns the first one to three layers of all `paths`, the shortest first: `a.` and `a.b.`
+    for `a.b.kernel`."""
+    prefixes: set[str] = set()
+    for path in paths:
+        layers = path.split(".")[:-1]
+        prefixes.update(".".join(layers[:depth]) + "." for depth in (1, 2, 3))
+    return sorted(prefixes, key=lambda prefix: (prefix.count("."), len(prefix), prefix))
+
+
+def is_below(path: str, layer: str) -> bool:
+    """Returns whether `path` has the name of a `layer`: `body.head.kernel` has `head` and
+    `body.head`, but not `ead`."""
+    return f".{layer}." in f".{path}."
+
+
+def _layer_of(path: str) -> str:
+    return path.rpartition(".")[0]
 
 
 def _under_names(
@@ -88,70 +125,127 @@ def _under_names(
     return Weights(shapes, read, orders, is_module=True)
 
 
+class Match(NamedTuple):
+    """The stored array for an array of the model."""
+
+    stored_path: str
+    shape: Shape
+    """The shape that it has there. For a layer in a stack, it is that of one layer."""
+
+
 class Fit:
     """Which arrays of a model come from given weights, and which ones start new."""
 
-    def __init__(self, experiment: Experiment, learner: Any, weights: Weights):
+    def __init__(self, experiment: Experiment, learner: Learner, weights: Weights):
         """Raises UserError, with each path and both shapes, if the weights do not fit."""
         self._learner = learner
-        place, state = experiment.run.initialize_from, learner.abstract_state
-        buffers, frozen = map(
-            shapes_of, (state.buffers, nnx.to_pure_dict(learner.structure.frozen))
-        )
-        shapes = shapes_of(learner.own_shapes) | frozen | buffers
-        model, layers = learner.stored_weights(), experiment.run.new_layers
-        # A checkpoint has the layers as its run has stored them, maybe in stacks.
-        stacks = possible_stacks([path for p in model.values() for path in p.paths], weights.shapes)
-        names = _renamed(weights.shapes, [*shapes, *stacks])
-        self._given = _under_names(weights, names, by_path(state.buffers))
-        places = stored_layers(self._given, model)
-        pairs = {name: names[places[name].array] for name in shapes if name in places}
-        for layer in layers:
-            if not any(f".{layer}." in f".{name}." for name in shapes):
-                raise UserError(f"--run.new-layers {layer} is no part of {_listed(shapes)}")
-        pairs = {n: s for n, s in pairs.items() if not any(f".{x}." in f".{n}." for x in layers)}
-        stored = {name: places[name].shape for name in pairs}
-        others = [name for name in pairs if stored[name] != shapes[name]]
-        misfits = [name for name in others if name not in buffers]  # constants follow the model
-        outputs = (learner.specification.outputs,)
-        is_head = len({name.rpartition(".")[0] for name in misfits}) == 1 and all(
-            shapes[name] == stored[name][:-1] + outputs for name in misfits
-        )
-        if misfits and not is_head:
-            both = misfit_shapes(stored, shapes, misfits)
-            raise UserError(
-                f"the weights of {place} do not fit this model: {both}; use the same --model, or "
-                "name the layers that start new in --run.new-layers"
-            )
-        self.loaded = {name: there for name, there in pairs.items() if name not in others}
-        self.new = [name for name in shapes if name not in self.loaded]
+        self._place = experiment.run.initialize_from
+        self._buffers = shapes_of(learner.abstract_state.buffers)
+        self._frozen = shapes_of(nnx.to_pure_dict(learner.structure.frozen))
+        self._shapes = shapes_of(learner.own_shapes) | self._frozen | self._buffers
+
+        self._given, matches = self._match(weights)
+        matches = self._without_new_layers(matches, experiment.run.new_layers)
+        self.loaded = self._with_same_shapes(matches)
+        """The stored path of each array that is loaded."""
+        self.new = [path for path in self._shapes if path not in self.loaded]
         self.left_out = sorted(weights.shapes.keys() - self.loaded.values())
-        if all(name.endswith("bias") or name in buffers for name in self.loaded):
+        self._check_result(weights)
+
+    def _match(self, weights: Weights) -> tuple[Weights, dict[str, Match]]:
+        """Returns the `weights` under the model's paths, and the match of each array with one."""
+        parameters = self._learner.stored_weights()
+        # A checkpoint has the layers as its run has stored them, maybe in stacks.
+        paths = [path for parameter in parameters.values() for path in parameter.paths]
+        stacks = possible_stacks(paths, weights.shapes)
+        stored_paths = match_paths(weights.shapes, [*self._shapes, *stacks])
+        given = _under_names(weights, stored_paths, by_path(self._learner.abstract_state.buffers))
+        layers = stored_layers(given, parameters)
+        matches = {
+            path: Match(stored_paths[layers[path].array], layers[path].shape)
+            for path in self._shapes
+            if path in layers
+        }
+        return given, matches
+
+    def _without_new_layers(
+        self, matches: dict[str, Match], new_layers: Collection[str]
+    ) -> dict[str, Match]:
+        for layer in new_layers:
+            if not any(is_below(path, layer) for path in self._shapes):
+                raise UserError(f"--run.new-layers {layer} is no part of {_listed(self._shapes)}")
+        return {
+            path: match
+            for path, match in matches.items()
+            if not any(is_below(path, layer) for layer in new_layers)
+        }
+
+    def _with_same_shapes(self, matches: dict[str, Match]) -> dict[str, str]:
+        """Returns the stored paths of the arrays that keep their shape. Only buffers, such as a
+        table of positions, and a head may change it."""
+        stored = {path: match.shape for path, match in matches.items()}
+        changed = [path for path in matches if stored[path] != self._shapes[path]]
+        misfits = [path for path in changed if path not in self._buffers]
+        if misfits and not self._is_head(misfits, stored):
+            both = misfit_shapes(stored, self._shapes, misfits)
             raise UserError(
-                f"{place} has no weights of this model: it has {_listed(weights.shapes)}, and the "
-                f"model has {_listed(shapes)}; give both the same paths"
+                f"the weights of {self._place} do not fit this model: {both}; use the same "
+                "--model, or name the layers that start new in --run.new-layers"
             )
-        if any(name.endswith(ADAPTER_MATRICES) for name in self.left_out):
-            raise UserError(f"{place} has adapters that this model lacks: start from their run")
-        if stuck := [name for name in self.new if name in frozen]:
+        return {path: match.stored_path for path, match in matches.items() if path not in changed}
+
+    def _is_head(self, paths: list[str], stored: Mapping[str, Shape]) -> bool:
+        """Returns whether some arrays are one layer, and differ only in the number of outputs.
+
+        For 3 classes, that is true of `out.kernel` and `out.bias` with the `stored` shapes (64, 10)
+        and (10,), if the model has (64, 3) and (3,).
+        """
+        outputs = self._learner.specification.outputs
+        is_one_layer = len({_layer_of(path) for path in paths}) == 1
+        return is_one_layer and all(self._shapes[p] == (*stored[p][:-1], outputs) for p in paths)
+
+    def _check_result(self, weights: Weights) -> None:
+        """Raises UserError if the model would not train from the weights as the user expects."""
+        # Unrelated models often share a `bias` or the statistics of a norm.
+        if all(path.endswith("bias") or path in self._buffers for path in self.loaded):
+            raise UserError(
+                f"{self._place} has no weights of this model: it has {_listed(weights.shapes)}, "
+                f"and the model has {_listed(self._shapes)}; give both the same paths"
+            )
+        if any(path.endswith(ADAPTER_MATRICES) for path in self.left_out):
+            raise UserError(
+                f"{self._place} has adapters that this model lacks: start from their run"
+            )
+        if stuck := [path for path in self.new if path in self._frozen]:
+            layers = dict.fromkeys(_layer_of(path) or path for path in stuck)
             raise UserError(
                 f"{_listed(stuck)} would start new, and stay frozen: add --adapter.trained "
-                f"{' '.join(dict.fromkeys(name.rpartition('.')[0] or name for name in stuck))}"
+                f"{' '.join(layers)}"
             )
 
     def read(self, abstract: Tree) -> dict[Any, jax.Array]:
         """Returns those arrays of `abstract`, a part of the state, that are loaded, by path."""
-        learner, initial = self._learner, None
+        learner = self._learner
         translation = Translation(self._given, abstract, learner.stored_weights, {*self.new})
+        # A stack can have loaded and new layers. The new ones keep their random start.
         targets = {move.target for moves in translation.moves.values() for move in moves}
-        if mixed := targets.intersection(translation.misfits):  # stacks with some new layers
-            shardings = {n: like.sharding for n, like in by_path(abstract).items() if n in mixed}
-            initial = jax.jit(
-                lambda: {n: w for n, w in by_path(learner.start()[0]).items() if n in mixed},
-                out_shardings=shardings,
-            )()
+        mixed_stacks = targets.intersection(translation.misfits)
+        initial = self._random_start(mixed_stacks, abstract) if mixed_stacks else None
         arrays = flatten_mapping(translation.read(initial=initial))
         return {path: array for path, array in arrays.items() if array is not None}
+
+    def _random_start(self, paths: set[str], abstract: Tree) -> dict[str, jax.Array]:
+        """Returns the initial values of the parameters with these `paths`, and creates no other."""
+
+        def chosen() -> dict[str, jax.Array]:
+            parameters = by_path(self._learner.start()[0])
+            return {path: array for path, array in parameters.items() if path in paths}
+
+        shardings = {
+            path: like.sharding for path, like in by_path(abstract).items() if path in paths
+        }
+        start: dict[str, jax.Array] = jax.jit(chosen, out_shardings=shardings)()
+        return start
 
 
 def misfit_shapes(there: Mapping[str, Any], here: Mapping[str, Any], names: Iterable[str]) -> str:
@@ -166,27 +260,39 @@ def _listed(names: Collection[str], limit: int = 8) -> str:
     return listed([*names], limit) or "nothing"
 
 
-def _report(loaded: Collection[str], left_out: Collection[str], new: Collection[str]) -> None:
-    for title, names in (("loaded", loaded), ("left out", left_out), ("new", new)):
-        log(f"{title:<10}  {_listed(names, 4 if title == 'loaded' else 12)}")
+class Report(NamedTuple):
+    """The paths that a run prints when it starts from given weights."""
+
+    loaded: Collection[str]
+    left_out: Collection[str]
+    new: Collection[str]
+
+    def print(self) -> None:
+        log(f"loaded      {_listed(self.loaded, 4)}")
+        log(f"left out    {_listed(self.left_out, 12)}")
+        log(f"new         {_listed(self.new, 12)}")
 
 
-def initial_weights(experiment: Experiment, learner: Any, weights: Weights | None = None) -> Any:
+def initial_weights(
+    experiment: Experiment, learner: Learner, weights: Weights | None = None
+) -> Tree:
     """Returns the given parameters and buffers for `Learner.start` (None: there are none), and
     prints which ones they are. `weights` are those of `--run.initialize-from`, if they are open."""
     if (place := experiment.run.initialize_from) is None:
         return None
     state = learner.abstract_state
     if is_hugging_face(place):
-        _report(*_hugging_face_paths(experiment, learner))
+        _report_of_hugging_face(experiment, learner).print()
         trained = without_adapters(state.parameters)
         return _from_hugging_face(experiment, learner, trained) if trained else None
     fit = Fit(experiment, learner, weights or weights_in_files(experiment))
-    _report(fit.loaded, fit.left_out, fit.new)
+    Report(fit.loaded, fit.left_out, fit.new).print()
     return as_weights(fit.read(state.parameters) | fit.read(state.buffers)) or None
 
 
-def frozen_weights(experiment: Experiment, learner: Any, weights: Weights | None = None) -> Any:
+def frozen_weights(
+    experiment: Experiment, learner: Learner, weights: Weights | None = None
+) -> Tree:
     """Returns the given weights below the adapter of `experiment`."""
     if is_hugging_face(experiment.run.initialize_from):
         return _from_hugging_face(experiment, learner, learner.frozen.abstract)
@@ -197,35 +303,38 @@ def frozen_weights(experiment: Experiment, learner: Any, weights: Weights | None
 # Hugging Face -------------------------------------------------------------------------------------
 
 
-def _from_hugging_face(experiment: Experiment, learner: Any, abstract: Tree) -> Tree:
+def _from_hugging_face(experiment: Experiment, learner: Learner, abstract: Tree) -> Tree:
     place = experiment.run.initialize_from or ""
     if isinstance(experiment.model, ClassifierConfig):
         return _classifier_weights(place, experiment.model, learner, abstract)
-    is_whole = experiment.adapter is None or (
-        abstract is learner.frozen.abstract and not experiment.adapter.trained
-    )
+    # With an adapter, the frozen tree has all pretrained weights, unless some of them train too.
+    adapter = experiment.adapter
+    is_whole = adapter is None or (abstract is learner.frozen.abstract and not adapter.trained)
     return pretrained_weights(place, learner, abstract, is_part=not is_whole)
 
 
-def _hugging_face_paths(experiment: Experiment, learner: Any) -> list[list[str]]:
-    """Returns the paths that are loaded, left out and new."""
+def _report_of_hugging_face(experiment: Experiment, learner: Learner) -> Report:
+    """Returns the report. Only adapters, and the pooler and head of a classifier, can be new."""
     if experiment.run.new_layers:
         raise UserError(
             "--run.new-layers does not apply to a Hugging Face model: leave it out, and replace "
             "the head of a classifier with --model.new-head True"
         )
     names = [*by_path(learner.frozen.abstract), *by_path(learner.abstract_state.parameters)]
-    new, left_out = [name for name in names if name.endswith(ADAPTER_MATRICES)], []
+    new = [name for name in names if name.endswith(ADAPTER_MATRICES)]
+    left_out = []
     if isinstance(model := experiment.model, ClassifierConfig):
         weights = ClassifierWeights(huggingface.find_model(experiment.run.initialize_from or ""))
         new += [n for n in names if n.startswith("pooler.") and n not in new and not weights.has(n)]
         if weights.classes != learner.specification.outputs or model.new_head:
             new += [name for name in names if name.startswith("head.") and name not in new]
             left_out = [f"the head for {weights.classes} classes"] if weights.classes else []
-    return [[name for name in names if name not in new], left_out, new]
+    return Report([name for name in names if name not in new], left_out, new)
 
 
-def _classifier_weights(place: str, model: ClassifierConfig, learner: Any, abstract: Any) -> Any:
+def _classifier_weights(
+    place: str, model: ClassifierConfig, learner: Learner, abstract: Tree
+) -> Tree:
     """Returns the parameters of `abstract`. New layers begin the same in every run."""
     weights = ClassifierWeights(huggingface.find_model(place))
     classes = learner.specification.outputs
@@ -259,7 +368,7 @@ def without_adapters(tree: dict[Any, Any]) -> dict[Any, Any]:
 
 
 def pretrained_weights(
-    place: str, functions: Functions, abstract: Any, is_part: bool = False
+    place: str, functions: Functions | Learner, abstract: Any, is_part: bool = False
 ) -> Any:
     """Returns the weights of the pretrained transformer at `place`, a folder or a name on the Hub.
 
@@ -295,9 +404,13 @@ def _read_shard(
     ranges: tuple[range, ...],
     order: LayerOrder,
 ) -> np.ndarray:
-    """Returns a part of the parameter `like`, whose layers may be divided into pipeline rounds."""
+    """Returns a part of the parameter `like`, whose layers may be divided into pipeline rounds.
+
+    The files have [layers, ...]. With 2 rounds of 4 layers, `like` is [2, 4, ...], and the `ranges`
+    (0..1, 2..3) are the rows 2, 3, 6 and 7. An `order` says which layer each row holds.
+    """
     shard = _aligned_zeros([*map(len, ranges)], like.dtype)
-    if (shape := weights.shapes.get(name)) is None:
+    if (shape := weights.shapes.get(name)) is None:  # `check_form` has allowed it to be missing
         return shard
     if like.shape == shape and not order:
         weights.read_into(shard, name, ranges)
@@ -325,11 +438,17 @@ def check_form(
     tree = unflatten_mapping(
         {name: jax.ShapeDtypeStruct(shape, np.float32) for name, shape in weights.shapes.items()}
     )
-    there = shapes_of(jax.eval_shape(lambda x: learner.to_pipeline_layout(x), tree))
-    here = shapes_of(abstract)
-    others = [n for n in sorted(here if is_part else there | here) if there.get(n) != here.get(n)]
-    if misfits := [n for n in others if n in there or not weights.may_lack(tuple(n.split(".")))]:
+    stored = shapes_of(jax.eval_shape(lambda x: learner.to_pipeline_layout(x), tree))
+    wanted = shapes_of(abstract)
+
+    def is_misfit(path: str) -> bool:
+        if path not in stored:  # it stays zero, as a bias does that this family lacks
+            return not weights.may_lack(tuple(path.split(".")))
+        return stored[path] != wanted.get(path)
+
+    compared = wanted if is_part else stored | wanted
+    if misfits := [path for path in sorted(compared) if is_misfit(path)]:
         raise UserError(
-            f"{place} holds another model: {misfit_shapes(there, here, misfits)}; use --model "
+            f"{place} holds another model: {misfit_shapes(stored, wanted, misfits)}; use --model "
             f"hf:{place}"
         )

@@ -6,7 +6,7 @@ Each process reads only the shards of its own devices from the files.
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -41,22 +41,47 @@ class Start(NamedTuple):
 
 
 def find_start(place: str) -> Start:
-    """Returns what `--run.initialize-from` names. A step follows an `@`. Reads no weights."""
-    name, at, chosen = place.rpartition("@")
-    has_step = at and (chosen.isdecimal() or chosen == "best") and not os.path.exists(place)
-    step: Step = None if not has_step else "best" if chosen == "best" else int(chosen)
-    path = Path(name if has_step else place)
-    if path.name.isdecimal() and is_run(path.parent.parent) and path.parent.name == "checkpoints":
+    """Returns what `--run.initialize-from` names. Reads no weights.
+
+    runs/a, runs/a@best, runs/a/checkpoints/500, s3://bucket/a@500     a run
+    w.safetensors, a folder with one such file or with an index        safetensors
+    a folder with config.json, openai-community/gpt2@main              Hugging Face
+    any other folder, with or without a step                           Orbax
+    """
+    path, step = _path_and_step(place)
+    if _is_checkpoint_of_run(path):
         return Start("run", path.parent.parent, int(path.name))
-    if is_address(place) or is_run(path) or (has_step and path.is_absolute() and not path.exists()):
+    # A stored config still names a run after that run is deleted.
+    is_deleted_run = step is not None and path.is_absolute() and not path.exists()
+    if is_address(place) or is_run(path) or is_deleted_run:
         return Start("run", path, step)
     if path.is_file() or path.suffix == ".safetensors":
         return Start("safetensors", path)
     if (path / "config.json").exists() or not path.exists():
-        return Start("huggingface", Path(place))
-    if len(files := disk_errors.matching(path, "*.safetensors")) == 1 or index_in(path):
-        return Start("safetensors", files[0] if len(files) == 1 else path)
+        return Start("huggingface", Path(place))  # on the Hub, an `@` begins the revision
+    files = disk_errors.matching(path, "*.safetensors")
+    if len(files) == 1:
+        return Start("safetensors", files[0])
+    if index_in(path):
+        return Start("safetensors", path)
     return Start("orbax", path, step)
+
+
+def _path_and_step(place: str) -> tuple[Path, Step]:
+    """Divides `runs/a@500` and `runs/a@best` at the `@`, unless a file has that whole name."""
+    name, at, ending = place.rpartition("@")
+    if not at or os.path.exists(place):
+        return Path(place), None
+    if ending == "best":
+        return Path(name), "best"
+    if ending.isdecimal():
+        return Path(name), int(ending)
+    return Path(place), None
+
+
+def _is_checkpoint_of_run(path: Path) -> bool:
+    is_checkpoint = path.name.isdecimal() and path.parent.name == "checkpoints"
+    return is_checkpoint and is_run(path.parent.parent)
 
 
 def is_run(path: Path) -> bool:
@@ -81,28 +106,48 @@ def chosen_checkpoint(run: RunFolder, step: Step) -> int:
 def weights_in_files(experiment: Experiment) -> Weights:
     """Returns the arrays that `--run.initialize-from` names. Of a run, these are the arrays of its
     checkpoint as they were saved. Raises UserError if they cannot be read."""
-    kind, path, step = find_start(experiment.run.initialize_from or "")
-    if kind == "run":
-        run = RunFolder.existing(path)
-        path = run.checkpoints / str(chosen_checkpoint(run, step))
-        try:
-            fetch_files(path)
-            digests.check(path)
-        except digests.Damaged as error:
-            raise UserError(f"{path} is damaged ({error}): choose another step") from None
-        if reason := run.why_abandoned(path):
-            raise UserError(
-                f"{path} is of another line, because {reason}: choose another step, or move it out "
-                "of the run and give its new path"
-            )
-    elif kind == "orbax" and step is not None:
-        if step not in (steps := complete_steps(path)):
-            raise UserError(f"{path} has no step {step}: choose one of the steps {steps}")
-        path /= str(step)
-    if kind == "orbax":
-        _check_copy(path.parent if path.name == digests.COVERED else path)
-    if kind != "safetensors":
-        return orbax_weights(path)
+    start = find_start(experiment.run.initialize_from or "")
+    if start.kind == "safetensors":
+        return _safetensors_weights(start.path)
+    if start.kind == "run":
+        return orbax_weights(_intact_checkpoint(start))
+    if start.kind == "orbax":
+        return orbax_weights(_intact_tree(start))
+    return orbax_weights(start.path)  # which says that a Hugging Face folder has no such weights
+
+
+def _intact_checkpoint(start: Start) -> Path:
+    """Returns the checkpoint of a run. Raises UserError if it is damaged or abandoned."""
+    run = RunFolder.existing(start.path)
+    path = run.checkpoints / str(chosen_checkpoint(run, start.step))
+    try:
+        fetch_files(path)
+        digests.check(path)
+    except digests.Damaged as error:
+        raise UserError(f"{path} is damaged ({error}): choose another step") from None
+    if reason := run.why_abandoned(path):
+        raise UserError(
+            f"{path} is of another line, because {reason}: choose another step, or move it out "
+            "of the run and give its new path"
+        )
+    return path
+
+
+def _intact_tree(start: Start) -> Path:
+    """Returns the folder of an Orbax tree. Raises UserError if it is missing or damaged."""
+    path = start.path
+    if start.step is not None:
+        steps = complete_steps(path)
+        if start.step not in steps:
+            raise UserError(f"{path} has no step {start.step}: choose one of the steps {steps}")
+        path /= str(start.step)
+    # The digests of a checkpoint lie beside the folder with its arrays.
+    _check_copy(path.parent if path.name == digests.COVERED else path)
+    return path
+
+
+def _safetensors_weights(path: Path) -> Weights:
+    """Returns the arrays in a file of safetensors, or in a folder with an index."""
     files = WeightFiles(path)
 
     def placed(name: str, like: jax.ShapeDtypeStruct) -> jax.Array:
@@ -163,6 +208,16 @@ def orbax_weights(folder: Path) -> Weights:
     return Weights(stored.shapes, read, stored.orders)
 
 
+class Base(NamedTuple):
+    """The frozen weights below an adapter."""
+
+    place: str
+    """Their place. A name on the Hub has the commit that it means today."""
+    files: Sequence[Path]
+    dtype: Literal["bfloat16", "float32"] = "float32"
+    """The dtype in which a run keeps them: bfloat16 only if all their matrices are stored so."""
+
+
 def with_known_base(experiment: Experiment) -> Experiment:
     """Returns `experiment` with the digest and the type of the weights below its adapter, and with
     their revision on the Hub. Without an adapter, the checkpoints hold all weights.
@@ -172,15 +227,9 @@ def with_known_base(experiment: Experiment) -> Experiment:
     place, adapter = experiment.run.initialize_from, experiment.adapter
     if place is None or adapter is None:
         return experiment
-    start, types = find_start(place), set[str]()
-    if start.kind == "huggingface":
-        is_classifier = isinstance(experiment.model, ClassifierConfig)
-        kind = ClassifierWeights if is_classifier else TransformerWeights
-        files, place = kind(huggingface.find_model(place)).files, with_revision(place)
-        paths, types = files.paths, {x.dtype for x in files.tensors.values() if len(x.shape) > 1}
-    else:
-        paths = _files_of(start)
-    digest = on_process_0(lambda: digest_of_files(paths, cache_folder() / "digests"))
+    base = _find_base(place, is_classifier=isinstance(experiment.model, ClassifierConfig))
+    place = base.place
+    digest = on_process_0(lambda: digest_of_files(base.files, cache_folder() / "digests"))
     if adapter.base_digest not in (None, digest):
         raise UserError(
             f"the weights of {place} are not those that this adapter belongs to (their digest was "
@@ -188,12 +237,23 @@ def with_known_base(experiment: Experiment) -> Experiment:
             "with --adapter.base-digest None"
         )
     if adapter.base_dtype == "auto":
-        adapter = replace(adapter, base_dtype="bfloat16" if types == {"BF16"} else "float32")
+        adapter = replace(adapter, base_dtype=base.dtype)
     return replace(
         experiment,
         adapter=replace(adapter, base_digest=digest),
         run=replace(experiment.run, initialize_from=place),
     )
+
+
+def _find_base(place: str, is_classifier: bool) -> Base:
+    start = find_start(place)
+    if start.kind != "huggingface":
+        return Base(place, _files_of(start))
+    folder = huggingface.find_model(place)
+    files = ClassifierWeights(folder).files if is_classifier else TransformerWeights(folder).files
+    # Many models of 16 bits store their vectors, such as the scales of norms, in float32.
+    dtypes = {tensor.dtype for tensor in files.tensors.values() if len(tensor.shape) > 1}
+    return Base(with_revision(place), files.paths, "bfloat16" if dtypes == {"BF16"} else "float32")
 
 
 def _files_of(start: Start) -> list[Path]:
