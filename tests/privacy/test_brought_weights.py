@@ -100,6 +100,10 @@ def muon(learning_rate):
     return optax.contrib.muon(learning_rate)
 
 
+def with_dropout(rngs):
+    return nnx.Sequential(nnx.Linear(4, 4, rngs=rngs), nnx.Dropout(0.1, rngs=rngs))
+
+
 def with_key(key):
     return of_loss(lambda _: random_start(key))
 
@@ -121,6 +125,7 @@ BRINGING = {
     "indices": lambda: of_loss(loss=lambda w, x: squares(w, x[:, np.array([3, 1, 0, 0])])),
     "partial": lambda: of_module(research.LinearConfig(), loss=partial(weighted, weights=TRAINED)),
     "scalar of JAX": lambda: of_loss(loss=partial(squares, frozen=jnp.asarray(X).std())),
+    "one integer": lambda: of_loss(loss=partial(squares, frozen=np.array([(X > 0).sum()]))),
     "finished optimizer": lambda: of_loss(optimizer=pulling(0.1)),
     "server's optimizer": lambda: of_module(
         research.LinearConfig(),
@@ -138,6 +143,10 @@ RANDOM = {
     "range": lambda: of_loss(loss=lambda w, x: squares(w, x * np.arange(0, 8, 2))),
     "key": lambda: with_key(jax.random.key(7)),
     "raw key": lambda: with_key(jax.random.split(jax.random.PRNGKey(7))[0]),
+    "dropout": lambda: of_module(Built(with_dropout)),
+    "our schedule": lambda: of_module(research.LinearConfig(), optimizer=muon).replace(
+        {"optimizer.schedule": "steps"}, steps=1000
+    ),
     "Muon of Optax": lambda: of_module(research.LinearConfig(), optimizer=muon),
     "module": lambda: of_module(dense(random_start)),
     "causal mask": lambda: with_table(np.tri(4, dtype="f4")),

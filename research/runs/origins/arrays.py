@@ -77,11 +77,11 @@ def origins_in_programs(
 ) -> list[Origin]:
     """Returns the origins of the arrays that some `programs` of the user's `code` close over."""
     variables = list(arrays_in_reach(code))
-    # A program shows a scalar of NumPy as a number, like a setting.
+    # In a program, these look like settings: scalars of NumPy, and single integers.
     origins = [
-        _unknown(f"the NumPy scalar `{name}` in your code")
+        _unknown(f"the array `{name}` in your code")
         for name, array in variables
-        if array.ndim == 0 and not isinstance(array, jax.Array) and not _is_plain(array)
+        if _looks_like_setting(array) and not _is_plain(array)
     ]
     constants: list[tuple[str, Array]] = []
     for place, trace in programs:
@@ -94,7 +94,9 @@ def origins_in_programs(
             # A run may train without this program. If it needs it, its step reports the error.
             origins.append(_unknown(f"{place}, whose trace fails with {type(error).__name__}"))
             continue
-        constants += [(place, array) for array in _constants(program) if not _is_plain(array)]
+        for array in _constants(program):
+            if not (_looks_like_setting(array) or _is_plain(array)):
+                constants.append((place, array))
         if _has_callback(program):
             origins.append(_unknown(f"a callback in {place}"))
     known = _constants_of_libraries(experiment, learner) if constants else []
@@ -238,8 +240,11 @@ def _has_callback(program: ClosedJaxpr) -> bool:
 
 
 def _constants_of_libraries(experiment: Experiment, learner: Learner) -> list[Array]:
-    """Returns the arrays that Optax and a built-in model compute from their settings."""
+    """Returns the arrays that Optax, our schedules and a built-in model make from settings."""
     known: list[Array] = [np.array(MUON_COEFFICIENTS)]
+    schedule = experiment.optimizer.known_learning_rate(experiment.run.steps)
+    if schedule is not None and type(experiment.optimizer) is OwnScheduledOptimizer:
+        known += _constants(make_jaxpr(schedule)(0))
     if is_shipped(type(experiment.model)):
         for train in (True, False):
             known += _constants(learner.analysis.traced(partial(outputs_of, train=train)).program)
@@ -261,6 +266,15 @@ def _is_readable(array: Array) -> bool:
     if isinstance(array, jax.Array) and (array.is_deleted() or not array.is_fully_addressable):
         return False
     return jnp.issubdtype(array.dtype, jnp.number) or array.dtype == bool
+
+
+def _looks_like_setting(array: Array) -> bool:
+    """Returns whether a program cannot tell an array from a number that Python or JAX has written.
+
+    JAX itself brings an array with one integer along, such as for dropout under `vmap`.
+    """
+    is_numpy_scalar = array.ndim == 0 and not isinstance(array, jax.Array)
+    return is_numpy_scalar or (array.size == 1 and jnp.issubdtype(array.dtype, jnp.integer))
 
 
 def _is_plain(array: Array) -> bool:
