@@ -36,7 +36,7 @@ def convert(
     refuse_backward_hooks(module)
     rules = RULES | {full_name(str(name)): rule for name, rule in operations.items()}
     program = Program(module, rules)
-    model = TorchModule(module, program, initial_values(module, safetensors), jax.random.key(0))
+    model = TorchModule(module, program, initial_values(module, safetensors))
 
     modes = modes_of(model)
     signature = Signature.of(inputs, keywords)

@@ -19,6 +19,7 @@ from flax import nnx
 from research.base import Tree
 from research.errors import UserError
 from research.models.frozen import freeze
+from research.models.wrapping.concrete_values import outside_of_traces
 from research.pytorch.capture import capture
 from research.pytorch.graph import Graph, run
 from research.pytorch.operations.random import KeyedDraws
@@ -79,13 +80,15 @@ class Submodule(nnx.Module):
 class TorchModule(Submodule):
     """The result of `research.from_torch`, which is called like the PyTorch module."""
 
-    def __init__(
-        self, module: torch.nn.Module, program: Program, values: Mapping[str, Tree], key: jax.Array
-    ):
+    def __init__(self, module: torch.nn.Module, program: Program, values: Mapping[str, Tree]):
         """`values` has an array or a shape for each of the `tensors_of(module)`."""
         super().__init__(deterministic=not module.training)
         self._program = program
+        with outside_of_traces():
+            key = jax.random.key(0)
+            count = jnp.zeros((), jnp.uint32)
         self.rngs = nnx.Rngs(dropout=key)
+        self.rngs.dropout.count.set_value(count)
         _fill(self, module, "", values)
 
     def __call__(self, *inputs: Tree, **keywords: Tree) -> Tree:

@@ -24,6 +24,7 @@ from research.hosts.system.jax_internals import is_tracing
 from research.models.huggingface.hub import find_model
 from research.models.huggingface.tensors import FLOATS, WeightFiles
 from research.models.wrapping.building import mesh_of_build
+from research.models.wrapping.concrete_values import outside_of_traces
 from research.pytorch.tensors import shape_of, to_numpy, to_tensor
 from research.pytorch.twin import copy_with, first_names, tensors_of
 
@@ -32,9 +33,10 @@ def initial_values(module: torch.nn.Module, safetensors: str | Path | None) -> d
     """Returns an array for each of the `tensors_of(module)`, or a shape if it has no values."""
     tensors = tensors_of(module) | _computed_buffers(module)
     values = {} if safetensors is None else _stored_values(module, tensors, str(safetensors))
-    for name, tensor in tensors.items():
-        if name not in values:
-            values[name] = shape_of(tensor) if tensor.is_meta else jnp.asarray(to_numpy(tensor))
+    with outside_of_traces():  # so that a user can keep the result of a run's `build`
+        for name, tensor in tensors.items():
+            if name not in values:
+                values[name] = shape_of(tensor) if tensor.is_meta else jnp.asarray(to_numpy(tensor))
     return values
 
 

@@ -1,0 +1,185 @@
+"""Models of `transformers`: on a mesh, in a run, from files and back."""
+
+import warnings
+from dataclasses import dataclass
+from functools import partial
+
+import jax
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import research
+from research.errors import UserError
+from research.models.huggingface.tensors import WeightFiles
+
+torch = pytest.importorskip("torch")
+import transformers  # noqa: E402
+
+SIZES = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 4}
+TOKENS = np.random.default_rng(0).integers(64, size=(8, 8), dtype=np.int32)
+BATCH = {"input_ids": TOKENS, "labels": TOKENS}
+# Two layers in float32, whose sums have another order on each side.
+assert_close = partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-6)
+
+
+def llama(layers=2):
+    torch.manual_seed(0)
+    config = transformers.LlamaConfig(**SIZES, num_hidden_layers=layers, tie_word_embeddings=True)
+    return transformers.LlamaForCausalLM(config)
+
+
+def on_meta(layers=2):
+    with torch.device("meta"):
+        return llama(layers)
+
+
+def torch_loss(module):
+    return module(**{name: torch.tensor(x).long() for name, x in BATCH.items()}).loss
+
+
+def train_step(model, optimizer, batch):
+    loss, gradients = research.value_and_grad(lambda model: model(**batch).loss)(model)
+    optimizer.update(model, gradients)
+    return loss
+
+
+@pytest.fixture
+def parts_read(monkeypatch):
+    """The size of each part that is read from a file, and that of its whole tensor."""
+    parts, read = [], WeightFiles.read
+
+    def recording(files, name, part=()):
+        value = read(files, name, part)
+        parts.append((value.size, np.prod(files.tensors[name].shape)))
+        return value
+
+    monkeypatch.setattr(WeightFiles, "read", recording)
+    return parts
+
+
+@pytest.mark.parametrize("inside_init", [True, pytest.param(False, marks=pytest.mark.exhaustive)])
+def test_a_model_goes_from_files_over_three_axes_and_back(tmp_path, parts_read, inside_init):
+    module = llama()
+    module.save_pretrained(tmp_path / "before", max_shard_size="30KB")
+
+    def create():
+        model = research.from_torch(
+            on_meta(), **BATCH, safetensors=tmp_path / "before", check=False
+        )
+        return model, nnx.Optimizer(model, optax.sgd(1.0), wrt=nnx.Param)
+
+    step = research.jit(train_step, mesh={"fsdp": 2, "tensor": 2, "stage": 2})
+    model, optimizer = step.init(create, BATCH) if inside_init else create()
+    loss = step(model, optimizer, BATCH)
+    assert "blocks: 2 of `model.layers` on 2 stages" in str(step)
+    assert parts_read and all(part * 8 == whole for part, whole in parts_read)
+
+    expected = torch_loss(module)
+    expected.backward()
+    torch.optim.SGD(module.parameters(), lr=1.0).step()
+    assert_close(loss, expected.item())
+    model.to_torch(on_meta()).save_pretrained(tmp_path / "after")
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "after")
+    for name, tensor in module.state_dict().items():
+        assert_close(loaded.state_dict()[name], tensor, err_msg=name)
+
+
+def test_weights_that_do_not_fit_are_refused(tmp_path):
+    llama(1).save_pretrained(tmp_path)
+    with pytest.raises(
+        UserError, match="lacks `model.layers.1.self_attn.q_proj.weight` and 8 more"
+    ):
+        research.from_torch(on_meta(2), **BATCH, safetensors=tmp_path)
+    model = research.from_torch(on_meta(1), **BATCH, check=False)
+    with pytest.raises(UserError, match="has no values.*safetensors=FOLDER"):
+        model(**BATCH)
+    with pytest.warns(UserWarning, match="no place for `model.layers.0.* and 8 more"):
+        model = research.from_torch(on_meta(0), **BATCH, safetensors=tmp_path, check=False)
+    with pytest.raises(UserError, match="differs from the converted module in `model.layers.0"):
+        model.to_torch(llama(1))
+
+
+def test_only_adapters_train_and_peft_reads_them(tmp_path):
+    peft = pytest.importorskip("peft")
+    module = peft.get_peft_model(llama(1), peft.LoraConfig(r=2, task_type="CAUSAL_LM"))
+    model = research.from_torch(module, **BATCH, check=False)
+    assert len(jax.tree.leaves(nnx.state(model, nnx.Param))) == 4  # A and B of queries and values
+    optimizer = nnx.Optimizer(model, optax.adam(0.1), wrt=nnx.Param)
+    step = nnx.jit(train_step)
+    first = step(model, optimizer, BATCH)
+    with warnings.catch_warnings(action="ignore"):  # the base model has no name
+        model.to_torch(module).save_pretrained(tmp_path)
+    second = step(model, optimizer, BATCH)
+    assert abs(second - first) > 1e-3
+    assert_close(torch_loss(peft.PeftModel.from_pretrained(llama(1), tmp_path)).item(), second)
+
+
+def test_masks_and_experts_arrive_in_the_forms_of_the_rewrites():
+    pytest.importorskip("jax_plugins.xla_cuda13", reason="make setup EXTRA=gpu-compiler")
+    sizes = SIZES | {"hidden_size": 256, "vocab_size": 2**17, "num_key_value_heads": 2}
+    with torch.device("meta"):
+        module = transformers.MixtralForCausalLM(
+            transformers.MixtralConfig(**sizes, num_hidden_layers=1, num_local_experts=4)
+        )
+    tokens = jax.ShapeDtypeStruct((8, 2048), np.int32)
+    batch = {"input_ids": tokens, "labels": tokens}
+
+    @research.jit(mesh={"expert": 2}, dtype="bfloat16", microbatches=1)
+    def step(model, batch):
+        return research.value_and_grad(lambda model: model(**batch).loss)(model)
+
+    model = research.from_torch(module, **batch, check=False)
+    notes = research.inspect(step, model, batch, topology="h100:2").passes["rewritten"]
+    assert "attention runs in cuDNN, causal at" in notes  # and not "causal, with a mask"
+    assert "experts with a sort on each device" in notes
+    assert "chunks" in notes
+
+
+@dataclass(frozen=True)
+class FromFiles:
+    folder: str
+
+    def build(self, specification, rngs):
+        example = {"input_ids": TOKENS}
+        return research.from_torch(on_meta(), **example, safetensors=self.folder, check=False)
+
+
+def next_token(model, batch, context):
+    losses = optax.softmax_cross_entropy_with_integer_labels(
+        model(input_ids=batch["inputs"]).logits[:, :-1], batch["inputs"][:, 1:]
+    )
+    return losses.sum(), losses.size, {}
+
+
+@pytest.mark.exhaustive
+def test_a_run_reads_slices_and_trains_like_pytorch(tmp_path, parts_read):
+    module = llama()
+    module.save_pretrained(tmp_path / "model")
+    experiment = research.Experiment(
+        model=FromFiles(str(tmp_path / "model")),
+        data=research.ArraysConfig(train=(TOKENS, TOKENS), validation=(TOKENS, TOKENS), batch=8),
+        objective=next_token,
+        mesh=research.MeshConfig(fsdp=4, stage=2),
+    )
+    loss = research.Stepper(experiment).step({"inputs": TOKENS, "targets": TOKENS})["loss"]
+    assert_close(loss, torch_loss(module).item())
+    assert parts_read and all(part * 8 == whole for part, whole in parts_read)
+
+
+@pytest.mark.exhaustive
+def test_from_loss_and_shard_take_a_converted_model():
+    module = llama(1)
+    expected = torch_loss(module).item()
+    graph, parameters, others = nnx.split(research.from_torch(module, **BATCH), nnx.Param, ...)
+
+    def loss(parameters, batch):
+        return nnx.merge(graph, parameters, others, copy=True)(**batch).loss
+
+    sharded = research.shard(loss, parameters, BATCH, mesh={"fsdp": 2})
+    assert_close(sharded.jit(sharded.value_and_grad)(sharded.place(parameters), BATCH)[0], expected)
+    experiment = research.Experiment.from_loss(loss, parameters, BATCH, optimizer=optax.sgd(0.1))
+    diloco = research.algorithms.DiLoCo(replicas=2)
+    stepper = research.Stepper(experiment, algorithm=diloco, mesh=research.MeshConfig(replica=2))
+    assert_close(stepper.step(BATCH)["loss"], expected)
