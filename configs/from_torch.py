@@ -1,7 +1,8 @@
 """Fine-tunes a PyTorch model from Hugging Face, DINOv2 with 22 M parameters, on the 8 × 8 digits.
 
     research train configs/from_torch.py --run.directory runs/dinov2
-    research train configs/from_torch.py --cpu-devices 4 --mesh.fsdp 2 --mesh.stage 2
+    research train configs/from_torch.py --cpu-devices 4 --mesh.fsdp 2 --mesh.stage 2 \\
+        --optimizer.microbatches 2
 
 It needs the extra `torch`, and downloads 88 MB. docs/from_torch.md also trains it with DP-SGD and
 with FedAvg, and saves the result for `transformers`.

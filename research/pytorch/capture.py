@@ -34,8 +34,16 @@ from research.pytorch.watch import Watcher, line_of, origin_of
 
 aten = torch.ops.aten
 
-PLACEMENT = ("device", "layout", "memory_format", "non_blocking", "pin_memory", "cudnn_enable")
-PLACEMENT += ("cudnn_enabled", "generator")
+PLACEMENT = (
+    "device",
+    "layout",
+    "memory_format",
+    "non_blocking",
+    "pin_memory",
+    "cudnn_enable",
+    "cudnn_enabled",
+    "generator",
+)
 """Arguments that say where and how PyTorch computes or stores a result. No rule gets them."""
 
 FURTHER_DECOMPOSITIONS = (aten.col2im, aten.grid_sampler_2d, aten.upsample_bicubic2d)

@@ -180,7 +180,7 @@ def _in_torch(call: Call, weights: Arrays, of_inputs: bool = True) -> Results:
         if terms:
             torch.stack(terms).sum().backward()
 
-    sources = {f"`{name}`": x for name, x in module.named_parameters()}
+    sources: dict[str, torch.Tensor] = {f"`{name}`": x for name, x in module.named_parameters()}
     sources |= {f"input {number}": x for number, x in enumerate(inputs)}
     buffers = {f"the buffer `{name}`": x for name, x in module.named_buffers() if name in weights}
     gradients = {
@@ -256,7 +256,7 @@ class _SameDraws(TorchDispatchMode):
         normal = torch.from_numpy(_numbers(np.random.default_rng(0).standard_normal, result.shape))
         match operation.overloadpacket.__name__.rstrip("_").removesuffix("_like"):
             case "bernoulli":
-                result.copy_(uniform < named.get("p", named["x"]))
+                result.copy_(uniform < named["p" if "p" in named else "x"])
             case "rand" | "uniform":
                 low = named.get("from_", 0)
                 result.copy_(low + (named.get("to", 1) - low) * uniform)

@@ -155,7 +155,7 @@ def _fill(
 
 def _mirror(module: torch.nn.Module, prefix: str, values: Mapping[str, Tree]) -> nnx.Module:
     if _is_list(module):
-        children = enumerate(module._modules.values())
+        children = enumerate(child for child in module._modules.values() if child is not None)
         return nnx.List([_mirror(child, f"{prefix}{i}.", values) for i, child in children])
     node = Submodule(deterministic=not module.training)
     _fill(node, module, prefix, values)

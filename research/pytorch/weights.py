@@ -32,7 +32,9 @@ from research.pytorch.twin import copy_with, first_names, tensors_of
 def initial_values(module: torch.nn.Module, safetensors: str | Path | None) -> dict[str, Tree]:
     """Returns an array for each of the `tensors_of(module)`, or a shape if it has no values."""
     tensors = tensors_of(module) | _computed_buffers(module)
-    values = {} if safetensors is None else _stored_values(module, tensors, str(safetensors))
+    values: dict[str, Tree] = {}
+    if safetensors is not None:
+        values |= _stored_values(module, tensors, str(safetensors))
     with outside_of_traces():  # so that a user can keep the result of a run's `build`
         for name, tensor in tensors.items():
             if name not in values:
@@ -71,7 +73,7 @@ def _stored_values(
 ) -> dict[str, jax.Array]:
     """Returns the tensors that the files have. Raises UserError if one on `meta` is missing."""
     files = WeightFiles(Path(place) if Path(place).is_file() else find_model(place))
-    keys = {}
+    keys: dict[str, str] = {}
     used = set()
     for name, first in first_names(module).items():
         for key in _keys_in_files(module, name):
@@ -117,8 +119,8 @@ def _some(names: list[str]) -> str:
 def _read(files: WeightFiles, key: str, like: jax.ShapeDtypeStruct) -> jax.Array:
     """Returns a tensor, of which each device reads a slice."""
 
-    def read(part: tuple[slice, ...]) -> np.ndarray:
-        return np.asarray(files.read(key, part), like.dtype)
+    def read(part: tuple[slice, ...] | None) -> np.ndarray:
+        return np.asarray(files.read(key, part or ()), like.dtype)
 
     if not is_tracing():
         mesh = jax.make_mesh((jax.device_count(),), ("fsdp",), (jax.sharding.AxisType.Auto,))
@@ -150,8 +152,10 @@ def _read_on_mesh(read: Tree, like: jax.ShapeDtypeStruct, mesh: AbstractMesh) ->
 
     spec = PartitionSpec() if axis is None else PartitionSpec(*[None] * axis, names)
     with use_abstract_mesh(mesh):
-        options = {"in_specs": (), "out_specs": spec, "axis_names": set(names), "check_vma": False}
-        return jax.shard_map(read_slice, **options)()
+        read_all = jax.shard_map(
+            read_slice, in_specs=(), out_specs=spec, axis_names=set(names), check_vma=False
+        )
+        return read_all()
 
 
 def _divided_axis(shape: tuple[int, ...], parts: int) -> int | None:

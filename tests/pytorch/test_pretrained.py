@@ -161,6 +161,7 @@ def test_a_run_reads_slices_and_trains_like_pytorch(tmp_path, parts_read):
         model=FromFiles(str(tmp_path / "model")),
         data=research.ArraysConfig(train=(TOKENS, TOKENS), validation=(TOKENS, TOKENS), batch=8),
         objective=next_token,
+        optimizer=research.AdamW(microbatches=2),
         mesh=research.MeshConfig(fsdp=4, stage=2),
     )
     loss = research.Stepper(experiment).step({"inputs": TOKENS, "targets": TOKENS})["loss"]

@@ -264,6 +264,7 @@ def _cross_entropy(
     """Returns the loss of logits [batch, classes, ...] for labels, or for probabilities."""
     class_axis = min(1, x.ndim - 1)
     logits = jnp.moveaxis(widened(x), class_axis, -1)
+    count: Array | int
     if jnp.issubdtype(target.dtype, jnp.floating):
         target = jnp.moveaxis(target, class_axis, -1)
         target = (1 - label_smoothing) * target + label_smoothing / logits.shape[-1]
