@@ -5,12 +5,19 @@ Process 0 writes the run's files, and `share` mirrors them to the other disks. A
 working folder has `digests.json`, and those of its files that this host has written or needed.
 
 `remote_checkpoints` copies the run to the address, and commands on other machines fetch it from
-there. Small files say which of both is newer, and what the address has had:
+there. Each training process chooses a random name, and writes it into `.writer` at the address and
+in its working folder. That file tells the three kinds of working folders apart:
+
+    its `.writer`    the folder                         if a command opens the run there
+    has a name       has trained (`_has_trained`)       it stays, if the address has the same name
+    is empty         is a mirror (`is_mirror`)          the files of the address replace its own
+    is missing       is a download (`is_fetched`)       the same
+
+For example, host A trains as "a1", and B resumes as "b1". The address now has "b1". So the next
+command on A sets its folder aside, and fetches the run. On B, it fetches nothing, because B may
+have steps that it has not uploaded yet.
 
 .address   only in the working folder: the address of the run
-.writer    in both places: a random name of the last training process. If both names are equal, the
-           run was last trained in this working folder, so nothing has to be fetched. If the working
-           folder has no such file, all its files come from the address. In a mirror, it is empty.
 .writers   only in the working folder: all names that its processes have chosen. They count like
            `.writer`, since a process can end when only the address has its name.
 .saved     only at the address: it has had a complete checkpoint, so the run must not start again
@@ -27,6 +34,7 @@ import secrets
 import shutil
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from research.base.cache import cache_folder, save_atomically
 from research.base.durable_files import write_atomically
@@ -82,7 +90,8 @@ def check_new(place: str) -> None:
             f"{store.address} already holds a run: continue it with `research resume "
             f"{store.address}`, or choose another --run.directory"
         )
-    if address_in(folder := working_folder(place)) and not read_file(folder / WRITER):
+    folder = working_folder(place)
+    if address_in(folder) and not _has_trained(folder):
         _set_aside(folder)  # a copy of an earlier run at this address
 
 
@@ -118,14 +127,22 @@ def writers_of(folder: Path) -> set[bytes]:
 
 def has_begun(place: Path | str) -> bool:
     """Returns whether a folder or an address has a run, even one that is not uploaded yet."""
-    has_config = ((folder := working_folder(place)) / "config.json").exists()
+    folder = working_folder(place)
+    has_config = (folder / "config.json").exists()
     if not is_address(place):
         return has_config
     store = Store(place)
-    return store.read("config.json") is not None or (has_config and _was_trained_in(folder, store))
+    is_uploaded = store.read("config.json") is not None
+    return is_uploaded or (has_config and _has_trained_last(folder, store))
 
 
-def _was_trained_in(folder: Path, store: Store) -> bool:
+def _has_trained(folder: Path) -> bool:
+    """Returns whether process 0 of some launch has trained in a working folder."""
+    return bool(read_file(folder / WRITER))
+
+
+def _has_trained_last(folder: Path, store: Store) -> bool:
+    """Returns whether no other machine has continued the run since this working folder."""
     return store.read(WRITER) in writers_of(folder)
 
 
@@ -144,7 +161,10 @@ def is_mirror(folder: Path) -> bool:
 
 def is_chosen_for(folder: Path) -> bool:
     """Creates `folder`. Returns True on one of the processes that see the same folder, and always
-    on process 0. All processes must call this."""
+    on process 0. All processes must call this.
+
+    With processes 0 and 1 on one disk, and 2 and 3 on another, it chooses 0, and one of 2 and 3.
+    """
     claim = folder / on_process_0(lambda: f".chosen-{secrets.token_hex(8)}")
 
     def try_claim() -> bool:
@@ -158,7 +178,7 @@ def is_chosen_for(folder: Path) -> bool:
             raise _not_writable(folder, error) from None
         return True
 
-    on_process_0(try_claim)
+    on_process_0(try_claim)  # before the others, so that it wins on its disk
     is_chosen = on_each_process("claims", lambda: is_first() or try_claim())[index()]
     if is_chosen and count() > 1:
         claim.rmdir()
@@ -171,63 +191,103 @@ def on_other_disks(folder: Path, action: Callable[[], None]) -> None:
     on_each_process("other disks", lambda: action() if is_chosen else None)
 
 
+class _Manifest(NamedTuple):
+    """The files that a mirror must have, as process 0 states them.
+
+    They go through the coordination service, because the address may lack the newest ones. That
+    service authenticates nobody, and the files include code. So process 0 signs their digests with
+    `.writer` as the key, which only a host that can read the address knows.
+    """
+
+    digests: dict[str, str]
+    """The SHA-256 of each file, by its name."""
+    signature: str
+
+    @classmethod
+    def signed(cls, store: Store, contents: dict[str, bytes]) -> "_Manifest":
+        """Returns the manifest of files with these `contents`."""
+        key = store.read(WRITER)
+        if not key:  # no process has trained at this address yet
+            key = secrets.token_hex(16).encode()
+            store.write(WRITER, key)
+        stated = _digests_of(contents)
+        return cls(stated, _signature(key, stated))
+
+    def check(self, store: Store) -> None:
+        """Raises UserError unless it is signed with the key at this address."""
+        key = store.read(WRITER)
+        if not key:
+            raise _not_authentic(store)
+        expected = _signature(key, self.digests)
+        if not hmac.compare_digest(expected.encode(), self.signature.encode()):
+            raise _not_authentic(store)
+
+    def lists(self, name: str, content: bytes) -> bool:
+        """Returns whether it has a file with this name and this content."""
+        return hashlib.sha256(content).hexdigest() == self.digests.get(name)
+
+
 def share(folder: Path, place: Path | str | None = None) -> None:
     """Makes the working folders of all hosts mirrors of the one of process 0, apart from shards.
 
-    The files go through the coordination service, because the address may lack the newest ones.
-    That service authenticates nobody, and the files include code. So process 0 signs their digests
-    with `.writer`, which the others read at the address. `place` is that address, for a folder that
-    does not know it yet. All processes must call this.
+    `place` is the address, for a folder that does not know it yet. All processes must call this.
     """
     if count() == 1:
         return
     is_receiver = is_chosen_for(folder) and not is_first()
-    if not any(on_each_process("mirrors", lambda: is_receiver)):
+    if not any(on_each_process("mirrors", lambda: is_receiver)):  # all have the same disk
         return
-    contents = _mirrored_files(folder) if is_first() else {}
-    if WRITER in contents:
-        contents[WRITER] = b""
+    contents = _offered_files(folder) if is_first() else {}
     store = store_of(folder) if place is None else Store(place)
-    wanted, signature = on_process_0(lambda: _signed_digests(store, contents))
-    on_each_process("mirrors", lambda: is_receiver and _check_signature(store, wanted, signature))
+    manifest = _Manifest(*on_process_0(lambda: _Manifest.signed(store, contents)))
+    on_each_process("mirrors", lambda: manifest.check(store) if is_receiver else None)
     with _exclusive(folder) if is_receiver else contextlib.nullcontext():
-        lacking = on_each_process("mirrors", lambda: _prune(folder, wanted) if is_receiver else [])
-        for name in sorted({name for names in lacking for name in names}):
-            is_lacking = name in lacking[index()]
-            content = processes.send_from_process_0(contents.get(name, b""), is_lacking)
-            if is_lacking:
-                if hashlib.sha256(content).hexdigest() != wanted.get(name):
-                    raise _not_authentic(store)
-                _store_file(folder / name, content)
+        lacking = on_each_process(
+            "mirrors", lambda: _prune(folder, manifest.digests) if is_receiver else []
+        )
+        for name, content in _received_files(contents, lacking):
+            if not manifest.lists(name, content):
+                raise _not_authentic(store)
+            _store_file(folder / name, content)
     processes.barrier("mirrored")
 
 
+def _offered_files(folder: Path) -> dict[str, bytes]:
+    """Returns the files of process 0 as a mirror gets them: with an empty `.writer`."""
+    contents = _mirrored_files(folder)
+    if WRITER in contents:
+        contents[WRITER] = b""
+    return contents
+
+
+def _received_files(
+    contents: dict[str, bytes], lacking: list[list[str]]
+) -> Iterator[tuple[str, bytes]]:
+    """Yields the files that this process lacks, from the `contents` of process 0.
+
+    `lacking` has their names for each process. All processes take part in sending each file.
+    """
+    for name in sorted({name for names in lacking for name in names}):
+        is_lacking = name in lacking[index()]
+        content = processes.send_from_process_0(contents.get(name, b""), is_lacking)
+        if is_lacking:
+            yield name, content
+
+
 def _mirrored_files(folder: Path) -> dict[str, bytes]:
+    """Returns the contents of those files of a working folder that all hosts need."""
     names = [name for name in copied_files(folder) if not name.startswith(NOT_MIRRORED)]
     names += [ADDRESS, WRITER, *map(digests_name, local_steps(folder))]
-    return {name: content for name in names if (content := read_file(folder / name)) is not None}
+    contents = {name: read_file(folder / name) for name in names}
+    return {name: content for name, content in contents.items() if content is not None}
 
 
 def _digests_of(contents: dict[str, bytes]) -> dict[str, str]:
     return {name: hashlib.sha256(content).hexdigest() for name, content in contents.items()}
 
 
-def _signature(key: bytes, wanted: dict[str, str]) -> str:
-    return hmac.new(key, json.dumps(wanted, sort_keys=True).encode(), "sha256").hexdigest()
-
-
-def _signed_digests(store: Store, contents: dict[str, bytes]) -> tuple[dict[str, str], str]:
-    if not (key := store.read(WRITER)):  # no process has trained at this address yet
-        store.write(WRITER, key := secrets.token_hex(16).encode())
-    return (wanted := _digests_of(contents)), _signature(key, wanted)
-
-
-def _check_signature(store: Store, wanted: dict[str, str], signature: str) -> bool:
-    """Returns True, or raises UserError."""
-    key = store.read(WRITER)
-    if not key or not hmac.compare_digest(_signature(key, wanted).encode(), signature.encode()):
-        raise _not_authentic(store)
-    return True
+def _signature(key: bytes, stated: dict[str, str]) -> str:
+    return hmac.new(key, json.dumps(stated, sort_keys=True).encode(), "sha256").hexdigest()
 
 
 def _not_authentic(store: Store) -> UserError:
@@ -238,9 +298,12 @@ def _not_authentic(store: Store) -> UserError:
 
 
 def _prune(folder: Path, wanted: dict[str, str]) -> list[str]:
-    """Removes the files and checkpoints of a mirror that lack their `wanted` digests. Returns the
-    names of the files that it needs."""
-    if read_file(folder / WRITER):  # this host has had process 0
+    """Removes what a mirror must not keep, and returns the names of the files that it needs.
+
+    If process 0 has another `checkpoints/8/digests.json`, step 8 was trained again. So all of
+    `checkpoints/8` goes, with this host's shards. Any other changed file is only overwritten.
+    """
+    if _has_trained(folder):  # this host has had process 0
         _set_aside(folder)
     present = _digests_of(_mirrored_files(folder))
     for name, digest in present.items():
@@ -302,7 +365,7 @@ def fetch_run(place: Path | str, folder: Path) -> None:
     def fetch() -> None:
         store = Store(place)
         with _exclusive(folder):
-            if not is_locked(folder / ".lock") and not _was_trained_in(folder, store):
+            if not is_locked(folder / ".lock") and not _has_trained_last(folder, store):
                 _fetch_run(store, folder)
 
     on_process_0(fetch)
@@ -310,22 +373,37 @@ def fetch_run(place: Path | str, folder: Path) -> None:
 
 
 def _fetch_run(store: Store, folder: Path) -> None:
-    # Checkpoints can have millions of files. Without a bucket, only `find` raises an error.
-    entries = filter(is_copied, store.children() or store.find())
-    found = (store.find(entry) if entry.endswith("/") else [entry] for entry in entries)
-    names = [name for group in found for name in group if is_copied(name)]
+    names = _copied_files_at(store)
     if "config.json" not in names:
         raise UserError(
             f"there is no run at {store.address} (no config.json): check how it is written"
         )
-    if read_file(folder / WRITER):
-        old = _set_aside(folder)
-        log(f"another machine has continued this run; its earlier state on this one is in {old}")
-    elif ".identity" in names and _is_other_run(store, folder):
-        _set_aside(folder)  # it has files that the new run lacks, such as history.json
-    (folder / WRITER).unlink(missing_ok=True)
+    _make_room(store, folder, has_identity=".identity" in names)
+    (folder / WRITER).unlink(missing_ok=True)  # makes it a download
     _store_file(folder / ADDRESS, store.address.encode())
     in_parallel(lambda name: _store_file(folder / name, store.read(name) or b""), names)
+
+
+def _copied_files_at(store: Store) -> list[str]:
+    """Returns the names of the files at an address, apart from checkpoints.
+
+    It lists the top level first, because the checkpoints can have millions of files.
+    """
+    entries = store.children() or store.find()  # without a bucket, only `find` raises an error
+    names: list[str] = []
+    for entry in filter(is_copied, entries):
+        is_folder = entry.endswith("/")
+        names += store.find(entry) if is_folder else [entry]
+    return [name for name in names if is_copied(name)]
+
+
+def _make_room(store: Store, folder: Path, has_identity: bool) -> None:
+    """Sets a working folder aside, unless it is only an older copy of the run at the address."""
+    if _has_trained(folder):
+        old = _set_aside(folder)
+        log(f"another machine has continued this run; its earlier state on this one is in {old}")
+    elif has_identity and _is_other_run(store, folder):
+        _set_aside(folder)  # it has files that the new run lacks, such as history.json
 
 
 def _is_other_run(store: Store, folder: Path) -> bool:
@@ -354,13 +432,24 @@ def fetch_newest(folder: Path) -> None:
     steps = copied_steps(store)
     if not steps and not local_steps(folder):
         _check_restart(store)
-    for step in local_steps(folder) if steps and is_fetched(folder) else ():
-        if not is_at_address(folder, step):  # a copy of an earlier state
-            shutil.rmtree(folder / "checkpoints" / str(step), ignore_errors=True)
+    if steps and is_fetched(folder):
+        _remove_outdated_checkpoints(folder)
+    # The run's identifier is in readable digests. If those of step 8 are damaged, 4 is added too.
     for step in reversed(steps):
-        # A checkpoint with readable digests is needed to know the identifier of the run.
-        if digests.origin(_fetch_digests(folder, step)).step is not None:
+        checkpoint = _fetch_digests(folder, step)
+        if _has_readable_digests(checkpoint):
             break
+
+
+def _remove_outdated_checkpoints(folder: Path) -> None:
+    """Removes the checkpoints of a download that the address has since deleted or replaced."""
+    for step in local_steps(folder):
+        if not is_at_address(folder, step):
+            shutil.rmtree(folder / "checkpoints" / str(step), ignore_errors=True)
+
+
+def _has_readable_digests(checkpoint: Path) -> bool:
+    return digests.origin(checkpoint).step is not None
 
 
 def steps_at_address(folder: Path) -> list[int]:
@@ -369,10 +458,14 @@ def steps_at_address(folder: Path) -> list[int]:
 
 
 def fetch_step(folder: Path, step: int) -> None:
-    """Adds the checkpoint of `step` from the address of a run, unless its folder has it."""
+    """Adds the checkpoint of `step` from the address of a run, unless its folder has it.
+
+    A folder that has trained, and lost its checkpoints, first gets the newest one. Otherwise, after
+    a look at step 4 of 8, a resume there would find only step 4, and continue from it.
+    """
 
     def fetch() -> None:
-        if not is_fetched(folder):  # an old checkpoint must not be its only one, and be resumed
+        if not is_fetched(folder):
             _fetch_checkpoint(folder)
         _fetch_digests(folder, step)
 
@@ -382,12 +475,15 @@ def fetch_step(folder: Path, step: int) -> None:
 
 
 def _fetch_digests(folder: Path, step: int) -> Path:
-    """Returns the folder of a checkpoint, with `digests.json` from the address if it needs one."""
+    """Returns the folder of a checkpoint, with `digests.json` from the address if it needs one.
+
+    A download follows the address. Any other folder keeps its own digests, if they are readable.
+    """
     file = folder / digests_name(step)
-    if is_fetched(folder) or digests.origin(file.parent).step is None:
+    if is_fetched(folder) or not _has_readable_digests(file.parent):
         content = store_of(folder).read(digests_name(step))
         if content is not None and content != read_file(file):
-            shutil.rmtree(file.parent, ignore_errors=True)
+            shutil.rmtree(file.parent, ignore_errors=True)  # its shards are of another state
             save_atomically(file, content)
     return file.parent
 
@@ -406,49 +502,60 @@ def fetch_files(checkpoint: Path, names: Iterable[str] | None = None) -> None:
     expected = digests.listed(checkpoint)
 
     def fetch(name: str) -> None:
-        file = checkpoint / name
-        if file.is_file() and digests.of_file(file) == expected[name]:
-            return
-        part = folder / f".{secrets.token_hex(8)}.part"
-        try:
-            if not store.fetch(f"checkpoints/{checkpoint.name}/{name}", part):
-                raise digests.Damaged(f"{name} is missing")
-            if digests.of_file(part) != expected[name]:
-                raise digests.Damaged(f"{name} has changed since it was saved")
-            file.parent.mkdir(parents=True, exist_ok=True)
-            os.replace(part, file)
-        except OSError as error:
-            if may_pass(error):
-                raise
-            raise _not_writable(folder, error) from None
-        finally:
-            part.unlink(missing_ok=True)
+        repeated(lambda: _fetch_file(store, checkpoint, name, expected[name]), digests.Damaged)
 
     order = sorted(expected if names is None else names)
     random.Random(index()).shuffle(order)  # so the processes of a host fetch different files
-    in_parallel(lambda name: repeated(lambda: fetch(name), digests.Damaged), order)
+    in_parallel(fetch, order)
+
+
+def _fetch_file(store: Store, checkpoint: Path, name: str, digest: str) -> None:
+    """Downloads a file of a checkpoint unless it is intact. Only a verified one gets its name."""
+    folder = checkpoint.parent.parent
+    file = checkpoint / name
+    if file.is_file() and digests.of_file(file) == digest:
+        return
+    part = folder / f".{secrets.token_hex(8)}.part"
+    try:
+        if not store.fetch(f"checkpoints/{checkpoint.name}/{name}", part):
+            raise digests.Damaged(f"{name} is missing")
+        if digests.of_file(part) != digest:
+            raise digests.Damaged(f"{name} has changed since it was saved")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        os.replace(part, file)
+    except OSError as error:
+        if may_pass(error):
+            raise
+        raise _not_writable(folder, error) from None
+    finally:
+        part.unlink(missing_ok=True)
 
 
 def _check_restart(store: Store) -> None:
     """Raises UserError if a run has lost its checkpoints: a new start would erase its metrics."""
-    # Version 0.2 wrote neither file, so its runs may have had checkpoints.
-    had_checkpoints = store.read(SAVED) is not None or (
-        store.read("format.json") is None and store.read("config.json") is not None
-    )
-    if had_checkpoints and store.read("metrics.jsonl"):
+    if _may_have_had_checkpoints(store) and store.read("metrics.jsonl"):
         raise UserError(
             f"{store.address} has no complete checkpoint any more: bring one back from a copy, or "
             "move metrics.jsonl away from there to start again at step 0"
         )
 
 
+def _may_have_had_checkpoints(store: Store) -> bool:
+    if store.read(SAVED) is not None:
+        return True
+    # Version 0.2 wrote neither `.saved` nor format.json.
+    return store.read("format.json") is None and store.read("config.json") is not None
+
+
 def steps_to_try(folder: Path, local: Iterable[int]) -> Iterator[int]:
     """Yields the steps of a run's checkpoints, newest first, until the caller can read one.
 
     Those that are only at its address are added when their turn comes. All processes must take the
-    same number of steps.
+    same number of steps. With the `local` steps 4 and 8, and 2, 4 and 6 at the address, it yields
+    8 without listing the address, and then 6, 4 and 2.
     """
-    newest = max(steps := {*local})
+    steps = {*local}
+    newest = max(steps)
     fetch_step(folder, newest)
     yield newest
     for step in sorted({*steps, *steps_at_address(folder)} - {newest}, reverse=True):
@@ -494,7 +601,8 @@ def is_at_address(folder: Path, step: int) -> bool:
 def is_copied(name: str) -> bool:
     """Returns whether a file of a run folder is copied, apart from checkpoints.
 
-    The secret key of a private run never leaves its machine.
+    So are `metrics.jsonl` and `source/model.py`, but not `.lock` or a half-written `*.part`. The
+    secret key of a private run never leaves its machine.
     """
     left_out = (".", "checkpoints/", "wandb/", "privacy.key")
     return name == ".identity" or not (name.startswith(left_out) or name.endswith(".part"))
@@ -507,7 +615,8 @@ def copied_files(folder: Path) -> list[str]:
         if is_copied(f"{path.name}/" if path.is_dir() else path.name):
             entries.append(path)
     files = [path for entry in entries for path in (entry, *files_below(entry)) if path.is_file()]
-    return [name for file in files if is_copied(name := file.relative_to(folder).as_posix())]
+    names = [file.relative_to(folder).as_posix() for file in files]
+    return [name for name in names if is_copied(name)]
 
 
 def read_file(path: Path) -> bytes | None:

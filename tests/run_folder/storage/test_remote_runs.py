@@ -652,14 +652,15 @@ def test_digests_cannot_name_a_file_outside_of_their_checkpoint(tmp_path):
 
 def test_a_host_accepts_only_files_that_are_signed_for_its_address():
     ours, other, files = Store(RUN), Store(f"{RUN}-other"), {"source/model.py": b"pass"}
-    foreign = remote_runs._signed_digests(other, files)
+    foreign = remote_runs._Manifest.signed(other, files)
     with pytest.raises(UserError, match="not signed"):  # the address has no key yet
-        remote_runs._check_signature(ours, foreign[0], remote_runs._signature(b"", foreign[0]))
-    wanted, signature = remote_runs._signed_digests(ours, files)
-    assert remote_runs._check_signature(ours, wanted, signature)
-    for forged in foreign, (wanted | {"source/model.py": "0"}, signature):
+        foreign._replace(signature=remote_runs._signature(b"", foreign.digests)).check(ours)
+    manifest = remote_runs._Manifest.signed(ours, files)
+    manifest.check(ours)
+    assert manifest.lists("source/model.py", b"pass") and not manifest.lists("source/model.py", b"")
+    for forged in foreign, manifest._replace(digests={"source/model.py": "0"}):
         with pytest.raises(UserError, match="not signed"):
-            remote_runs._check_signature(ours, *forged)
+            forged.check(ours)
 
 
 SHARDED = """
