@@ -105,7 +105,7 @@ def traced_state(create: Callable[[], Tree]) -> TracedState | None:
     """Returns what a trace of `create` shows, or None if it has to run. All processes call it."""
     try:
         reach = Reach(create)
-    except Unknown:
+    except Exception:  # Unknown, or an error of a user's object that refuses to be looked at
         reach = None
     if not _all_agree(reach is not None) or reach is None:
         return None

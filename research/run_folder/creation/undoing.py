@@ -31,6 +31,7 @@ from types import (
     MethodType,
     ModuleType,
 )
+from typing import TypeVar
 
 import numpy as np
 
@@ -57,6 +58,8 @@ MAX_OBJECTS = 50_000
 """Number of objects from which the search gives up. It may have reached a data set."""
 
 _ABSENT = object()
+
+Key = TypeVar("Key")
 
 
 class Unknown(Exception):
@@ -130,7 +133,8 @@ class Reach:
         return [type(value), *self._visit_items(value), *self._visit_attributes(value)]
 
     def _visit_function(self, function: FunctionType) -> list[object]:
-        held = [*(function.__closure__ or ()), function.__defaults__, function.__kwdefaults__]
+        held: list[object] = [function.__defaults__, function.__kwdefaults__]
+        held += function.__closure__ or ()
         module = function.__globals__.get("__name__", "")
         if _is_known(module):
             return held
@@ -260,7 +264,7 @@ def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
             yield from _instructions(constant)
 
 
-def _reset_item(mapping: MutableMapping[object, object], key: object, value: object) -> None:
+def _reset_item(mapping: MutableMapping[Key, object], key: Key, value: object) -> None:
     if value is _ABSENT:
         mapping.pop(key, None)
     elif mapping.get(key, _ABSENT) is not value:

@@ -637,8 +637,8 @@ class Checkpoints:
         wait for the failed part of the save, for 20 minutes. So all have to know at once.
         """
         error = sys.exception()
-        is_failure = error is not None and not isinstance(error, Refused)  # all know of a refusal
-        if is_failure and threading.current_thread() is not threading.main_thread():
+        is_in_background = threading.current_thread() is not threading.main_thread()
+        if error is not None and is_in_background and not isinstance(error, Refused):
             failures.fail_in_background(self._explain(error))
         if FILES_ARE_WRITTEN in key:
             self._verdict.wait()

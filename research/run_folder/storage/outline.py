@@ -57,7 +57,7 @@ class Outline(NamedTuple):
     def revived(self, name: str, array: np.ndarray) -> Tree:
         """Returns the leaf for a stored array: a number, a key, or else that array."""
         if name in self.key_impls:
-            return jax.random.wrap_key_data(array, impl=self.key_impls[name])
+            return jax.random.wrap_key_data(jax.device_put(array), impl=self.key_impls[name])
         return array.item() if name in self.python_numbers else array
 
 
