@@ -143,9 +143,12 @@ def test_a_resume_takes_the_stored_plan_until_an_option_changes(tmp_path, search
     assert len(searches) == 1
     train(tmp_path, steps=3, microbatches=1)
     assert len(searches) == 2
-    path.write_text("{")
-    assert train(tmp_path, steps=4) == chosen_mesh
-    assert "the plan is chosen again" in capsys.readouterr().err
+    damaged = "{", "[]", *(json.dumps({question: plan | {"data": size}}) for size in ("2", 64))
+    for steps, text in enumerate(damaged, 4):
+        path.write_text(text)
+        assert train(tmp_path, steps) == chosen_mesh
+    warned = capsys.readouterr().err
+    assert warned.count("the plan is chosen again") == 2 and "must choose again" in warned
 
 
 def test_a_stored_plan_has_the_same_fallback_if_its_step_does_not_fit(tmp_path, monkeypatch):

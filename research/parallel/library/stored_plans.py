@@ -32,7 +32,9 @@ class StoredPlans:
         fields = self.content.get(question)
         if not isinstance(fields, dict) or not fields.keys() <= {*Plan._fields}:
             return None
-        return Plan(**{name: _hashable(value) for name, value in fields.items()})
+        plan = Plan(**{name: _hashable(value) for name, value in fields.items()})
+        sizes = [size for size, default in zip(plan, Plan(), strict=True) if type(default) is int]
+        return plan if all(type(size) is int and size > 0 for size in sizes) else None
 
     def put(self, question: str, plan: Plan) -> None:
         """Stores a new choice."""
