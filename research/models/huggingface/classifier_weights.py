@@ -106,12 +106,12 @@ def export_classifier(
         }
     create_folder(folder)
     write_files(folder / "model.safetensors", tensors, iter(tensors.values()), SHARD_BYTES, False)
-    if isinstance(config, ImageClassifierConfig):
-        _export_preprocessing(config, source, folder)
-    else:  # the tokenizer's class decides which inputs `transformers` makes for the model
+    if classifier.has_tokenizer:  # its class decides which inputs `transformers` makes
         for pattern in ("token*.json", "special_tokens_map.json", "vocab.*", "merges.txt"):
             for file in source.glob(pattern):
                 shutil.copyfile(file, folder / file.name)
+    else:
+        _export_preprocessing(config, source, folder)
     (folder / "config.json").write_text(json.dumps(description, indent=2) + "\n")
 
 

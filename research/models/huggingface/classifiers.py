@@ -51,6 +51,8 @@ class Classifier(NamedTuple):
     `.statistics` names the BatchNorm after a convolution."""
     architecture: str | None
     """Class of `transformers` that reads an export (None: the model is one of `timm`)."""
+    has_tokenizer: bool = False
+    """Whether the folder has a tokenizer. Otherwise, it says how images are prepared."""
 
 
 def read_classifier(folder: Path) -> Classifier | None:
@@ -197,7 +199,7 @@ def _bert(settings: Settings) -> Classifier:
         **_layer_names(config.layers, f"{family}.encoder.layer", BERT_PARTS),
     }
     prefix = {"bert": "Bert", "roberta": "Roberta", "xlm-roberta": "XLMRoberta"}[kind]
-    return Classifier(config, names, f"{prefix}ForSequenceClassification")
+    return Classifier(config, names, f"{prefix}ForSequenceClassification", has_tokenizer=True)
 
 
 def _distilbert(settings: Settings) -> Classifier:
@@ -221,7 +223,7 @@ def _distilbert(settings: Settings) -> Classifier:
         "head": "classifier",
         **_layer_names(config.layers, "distilbert.transformer.layer", DISTILBERT_PARTS),
     }
-    return Classifier(config, names, "DistilBertForSequenceClassification")
+    return Classifier(config, names, "DistilBertForSequenceClassification", has_tokenizer=True)
 
 
 def _embedding_names(family: str) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -27,6 +27,7 @@ from research.data.tokenizers.tokenizer import as_subwords
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
+from research.learner import ModelConfig
 from research.models import huggingface
 from research.models.classifiers import BertConfig, ImageClassifierConfig
 from research.models.huggingface.classifiers import read_classifier
@@ -159,62 +160,105 @@ def _check_tokens(place: str, data: Dataset, size: int | None) -> None:
 
 def with_data_for_model(experiment: Experiment) -> Experiment:
     """Returns `experiment` with data that are read as its classifier needs them."""
-    model: Any = experiment.model
-    data: Any = experiment.data
-    if isinstance(model, ImageClassifierConfig) and isinstance(data, TextConfig | ChatConfig):
-        raise UserError(
-            "this model classifies images, but the data are texts: use --data image-folder or "
-            "--data images, or choose a language model"
-        )
-    if isinstance(model, ImageClassifierConfig) and isinstance(data, ImageFolderConfig):
-        stated = stated_schema(data)
-        if stated.inputs is None:
-            if data.size != ImageFolderConfig.size:  # the user has chosen it
-                model = replace(model, size=data.size)
-            inputs = ImageInputs(
-                model.size,
-                mean=model.mean,
-                deviation=model.deviation,
-                resize=None if model.crop is None else int(model.size / model.crop),
-                interpolation=model.interpolation,
-                framing="stretch" if model.crop is None else "crop",
-            )
-            data = with_schema(data, replace(stated, inputs=inputs))
-    if isinstance(model, BertConfig):
-        data = _as_labeled_texts(data) if isinstance(data, TableFile) else data
-        place = experiment.run.initialize_from
-        if isinstance(data, LabeledTextConfig) and data.tokenizer is None:
-            data = replace(data, tokenizer=place if is_hugging_face(place) else None)
-    return replace(experiment, model=model, data=data)
+    classifier = _classifier_of(experiment)
+    return experiment if classifier is None else classifier.with_data(experiment)
 
 
 def with_model_for_data(experiment: Experiment, data: Dataset) -> Experiment:
     """Returns `experiment` with a classifier that knows how `data` have encoded their records."""
-    model: Any = experiment.model
-    if not isinstance(model, BertConfig | ImageClassifierConfig) or data.schema is None:
+    classifier = _classifier_of(experiment)
+    if classifier is None or data.schema is None:
         return experiment
-    inputs = data.schema.any_inputs
-    if isinstance(model, BertConfig):
-        if isinstance(inputs, TextInputs):
-            tokenizer = tokenizer_of(inputs)
-            if (
-                tokenizer.size > model.vocabulary_size
-                or tokenizer.special("pad_token") != model.padding
-            ):
-                raise UserError("--data.tokenizer is not that of the model: leave it out")
-            is_pair = len(inputs.columns) == 2
-            model = replace(model, separator=tokenizer.special("sep_token") if is_pair else None)
-    elif model.data_mean is None and isinstance(inputs, ImageInputs | ArrayInputs):
+    return replace(experiment, model=classifier.config_for(data.schema))
+
+
+class _ImageClassifier(NamedTuple):
+    """A classifier that needs the size and the scale of its pretraining's images."""
+
+    config: ImageClassifierConfig
+
+    def with_data(self, experiment: Experiment) -> Experiment:
+        """Returns `experiment`, whose image files are resized and normalized for the model."""
+        data: Any = experiment.data
+        if isinstance(data, TextConfig | ChatConfig):
+            raise UserError(
+                "this model classifies images, but the data are texts: use --data image-folder or "
+                "--data images, or choose a language model"
+            )
+        if not isinstance(data, ImageFolderConfig):
+            return experiment
+        stated = stated_schema(data)
+        if stated.inputs is not None:
+            return experiment
+        model: Any = self.config
+        if data.size != ImageFolderConfig.size:  # the user has chosen it
+            model = replace(model, size=data.size)
+        inputs = ImageInputs(
+            model.size,
+            mean=model.mean,
+            deviation=model.deviation,
+            resize=None if model.crop is None else int(model.size / model.crop),
+            interpolation=model.interpolation,
+            framing="stretch" if model.crop is None else "crop",
+        )
+        data = with_schema(data, replace(stated, inputs=inputs))
+        return replace(experiment, model=model, data=data)
+
+    def config_for(self, schema: Schema) -> ModelConfig:
+        """Returns the config with the mean and the deviation by which the data are normalized."""
+        model: Any = self.config
+        inputs = schema.any_inputs
+        if model.data_mean is not None or not isinstance(inputs, ImageInputs | ArrayInputs):
+            return model
         if inputs.mean is None or inputs.deviation is None:
             log(
                 "the images are taken to have the scale of the model: if not, state theirs with "
                 "--model.data-mean and --model.data-deviation, such as 0 and 1 for values up to 1"
             )
-            return experiment
+            return model
         white = 1 if isinstance(inputs, ImageInputs) else 255  # only arrays of bytes are scaled
         mean, deviation = (tuple(x / white for x in xs) for xs in (inputs.mean, inputs.deviation))
-        model = replace(model, data_mean=mean, data_deviation=deviation)
-    return replace(experiment, model=model)
+        return replace(model, data_mean=mean, data_deviation=deviation)
+
+
+class _TextClassifier(NamedTuple):
+    """A classifier that needs the tokenizer of its pretraining."""
+
+    config: BertConfig
+
+    def with_data(self, experiment: Experiment) -> Experiment:
+        """Returns `experiment`, whose table is read as texts with the model's tokenizer."""
+        data: Any = experiment.data
+        if isinstance(data, TableFile):
+            data = _as_labeled_texts(data)
+        place = experiment.run.initialize_from
+        if isinstance(data, LabeledTextConfig) and data.tokenizer is None:
+            data = replace(data, tokenizer=place if is_hugging_face(place) else None)
+        return replace(experiment, data=data)
+
+    def config_for(self, schema: Schema) -> ModelConfig:
+        """Returns the config with the token between a pair of texts. Raises UserError if the data
+        have another tokenizer."""
+        model, inputs = self.config, schema.any_inputs
+        if not isinstance(inputs, TextInputs):
+            return model
+        tokenizer = tokenizer_of(inputs)
+        if (
+            tokenizer.size > model.vocabulary_size
+            or tokenizer.special("pad_token") != model.padding
+        ):
+            raise UserError("--data.tokenizer is not that of the model: leave it out")
+        is_pair = len(inputs.columns) == 2
+        return replace(model, separator=tokenizer.special("sep_token") if is_pair else None)
+
+
+def _classifier_of(experiment: Experiment) -> _ImageClassifier | _TextClassifier | None:
+    """Returns what adapts the model and the data to each other (None: they need nothing)."""
+    if isinstance(experiment.model, ImageClassifierConfig):
+        return _ImageClassifier(experiment.model)
+    if isinstance(experiment.model, BertConfig):
+        return _TextClassifier(experiment.model)
+    return None
 
 
 def _as_labeled_texts(table: TableFile) -> LabeledTextConfig:
