@@ -181,15 +181,21 @@ def _check_options(is_named: bool, only_adapter: bool, format: Format) -> None:
 
 def _fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
     """Returns whether `transformers` has the model. Warns of a transformer that it lacks."""
-    model, place = experiment.model, experiment.run.initialize_from
+    model = experiment.model
     if not isinstance(model, TransformerConfig):
-        return isinstance(model, ClassifierConfig) and is_hugging_face(place)
+        return _is_pretrained_classifier(experiment)
     try:
         write_config(model.complete(trained._functions.specification))
     except UserError as error:
         warn(f"this export has --format jax, because {error}")
         return False
     return True
+
+
+def _is_pretrained_classifier(experiment: Experiment) -> bool:
+    """Returns whether the run has fine-tuned a Hugging Face classifier, whose files it can fill."""
+    place = experiment.run.initialize_from
+    return isinstance(experiment.model, ClassifierConfig) and is_hugging_face(place)
 
 
 def _report(problem: str | None, is_named: bool) -> None:
@@ -315,7 +321,7 @@ def _export_for_hugging_face(
         huggingface.export(model, functions.specification, parameters, destination, tokens)
         on_process_0(lambda: _add_tokenizer(tokenizer, destination))
         return
-    if place is None or not is_hugging_face(place) or not isinstance(model, ClassifierConfig):
+    if place is None or not _is_pretrained_classifier(experiment):
         raise UserError(
             f"this run trained a {type(model).__name__}, but only transformers and pretrained "
             "models have a Hugging Face folder: use --format jax"
