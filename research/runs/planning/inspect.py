@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import fields, is_dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import jax
 
@@ -200,13 +200,17 @@ def stated_shapes(experiment: Experiment) -> Any:
     return getattr(data, "specification", None)  # users need not define it
 
 
+def stated_unit(experiment: Experiment) -> Literal["tokens", "examples"]:
+    """Returns the unit of data that state their shapes, without loading them."""
+    return "tokens" if isinstance(experiment.data, TextConfig | TokensConfig) else "examples"
+
+
 def data_for_shapes(experiment: Experiment) -> Dataset:
     """Returns data with which a step can be compiled. Loads examples only if it needs them."""
     describe = stated_shapes(experiment)
     if experiment.algorithm.needs_data or experiment.algorithm.varying_steps or describe is None:
         return experiment.algorithm.prepare_data(load_data(experiment.data), experiment.run.seed)
-    unit: Any = "tokens" if isinstance(experiment.data, TextConfig | TokensConfig) else "examples"
-    return shapes_only(describe(), unit, EXAMPLES * experiment.data.batch)
+    return shapes_only(describe(), stated_unit(experiment), EXAMPLES * experiment.data.batch)
 
 
 def _compile(lowered: jax.stages.Lowered, training: Training) -> jax.stages.Compiled:

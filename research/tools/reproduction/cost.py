@@ -15,11 +15,11 @@ import jax.numpy as jnp
 from flax import nnx
 
 from research.data import load_data
-from research.experiment import Experiment, LSTMConfig, TransformerConfig
+from research.experiment import Experiment
 from research.learner.placed_model import Compiler
-from research.models.specification import Specification
 from research.models.wrapping.any_module import forward
 from research.models.wrapping.building import build_module
+from research.runs.planning.inspect import stated_unit
 
 TIMED_SECONDS = 0.1
 MAX_EXAMPLES = {"cpu": 32, "accelerator": 256}
@@ -95,14 +95,16 @@ def _client_size(experiment: Experiment, stated: int | None) -> int:
 def seconds_per_example(experiment: Experiment) -> float:
     """Returns the time of the model's gradient for one example, measured on a batch of zeros."""
     describe: Any = getattr(experiment.data, "specification", None)  # users need not define it
-    specification: Specification = (
-        load_data(experiment.data).specification if describe is None else describe()
-    )
+    if describe is None:
+        data = load_data(experiment.data)
+        specification, unit = data.specification, data.unit
+    else:
+        specification, unit = describe(), stated_unit(experiment)
     device = "cpu" if jax.default_backend() == "cpu" else "accelerator"
-    is_text = isinstance(experiment.model, TransformerConfig | LSTMConfig)
+    is_text = unit == "tokens"
     limit = MAX_TOKENS[device] // specification.shape[0] if is_text else MAX_EXAMPLES[device]
     rows = max(min(experiment.data.batch, limit), 1)
-    example = specification.example_of("tokens" if is_text else "examples")
+    example = specification.example_of(unit)
     inputs = jax.tree.map(lambda x: jnp.zeros((rows, *x.shape), x.dtype), example["inputs"])
     module = nnx.jit(lambda: build_module(experiment.model, specification, nnx.Rngs(0)))()
     parts: Any = nnx.split(module, nnx.Param, ...)
