@@ -27,7 +27,7 @@ from research.cost.expected_communication import Traffic, expected, traffic
 from research.cost.step import Step
 from research.cost.step_time import StepTime, step_time
 from research.hosts.system.hardware import Hardware, hardware_of
-from research.models import TransformerConfig
+from research.models.optional_methods import HasFlopsFormula
 from research.parallel.compiling.collectives import Collective, collectives
 from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.compiling.flops import flops_by_pass, is_attention, matrix_flops, scores_of
@@ -332,13 +332,14 @@ def inspect(
     if found.time and hardware and model_flops:
         peak = single.mesh.size * hardware.flops
         utilization = model_flops * units / found.time.total / peak
+    has_attention = isinstance(step.model, HasFlopsFormula) and step.model.summed_attention_width()
     needs = step.functions._needs()
     excess = excess_traffic(program, needs) if needs else ()
     return replace(
         found,
         parameters=sum(leaf.size for leaf in jax.tree.leaves(single.own_shapes)),
         traffic=tuple(traffic(sent, [*_theory(program, sent, step)])),
-        attention=found.attention or ("xla" if isinstance(step.model, TransformerConfig) else None),
+        attention=found.attention or ("xla" if has_attention else None),
         unit=unit,
         flops=flops / units,
         model_flops=model_flops,
@@ -575,12 +576,9 @@ def formula_flops(step: Step) -> float | None:
     (Chowdhery et al. 2022, *PaLM*, arXiv:2204.02311, appendix B). A mixture counts only the chosen
     experts, and frozen weights need no gradient."""
     model = step.model
-    if not isinstance(model, TransformerConfig):
+    if not isinstance(model, HasFlopsFormula):
         return None
-    active = 0.0  # parameters
-    for path, leaf in jax.tree_util.tree_leaves_with_path(step.single.own_shapes):
-        of_experts = model.experts and path[-1].key in ("up", "gate", "down")
-        active += leaf.size * (model.experts_per_token / model.experts if of_experts else 1)
+    active = model.active_parameters(step.single.own_shapes)
     frozen = sum(leaf.size for leaf in jax.tree.leaves(step.single.structure.frozen))
-    heads = model.heads * model.size_of_head
-    return 6 * active + 4 * frozen + 12 * model.layers * heads * step.single.specification.shape[0]
+    context = step.single.specification.shape[0]
+    return 6 * active + 4 * frozen + 12 * model.summed_attention_width() * context

@@ -22,11 +22,9 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.learner.state import TrainState, with_weights
 from research.losses.objective import at_step
-from research.models.decoder.attention import check_context
-from research.models.decoder.layers import MixtureOfExperts, SelfAttention
-from research.models.decoder.mixture import check_capacity
 from research.models.frozen import FrozenWeights
 from research.models.model import Model
+from research.models.optional_methods import check_sequence_split, splits_sequence
 from research.models.parameters import describe_parameters, parameter_shardings
 from research.models.specification import Specification
 from research.models.wrapping.any_module import Structure, forward
@@ -475,12 +473,10 @@ def _check_mesh(
 
     `shardings` are those of the parameters. `outside` are the axes that the algorithm uses.
     """
-    nodes = [node for _, node in nnx.iter_graph(module)]
-    attentions = [node for node in nodes if isinstance(node, SelfAttention)]
-    variables = [node for node in nodes if isinstance(node, nnx.Variable)]
+    variables = [node for _, node in nnx.iter_graph(module) if isinstance(node, nnx.Variable)]
     unknown = sorted({name for node in variables for name in node.get_metadata("unknown_axes", ())})
     splits = tuple(module.splits) if isinstance(module, Model) else ()
-    if attentions or compute_of(module).fused_attention:
+    if splits_sequence(module) or compute_of(module).fused_attention:
         splits += ("sequence",)
     if unused := [axis for axis in unused_axes(shardings, mesh, splits) if axis not in outside]:
         raise _unused_axes_error(module, mesh, unused, unknown)
@@ -492,11 +488,7 @@ def _check_mesh(
     with jax.set_mesh(mesh):
         if isinstance(module, Model):
             module.check_mesh(specification)
-        for layer in attentions if len(specification.shape) == 1 else ():
-            check_context(layer.config, specification.shape[0])
-        for node in nodes:
-            if isinstance(node, MixtureOfExperts):
-                check_capacity(node.config)
+        check_sequence_split(module, specification)
 
 
 def _unused_axes_error(

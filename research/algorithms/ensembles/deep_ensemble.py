@@ -56,9 +56,8 @@ from research.learner.evaluation.combination import Combination
 from research.learner.objectives import Turns
 from research.learner.stack import Schedule, map_models, replica_at, stacked_sharding
 from research.losses.loss import mean_loss
-from research.models import MLPConfig
 from research.models.model import override_dropout
-from research.models.small.linear_and_mlp import mask_hidden_units
+from research.models.optional_methods import HasMaskableUnits
 from research.models.wrapping.own_collectives import without_manual_axes
 from research.optimizers import Optax, Optimizer, OwnScheduledOptimizer, with_learning_rate
 from research.optimizers.optimizer import SKIPPED_IN_STEP
@@ -119,7 +118,9 @@ def member_hyperparameters(
         return config.build(steps, rate)
 
     def initialize(values: Values, parameters: Tree) -> Tree:
-        return mask_hidden_units(parameters, values["width"]) if "width" in values else parameters
+        if "width" in values:
+            return model.mask_hidden_units(parameters, values["width"])
+        return parameters
 
     return MemberHyperparameters(values, optimizer_of, initialize)
 
@@ -136,7 +137,7 @@ def _with_weight_decay(optimizer: Any, decay: Any) -> Optimizer:
 
 
 def _check_widths(widths: Sequence[float], model: Any) -> None:
-    if not isinstance(model, MLPConfig):
+    if not isinstance(model, HasMaskableUnits):
         raise UserError(
             f"--algorithm.widths does not work for a {type(model).__name__}: leave it out, or use "
             "--model mlp"

@@ -4,6 +4,9 @@ import math
 from dataclasses import dataclass, replace
 from typing import ClassVar, Literal, Self
 
+import jax
+
+from research.base import Tree
 from research.base.configuration import NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
 from research.errors import UserError
 from research.models.kernels.elementwise import ActivationName
@@ -235,6 +238,31 @@ class TransformerSettings:
             max_context=self.max_context or specification.shape[0],
             vocabulary_size=self.vocabulary_size or specification.outputs,
         )
+
+    def context_limits(self, specification: Specification) -> tuple[int, int]:
+        """Returns the fewest and the most tokens of a sequence that the model can read."""
+        return 1, self.max_context or specification.shape[0]
+
+    def with_portable_kernels(self) -> Self:
+        """Returns the config with `auto` in the place of kernels that CPUs lack."""
+        config = self
+        if self.attention in ("cudnn", "splash"):
+            config = replace(config, attention="auto")
+        if self.expert_kernel == "pallas":
+            config = replace(config, expert_kernel="auto")
+        return config
+
+    def active_parameters(self, shapes: Tree) -> float:
+        """Returns the number of parameters that a token uses. Only its chosen experts count."""
+        active = 0.0
+        for path, leaf in jax.tree.leaves_with_path(shapes):
+            of_experts = self.experts and path[-1].key in ("up", "gate", "down")
+            active += leaf.size * (self.experts_per_token / self.experts if of_experts else 1)
+        return active
+
+    def summed_attention_width(self) -> int:
+        """Returns the features of the queries of all heads in all layers."""
+        return self.layers * self.heads * self.size_of_head
 
     def unroll_on(self, platform: str) -> int:
         """Returns the layers per iteration. Without a loop, XLA for CPUs undoes recomputation."""

@@ -1,17 +1,24 @@
 """The attention and the mixture of experts of our transformer, as layers for any Flax model."""
 
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
 
 from research.errors import UserError
-from research.models.decoder.attention import Attention, from_token_order, to_token_order, uses_ring
-from research.models.decoder.mixture import Mixture
+from research.models.decoder.attention import (
+    Attention,
+    check_context,
+    from_token_order,
+    to_token_order,
+    uses_ring,
+)
+from research.models.decoder.mixture import Mixture, check_capacity
 from research.models.decoder.transformer import TransformerConfig
 from research.models.kernels.elementwise import ActivationName
 from research.models.model import report
+from research.models.specification import Specification
 from research.parallel.spmd.layout import constrain
 
 
@@ -45,6 +52,9 @@ class SelfAttention(Attention):
         >>> attention(jnp.ones((2, 8, 16))).shape  # [batch, sequence, width]
         (2, 8, 16)
     """
+
+    splits_sequence: ClassVar[bool] = True
+    """Whether the layer divides its work over --mesh.context."""
 
     def __init__(
         self,
@@ -109,6 +119,11 @@ class SelfAttention(Attention):
         x = constrain(to_token_order(self.config, x), "batch", "sequence", None)
         attended = from_token_order(self.config, super().__call__(x, mask=mask))
         return constrain(attended, "batch", "sequence", None)
+
+    def check_sequence_split(self, specification: Specification) -> None:
+        """Raises UserError if the current mesh cannot split the data's sequences."""
+        if len(specification.shape) == 1:  # other data, such as images, do not tell the length
+            check_context(self.config, specification.shape[0])
 
     def _full_mask(self, mask: jax.Array, batch: int, length: int) -> jax.Array:
         shape = (1,) * (4 - mask.ndim) + mask.shape
@@ -212,6 +227,10 @@ class MixtureOfExperts(Mixture):
         scale = 1 if self.targets == "token" else 1 / x.shape[1]
         report(jax.tree.map(lambda total: scale * total, extras))
         return mixed
+
+    def check_sequence_split(self, specification: Specification) -> None:
+        """Raises UserError if the experts have a capacity, and the current mesh splits tokens."""
+        check_capacity(self.config)
 
 
 def _type_name(dtype: Any, layer: str) -> Any:

@@ -20,12 +20,13 @@ their convex model (MNIST: 7,850 parameters).
 
 import math
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from research.base import Tree
 from research.base.configuration import PositiveInt
 from research.models.kernels.elementwise import apply_layer
 from research.models.model import DropoutRate, Model, dropout
@@ -68,6 +69,26 @@ class MLPConfig:
     def build(self, specification: Specification, rngs: nnx.Rngs) -> "MLP":
         """Returns the model, with parameters initialized from `rngs`."""
         return MLP(self, specification, rngs)
+
+    def mask_hidden_units(self, parameters: Tree, units: jax.Array) -> Tree:
+        """Returns the initial `parameters` with only `units` [] units in each hidden layer.
+
+        The other units get zero weights, which stay zero in training. The variance of the weights
+        is that of an MLP with the smaller width.
+        """
+        hidden = parameters["hidden"]
+        layers = [*(hidden[f"layer_{index}"] for index in range(len(hidden))), parameters["output"]]
+        masked, is_used = [], None
+        for layer in layers:
+            kernel, bias = layer["kernel"], layer["bias"]  # [fan-in, fan-out], [fan-out]
+            if is_used is not None:  # the fan-in is smaller, so the variance is larger
+                kernel = kernel * is_used[:, None] * jnp.sqrt(is_used.size / units)
+            is_used = jnp.arange(kernel.shape[1]) < units
+            if layer is not layers[-1]:
+                kernel, bias = kernel * is_used, bias * is_used
+            masked.append(layer | {"kernel": kernel, "bias": bias})
+        masked_hidden = {f"layer_{index}": layer for index, layer in enumerate(masked[:-1])}
+        return parameters | {"hidden": masked_hidden, "output": masked[-1]}
 
 
 class MLP(Model):
@@ -122,27 +143,6 @@ class MLP(Model):
 def hidden_axis(index: int) -> str:
     """Returns the logical axis of the units in hidden layer `index`: split for even numbers."""
     return "mlp" if index % 2 == 0 else "embed"
-
-
-def mask_hidden_units(parameters: Any, units: jax.Array) -> Any:
-    """Returns the initial `parameters` of an MLP with only `units` [] units in each hidden layer.
-
-    The other units get zero weights, which stay zero in training. The variance of the weights is
-    that of an MLP with the smaller width.
-    """
-    hidden = parameters["hidden"]
-    layers = [*(hidden[f"layer_{index}"] for index in range(len(hidden))), parameters["output"]]
-    masked, is_used = [], None
-    for layer in layers:
-        kernel, bias = layer["kernel"], layer["bias"]  # [fan-in, fan-out], [fan-out]
-        if is_used is not None:  # the fan-in is smaller, so the variance is larger
-            kernel = kernel * is_used[:, None] * jnp.sqrt(is_used.size / units)
-        is_used = jnp.arange(kernel.shape[1]) < units
-        if layer is not layers[-1]:
-            kernel, bias = kernel * is_used, bias * is_used
-        masked.append(layer | {"kernel": kernel, "bias": bias})
-    masked_hidden = {f"layer_{index}": layer for index, layer in enumerate(masked[:-1])}
-    return parameters | {"hidden": masked_hidden, "output": masked[-1]}
 
 
 @dataclass(frozen=True)

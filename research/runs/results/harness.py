@@ -33,7 +33,7 @@ from research.hosts.group.log import errors_as_warnings, log, spinner
 from research.hosts.group.processes import is_first
 from research.hosts.group.stopping import stop_point
 from research.losses import CrossEntropy
-from research.models import TransformerConfig
+from research.models.optional_methods import context_limits
 from research.models.sampling.generation import Sampling, on_all_processes
 from research.models.specification import Specification
 from research.parallel.spmd.layout import constrain, is_split, num_parts
@@ -43,7 +43,7 @@ from research.runs.loop.tasks import explaining_task, is_own, load_members, task
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source, with_own_source
 from research.runs.results.load import chosen_step
-from research.runs.results.sample import context_of, read_tokenizer, texts_of
+from research.runs.results.sample import read_tokenizer, texts_of
 
 try:
     import lm_eval
@@ -122,7 +122,8 @@ class Scorer(TemplateLM):
         super().__init__()
         self.state: Tree = None
         """The state of the algorithm, which has the weights."""
-        self.max_length = context_of(experiment, specification)
+        shortest, longest = context_limits(experiment.model, specification)
+        self.max_length = longest
         """Largest number of tokens that the model can read."""
         self._mesh, self._functions, self._tokenizer = mesh, functions, tokenizer
         rows = max(1, min(rows_at_once, experiment.data.batch))
@@ -131,9 +132,7 @@ class Scorer(TemplateLM):
         self._scored_tokens = self._tokens_of_batch // functions.single.loss_chunks(rows)
         with jax.set_mesh(mesh):
             self._parts = num_parts("batch")
-            is_flexible = isinstance(experiment.model, TransformerConfig)
-            is_flexible = is_flexible and not is_split("sequence")
-        self._shortest = SHORTEST if is_flexible else self.max_length
+            self._shortest = longest if is_split("sequence") else max(shortest, SHORTEST)
         self._generation_programs: dict[tuple[str, int], dict[str, Any]] = {}
 
         def score(state: Any, inputs: jax.Array, targets: jax.Array) -> Any:

@@ -19,7 +19,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import log, spinner, warn_once
 from research.hosts.group.processes import is_first
 from research.hosts.group.stopping import stop_point
-from research.models import TransformerConfig
+from research.models.optional_methods import context_limits
 from research.models.sampling.generation import DEFAULT, Sampling, generate
 from research.models.specification import Specification
 from research.run_folder.storage.checkpoints import Step
@@ -224,6 +224,5 @@ def longest_context(loaded: LoadedRun) -> int:
 
 def context_of(experiment: Experiment, specification: Specification) -> int:
     """Returns the number of tokens that the model of `experiment` can read."""
-    model = experiment.model
-    longest = model.max_context if isinstance(model, TransformerConfig) else None
-    return longest or specification.shape[0]
+    _, longest = context_limits(experiment.model, specification)
+    return longest

@@ -15,8 +15,9 @@ from research.data import Dataset, load_data
 from research.data.source import Example, read_rows
 from research.data.user_examples import indexed
 from research.errors import UserError
-from research.experiment import ComputeConfig, Experiment, MeshConfig, TransformerConfig
+from research.experiment import ComputeConfig, Experiment, MeshConfig
 from research.hosts.group.processes import to_host
+from research.models.optional_methods import with_portable_kernels
 from research.privacy.keys import RunSecret
 from research.runs.preparation.setup import RunSetup
 from research.tools.checks.reference import Reference
@@ -49,12 +50,7 @@ class Trial:
         small: Any = experiment.data
         parts = experiment.optimizer.microbatches
         small = replace(small, batch=min(small.batch, max(BATCH // parts, 1) * parts))
-        model = experiment.model
-        if isinstance(model, TransformerConfig):  # the trial may run on CPUs
-            if model.attention in ("cudnn", "splash"):
-                model = replace(model, attention="auto")
-            if model.expert_kernel == "pallas":
-                model = replace(model, expert_kernel="auto")
+        model = with_portable_kernels(experiment.model)  # the trial may run on CPUs
         run = replace(experiment.run.ready_for(["steps"]), batch_schedule=())
         run = replace(run, deterministic=True)  # checks compare bits
         self.experiment = replace(experiment, model=model, data=small, run=run)
