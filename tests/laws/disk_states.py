@@ -9,7 +9,8 @@ RANDOM = re.compile(rb"[0-9a-f]{8,}|(?<=/tmp)\w{8}$|(?<=tfevents)[\d.]+")
 """Parts of a path that differ between two runs."""
 TOKEN = re.compile(rb"(?<![.\w])[0-9a-f]{16,}")
 TIME = re.compile(
-    rb'(?:(?<=second)s?|(?<=goodput))": [-.\de]+|\d{4}-\d\d-\d\dT[\d:]+|(?<![.\w])\d{10}\d*(\.\d+)?\b'
+    rb'(?:(?<=second)s?|(?<=goodput))": [-.\de]+'
+    rb"|\d{4}-\d\d-\d\dT[\d:]+|(?<![.\w])\d{10}\d*(\.\d+)?\b"
 )
 TREE = re.compile(r"/d/[0-9a-f]+$|/manifest\.ocdbt")
 """Files between which the threads of TensorStore divide the arrays as they arrive."""
