@@ -72,7 +72,8 @@ def created(
         values |= zip(piece.outputs, function(*map(values.__getitem__, piece.inputs)), strict=True)
     results = []
     for output, sharding in zip(jaxpr.outvars, shardings, strict=True):
-        if isinstance(output, Var) and wanted.pop(output, None):
+        if isinstance(output, Var) and output in wanted:
+            del wanted[output]
             results.append(values[output])
         else:  # a step may donate each of its arguments, so each needs a buffer of its own
             value = _value_of(output) if isinstance(output, Literal) else values[output]

@@ -215,7 +215,7 @@ def plan(
     devices: int | None = None,
     *,
     network: float | None = None,
-    compile: int | None = None,
+    compile: int | None = 0,
     **settings: Tree,
 ) -> Ranking:
     """Returns the meshes and settings that fit on some accelerators, fastest first.
@@ -229,8 +229,8 @@ def plan(
         hardware: a GPU or TPU such as h100, or the file of `research doctor --json`.
         devices: their number (None: as in that file, or else in the experiment's mesh, or 1).
         network: the bandwidth between hosts, in Gbit/s for each GPU (None: the usual one).
-        compile: how many of the best plans to compile (None: 6, if the GPU compiler is
-            installed). With 0, formulas rank all meshes in seconds.
+        compile: how many of the best plans to compile. With 0, formulas rank all meshes in
+            seconds. None, the default for a loss or a step, compiles 6 if there is a compiler.
         **settings: further arguments of `research.shard` for a loss, such as `has_aux` or `dtype`.
 
     Returns:
@@ -248,7 +248,7 @@ def plan(
         ...     ),
         ...     data=research.TokensConfig(sources=("tokens/web",), context=1024, batch=64),
         ... )
-        >>> ranking = research.plan(experiment, hardware="h100", devices=8, compile=0)
+        >>> ranking = research.plan(experiment, hardware="h100", devices=8)
         >>> ranking[0].experiment.mesh.named_devices
         8
     """

@@ -270,8 +270,8 @@ class Formulas:
         except UserError:
             return _Pipeline(idle=math.inf, in_flight=microbatches)
         idle = schedule.bubble / (1 - schedule.bubble) * listed / microbatches
-        in_flight = schedule.max_saved / schedule.rounds
-        return _Pipeline(idle, microbatches if in_flight >= listed else in_flight, schedule.rounds)
+        saved = schedule.max_saved / schedule.rounds
+        return _Pipeline(idle, microbatches if saved >= listed else saved, schedule.rounds)
 
     # The share of one device --------------------------------------------------------------------
 
