@@ -20,6 +20,7 @@ from typing import NamedTuple
 import jax
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
+from research.hosts.system import jax_internals
 from research.parallel.dimensions.along_tokens import runs_along
 from research.parallel.dimensions.propagation import Places, Splits, splits_of
 from research.parallel.dimensions.rules import (
@@ -37,6 +38,8 @@ from research.parallel.jaxprs.rewriting import PACKAGE, is_from
 
 Condition = Callable[[JaxprEqn, int, int], bool]
 """`condition(equation, axis, parts)` says whether so many devices may split an operand's axis."""
+
+_OF_BATCH = "data", "fsdp", "expert"
 
 IS_RECENT = jax.__version_info__ >= (0, 12)
 """Whether XLA has repaired the faults of sorts, scatters and kernels that JAX 0.10 shows."""
@@ -85,7 +88,7 @@ class _Window(NamedTuple):
 def _convolution(equation: JaxprEqn, axis: int, parts: int) -> bool:
     options = equation.params
     image_axes, kernel_axes, result_axes = options["dimension_numbers"]
-    if options["batch_group_count"] > 1:
+    if options["batch_group_count"] > 1 or not (IS_RECENT or _has_no_copies(equation, parts)):
         return False
     number = image_axes[2:].index(axis)
     window = _Window(
@@ -102,6 +105,18 @@ def _convolution(equation: JaxprEqn, axis: int, parts: int) -> bool:
         # In a periodic U-Net, `rewrites/grouped_convolutions.py` crops the result instead.
         window = window._replace(padding=(0, high), result_length=window.result_length - low)
     return window.is_known(parts)
+
+
+def _has_no_copies(convolution: JaxprEqn, parts: int) -> bool:
+    """Returns whether each device has other rows or other examples of a convolution's input.
+
+    JAX 0.10 sums the kernel's gradient over all devices. With `tensor` 2, it is twice too large.
+    """
+    mesh = jax_internals.mesh_of(convolution)
+    devices = math.prod(mesh.shape[axis] for axis in mesh.auto_axes)
+    of_batch = math.prod(mesh.shape[axis] for axis in mesh.auto_axes if axis in _OF_BATCH)
+    examples = shape(convolution.invars[0])[convolution.params["dimension_numbers"].lhs_spec[0]]
+    return devices <= parts or (devices == parts * of_batch and examples % of_batch == 0)
 
 
 def _window_of_pooling(equation: JaxprEqn, axis: int) -> _Window:

@@ -106,7 +106,12 @@ def _whole_axes_of(equation: JaxprEqn, split_axis: int | None) -> _WholeAxes:
         of_input, of_kernel, of_result = equation.params["dimension_numbers"]
         spatial = [number for number in range(2, len(of_input)) if of_input[number] != split_axis]
         operands = [[of_input[number] for number in spatial], [*of_kernel[2:]]]
-        return _WholeAxes(operands, results=[[of_result[number] for number in spatial]])
+        results = [[of_result[number] for number in spatial]]
+        if split_axis is not None and not IS_RECENT:
+            # If channels are split beside the rows, JAX 0.10 adds some partial sums several times.
+            operands = [[*operands[0], of_input[1]], [*of_kernel]]
+            results[0].append(of_result[1])
+        return _WholeAxes(operands, results)
     rule = rule_of(equation)
     if rule is None:
         return _WholeAxes([], [])

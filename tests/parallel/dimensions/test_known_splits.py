@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from flax import nnx
+from flax import linen, nnx
 
 import research
 from research.hosts.group.log import warn_once
@@ -200,6 +200,37 @@ def test_a_stated_context_warns_of_an_operation_that_runs_whole(capsys):
     assert_gradients_of_plain_jax(DILATED, mesh={"context": 4})
     [warning] = capsys.readouterr().err.splitlines()
     assert re.search(r"tests/.*\.py:\d+: XLA is not known to compute this `conv_", warning)
+
+
+def assert_convolutions_of_plain_jax(layers, image_shape, **plan):
+    model = linen.Sequential(layers)
+    images = RANDOM.normal(size=image_shape).astype("f4")
+    shapes = jax.eval_shape(model.init, jax.random.key(0), images)
+    weights = jax.tree.map(lambda like: RANDOM.normal(size=like.shape).astype("f4") / 10, shapes)
+
+    def loss(weights, images):
+        return jnp.square(model.apply(weights, images)).mean()
+
+    found = research.shard(loss, weights, images, **plan).value_and_grad(weights, images)
+    expected = jax.jit(jax.value_and_grad(loss))(weights, images)
+    for ours, plain in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
+        assert np.linalg.norm(ours - plain) < 1e-4 * np.linalg.norm(plain)  # rounding of float32
+
+
+def test_convolutions_are_right_on_context_beside_tensor():
+    """JAX 0.10 doubles the gradient of this kernel."""
+    stem = linen.Conv(8, (7, 7), strides=2)
+    assert_convolutions_of_plain_jax([stem], (1, 64, 32, 3), mesh={"context": 4, "tensor": 2})
+
+
+def test_convolutions_are_right_on_context_with_sharded_kernels():
+    """JAX 0.10 gives this U-Net four times its loss."""
+    conv = partial(linen.Conv, kernel_size=(3, 3), use_bias=False)
+    down = partial(linen.max_pool, window_shape=(2, 2), strides=(2, 2))
+    up = linen.ConvTranspose(16, (2, 2), (2, 2), padding="VALID", use_bias=False)
+    layers = [conv(16), linen.relu, down, conv(32), linen.relu, conv(32), linen.relu, up, conv(16)]
+    mesh = {"data": 2, "context": 4}
+    assert_convolutions_of_plain_jax(layers, (2, 32, 12, 8), mesh=mesh, shard_over_context=True)
 
 
 def test_pooling_over_the_channels_is_right_on_tensor():
