@@ -529,6 +529,7 @@ def mean_of(weights, x):
         ({"microbatches": 1}, r'use microbatches=2 or more, or mesh\["stage"\] = 1'),
         ({"schedule": "zb"}, "^schedule='zb' is unknown: .*'zb-h1'"),
         ({"remat": "all"}, "remat='all' is unknown"),
+        ({"remat": "full:2, dots"}, "write them as in .full:12,dots"),
         ({"rules": {"kernel": (None, "tensor")}}, "the rule kernel matches no parameter: use"),
     ],
 )

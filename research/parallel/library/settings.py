@@ -55,6 +55,11 @@ class Settings:
         check_choice("independent_examples", self.independent_examples, [None, True, False])
         check_choice("shard_over_context", self.shard_over_context, [False, True])
         if ByLayer.of(self.remat) is None:
+            if isinstance(self.remat, str) and ":" in self.remat:
+                raise UserError(
+                    f"remat={self.remat!r} does not name two known policies: write them as in "
+                    "'full:12,dots', with the number of layers that get the first one"
+                )
             check_choice("remat", self.remat, [None, "none", *REMAT_POLICIES])
         elif self.stages > 1:
             raise UserError(

@@ -237,7 +237,8 @@ class Choice:
         raise UserError(
             f"the weights, their gradients and {state} state need at least {least / 1e9:.3g} GB on "
             f"each of {count} devices, which have {memory_gb:.3g} GB: use at least {needed} "
-            "devices, or an optimizer with less state"
+            "devices, in a number that divides the batch and the weights, or an optimizer with "
+            "less state"
         )
 
     @property
