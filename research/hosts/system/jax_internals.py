@@ -110,6 +110,22 @@ def context_of(equation: Any) -> AbstractContextManager[None]:
     return equation.ctx.manager
 
 
+@contextmanager
+def tracking_variation(equation: "JaxprEqn") -> Iterator[None]:
+    """Makes new operations fit the types around an `equation`.
+
+    In a `shard_map` with `check_vma`, JAX marks a constant as varying before it meets a varying
+    array. It does so only while it traces that body, and has no public switch for it.
+    """
+    from jax._src import config, core
+
+    types = (getattr(operand.aval, "manual_axis_type", None) for operand in equation.invars)
+    varying = {axis for each in types if each is not None for axis in each.varying}
+    sizes = [(axis, mesh_of(equation).shape[axis]) for axis in sorted(varying)]
+    with config._check_vma(bool(varying)), core.extend_axis_env_nd(sizes):
+        yield
+
+
 def mesh_of(equation: Any) -> Any:
     """Returns the abstract mesh under which `equation` was traced."""
     import jax

@@ -97,7 +97,8 @@ def _made_safe(equation: JaxprEqn, split_axis: int | None) -> list[JaxprEqn] | N
 
 
 def _computed_by(function: Callable[..., object], equation: JaxprEqn) -> list[JaxprEqn]:
-    return inlined(equation, function, equation.invars, equation.outvars)
+    with jax_internals.tracking_variation(equation):
+        return inlined(equation, function, equation.invars, equation.outvars)
 
 
 def _whole_axes_of(equation: JaxprEqn, split_axis: int | None) -> _WholeAxes:

@@ -248,6 +248,25 @@ def test_pooling_over_the_channels_is_right_on_tensor():
     np.testing.assert_allclose(found["up"], expected["up"], atol=1e-5)  # rounding of float32
 
 
+@pytest.mark.parametrize("name", ["overlapping", "update", "read", "pad", "late slice"])
+def test_the_forms_work_in_a_shard_map_that_checks_variation(name):
+    operation, length, _ = FAULTS[name]
+    images = RANDOM.normal(size=(2, length, 4, 2)).astype("f4")
+
+    def loss(weights, images, mapped=lambda function: function):
+        return jnp.sin(mapped(lambda x: operation(x, KERNEL))(images @ weights)).sum()
+
+    def over_data(function):
+        rows = jax.P("data")
+        return jax.shard_map(function, in_specs=rows, out_specs=rows, axis_names={"data"})
+
+    step = research.jit(
+        research.grad(partial(loss, mapped=over_data)), mesh={"data": 2, "context": 2}
+    )
+    expected = jax.grad(loss)(WEIGHTS[0], images)
+    np.testing.assert_allclose(step(WEIGHTS[0], images), expected, rtol=1e-4)  # as above
+
+
 def test_a_write_outside_of_the_loss_is_clamped_on_fsdp():
     """As in MoCo, the step writes into a queue. Its start lies beyond the last possible one."""
     weights = RANDOM.normal(size=(8, 8)).astype("f4")
