@@ -8,14 +8,16 @@ import hashlib
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 import jax
 
 from research.base import Tree
 from research.base.formats import Json
-from research.parallel.library.choice.choosing import Problem
-from research.parallel.library.choice.plans import Plan
-from research.parallel.library.trees import ARRAYS
+
+if TYPE_CHECKING:  # `open_run` imports this file, and must start without the compiler
+    from research.parallel.library.choice.choosing import Problem
+    from research.parallel.library.choice.plans import Plan
 
 
 class StoredPlans:
@@ -27,8 +29,10 @@ class StoredPlans:
         self.has_changed = False
         self.on_change: Callable[[], None] = lambda: None
 
-    def get(self, question: str) -> Plan | None:
+    def get(self, question: str) -> "Plan | None":
         """Returns the plan for a `question`, if this release can read one."""
+        from research.parallel.library.choice.plans import Plan
+
         fields = self.content.get(question)
         if not isinstance(fields, dict) or not fields.keys() <= {*Plan._fields}:
             return None
@@ -36,7 +40,7 @@ class StoredPlans:
         sizes = [size for size, default in zip(plan, Plan(), strict=True) if type(default) is int]
         return plan if all(type(size) is int and size > 0 for size in sizes) else None
 
-    def put(self, question: str, plan: Plan) -> None:
+    def put(self, question: str, plan: "Plan") -> None:
         """Stores a new choice."""
         self.content[question] = json.loads(json.dumps(plan._asdict()))
         self.has_changed = True
@@ -65,8 +69,10 @@ def current_plans() -> StoredPlans:
     return _of_open_runs[-1] if _of_open_runs else StoredPlans({})
 
 
-def question_of(problem: Problem, devices: Sequence[jax.Device], is_timed: bool) -> str:
+def question_of(problem: "Problem", devices: Sequence[jax.Device], is_timed: bool) -> str:
     """Returns a digest of the devices, the shapes and the stated options of a choice."""
+    from research.parallel.library.trees import ARRAYS
+
     leaves = jax.tree.leaves((problem.parameters, problem.batch, problem.others))
     shapes = [(leaf.shape, str(leaf.dtype)) for leaf in leaves if isinstance(leaf, ARRAYS)]
     machine = len(devices), devices[0].device_kind, jax.process_count()
