@@ -174,6 +174,7 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         "research.tools.cli.main.run_script": lambda *_: stubs.look() or 0,
         "research.deployment.elastic.launch_elastic": stubs.launch_elastic,
         "research.data.corpus.tokenize_files": stubs.tokenize,
+        "research.runs.storage.origin_list.write_origins": lambda *_: None,
         "research.tools.cli.prepare.write_config": stubs.look,
         "research.tools.cli.prepare.write_template": stubs.look,
         "research.tools.comparison.compare.check_laws": stubs.look,

@@ -1,6 +1,6 @@
 """Compares a Llama from `transformers`, converted by `research.from_torch`, with two peers.
 
-    python scripts/benchmarks/torch_decoder.py [--only large small] [--quick]
+    python scripts/benchmarks/torch_decoder.py [--quick]
 
 large: Llama 3 8B on the device `meta`. It measures the CPU time of the conversion, and compiles a
 step for 8 H100s that need not exist, beside our own transformer. It needs the extra `gpu-compiler`.
@@ -8,7 +8,6 @@ small: the time of a small Llama's step on this CPU, beside the same module in e
 Both need the extra `torch`.
 """
 
-import json
 import os
 import time
 from pathlib import Path
@@ -124,18 +123,11 @@ def small(rounds: int) -> dict[str, object]:
 def main() -> None:
     """Measures, and writes the result."""
     parser = results.parser(__doc__)
-    parser.add_argument("--only", nargs="+", choices=("large", "small"), help="parts (both)")
     options = parser.parse_args()
     os.environ["XLA_FLAGS"] = os.environ.get("XLA_FLAGS", "") + FASTER_COMPILATION
-    path = options.output or results.RESULTS / "torch_decoder.json"
-    result = json.loads(path.read_text()) if path.exists() else {"benchmark": "torch_decoder"}
-    for part in options.only or ("small", "large"):
-        provenance = results.provenance()
-        if part == "large":
-            figures = large(layers=2 if options.quick else 32)
-        else:
-            figures = small(rounds=1 if options.quick else 8)
-        result[part] = figures | {"provenance": provenance}
+    result = {"benchmark": "torch_decoder", "provenance": results.provenance()}
+    result["small"] = small(rounds=1 if options.quick else 8)
+    result["large"] = large(layers=2 if options.quick else 32)
     results.write("torch_decoder", result, options)
 
 

@@ -54,7 +54,7 @@ def test_a_decoder_without_our_constraints_gets_its_line_and_its_gigabytes(monke
         return research.inspect(sharded.jit(sharded.value_and_grad), WEIGHTS, tokens).warnings
 
     assert not warnings()
-    monkeypatch.setattr(passes, "with_local_examples", lambda batch, program: program)
+    monkeypatch.setattr(passes, "with_local_examples", lambda batch, program, warns: program)
     [warning] = warnings()
     assert f"over `fsdp` in each step, where {3 * BYTES * 7 / 8 / 1e9:.1f} GB" in warning
     assert re.search(r"test_growth\.py:\d+", warning)

@@ -66,7 +66,11 @@ def created(
     kinds = _Kinds(jaxpr, wanted)
     functions = [*map(kinds.function_of, pieces)] if is_cuttable else []
     if not functions or len(pieces) < WORTHWHILE * kinds.count:
-        return jax.jit(jaxpr_as_fun(program), out_shardings=[*shardings])(*arguments)
+
+        def create(*arguments: Tree) -> Tree:  # profiles and JAX's logs show this name
+            return jaxpr_as_fun(program)(*arguments)
+
+        return jax.jit(create, out_shardings=[*shardings])(*arguments)
 
     for piece, function in zip(pieces, functions, strict=True):
         values |= zip(piece.outputs, function(*map(values.__getitem__, piece.inputs)), strict=True)

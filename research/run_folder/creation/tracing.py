@@ -25,6 +25,7 @@ from jax.sharding import Sharding
 
 from research.base import Tree
 from research.hosts.group.processes import gather_from_processes, to_host
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.run_folder.creation.placement import Unstated, places_of_results
 from research.run_folder.creation.undoing import Reach, Unknown
 from research.run_folder.storage.state_checks import Worst
@@ -55,7 +56,7 @@ class TracedState:
             return [leaf for leaf in flat if isinstance(leaf, jax.core.Tracer)]
 
         with reach.protecting_arrays():
-            self._program: ClosedJaxpr = jax.make_jaxpr(traced_leaves)()
+            self._program: ClosedJaxpr = make_jaxpr(traced_leaves)()
         if _has_tracers(traces[0]):
             raise Unknown("a traced array outside of the leaves")
         if self._program.effects:

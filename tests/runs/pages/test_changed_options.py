@@ -13,12 +13,9 @@ from research.runs.pages.run_page import changed_options
 from research.tools.cli.options import override
 
 CONFIGS = sorted((Path(__file__).parents[3] / "configs").glob("*.py"))
-OWN_CODE = {
-    path.stem: path
-    for path in CONFIGS
-    if path.stem
-    in ("own_model", "plain_flax", "diffusion", "gan", "self_distillation", "private_fine_tuning")
-}
+WITH_OWN_CODE = "own_model", "plain_flax", "diffusion", "gan", "self_distillation"
+WITH_OWN_CODE += "private_fine_tuning", "from_torch"
+OWN_CODE = {path.stem: path for path in CONFIGS if path.stem in WITH_OWN_CODE}
 
 
 def from_defaults(experiment: Experiment) -> Experiment:
