@@ -121,6 +121,10 @@ FIGURES = {
         ),
         "takes {CPU seconds of the choice:.1f} s of CPU time more",
     ],
+    "first_step": [
+        f"| {{models/{name}/Reigen/ratio:.2f}} | {{models/{name}/restart/ratio:.2f}} |"
+        for name in ("nnx-32", "linen-80", "resnet-50", "u-net")
+    ],
     "copied_decoder": ["takes {workloads/stage/ratio/memory GB:.2f} times the estimated time"],
     "public_on_context": [
         f"| {{models/{name}/context/sent GB:.1f}} GB | {{models/{name}/ratio of times:.2f}} |"
