@@ -338,7 +338,7 @@ class TreeLoss:
 
     @property
     def _roles(self) -> dict[str, str]:
-        """What each further argument gets, by its name: `key`, `mode`, `state` or `frozen`."""
+        """The role of each further argument, by its name: `key`, `mode`, `state` or `frozen`."""
         return dict(text.split("=") for text in self.arguments)
 
     def keys_and_modes(self, context: Context) -> dict[str, jax.Array | bool]:

@@ -27,7 +27,7 @@ class _Layouts(NamedTuple):
     """Two trees whose leaves are the numbers of the trained parameters."""
 
     of_user: Tree
-    """It has None in the place of everything that does not train."""
+    """The user's tree, with None in the place of everything that does not train."""
     of_learner: Tree
 
     def on_learner_trees(self, method: Callable[..., Tree]) -> Callable[..., Tree]:

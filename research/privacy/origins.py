@@ -35,7 +35,7 @@ class Wording(NamedTuple):
     """The sentences of a verdict about one kind of thing."""
 
     seen: str = accounting.SEEN_BY_PARENT
-    """It was made from the data that the run protects."""
+    """The reason for a thing that was made from the data that the run protects."""
     uncounted: str = accounting.PRIVATE_PARENT
     unknown: str = ""
     """No declaration can settle it (empty: the sentence lists the thing's name)."""

@@ -50,7 +50,7 @@ class Node:
 
     name: str
     operation: str
-    """Its name in PyTorch, such as `aten.add.Tensor`."""
+    """The operation's name in PyTorch, such as `aten.add.Tensor`."""
     arguments: Mapping[str, Tree]
     """All arguments of its schema, with a `Reference` for each tensor. `self` is called `x`."""
     result: Tree

@@ -40,9 +40,9 @@ class Ratios(NamedTuple):
 
     pick: float
     shortlist: float
-    """That of the best among the plans that a stopwatch would get."""
+    """The ratio of the best among the plans that a stopwatch would get."""
     least_parallelism: float
-    """That of the layout with the fewest devices for one copy of the model."""
+    """The ratio of the layout with the fewest devices for one copy of the model."""
 
 
 def formulas_for(row: Row) -> Formulas:

@@ -165,7 +165,7 @@ CASES = {
 
 @pytest.mark.parametrize("name", CASES)
 def test_the_flags_change_no_program(name):
-    """So all that other tests show about its results holds under the flags. The user's own `jit`
+    """Equal programs make the results of other tests hold under the flags. The user's own `jit`
     lowers our stand-ins outside of our functions."""
     case = CASES[name]
     arguments = case.arguments("float32")

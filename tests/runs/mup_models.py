@@ -165,7 +165,7 @@ def equinox_attention(width):
 
 
 def gemma(width):
-    """Its norms `1 + w` can absorb nothing, so its head has the factor that μP's error asks for."""
+    """Gemma's norms `1 + w` absorb nothing, so the head has the factor that μP's error asks for."""
 
     def init(key):
         square = dict.fromkeys(

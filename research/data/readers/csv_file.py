@@ -43,7 +43,7 @@ class _Record(NamedTuple):
 
     line: int
     values: list[str]
-    """Its values, without the spaces between a separator and a value."""
+    """The row's values, without the spaces between a separator and a value."""
     as_written: list[str]
     """The same with these spaces, if the options keep white space."""
 

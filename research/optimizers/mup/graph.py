@@ -30,11 +30,11 @@ Form = Literal["lookup", "matmul", "sum"]
 
 
 class Identity(NamedTuple):
-    """What a contraction has in common with its counterpart in a wider copy of the model."""
+    """The key that matches a contraction with its counterpart in a wider copy of the model."""
 
     form: Form
     name: str
-    """Its weight, or else the last weights before its operands."""
+    """The name of the contraction's weight, or else of the last weights before its operands."""
     has_weight: bool
     number: int = 0
     """Number of earlier equations with the same form and name."""

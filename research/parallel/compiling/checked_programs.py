@@ -115,7 +115,7 @@ class CheckedProgram:
         """For each signature, the record with which its trace has passed the check."""
         self._accepted: _Accepted | None = None  # by the last check
         self.last_dispatch: Dispatch | None = None
-        """That of the last call outside of other programs."""
+        """The dispatch of the last call outside of other programs."""
 
     def xla_options(self) -> Options | None:
         """Returns the options of XLA with which a call compiles for the current mesh."""

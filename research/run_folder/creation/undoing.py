@@ -72,7 +72,7 @@ class Reach:
     def __init__(self, function: Callable[[], object]):
         """Raises Unknown."""
         self.objects: dict[int, object] = {}
-        """By their `id`."""
+        """The reachable objects, by their `id`."""
         self._resets: list[Callable[[], object]] = []
         self._numpy_arrays: list[np.ndarray] = []
         self._note_generator(random)

@@ -54,7 +54,7 @@ class Program(NamedTuple):
     """A part of a run, which JAX can trace."""
 
     place: str
-    """Its name in a verdict."""
+    """The name by which a verdict refers to this program."""
     trace: Callable[[], ClosedJaxpr]
 
 

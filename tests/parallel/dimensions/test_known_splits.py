@@ -268,7 +268,7 @@ def test_the_forms_work_in_a_shard_map_that_checks_variation(name):
 
 
 def test_a_write_outside_of_the_loss_is_clamped_on_fsdp():
-    """As in MoCo, the step writes into a queue. Its start lies beyond the last possible one."""
+    """The step writes into a queue, as MoCo does, at a start beyond the last possible one."""
     weights = RANDOM.normal(size=(8, 8)).astype("f4")
     batch = RANDOM.normal(size=(8, 8)).astype("f4")
 
