@@ -27,11 +27,15 @@ from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import as_function, inlined, needed_for, shape_of
 from research.parallel.pipelines.kinds import Form, form_of
+from research.parallel.spmd.mesh import platform
 
 SMALL = 4096
 """Number of values up to which an array may pass between pieces as a copy on every device."""
 WORTHWHILE = 2
 """Number of pieces for each kind from which pieces compile sooner than one program."""
+QUICK_ON_CPUS = {"xla_backend_optimization_level": 1}
+"""Options of XLA for a program that runs once. A random draw then compiles in a third of the time,
+and runs as fast."""
 
 
 class _Piece(NamedTuple):
@@ -70,7 +74,7 @@ def created(
         def create(*arguments: Tree) -> Tree:  # profiles and JAX's logs show this name
             return jaxpr_as_fun(program)(*arguments)
 
-        return jax.jit(create, out_shardings=[*shardings])(*arguments)
+        return _jit(create, shardings)(*arguments)
 
     for piece, function in zip(pieces, functions, strict=True):
         values |= zip(piece.outputs, function(*map(values.__getitem__, piece.inputs)), strict=True)
@@ -83,6 +87,13 @@ def created(
             value = _value_of(output) if isinstance(output, Literal) else values[output]
             results.append(jax.jit(jnp.copy, out_shardings=sharding)(value))
     return results
+
+
+def _jit(
+    function: Callable[..., Tree], shardings: Sequence[NamedSharding | jax.P]
+) -> Callable[..., Tree]:
+    options = QUICK_ON_CPUS if platform() == "cpu" else None
+    return jax.jit(function, out_shardings=[*shardings], compiler_options=options)
 
 
 def _needed(jaxpr: Jaxpr) -> list[JaxprEqn]:
@@ -165,7 +176,7 @@ class _Kinds:
             if known == form:
                 return function
         run = as_function(self._program, piece.equations, piece.inputs, piece.outputs, constants={})
-        function = jax.jit(run, out_shardings=shardings)
+        function = _jit(run, shardings)
         alike.append((form, function))
         self.count += 1
         return function
