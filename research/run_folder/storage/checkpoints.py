@@ -67,10 +67,14 @@ from research.run_folder.storage.translation import (
     as_key,
     as_numbers,
     by_path,
+    is_key,
     restore_arguments,
     shapes_of,
     without_empty,
 )
+
+SMALL_ARRAY = 2**20
+"""Bytes up to which Orbax's fixed cost for each shard, about 0.5 ms, outweighs reading it."""
 
 
 def describe(shape: Shape | None) -> str:
@@ -96,9 +100,27 @@ class StoredArrays:
 
     def read(self, wanted: dict[str, Abstract]) -> dict[str, jax.Array]:
         """Returns the `wanted` arrays by their exact names, with these types and shardings."""
-        arguments = restore_arguments(self.tree, wanted)
-        with readable(self._folder) as arrays:
-            return by_path(tree_handler().restore(arrays, args=arguments))
+        small = {name: like for name, like in wanted.items() if _is_read_whole(like)}
+        on_host = {name: _on_host(like) for name, like in small.items()}
+        arguments = restore_arguments(self.tree, wanted | on_host)
+        with readable(self._folder) as folder:
+            arrays = by_path(tree_handler().restore(folder, args=arguments))
+        shardings = {name: like.sharding for name, like in small.items()}
+        whole = {name: arrays[name] for name in small}
+        return arrays | jax.device_put(whole, shardings, may_alias=False)
+
+
+def _is_read_whole(like: Abstract) -> bool:
+    """Returns whether one read of an array, and its split in memory, beat a read for each shard.
+    Several processes each read only their own shards."""
+    if processes.count() > 1 or getattr(like, "sharding", None) is None or is_key(like):
+        return False
+    return like.size * like.dtype.itemsize <= SMALL_ARRAY
+
+
+def _on_host(like: Abstract) -> np.ndarray:
+    """Returns what asks Orbax for a NumPy array of this shape and dtype. It takes no memory."""
+    return np.broadcast_to(np.zeros((), like.dtype), like.shape)
 
 
 class OtherState(UserError):
@@ -518,10 +540,7 @@ class Checkpoints:
         if not shapes:
             raise ValueError("its metadata lists no arrays")
         if abstract is None:
-            abstract = {
-                name: np.broadcast_to(np.zeros((), array.dtype), array.shape)  # takes no memory
-                for name, array in by_path(stored.tree).items()
-            }
+            abstract = {name: _on_host(array) for name, array in by_path(stored.tree).items()}
         rename = None
         if digests.origin(self.folder / str(step)).step is None:  # format 1 has no origin
             from research.compatibility.upgrade import as_stored
