@@ -1,10 +1,10 @@
 """Keeps the plans that `shard` and `research.jit` choose for an own loop in its `plans.json`."""
 
 from research.base.formats import Json
+from research.base.run_plans import StoredPlans
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings, warn
 from research.hosts.group.processes import is_first, on_process_0
-from research.parallel.library.stored_plans import StoredPlans
 from research.run_folder.storage.folder import RunFolder, read_json
 
 

@@ -18,12 +18,12 @@ from research.base import Tree
 from research.base.configuration import check, field_types, normalized
 from research.base.paths import expand_home
 from research.base.run_config import RunConfig
+from research.base.run_plans import storing_plans
 from research.base.spelling import spelled_as_arguments
 from research.errors import UserError
 from research.hosts.group.consistency import check_same_run
 from research.hosts.group.processes import join_for_run
 from research.parallel.jaxprs.strict_flags import lifting_flags, with_user_flags
-from research.parallel.library.stored_plans import storing_plans
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_config import hyperparameters

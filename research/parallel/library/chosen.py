@@ -1,5 +1,6 @@
 """Shards a loss by the plan that `choice/` finds for some devices, and says which one that is."""
 
+import hashlib
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -9,6 +10,7 @@ from itertools import islice
 import jax
 
 from research.base import Tree
+from research.base.run_plans import current_plans
 from research.errors import UserError
 from research.hosts.group.log import log, silenced, warn
 from research.parallel.compiling.memory_budget import Limit
@@ -28,7 +30,7 @@ from research.parallel.library.choice.timing import (
 )
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.sharded import Sharded
-from research.parallel.library.stored_plans import current_plans, question_of
+from research.parallel.library.trees import ARRAYS
 from research.parallel.library.trial_step import TrialStep
 
 
@@ -40,8 +42,8 @@ def with_chosen_plan(
     An open run keeps the plan that it has had before.
     """
     stored = current_plans()
-    question = question_of(problem, devices, is_timed=timed_batch is not None)
-    if plan := stored.get(question):
+    question = _digest_of(problem, devices, is_timed=timed_batch is not None)
+    if plan := _as_plan(stored.content.get(question)):
         try:
             return _with_stored_plan(problem, plan, devices)
         except UserError as error:
@@ -67,8 +69,31 @@ def with_chosen_plan(
         best = estimate.plan
         reason = choice.reason_for(estimate)
     log(f"{_caller(problem)} chose {best} for {choice.machine}: {reason}")
-    stored.put(question, best)
+    stored.put(question, best._asdict())
     return sharded
+
+
+def _digest_of(problem: Problem, devices: Sequence[jax.Device], is_timed: bool) -> str:
+    """Returns a digest of the devices, the shapes and the stated options of a choice."""
+    leaves = jax.tree.leaves((problem.parameters, problem.batch, problem.others))
+    shapes = [(leaf.shape, str(leaf.dtype)) for leaf in leaves if isinstance(leaf, ARRAYS)]
+    machine = len(devices), devices[0].device_kind, jax.process_count()
+    values = problem.values
+    allowed = [*values.zero], [*values.remat], values.microbatches, sorted(values.axes.items())
+    settings = problem.settings
+    stated = settings.dtype, settings.kernels, settings.memory_gb, settings.pipeline.name, is_timed
+    text = repr((shapes, machine, allowed, stated, settings.rules))
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def _as_plan(fields: object) -> Plan | None:
+    """Returns the plan with these stored `fields`, if this release can read them."""
+    if not isinstance(fields, dict) or not fields.keys() <= {*Plan._fields}:
+        return None
+    plan = Plan(**fields)
+    sizes = [size for size, default in zip(plan, Plan(), strict=True) if type(default) is int]
+    has_sizes = all(type(size) is int and size > 0 for size in sizes)
+    return plan if has_sizes and isinstance(plan.remat, str | None) else None
 
 
 def _with_stored_plan(problem: Problem, plan: Plan, devices: Sequence[jax.Device]) -> Sharded:
