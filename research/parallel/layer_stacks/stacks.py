@@ -13,8 +13,9 @@ The stack then has `layers/0_of_2/kernel` for even blocks, and `layers/1_of_2/ke
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import cycle
 from typing import NamedTuple
 
@@ -25,6 +26,8 @@ from research.base import Tree
 from research.parallel.layer_stacks.paths import FlatTree, Path, Rows, StackedLists, keys_of, nested
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.parallel.spmd.layout import sharding_of_array
+
+Unstack = Callable[[Sequence[jax.Array]], Iterable[Sequence[jax.Array]]]
 
 
 class Parts(NamedTuple):
@@ -71,6 +74,24 @@ def stack_arrays(arrays: Sequence[Tree]) -> Tree:
     return first.update(shape=(len(arrays), *first.shape), sharding=of_stack)
 
 
+def unstack_arrays(stacks: Sequence[jax.Array]) -> Iterable[Sequence[jax.Array]]:
+    """Returns the arrays of each layer."""
+    return zip(*map(jnp.unstack, stacks), strict=True)
+
+
+def unstack_by_index(stacks: Sequence[jax.Array]) -> Iterable[Sequence[jax.Array]]:
+    """Is `unstack_arrays` with indices that XLA does not know while it compiles.
+
+    XLA fuses the slice of a layer's gradient into the optimizer's update. With a known index, each
+    layer's update is another kernel. With these, a CPU compiles one kernel for all layers.
+    """
+    if not stacks:
+        return []
+    indices = jax.lax.optimization_barrier([*map(jnp.uint32, range(len(stacks[0])))])
+    take = partial(jax.lax.dynamic_index_in_dim, keepdims=False)
+    return [[take(stack, index) for stack in stacks] for index in indices]
+
+
 @dataclass(frozen=True)
 class Stack:
     """The blocks at the paths `members` of a nested dict, whose stacks are at `path`.
@@ -97,13 +118,13 @@ class Stack:
                 columns.setdefault(self.stored_path(path), []).append(flat.pop(path))
         return nested(flat | {path: stack(column) for path, column in columns.items()})
 
-    def listed(self, tree: Tree) -> Tree:
+    def listed(self, tree: Tree, unstack: Unstack = unstack_arrays) -> Tree:
         """Inverts `stacked`."""
         if not self.members:
             return tree
         layers, shared = split_at(tree, self.path)
         stacks, structure = jax.tree.flatten(layers)
-        rows = zip(*map(jnp.unstack, stacks), strict=True)
+        rows = unstack(stacks)
         return self.joined([jax.tree.unflatten(structure, row) for row in rows], shared)
 
     def joined(self, layers: Sequence[Tree], shared: Tree) -> Tree:

@@ -34,7 +34,13 @@ from research.parallel.gradients.step import (
 )
 from research.parallel.jaxprs.rewriting import Note
 from research.parallel.jaxprs.surroundings import Attempt
-from research.parallel.layer_stacks.stacks import is_below, join_at, split_at
+from research.parallel.layer_stacks.stacks import (
+    is_below,
+    join_at,
+    split_at,
+    unstack_arrays,
+    unstack_by_index,
+)
 from research.parallel.library.frozen_layers import FrozenLayers
 from research.parallel.library.trees import LAYERS, Nesting, abstract_value
 from research.parallel.library.user_loss import Arguments, Others, UserLoss
@@ -47,6 +53,7 @@ from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.order import RewriteSettings, types_of_weights
 from research.parallel.spmd.fsdp import placed_like, whole_parameters
 from research.parallel.spmd.layout import constrain_only, fsdp_axes, num_parts
+from research.parallel.spmd.mesh import platform
 
 NO_BUFFERS = ()
 """The passes also serve runs, whose models have buffers. A user's state is among the `others`."""
@@ -311,6 +318,9 @@ def _by_rows(array: jax.Array) -> jax.Array:
 
 def _as_list(nesting: Nesting, stacked: Tree, weights: list[jax.Array]) -> list[jax.Array]:
     """Returns `stacked` gradients in the user's form: a flat list, in the `weights`' dtypes."""
-    gradients = nesting.flattened(nesting.stack.listed(stacked))
+    # An unknown index into a stack that `stage` splits would all-gather the stack.
+    has_stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1
+    unstack = unstack_by_index if platform() == "cpu" and not has_stages else unstack_arrays
+    gradients = nesting.flattened(nesting.stack.listed(stacked, unstack))
     pairs = zip(gradients, weights, strict=True)
     return [gradient.astype(weight.dtype) for gradient, weight in pairs]

@@ -399,6 +399,8 @@ class Choice:
         reason = f"by estimate the fastest of {count:,} plans"
         if chosen is not self.ranking[0]:
             reason += f" that fits {self._room / 1e9:.3g} GB and keeps the results"
+        if trade := self._trade_for_start(chosen):
+            reason += f"; {trade}"
         if not (self._hardware.is_cpu or peak_flops(self.machine.kind)):
             reason += f"; this device is unknown, so it counts as {self._hardware.name}"
         if doubt := self.counts.doubt:
@@ -406,6 +408,17 @@ class Choice:
         if hint := self.gain_of_bfloat16(chosen):
             reason += f"; {hint}"
         return reason
+
+    def _trade_for_start(self, chosen: Estimate) -> str:
+        """Returns a sentence if the `chosen` plan has won only because it compiles sooner."""
+        unrolled = self.formulas.estimate(chosen.plan._replace(remat=None))
+        is_faster = self.fits(unrolled) and unrolled.seconds < chosen.seconds
+        if not (is_faster and unrolled.delay and None in self._values.remat):
+            return ""
+        return (
+            f"its scan over the layers starts about {unrolled.delay:.0f} s sooner, and a step "
+            f"takes {chosen.seconds / unrolled.seconds - 1:.0%} longer than without remat"
+        )
 
     def gain_of_bfloat16(self, chosen: Estimate) -> str:
         """Returns a sentence if bfloat16 would make a step clearly faster."""

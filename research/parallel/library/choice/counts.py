@@ -83,6 +83,7 @@ class Counts:
         self._program = program
         self._kernels_of = kernels_of
         self.rows = rows
+        self.has_effects = bool(program.effects)
         self.weights = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in weights.leaves]
         self.num_trained = len(weights.trained)
         self.matmuls = [*matmuls_of(program, self.num_trained, len(self.weights), rounds)]

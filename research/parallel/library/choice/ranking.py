@@ -59,6 +59,13 @@ tie. The formulas know these programs less well."""
 DOUBT_OF_STAGES = 1.1
 """A further factor for a pipeline. Measured ones miss their estimate by far more than other layouts
 do. It is fitted to two model sizes of `scripts/benchmarks/measured_layouts.py`."""
+COMPILING_A_MATMUL = 0.05
+"""Seconds that a matmul and the operations around it add to a start on a CPU, outside of a scan."""
+COMPILING_A_SCAN = 4.0
+"""The same for a scan, with the stacks of its weights. Both are read from `first_step.py`. For a
+GPU, a scan over listed layers compiles no sooner: the updates of their weights stay unrolled."""
+USUAL_STEPS = 1000
+"""Number of steps over which the order of the plans spreads the time of a start."""
 
 
 class Seconds(NamedTuple):
@@ -92,6 +99,8 @@ class Estimate(NamedTuple):
     activation_bytes: float
     """These include all other temporary arrays."""
     work: Work
+    delay: float = 0.0
+    """The seconds by which its first step comes later than with the layers in a scan."""
 
     @property
     def seconds(self) -> float:
@@ -231,7 +240,15 @@ class Formulas:
                 bytes=passes * moved,
                 sent=sum(message.sent(plan) for message in messages),
             ),
+            delay=self._delay(plan, activations),
         )
+
+    def _delay(self, plan: Plan, activations: Activations) -> float:
+        if not self._hardware.is_cpu or activations.is_in_loop or plan.stage > 1:
+            return 0.0
+        if self._counts.has_effects:  # remat would repeat a callback, and no start is worth that
+            return 0.0
+        return max(COMPILING_A_MATMUL * len(self._counts.in_layers) - COMPILING_A_SCAN, 0.0)
 
     def filling(self, room: float, first: Estimate, rest: Estimate) -> Estimate | None:
         """Returns the plan in which as many layers have the policy of the `rest` as fit into this
@@ -535,7 +552,8 @@ def doubted_seconds(estimate: Estimate) -> float:
         doubts += 0.5
     if ByLayer.of(plan.remat):  # two loops also take longer to compile
         doubts += 0.5
-    return estimate.seconds * DOUBT**doubts * (DOUBT_OF_STAGES if plan.stage > 1 else 1)
+    seconds = estimate.seconds + estimate.delay / USUAL_STEPS
+    return seconds * DOUBT**doubts * (DOUBT_OF_STAGES if plan.stage > 1 else 1)
 
 
 def _blend(plan: Plan, first: Estimate, rest: Estimate, share: float) -> Estimate:
