@@ -1,11 +1,9 @@
 """Draws the pictures of the manual into docs/pictures/.
 
-    python scripts/draw_pictures.py [RUN]
-
-RUN is the folder that `make train` has written. With it, the README's picture is drawn too.
+python scripts/draw_pictures.py
 """
 
-import argparse
+import re
 from pathlib import Path
 from typing import Any
 
@@ -16,17 +14,14 @@ from jax.sharding import NamedSharding, PartitionSpec
 from matplotlib.axes import Axes
 from matplotlib.patches import Rectangle
 
-from research import Experiment, MeshConfig, PipelineConfig, create_virtual_devices
-from research.data import shapes_of_run
+from research import MeshConfig, PipelineConfig, create_virtual_devices
 from research.parallel.spmd.layout import batch_sharding
 from research.plots import timeline
-from research.run_folder.storage.folder import RunFolder
-from research.runs.plots.curves import draw_losses, read_curve
 from research.runs.plots.picture import DEVICE_COLORS, MUTED_COLOR, STYLE, TEXT_COLOR, Picture
-from research.runs.plots.placement import draw_placement
-from research.runs.preparation.setup import RunSetup
+from research.runs.plots.placement import placement
 
-PICTURES = Path(__file__).parents[1] / "docs" / "pictures"
+ROOT = Path(__file__).parents[1]
+PICTURES = ROOT / "docs" / "pictures"
 BLUE, ORANGE, GREEN, GRAY = "#b4cde1", "#e8ad72", "#b5d6b2", "#eef1f4"
 Point = tuple[float, float]
 
@@ -214,46 +209,34 @@ def federation() -> Picture:
     return diagram
 
 
-def first_run(run: Path) -> Picture:
-    """Draws the losses of a run of `make train`, and the shardings of its arrays."""
-    folder = RunFolder.existing(run)
-    experiment = Experiment.from_json(folder.read("config"))
-    devices, shapes = experiment.mesh.build(), shapes_of_run(folder.read("data"))
-    parameters = RunSetup(experiment, devices, shapes).training.functions.abstract_state.parameters
-    batch, blocks = experiment.data.batch, parameters["blocks"]
+def plan() -> Picture:
+    """Draws where the first step of the README's example has put its batch and its weights."""
+    example = re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    assert example is not None
+    names: dict[str, Any] = {}
+    exec(example[1], names)
+    layers = names["params"]["params"]
+    first = layers["layers_0"]["kernel"]
+    batch = names["batch"]
     arrays = {
-        "batch of tokens": jax.ShapeDtypeStruct(
-            (batch, *shapes.specification.shape), "int32", sharding=batch_sharding(devices, batch)
-        ),
-        "embedding": parameters["embedding"],
-        "attention's queries": blocks["attention"]["query"]["kernel"],
-        "MLP, up": blocks["mlp"]["up"]["kernel"],
-        "MLP, down": blocks["mlp"]["down"]["kernel"],
+        "batch": jax.device_put(batch, batch_sharding(first.sharding.mesh, len(batch))),
+        "first weight matrix": first,
+        "second weight matrix": layers["layers_2"]["kernel"],
     }
-    picture = Picture(9, 3.3)
-    left, right = picture.subplots(1, 2, width_ratios=(1, 1.15), gridspec_kw={"wspace": 0.1})
-    draw_losses(left, [read_curve(run)])
-    draw_placement(right, arrays)
-    return picture
+    return placement(arrays)
 
 
 def draw_diagrams(folder: Path) -> None:
-    """Writes all pictures that need no run. The process must have 8 devices."""
+    """Writes all pictures. The process must have 8 devices."""
     with matplotlib.rc_context(STYLE):
-        for draw in (mesh, zero, schedules, life_of_a_run, diloco, federation):
+        for draw in (plan, mesh, zero, schedules, life_of_a_run, diloco, federation):
             draw().save(folder / f"{draw.__name__}.svg")
 
 
 def main() -> None:
     """Writes all pictures."""
-    parser = argparse.ArgumentParser(description="Draw the pictures of the manual.")
-    parser.add_argument("run", nargs="?", type=Path, help="run folder of `make train`")
-    run = parser.parse_args().run
     create_virtual_devices(8)
     draw_diagrams(PICTURES)
-    if run:
-        with matplotlib.rc_context(STYLE):
-            first_run(run).save(PICTURES / "first_run.png")
 
 
 if __name__ == "__main__":

@@ -325,6 +325,13 @@ def test_python_runs(
         exec(compile(block, str(page), "exec"), names)
 
 
+def test_the_readme_shows_the_plan_that_its_example_prints(on_devices, capsys):
+    on_devices(8)
+    exec(code_blocks(README, "python")[0], {})
+    [shown] = code_blocks(README, "text")
+    assert shown in capsys.readouterr().out
+
+
 def test_the_class_of_the_guide_loads_its_export(
     on_devices: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

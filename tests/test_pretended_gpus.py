@@ -15,7 +15,7 @@ from research.tools.cli.main import main
 from tests.conftest import ROOT, read_metrics
 from tests.pretended_gpus import KIND, PROGRAMS
 
-EXAMPLE = re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[1]
+STEP, LOOP = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
 MAKEFILE = (ROOT / "Makefile").read_text()
 MAKE_TRAIN = [
     "train",
@@ -60,17 +60,19 @@ def assert_step_is_for_gpus(programs, name, count):
 
 @pytest.fixture(scope="module")
 def losses_of_plain_jax():
-    """The example's losses by step, with Flax's two names in its step and a plain loop."""
-    definitions = EXAMPLE.partition("with research.open_run")[0]
+    """The example's losses by step, with JAX's two names in its step and a plain loop."""
     names = {}
-    exec(re.sub(r"research\.(jit|value_and_grad)", r"nnx.\1", definitions), names)
-    arguments = names["model"], names["optimizer"], names["batch"]
-    return {number: names["step"](*arguments) for number in range(1, 21)}
+    exec(re.sub(r"research\.(jit|value_and_grad)", r"jax.\1", STEP), names)
+    state = names["params"], names["opt_state"]
+    losses = {}
+    for number in range(1, 21):
+        *state, losses[number] = names["step"](*state, names["batch"])
+    return losses
 
 
 @pytest.mark.parametrize("count", [1, 8])
 def test_the_example_of_the_readme_trains(count, losses_of_plain_jax, research, tmp_path):
-    (tmp_path / "example.py").write_text(EXAMPLE)
+    (tmp_path / "example.py").write_text(STEP + LOOP)
     output, programs = run_on_gpus(count, ["example.py"], tmp_path, research.environment)
     assert f"for {count} × {KIND}" in output
     assert_step_is_for_gpus(programs, "jit_step", count)
