@@ -35,11 +35,10 @@ from research.parallel.dimensions.tokens import Tokens
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import CUSTOM
 from research.parallel.jaxprs.rewriting import PACKAGE, is_from
+from research.parallel.spmd.layout import LAYOUT
 
 Condition = Callable[[JaxprEqn, int, int], bool]
 """`condition(equation, axis, parts)` says whether so many devices may split an operand's axis."""
-
-_OF_BATCH = "data", "fsdp", "expert"
 
 IS_RECENT = jax.__version_info__ >= (0, 12)
 """Whether XLA has repaired the faults of sorts, scatters and kernels that JAX 0.10 shows."""
@@ -114,7 +113,8 @@ def _has_no_copies(convolution: JaxprEqn, parts: int) -> bool:
     """
     mesh = jax_internals.mesh_of(convolution)
     devices = math.prod(mesh.shape[axis] for axis in mesh.auto_axes)
-    of_batch = math.prod(mesh.shape[axis] for axis in mesh.auto_axes if axis in _OF_BATCH)
+    batch_axes = LAYOUT["batch"].mesh_axes
+    of_batch = math.prod(mesh.shape[axis] for axis in mesh.auto_axes if axis in batch_axes)
     examples = shape(convolution.invars[0])[convolution.params["dimension_numbers"].lhs_spec[0]]
     return devices <= parts or (devices == parts * of_batch and examples % of_batch == 0)
 
