@@ -39,6 +39,9 @@ from research.runs.planning.inspect import setting_texts
 from research.runs.planning.inspect_jit import inspect_on_mesh
 from research.runs.plots.inspection import ShardInspection
 
+NOT_OPTIONS = ("is_chosen", "keeps_results", "usual_rows")
+"""The settings of a sharded loss that no user states, and that a comparison must not show."""
+
 
 def inspect_step(step: Any, arguments: tuple[Tree, ...], topology: str | None) -> ShardInspection:
     """Returns the cost of `step(*arguments)`. With a `topology`, the loss is sharded again for its
@@ -161,7 +164,8 @@ def inspect_sharded(
         may_narrow=settings.dtype is None,
         has_own_scan=passes.layers is not None and not passes.layers.stack.members,
     )
-    stated = vars(settings) | {"mesh": None, "rules": dict(settings.rules)}
+    stated = {name: value for name, value in vars(settings).items() if name not in NOT_OPTIONS}
+    stated |= {"mesh": None, "rules": dict(settings.rules)}
     return replace(
         ShardInspection(**vars(inspection)),
         traffic=tuple(traffic(sent, [*_expected(sharded)])),

@@ -1,6 +1,8 @@
 """A view begins with its answer, and names rows and columns in the user's own words."""
 
+import inspect
 import io
+import re
 from dataclasses import replace
 from html.parser import HTMLParser
 from importlib.util import find_spec
@@ -140,6 +142,13 @@ def assert_names_stay_text(view):
     page = Page(view)
     assert HOSTILE in page.text
     assert not any("onerror" in attributes for _, attributes in page.tags)
+
+
+def test_a_chosen_and_a_stated_plan_are_named_only_by_what_a_user_can_state():
+    steps = own_step(), own_step(mesh={"data": 1})
+    comparison = research.inspect([research.inspect(*step) for step in steps])
+    named = {name for text in comparison.table["name"] for name in re.findall(r"(\w+)=", text)}
+    assert named <= inspect.signature(research.shard).parameters.keys()
 
 
 def test_a_split_by_rows_differs_from_one_by_columns_in_name_and_picture():
