@@ -47,54 +47,82 @@ def shard(
     optimizer: Optimizer | None = None,
     timed: bool = False,
 ) -> Sharded:
-    """Returns `loss(parameters, batch, *others)` on a mesh, with the results of one device.
+    """Shards a loss function over a mesh of devices, for use in your own training loop.
+
+    This is the explicit form of `research.jit`. You give it the loss and an example of its
+    arguments, and so you know the mesh and all shardings before the first step. The loss and its
+    gradients are those of one device, up to rounding. `research.jit` takes the same options, except
+    for `has_aux`.
 
     Args:
-        loss: a pure function that returns a scalar, or with `has_aux` a scalar and any arrays.
-        parameters: any pytree, as arrays or shapes. Its floats get gradients.
-        batch: any pytree of arrays or shapes [examples, ...]. Later calls may have any size.
-        *others: examples of further arguments, such as a state or frozen weights, which are
-            sharded like the parameters. A single key can be left out.
-        mesh: the sizes of `data`, `fsdp`, `tensor`, `context`, `expert` and `stage`, and of
-            `replica` for a `ReplicatedLoop`. One may be -1 for all remaining devices. Or a
-            `jax.sharding.Mesh` with these names. None: Reigen chooses the axes for all devices,
-            and those of `zero`, `microbatches` and `remat` that you leave out.
-        has_aux: as in `jax.value_and_grad`. Return a state that changes in this way.
-        rules: mesh axes by the end of a parameter's path, as in `{"up.kernel": (None, "tensor")}`.
-            They replace Flax's annotations. Those for `tensor` and `expert` are derived, unless a
-            rule or an annotation names that axis.
-        zero: the stage of ZeRO over `fsdp`.
-        shard_over_context: whether `context` also shards the weights, the gradients and the
-            optimizer's state, as `fsdp` does.
-        microbatches: the number of parts of a batch (None: 1, or twice the number of stages).
-        blocks: the path of the repeated blocks, a slice such as `layers[1:]`, or `*` to cut the
-            program into unequal pieces (None: the best list, unless pieces are far better).
-        remat: the activation checkpointing policy, such as `dots` (True: `full`). Equal blocks then
-            run in a scan. With `full:12,dots`, the first 12 of them get `full`.
-        dtype: the type in which matmuls and convolutions compute (None: as written).
-        kernels: whether attention, experts and a large head get our kernels.
-        bfloat16_attention: whether attention in float32 is rounded to bfloat16 on GPUs and TPUs,
-            so that it gets a fused kernel. Scores and softmax keep 32 bits.
-        schedule: `gpipe`, `1f1b`, `interleaved`, `zb-h1`, `zb-v`, or a function of your own.
-        rounds: the chunks of layers on each stage, for `interleaved`.
-        recompute: whether a stage saves only its input.
-        skip_idle: whether an idle stage computes nothing (None: on CPUs, and if `schedule` must).
-        independent_examples: what to do with operations that may mix the examples of a batch.
-            Inside the network, each microbatch computes them alone, with a warning. True ends
-            that warning. False is the same as None: a contrastive loss sees the whole batch.
-        memory_gb: a budget for each device, in place of `remat`. A step from `Sharded.jit` gets the
-            least recomputation with which it compiles within the budget, and any other gets `full`.
-            Without a `mesh`, it replaces the memory of the devices.
-        optimizer: an optimizer of optax, for whose state a chosen mesh leaves room (None: Adam).
-        timed: whether to time the best few plans on the devices, and keep the fastest. The choice
-            is stored in the cache folder, so that a later start has the same plan.
+        loss: a pure function `loss(parameters, batch, *others)` that returns a scalar.
+        parameters: the model's parameters, as any pytree of arrays or of their shapes. Its
+            floating-point arrays get gradients.
+        batch: an example of the global batch, as any pytree of arrays or shapes [examples, ...].
+            Later batches may have another number of examples.
+        *others: an example of each further argument of the loss, such as mutable state or frozen
+            weights. Frozen weights are sharded like the parameters. If the only further argument is
+            a random key, you can leave it out.
+        mesh: the number of devices along each mesh axis, as in `{"fsdp": 4, "tensor": 2}`. The axes
+            are `data`, `fsdp`, `tensor`, `context`, `expert` and `stage`, and `replica` for a
+            `ReplicatedLoop`. One size may be -1, which takes all remaining devices. You can also
+            pass a `jax.sharding.Mesh` with these names. By default, Reigen chooses the mesh, and
+            also `zero`, `microbatches` and `remat` unless you state them.
+        has_aux: whether the loss returns a pair `(loss, aux)`, as in `jax.value_and_grad`. Use it
+            to return metrics, or mutable state such as BatchNorm statistics.
+        rules: how to shard particular weights. Each entry maps the end of a parameter's path to a
+            mesh axis for each dimension, as in `{"up.kernel": (None, "tensor")}`. Rules override
+            Flax's annotations. Reigen derives the rules for `tensor` and `expert` itself, unless
+            one of your rules or annotations names that axis.
+        zero: the ZeRO stage of the axis `fsdp`. Stage 1 shards the optimizer state, stage 2 also
+            the gradients, and stage 3 also the parameters. With a stated mesh, the default is 3.
+        shard_over_context: whether the axis `context` also shards the weights, the gradients and
+            the optimizer state, as `fsdp` does. By default, it shards only the tokens.
+        microbatches: the number of parts into which gradient accumulation splits each batch. With a
+            stated mesh, the default is 1, or in a pipeline twice the number of stages.
+        blocks: the path of the repeated blocks that a pipeline divides between its stages, such as
+            `encoder.layers` or `layers[1:]`. `*` cuts the traced program into unequal pieces
+            instead. By default, Reigen takes the list of blocks that balances the stages best,
+            unless pieces balance them far better.
+        remat: the activation checkpointing policy. From the least memory to the most, these are
+            `full` (or True), `attention_output`, `narrow_dots`, `deep_dots` and `dots`, whose
+            leaner variant is `dots_without_batch`. With any policy, repeated blocks run in a scan,
+            and `none` gives you that scan without recomputation. `full:12,dots` gives the first 12
+            blocks `full`, and the others `dots`.
+        dtype: the dtype of matmuls and convolutions, for mixed precision: `bfloat16` or `float8`.
+            The parameters keep their own dtype. By default, the model computes as you wrote it.
+        kernels: whether Reigen may use its kernels for attention, for the experts of an MoE, and
+            for a large LM head.
+        bfloat16_attention: whether to round float32 attention to bfloat16 on GPUs and TPUs, so that
+            it can use flash attention. The scores and the softmax stay in float32.
+        schedule: the pipeline schedule: `gpipe`, `1f1b`, `interleaved`, `zb-h1` or `zb-v`, or your
+            own function that yields the actions of a stage.
+        rounds: the number of chunks of layers on each pipeline stage, for `interleaved`.
+        recompute: whether each pipeline stage saves only its input, and recomputes its activations
+            in the backward pass.
+        skip_idle: whether idle pipeline stages skip their work instead of running on dummy data. By
+            default, they do on CPUs, and with schedules that need it.
+        independent_examples: whether you accept that each microbatch runs through the network by
+            itself. Reigen warns if a layer may mix the examples of a batch, as BatchNorm does,
+            because microbatches then change its result. True only silences that warning, and False
+            is the same as None. A loss that compares the network's outputs, such as a contrastive
+            loss, always sees the whole batch.
+        memory_gb: a memory budget for each device in GB, as an alternative to `remat`. Under
+            `research.jit` and `Sharded.jit`, the step gets the policy with the least recomputation
+            that fits. Under any other `jit`, it gets `full`. Without a `mesh`, the chosen plan has
+            to fit this budget instead of the devices' free memory.
+        optimizer: your Optax optimizer, so that a chosen plan leaves room for its state. By
+            default, `shard` assumes Adam, and `research.jit` looks at the step's arguments.
+        timed: whether to choose the plan by timing the best few candidates on your devices, instead
+            of by estimates alone. The result is stored in the cache folder, so later starts get the
+            same plan without timing again.
 
     Returns:
-        A `Sharded`. Its `value_and_grad` replaces JAX's, and its `init`, `place` and `jit` put your
-        parameters and your step on the mesh.
+        A `Sharded`. Its `value_and_grad` replaces JAX's in your step, and its `jit` compiles that
+        step. Its `init` and `place` put your parameters on the mesh.
 
     Raises:
-        UserError: if the loss is no scalar, or if the mesh does not fit the model.
+        UserError: if the loss does not return a scalar, or if the mesh does not suit the model.
 
     Example:
         >>> import jax.numpy as jnp

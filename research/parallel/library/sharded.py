@@ -82,7 +82,11 @@ from research.parallel.weight_rules.axis_names import name_parts
 
 
 class Sharded:
-    """A loss on a mesh, as `research.shard` returns it."""
+    """A loss function that is sharded over a mesh, as `research.shard` returns it.
+
+    Call it to evaluate the loss, or call `value_and_grad` to get its gradients too. `print` shows
+    what each mesh axis splits.
+    """
 
     # `research.shard` sets these, so that `research.inspect` can compile for absent GPUs.
     _on_devices: Callable[[Sequence[jax.Device]], "Sharded"]
@@ -99,9 +103,10 @@ class Sharded:
         limit: Limit | None = None,
     ):
         self.mesh: Mesh = settings.mesh
-        """The mesh of all arrays. It has every axis of a run, most of them with one device."""
+        """The mesh that holds all arrays. It has every axis, and the unused ones have size 1."""
         self.notes: list[Note] = []
-        """The patterns that got kernels or fewer bits, and those that did not, with their lines."""
+        """What Reigen has done to the loss, with the source lines. A note says which operation got
+        a kernel or a lower precision, or why it did not."""
         self._loss = loss
         self._settings = settings
         self._limit = limit
@@ -242,7 +247,11 @@ class Sharded:
         return "\n  ".join(["Sharded", *(f"{name}: {line}" for name, line in lines.items())])
 
     def pieces(self) -> list[PieceShare]:
-        """Returns estimates for the unequal pieces on the stages. Equal blocks have none."""
+        """Returns the estimated work of each piece, if a pipeline has cut the model into pieces.
+
+        The list is empty without a pipeline, or if the stages have equal blocks.
+        `research.plots.pieces` draws it.
+        """
         stages = self._passes.stages
         if stages is None or not stages.has_pieces or self._blocks.work is None:
             return []
@@ -280,18 +289,20 @@ class Sharded:
     def value_and_grad(
         self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree
     ) -> tuple[Tree, Tree]:
-        """Returns the same as `jax.value_and_grad(loss, has_aux=has_aux)`, with sharded gradients.
+        """Computes the loss and its gradients on the mesh.
 
-        It warns under a `jax.set_mesh` in which JAX could not apply the gradients.
+        It replaces `jax.value_and_grad(loss, has_aux=has_aux)` in your step. It warns if you call
+        it under a `jax.set_mesh` with a mesh in which JAX could not use these gradients.
 
         Args:
-            parameters: a tree like the one that `shard` got.
-            batch: the examples of all devices together.
-            *others: the further arguments of the loss, such as a key.
-            **named: its further arguments by name.
+            parameters: a pytree with the structure and the shapes of the one that `shard` got.
+            batch: the global batch, with the examples of all devices.
+            *others: the further arguments of the loss, such as a random key.
+            **named: its keyword arguments.
 
         Returns:
-            The result of the loss, and the gradients. A leaf that is no array of floats gets None.
+            `(loss, gradients)`, or with `has_aux` `((loss, aux), gradients)`. The gradients are
+            sharded. A leaf that is not a floating-point array gets the gradient None.
         """
         if not OUTERMOST.value.is_reference and (clash := clash_with_context(self.mesh)):
             warn_once(clash)
@@ -303,7 +314,17 @@ class Sharded:
         return self._as_returned(outcome), restore_static(gradients, as_none=True)
 
     def __call__(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> Tree:
-        """Returns the result of the loss without a backward pass, for an evaluation."""
+        """Computes the loss on the mesh without its gradients, as an evaluation needs it.
+
+        Args:
+            parameters: a pytree with the structure and the shapes of the one that `shard` got.
+            batch: the global batch, with the examples of all devices.
+            *others: the further arguments of the loss, such as a random key.
+            **named: its keyword arguments.
+
+        Returns:
+            The loss, or with `has_aux` `(loss, aux)`.
+        """
         call = parameters, batch, others, named
         if not is_traced(call):
             return self._jitted_value(parameters, batch, *others, **named)
@@ -425,14 +446,18 @@ class Sharded:
 
     @lifting_flags
     def init(self, function: Callable[..., Tree], *arguments: Tree) -> Tree:
-        """Creates arrays on the mesh. Each device computes only its own shards.
+        """Runs an initialization so that its results are already sharded.
+
+        Each device computes only its own shards, so the model may be larger than any one device.
+        For example, write `sharded.init(init, key)` instead of `init(key)`.
 
         Args:
-            function: returns parameters, the state of an optimizer, or any tree that has them.
-            *arguments: its arguments, such as a key.
+            function: a function that returns the parameters, an optimizer state, or any pytree that
+                contains them.
+            *arguments: its arguments, such as a random key.
 
         Returns:
-            `function(*arguments)`, with its `shardings`.
+            The result of `function(*arguments)`, sharded as `shardings` says.
         """
         if OUTERMOST.value.is_reference:
             return function(*arguments)
@@ -442,37 +467,41 @@ class Sharded:
 
     @lifting_flags
     def place(self, tree: Tree) -> Tree:
-        """Puts existing arrays on the mesh.
+        """Shards arrays that already exist, such as pretrained weights.
 
-        As with `jax.device_put`, a result may share its memory with the given array. A step that
-        donates the one then deletes both.
+        As with `jax.device_put`, a result may share its memory with the array that you gave. If a
+        step donates the result, your array is then deleted too.
 
         Args:
-            tree: parameters, or any tree that has them. All processes must have the same arrays.
+            tree: the parameters, or any pytree that contains them. All processes must pass the same
+                values.
 
         Returns:
-            The same arrays, with their `shardings`.
+            The same pytree, sharded as `shardings` says.
         """
         return restore_static(self._trees.place(self._loss.hide_static(tree)))
 
     def shardings(self, tree: Tree) -> Tree:
-        """Says how arrays are stored on the mesh, as a checkpoint needs it.
+        """Returns the sharding of each array in a pytree, for example to restore a checkpoint.
 
-        An array is sharded like the parameter or the frozen weight whose path ends its own. In a
-        tree that has all parameters under other paths, the shape decides. All other arrays are
-        replicated.
+        An array is sharded like a parameter or a frozen weight if its path ends with that weight's
+        path. So Adam's moment `mu.up.kernel` is sharded like `up.kernel`. If a tree has all the
+        parameters under other paths, they are matched by shape. All other arrays are replicated.
 
         Args:
-            tree: arrays or their shapes.
+            tree: a pytree of arrays or shapes, such as the parameters or a `TrainState`.
 
         Returns:
-            A tree of the same form, with a `NamedSharding` for each array.
+            A pytree of the same structure, with a `NamedSharding` for each array.
         """
         return self._trees.of(tree)
 
     @property
     def batch_sharding(self) -> NamedSharding:
-        """The sharding of a batch, for `jax.make_array_from_process_local_data`."""
+        """The sharding of a global batch.
+
+        If each process loads its own rows, pass it to `jax.make_array_from_process_local_data`.
+        """
         return NamedSharding(self.mesh, jax.P(LAYOUT["batch"].mesh_axes))
 
     # The user's step ----------------------------------------------------------------------------
@@ -480,19 +509,20 @@ class Sharded:
     def jit(
         self, function: Callable[..., Tree] | None = None, **options: Tree
     ) -> Callable[..., Tree]:
-        """Returns `jax.jit(function, **options)` on the mesh, or without a function a decorator.
+        """Compiles a training step that calls this loss. Use it instead of `jax.jit`.
 
-        It is `research.jit` for a step that calls this loss. It places its arguments, and its
-        results keep their `shardings`. It changes no NNX module in place, so return those.
+        As with `research.jit`, each call moves its arguments to the mesh, and the new state comes
+        back with the same shardings. But NNX modules do not change in place, so return them.
 
         Args:
-            function: your step, which calls `value_and_grad` or the loss.
-            **options: those of `jax.jit`, such as `donate_argnums`.
+            function: your step, which calls this loss or its `value_and_grad`. Leave it out to get
+                a decorator.
+            **options: any option of `jax.jit`, such as `donate_argnums`.
 
         Returns:
             The step, with `lower` and `trace` as in JAX. Its `check(*arguments)` compares all its
-            results with those of `function` in plain JAX on one device. It has the verdicts of
-            `Sharded.check`, and donates no argument.
+            results with plain JAX on one device, without donating an argument. The possible
+            outcomes are those of `Sharded.check`.
         """
         if function is None:
             return partial(self.jit, **options)
@@ -513,21 +543,24 @@ class Sharded:
         )
 
     def check(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> bool:
-        """Compares the loss, its further results and its gradients with plain JAX on one device.
+        """Checks that the sharded loss computes the same as plain JAX on one device.
 
-        With fewer than 32 bits or on accelerators, it also runs both programs at full precision.
+        It compares the loss, its `aux` results and its gradients. In 16-bit dtypes and on
+        accelerators, rounding could hide a fault, so there it also runs both programs at full
+        precision.
 
         Args:
-            parameters: arrays that fit one device.
-            batch: the examples of all devices together.
-            *others: the further arguments of the loss, such as a key.
-            **named: its further arguments by name.
+            parameters: the parameters, as arrays. They must be small enough for one device.
+            batch: the global batch, with the examples of all devices.
+            *others: the further arguments of the loss, such as a random key.
+            **named: its keyword arguments.
 
         Returns:
-            True if they agree. False, with a warning, if rounding could hide a fault.
+            True if all results agree up to rounding. False, with a warning, if the comparison could
+            have missed a fault, for example because a gradient is zero.
 
         Raises:
-            RunError: with the first array that differs by more than rounding explains.
+            RunError: if a result differs by more than rounding explains. It names the first one.
         """
 
         def by_name(result: Tree, gradients: Tree) -> _Results:

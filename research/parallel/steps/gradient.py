@@ -59,26 +59,33 @@ def value_and_grad(
     holomorphic: bool = False,
     allow_int: bool = False,
 ) -> Function:
-    """Returns a function that computes the value and the gradient of `fun`, as JAX's does.
+    """Returns a function that computes a loss and its gradients, as `jax.value_and_grad` does.
 
-    Inside `research.jit`, the loss runs on the step's mesh, with its kernels, microbatches,
-    activation checkpointing and pipeline stages. Anywhere else, it runs as it is written.
+    Use it inside `research.jit`, where it tells Reigen which part of the step is the loss. That
+    loss is then sharded over the mesh, and can get fused kernels, microbatches, activation
+    checkpointing and pipeline stages. Outside of `research.jit`, it computes just what JAX does.
 
-    It also replaces `nnx.value_and_grad` and `equinox.filter_value_and_grad`. An NNX module gets
-    the gradients of its parameters as a `State`, and keeps what the loss changes in place. Any
-    other leaf that is not a floating-point array gets the gradient None.
+    It also replaces `nnx.value_and_grad` and `equinox.filter_value_and_grad`. The gradient of an
+    NNX module is a `State` of its parameters. Whatever the loss changes in the module, such as
+    BatchNorm statistics, stays changed. In any other pytree, a leaf that is not a floating-point
+    array gets the gradient None.
 
     Args:
-        fun: the loss, with any arguments. It may close over its batch, a key or other networks.
-            Without it, the result is a decorator.
-        argnums: the position of the argument to differentiate, or several positions. An
-            `nnx.DiffState` selects other variables than the parameters.
-        has_aux: whether `fun` returns a pair of the loss and any further results.
-        holomorphic: as in JAX. Such a loss is not sharded.
-        allow_int: as in JAX. Such a loss is not sharded.
+        fun: the loss function, which returns a scalar. It may take any arguments, and may close
+            over its batch, a random key or other networks. Leave it out to get a decorator.
+        argnums: the position of the argument to differentiate, or a sequence of positions. To
+            differentiate other variables of an NNX module than its parameters, pass an
+            `nnx.DiffState`.
+        has_aux: whether `fun` returns a pair `(loss, aux)`, in which `aux` holds further results,
+            such as metrics.
+        holomorphic: whether `fun` is a holomorphic complex function, as in JAX. Reigen does not
+            shard such a loss.
+        allow_int: whether integer arguments may be differentiated, as in JAX. Reigen does not shard
+            such a loss.
 
     Returns:
-        A function with the arguments of `fun`. It returns the result of `fun`, and the gradients.
+        A function that takes the arguments of `fun`. It returns `(loss, gradients)`, or with
+        `has_aux` `((loss, aux), gradients)`.
 
     Example:
         >>> import research
@@ -107,17 +114,25 @@ def grad(
     holomorphic: bool = False,
     allow_int: bool = False,
 ) -> Function:
-    """Returns a function that computes the gradient of `fun`, as `jax.grad` does.
+    """Returns a function that computes the gradients of a loss, as `jax.grad` does.
+
+    It is `research.value_and_grad` without the value of the loss. Use it inside `research.jit`,
+    instead of `jax.grad`, `nnx.grad` or `equinox.filter_grad`.
 
     Args:
-        fun: the loss. Without it, the result is a decorator.
-        argnums: as in `research.value_and_grad`.
-        has_aux: whether `fun` returns a pair of the loss and any further results.
-        holomorphic: as in JAX.
-        allow_int: as in JAX.
+        fun: the loss function, which returns a scalar. Leave it out to get a decorator.
+        argnums: the position of the argument to differentiate, a sequence of positions, or an
+            `nnx.DiffState`.
+        has_aux: whether `fun` returns a pair `(loss, aux)`, in which `aux` holds further results,
+            such as metrics.
+        holomorphic: whether `fun` is a holomorphic complex function, as in JAX. Reigen does not
+            shard such a loss.
+        allow_int: whether integer arguments may be differentiated, as in JAX. Reigen does not shard
+            such a loss.
 
     Returns:
-        A function that returns the gradients, or with `has_aux` these and the further results.
+        A function that takes the arguments of `fun`. It returns the gradients, or with `has_aux`
+        `(gradients, aux)`.
 
     Example:
         >>> import research

@@ -47,26 +47,33 @@ OPTIONS_OF_SHARD = [field.name for field in fields(Options)]
 
 
 def jit(fun: Function | None = None, /, **options: Tree) -> "Jit":
-    """Compiles a training step for all your devices, with the results of one device.
+    """Compiles a training step so that it runs on all your devices.
 
-    It replaces `jax.jit`, `nnx.jit` and `equinox.filter_jit`. In the step, replace JAX's gradient
-    with `research.value_and_grad` or `research.grad`. The first call finds each loss with its
-    weights and its batch, chooses a plan and prints it. Every call places its own arguments.
+    Use it instead of `jax.jit`, `nnx.jit` or `equinox.filter_jit`. Inside the step, compute the
+    gradients with `research.value_and_grad` or `research.grad`, so that Reigen can find your loss.
+    The results are those of one device, up to rounding.
 
-    NNX modules, optimizers and metrics change in place. A step without a gradient, such as an
-    evaluation, splits its batch over the mesh on which its weights lie.
+    The first call traces the step, chooses how to shard the weights and the batch, and prints that
+    plan. Every call moves its arguments to their devices, so you can pass NumPy arrays and
+    unsharded weights. NNX modules, optimizers and metrics change in place, as under `nnx.jit`.
+
+    It also takes a function without a gradient, such as an evaluation step. That function runs on
+    the mesh that holds its weights, with its batch split over the devices.
 
     Args:
-        fun: the step. Without it, the result is a decorator.
-        **options: those of `jax.jit`, such as `static_argnums` and `donate_argnums`, and those of
-            `research.shard`, such as `mesh`, `microbatches`, `remat` and `dtype`. Reigen chooses
-            the mesh if you leave it out.
+        fun: the training step. Leave it out to get a decorator, as in `@research.jit(mesh=...)`.
+        **options: any option of `jax.jit`, such as `static_argnums` or `donate_argnums`, and any
+            option of `research.shard`, such as `mesh`, `microbatches`, `remat` or `dtype`. If you
+            leave out `mesh`, Reigen chooses one.
 
     Returns:
-        The step. It also has `check`, `init`, `lower` and `trace`, and `print` shows its plan.
+        The step, which you call like `fun`. Its method `check` compares it with plain JAX, and
+        `init` creates a sharded state for it. `lower` and `trace` work as in JAX. After a call,
+        `print(step)` shows the plan.
 
     Raises:
-        UserError: for an unknown option. The first call raises it if the options do not fit a loss.
+        UserError: if an option is unknown. If the options do not suit the loss, the first call of
+            the step raises it.
 
     Example:
         >>> import jax.numpy as jnp
@@ -103,7 +110,7 @@ class PureCall(NamedTuple):
 
 
 class Jit:
-    """A step from `research.jit`."""
+    """A training step that runs on a mesh, as `research.jit` returns it."""
 
     def __init__(
         self,
@@ -156,7 +163,7 @@ class Jit:
         return repr(planned.main)
 
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
-        """Runs the step. A call with new shapes or static values compiles it."""
+        """Runs the step. As in JAX, a call with new shapes or static values compiles it first."""
         if _is_inside_step() or jax.config.jax_disable_jit:
             return self._function(*arguments, **named)
         return self._run(arguments, named)
@@ -187,45 +194,62 @@ class Jit:
 
     @lifting_flags
     def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
-        """Returns the program that a call with these arrays or shapes runs, as `jax.jit` does."""
+        """Returns the lowered program that a call would run, as `jax.jit(step).lower` does.
+
+        Args:
+            *arguments: the arguments of the step, as arrays or shapes.
+            **named: its keyword arguments.
+        """
         with self._pure_call(arguments, named) as call:
             return call.step.lower(*call.arguments, **call.named)
 
     @lifting_flags
     def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
-        """Returns the same program before it is lowered."""
+        """Returns the traced program that a call would run, as `jax.jit(step).trace` does.
+
+        Args:
+            *arguments: the arguments of the step, as arrays or shapes.
+            **named: its keyword arguments.
+        """
         with self._pure_call(arguments, named) as call:
             return call.step.trace(*call.arguments, **call.named)
 
     @no_strict_flags()
     def check(self, /, *arguments: Tree, **named: Tree) -> bool:
-        """Compares all results of a call with those of plain JAX on one device.
+        """Checks that the sharded step computes the same as plain JAX on one device.
 
-        It changes and donates no argument. With fewer than 32 bits or on accelerators, it also runs
-        both programs at full precision.
+        It runs the step in both ways, and compares all results. Your arguments are neither changed
+        nor donated. In 16-bit dtypes and on accelerators, rounding could hide a fault, so there it
+        also runs both programs at full precision.
 
         Args:
-            *arguments: those of the step, at a size that fits one device.
-            **named: its arguments by name.
+            *arguments: the arguments of the step. They must be small enough for one device.
+            **named: its keyword arguments.
 
         Returns:
-            True if they agree. False, with a warning, if rounding could hide a fault.
+            True if all results agree up to rounding. False, with a warning, if the comparison could
+            have missed a fault, for example because a gradient is zero.
 
         Raises:
-            RunError: with the first array that differs by more than rounding explains.
+            RunError: if a result differs by more than rounding explains. It names the first one.
         """
         with self._pure_call(arguments, named) as call:
             return call.step.check(*call.arguments, **call.named)
 
     @lifting_flags
     def init(self, create: Callable[[], Tree], /, *arguments: Tree, **named: Tree) -> Tree:
-        """Creates a state on the step's mesh. Each device computes only its own shards.
+        """Creates a training state that is already sharded for this step.
+
+        Each device computes only its own shards, so the state may be larger than any one device.
+        For a step `train_step(state, batch)`, write `state = train_step.init(create, batch)`.
 
         Args:
-            create: returns the first argument of the step, such as a `TrainState`. It may also
-                return a tuple of the first few arguments, such as a model and its optimizer.
-            *arguments: the remaining arguments of the step, as arrays or shapes.
-            **named: its arguments by name.
+            create: a function without arguments that returns the step's first argument, such as a
+                `TrainState`. It may also return a tuple of the first few arguments, such as a model
+                and its optimizer.
+            *arguments: the step's remaining arguments, as arrays or shapes. Reigen needs them to
+                choose the plan.
+            **named: the step's keyword arguments.
 
         Returns:
             The result of `create()`, with the shardings that the step needs.
