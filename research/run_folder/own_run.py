@@ -56,37 +56,51 @@ def open_run(
     keep_best: str | None = RunConfig.keep_best,
     flops_per_step: float | None = None,
 ) -> Iterator["OwnRun"]:
-    """Gives your own training loop a run folder, from which it continues after any interruption.
+    """Adds checkpoints and logs to your own training loop, so that it resumes after a failure.
+
+    Use it in a `with` statement. Get your state from `run.restore_or`, loop over `run`, and end
+    each step with `run.record`. If the script is interrupted, start it again: it continues from the
+    newest checkpoint in the folder.
 
     Args:
-        directory: the folder, or an address such as s3://BUCKET/run. A run that is there continues.
-        steps: number of steps of the whole run (None: it has `epochs`).
-        data: what knows the position in your data: an iterator of grain, a random generator of
-            NumPy, or any object with `state_dict` and `load_state_dict` (None: the step decides).
-        epochs: number of epochs of the whole run, for a loop over `OwnRun.batches` in each.
-        config: your hyperparameters, as a dict, a dataclass or the result of argparse. Tables,
-            plots and W&B show them, and a resume says which ones differ.
-        log_every: number of steps from one logged step to the next.
-        checkpoint_every: number of steps between checkpoints (0: by time, and at the end).
-        checkpoint_minutes: maximum time between two checkpoints (None: only by steps).
-        keep_checkpoints: number of the newest checkpoints that are kept.
-        keep_every: number of steps between checkpoints that are never deleted (None: none).
-        tensorboard: whether the folder also gets TensorBoard events.
-        wandb_project: Weights & Biases project that also receives the metrics (None: none).
-        keep_best: metric of `record` whose best step is saved and kept too, such as val_acc or
-            max:score (auto: validation_loss, in a single process; None: none).
-        flops_per_step: FLOPs of the model in a step, on all devices together, for the metric `mfu`
-            (None: the matmuls in the calls of `research.jit` and `sharded.jit`).
+        directory: the run folder, or an address in a bucket, such as s3://BUCKET/run. If it already
+            holds a run, that run continues.
+        steps: the total number of training steps, including those before a resume. Give either
+            `steps` or `epochs`.
+        data: the source of your batches, whose position each checkpoint then includes. It can be a
+            Grain iterator, a NumPy random generator, or any object with `state_dict` and
+            `load_state_dict`. Leave it out if each batch follows from the step's number.
+        epochs: the total number of epochs. The run then yields the numbers of the epochs, and you
+            wrap each epoch's loader in `OwnRun.batches`.
+        config: your hyperparameters, as a dict, a dataclass or an argparse namespace. Tables, plots
+            and Weights & Biases show them, and a resume reports those that have changed.
+        log_every: the number of steps between two logged steps. Evaluations are always logged.
+        checkpoint_every: the number of steps between two checkpoints. With 0, the run saves only by
+            time, and at its end.
+        checkpoint_minutes: the longest time between two checkpoints, in minutes. With None, only
+            the steps count.
+        keep_checkpoints: the number of recent checkpoints to keep. Older ones are deleted.
+        keep_every: the number of steps between permanent checkpoints, which are never deleted. By
+            default, there are none.
+        tensorboard: whether to write TensorBoard events into the folder.
+        wandb_project: a Weights & Biases project that also receives the metrics.
+        keep_best: the recorded metric by which the run chooses its best step, such as `val_acc` or
+            `max:score`. That step's checkpoint is saved and kept too. The default, `auto`, uses
+            `validation_loss` if there is only one process. With None, no best step is kept.
+        flops_per_step: the model's FLOPs in one step, on all devices together, for the metric
+            `mfu`. By default, Reigen counts the matmuls in `research.jit` and `sharded.jit`.
 
     Returns:
-        A context that locks the folder, and yields an `OwnRun`.
+        A context manager that yields an `OwnRun`. It locks the folder against other runs.
 
     Raises:
-        UserError: the folder is in use, or holds another state or a run of `train`.
-        RunError: a checkpoint cannot be written, or the replicas of an array differ.
-        Diverged: the metric `loss` is not finite, or an array of the state that began finite.
-        Preempted: a signal has stopped the run, and its state is saved. In a script, this is also
-            a SystemExit, with the status of the `research` command.
+        UserError: if another run is using the folder. Also if the folder holds a state with another
+            structure, or a run of `research.train`.
+        RunError: if a checkpoint cannot be written, or if the copies of a replicated array differ.
+        Diverged: if the metric `loss` is NaN or infinite, or an array of the state has become so.
+        Preempted: if a signal, such as Ctrl-C or SIGTERM, has stopped the run. The state is saved
+            by then. In a script, this is also a SystemExit, with the same exit status as the
+            `research` command.
 
     Example:
         >>> import research
@@ -146,7 +160,10 @@ def open_run(
 
 
 class OwnRun:
-    """The run of your own loop, as `open_run` yields it. All processes make the same calls."""
+    """The run of your own training loop, as `open_run` yields it.
+
+    With several processes, all of them must call the same methods in the same order.
+    """
 
     def __init__(self, opening: LoopOpening, position: OwnPosition | None, life: ExitStack):
         self._opening = opening
@@ -157,23 +174,34 @@ class OwnRun:
         life.enter_context(storing_plans(self._plans))
         self._restored: OwnLoop | None = None
         self.path: Path = opening.folder.path
-        """The run folder. For an address, it is this host's copy."""
+        """The run folder. For a run in a bucket, this is the local copy on this host."""
 
     @lifting_flags
     def restore_or(
         self, create: Callable[[], State], step: int | Callable[[State], int] = 0
     ) -> State:
-        """Returns the newest intact state of the run, or else `create()`. Also moves the `data`.
+        """Returns the state from the newest intact checkpoint, or calls `create` if there is none.
 
-        The state can be any pytree. A resume needs today's shardings, so it traces `create`, as
-        `jax.eval_shape` does. If that does not tell all, it runs `create`, and frees the result
-        before a checkpoint is read. Objects that the loop changes in place, such as NNX's modules,
-        are filled in place, and shared ones stay shared.
+        Call it once, before the loop. A resume also moves the `data` of `open_run` to its saved
+        position. Objects that change in place, such as NNX modules, are filled in place, and parts
+        that they share stay shared.
 
-        If `create` reads a checkpoint of your own, `step` is the number of steps that it has had,
-        or a function that finds this number in the state. The run then begins after that step.
+        A resume still needs `create`, to learn the shapes and shardings of the state. It normally
+        only traces that function, as `jax.eval_shape` does. If a trace is not enough, it runs
+        `create`, and frees the result before it reads the checkpoint.
 
-        Raises UserError with the first path at which a checkpoint has another structure or dtype.
+        Args:
+            create: a function without arguments that returns the initial state, as any pytree.
+            step: the number of steps that the initial state has already been trained, or a function
+                that reads this number from the state. Use it if `create` loads a checkpoint of your
+                own. The run then begins after that step.
+
+        Returns:
+            The training state, with the structure and the shardings of `create()`.
+
+        Raises:
+            UserError: if the checkpoint has another structure or dtype than the result of `create`.
+                The error names the first path that differs.
         """
         if self._restored is not None:
             raise UserError("a run has one state: call `restore_or` once, and return a tuple")
@@ -192,13 +220,19 @@ class OwnRun:
         return self._restored.recorded.state
 
     def register(self, **objects: object) -> None:
-        """Saves Python objects with each checkpoint. At a resume, it fills them in place.
+        """Includes Python objects in every checkpoint. A resume fills them in place.
 
-        An object can be a list, a dict, a deque, an array of NumPy, a random generator, one of the
-        modules `random`, `numpy.random` and `torch`, anything with `state_dict`, or an object of
-        your own class whose attributes are such. Call it before the loop.
+        Use it for whatever changes during training but is not in the state, as in
+        `run.register(history=history, scheduler=scheduler)`. Call it before the loop.
 
-        Raises UserError with the path of a part that cannot be saved.
+        Args:
+            **objects: the objects, each under a name of your choice. An object can be a list, a
+                dict, a deque, a NumPy array, a random generator, or anything with `state_dict`. The
+                modules `random`, `numpy.random` and `torch` stand for their global generators. An
+                instance of your own class works if its attributes are of these kinds.
+
+        Raises:
+            UserError: if a part of an object cannot be saved. The error names its path.
         """
         if self._restored is not None and self._restored.has_begun:
             raise UserError("a resume fills objects before the loop: call `register` there")
@@ -207,26 +241,39 @@ class OwnRun:
 
     @property
     def step(self) -> int:
-        """Number of recorded steps, including those before a resume."""
+        """The number of steps that have been recorded so far, including those before a resume."""
         return self._loop.step
 
     def __iter__(self) -> Iterator[int]:
-        """Yields the numbers of the remaining steps or epochs, from 0, and then closes the run.
+        """Yields the numbers of the steps that remain, and then closes the run.
 
-        A `break` after `record` ends the run for good, unless a later start has another length.
+        It counts from 0, like `range(steps)`, but skips the steps before a resume. A run with
+        `epochs` yields the numbers of its epochs instead.
 
-        Raises Preempted after a signal, so that the code after the loop sees only a finished run.
+        To stop early, `break` after `record`. The run then stays stopped at later starts, unless
+        you change its `steps` or `epochs`.
+
+        Raises:
+            Preempted: if a signal has stopped the run. So the code after the loop runs only when
+                the training has finished.
         """
         yield from self._loop.turns()
         self._close()
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
-        """Yields the training batches of an epoch, one for each step. It needs `epochs`.
+        """Yields the batches of one epoch, and at a resume skips those that were trained on.
 
-        A resume runs the beginning of the epoch again, with the random numbers that it had, and
-        skips the batches that were trained. It warns if the next batch is another one.
+        It needs a run with `epochs`. Write `for batch in run.batches(loader)` inside
+        `for epoch in run`, and call `record` once for each batch.
 
-        Raises Preempted after a signal.
+        A resume runs the beginning of the epoch again with the same random numbers, so your loader
+        shuffles as it did before. If the next batch is still not the expected one, the run warns.
+
+        Args:
+            loader: any iterable with the epoch's training batches, such as a DataLoader.
+
+        Raises:
+            Preempted: if a signal has stopped the run.
         """
         loop = self._loop
         if not isinstance(loop, EpochLoop):
@@ -241,22 +288,33 @@ class OwnRun:
 
     @lifting_flags
     def record(self, state: Tree, /, **metrics: Metric) -> None:
-        """Ends a step: logs its `metrics` and saves `state`, when these are due.
+        """Ends a training step. It logs the metrics and saves a checkpoint whenever these are due.
 
-        It waits for the device only before a save, and the next step may donate `state`. Each
-        evaluation is logged: a metric such as `validation_loss`, or one that other steps lack.
-        After the `batches` of an epoch, one more call adds to its last step.
+        Call it in every step. It waits for the device only before a save, and the next step may
+        donate the state. In a loop over epochs, you can call it once more after the `batches`, to
+        add an evaluation to the epoch's last step.
 
-        A metric that is None is absent in this step, and a dict gives names such as `train/loss`.
-        An array, as from a `vmap` over seeds, gives its mean as `loss`, and `loss/0`, `loss/1`, ...
-        The run logs `step`, `seconds` and `steps_per_second` itself, so yours get `loop_` in front.
+        Most metrics are logged only every `log_every` steps, but evaluations are always logged. An
+        evaluation is a metric with a name like `validation_loss`, or one that other steps lack.
 
-        Raises UserError if a resume could not bring `state` back.
+        Args:
+            state: the training state after this step, with the same structure as in `restore_or`.
+            **metrics: the values to log, such as `loss=loss`. A value of None is left out. A dict
+                is flattened, so `train={"loss": loss}` is logged as `train/loss`. An array, as from
+                a `vmap` over seeds, is logged as its mean and as `loss/0`, `loss/1` and so on. The
+                run logs `step`, `seconds` and `steps_per_second` itself, so your metrics with these
+                names get the prefix `loop_`.
+
+        Raises:
+            UserError: if a resume could not restore this state, as when it has gained a new leaf.
         """
         self._loop.end_step(state, flat_metrics(metrics))
 
     def save(self) -> None:
-        """Saves the current step in the background: at once after `record`, or else in `record`."""
+        """Saves a checkpoint of the current step in the background, even if none is due.
+
+        After this step's `record`, the save begins at once. Before it, the save waits for `record`.
+        """
         self._loop.ask_for_save()
 
     @property

@@ -182,17 +182,22 @@ _is_alone = False
 
 
 def join_processes() -> None:
-    """Connects a script to its other processes, if `srun`, `mpirun` or its variables name any.
+    """Connects this process to the others of a multi-host job, like `jax.distributed.initialize`.
 
-    `train`, `resume`, `branch` and `Stepper` do so themselves. Call it first only if the script
-    uses JAX before them. With RESEARCH_PROCESSES=1, each process stays alone.
+    It finds the other processes from the environment variables of `srun`, `mpirun` or Reigen's own
+    launcher. If there are none, or with RESEARCH_PROCESSES=1, each process works alone.
 
-    As after `jax.distributed.initialize`, JAX's preemption service then catches SIGTERM, so that
-    Orbax's CheckpointManager saves. A handler that the script has already installed stays instead.
+    `train`, `resume`, `branch`, `open_run` and `Stepper` connect the processes themselves. But JAX
+    cannot connect them once it has started its devices. So call this function at the top of a
+    script that uses JAX earlier, for example to create an array.
+
+    As after `jax.distributed.initialize`, SIGTERM then no longer ends the process. JAX catches it,
+    so that Orbax's CheckpointManager can save. If your script has already installed its own handler
+    for SIGTERM, that handler stays in effect instead.
 
     Raises:
-        UserError: JAX has already started its devices without the other processes.
-        RunError: the processes did not connect.
+        UserError: if JAX has already started its devices without the other processes.
+        RunError: if the processes could not connect.
 
     Example:
         >>> import jax

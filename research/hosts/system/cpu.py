@@ -23,18 +23,21 @@ class DevicesInUse(UserError, RuntimeError):
 
 
 def create_virtual_devices(count: int) -> None:
-    """Divides the CPU into several devices, so that a mesh runs without accelerators.
+    """Makes JAX treat the CPU as several devices, so that you can try a mesh without accelerators.
 
-    Call it before JAX is first used. A later call with the same `count` does nothing.
+    Call it before JAX is first used, because JAX cannot change its devices afterwards. Calling it
+    again with the same `count` does nothing. Virtual devices are no faster than a single one.
 
-    GPUs and TPUs still run every mesh that fits them. At the first mesh that fits only the virtual
-    devices, a single process warns, and uses the CPU from then on.
+    You can leave the call in a script that also runs on GPUs or TPUs. These are still used for
+    every mesh that fits them. If a mesh fits only the virtual devices, a single process warns, and
+    uses the CPU from then on.
 
     Args:
-        count: number of devices in this process.
+        count: the number of CPU devices that this process should have.
 
     Raises:
-        UserError: if JAX already uses another number of devices. It is also a RuntimeError.
+        UserError: if JAX has already started with another number of CPU devices. This error is also
+            a RuntimeError.
 
     Example:
         >>> import jax

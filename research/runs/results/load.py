@@ -145,13 +145,22 @@ class Run(PosixPath):
         return self.model.module
 
     def restore(self, like: Tree = None) -> Tree:
-        """Returns the state that a loop with `open_run` has recorded at the chosen step.
+        """Reads the state that your own loop has saved with `open_run`.
 
-        Without `like`, it has NumPy arrays in dicts, lists and tuples, so it needs neither your
-        classes nor the devices of the run. A `TrainState` or a module becomes a dict of its fields.
+        It reads the step that `research.load` has chosen, and changes nothing in the folder.
 
-        `like` is such a state, or its shapes, with the shardings that you want. Parts that are
-        None are not read. Raises UserError for another structure, or for a run of `train`.
+        Args:
+            like: a template of the state, as arrays or shapes, with the classes and shardings that
+                you want. Put None in place of any part that should not be read. Without a template,
+                you need neither your classes nor the devices of the run.
+
+        Returns:
+            The state in the form of `like`. Without it, you get NumPy arrays in dicts, lists and
+            tuples, and a `TrainState` or a module becomes a dict of its fields.
+
+        Raises:
+            UserError: if `like` has another structure than the state, or if the run is one of
+                `research.train`.
         """
         return read_own_state(self._folder, self._step, like)
 
