@@ -21,7 +21,6 @@ from research.algorithms.own_loss import (
 )
 from research.base import Tree
 from research.base.configuration import (
-    IF_ABSENT,
     Find,
     changed_fields,
     check,
@@ -34,6 +33,16 @@ from research.base.configuration import (
     option_name,
     to_json,
     with_settings,
+)
+from research.base.meanings import (
+    CALLBACK,
+    EXAMPLES,
+    KERNEL,
+    MESH,
+    OBSERVER,
+    PLACEMENT,
+    TRAINING,
+    declare,
 )
 from research.base.paths import expand_homes, find_config
 from research.base.piecewise import Piecewise
@@ -213,7 +222,7 @@ class Experiment:
     model: ModelConfig = field(default_factory=TransformerConfig)
     """Model to train."""
 
-    data: DataConfig = field(default_factory=TextConfig)
+    data: DataConfig = field(default_factory=TextConfig, metadata=declare(EXAMPLES))
     """Data set and batch size."""
 
     loss: Loss | LossFunction | None = None
@@ -230,7 +239,7 @@ class Experiment:
     run: RunConfig = RunConfig()
     """Length of the run, logging, evaluation and checkpoints."""
 
-    mesh: MeshConfig = MeshConfig()
+    mesh: MeshConfig = field(default=MeshConfig(), metadata=declare(MESH))
     """Device mesh: number of devices for each kind of parallelism."""
 
     pipeline: PipelineConfig = PipelineConfig()
@@ -240,13 +249,15 @@ class Experiment:
     """Part that is trained while the pretrained weights stay frozen: low-rank matrices, or the head
     (None: all weights)."""
 
-    distillation: Distillation | None = None
+    distillation: Distillation | None = field(default=None, metadata=declare(EXAMPLES))
     """Teacher whose predictions replace the labels (None: the labels of the data)."""
 
-    callbacks: tuple[Callable[[dict[str, Any]], Any], ...] = ()
+    callbacks: tuple[Callable[[dict[str, Any]], Any], ...] = field(
+        default=(), metadata=declare(CALLBACK)
+    )
     """Functions that get each logged record and each new checkpoint, and can stop the run."""
 
-    sharding: ShardingConfig = ShardingConfig()
+    sharding: ShardingConfig = field(default=ShardingConfig(), metadata=declare(PLACEMENT))
     """Stage of ZeRO, and rules that split the parameters of a model of your own."""
 
     objective: ObjectiveFunction | tuple[Turn, ...] | None = None
@@ -259,7 +270,9 @@ class Experiment:
     unless it is a proven sum)."""
 
     loss_by_microbatch: bool = field(
-        default=False, kw_only=True, metadata={IF_ABSENT: lambda old: bool(old.get("loss"))}
+        default=False,
+        kw_only=True,
+        metadata=declare(KERNEL, if_absent=lambda old: bool(old.get("loss"))),
     )
     """Whether a loss that may compare examples gets one microbatch at a time, as in runs of
     versions up to 0.9."""
@@ -267,12 +280,12 @@ class Experiment:
     after_step: Callable[..., Any] | None = None
     """Function of the module and a context that changes the module after each update."""
 
-    on_evaluation: Callable[..., Any] | None = None
+    on_evaluation: Callable[..., Any] | None = field(default=None, metadata=declare(OBSERVER))
     """Function of the module and a context that returns numbers, images or texts by name, at each
     evaluation."""
 
     compute: ComputeConfig = field(
-        default=ComputeConfig(), metadata={IF_ABSENT: {"type": "ComputeConfig"}}
+        default=ComputeConfig(), metadata=declare(TRAINING, if_absent={"type": "ComputeConfig"})
     )
     """Scan, activation checkpointing and mixed precision for a model of your own."""
 

@@ -6,13 +6,14 @@ suggests that the canary was in the training set. The number of correct guesses 
 on ε (see `research.privacy.auditing`), for private algorithms and for others.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 import numpy as np
 
 from research.algorithms.algorithm import Algorithm, State, Training
 from research.base.configuration import NonNegativeInt
+from research.base.meanings import STATE, declare
 from research.data import Canaries, Dataset, DistillationData, with_canaries
 from research.errors import UserError
 from research.optimizers import Optimizer
@@ -28,7 +29,7 @@ DELTA = 1e-5
 class AuditableAlgorithm(Algorithm):
     """Base of algorithms that train one model, and can return the loss of each example."""
 
-    canaries: NonNegativeInt = 0
+    canaries: NonNegativeInt = field(default=0, metadata=declare(STATE))
     """Number of canaries in the training set, each included with probability 1/2, for a privacy
     audit: `research evaluate` then reports a lower bound on ε."""
 

@@ -24,7 +24,7 @@ the rows, and compress every matrix. Their Alg. 2 steps by M̂ + m with the mome
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import ClassVar, NamedTuple
 
@@ -34,6 +34,7 @@ from jax.sharding import PartitionSpec
 
 from research.base import Tree
 from research.base.configuration import PositiveInt
+from research.base.meanings import STATE, declare
 from research.communication.average import average
 from research.communication.collective import (
     Collective,
@@ -56,7 +57,7 @@ class PowerSGD(Exchange):
 
     delays: ClassVar[bool] = True
 
-    rank: PositiveInt = 4
+    rank: PositiveInt = field(default=4, metadata=declare(STATE))
     """Rank of the approximation of each matrix."""
 
     def collective(self, replicas: Replicas) -> Collective:

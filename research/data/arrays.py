@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 
 from research.base.configuration import IMPORT, PositiveInt
+from research.base.meanings import ENCODING, HELD_OUT_SHARE, SCHEMA, TRAINING, declare
 from research.base.user_code.modules import find
 from research.data.class_weights import ClassWeights, with_class_weights
 from research.data.dataset import Dataset
@@ -212,46 +213,48 @@ class ArraysConfig:
     with the arrays of each client. x may be a dict of arrays. y has whole numbers for classes,
     floats for values to predict, and booleans for several labels."""
 
-    validation: InMemory | Any = 0.1
+    validation: InMemory | Any = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Validation examples in the same form, or a share of the training examples."""
 
-    test: InMemory | Any = 0.0
+    test: InMemory | Any = field(default=0.0, metadata=declare(HELD_OUT_SHARE))
     """Test examples in the same form, or a share of the training examples (0: the validation
     examples)."""
 
     clients: InMemory | Any = None
     """Name or number of the client that owns each training example, for federated algorithms."""
 
-    classes: PositiveInt | None = None
+    classes: PositiveInt | None = field(default=None, metadata=declare(ENCODING))
     """Number of classes (None: the largest one plus 1)."""
 
-    batch: PositiveInt = 32
+    batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
     """Number of examples per step, over all devices."""
 
-    class_weights: ClassWeights = "none"
+    class_weights: ClassWeights = field(default="none", metadata=declare(TRAINING))
     """Weight of each class in the training loss. balanced: all classes count equally."""
 
     persons: InMemory | Any = field(default=None, kw_only=True)
     """Name or number of the person of each training example. All examples of a person are in one
     split, and are the unit of privacy."""
 
-    schema_text: str = field(default="", kw_only=True, repr=False)
+    schema_text: str = field(default="", kw_only=True, repr=False, metadata=declare(SCHEMA))
     """The split and the estimated classes of a private run, which sets this itself."""
 
-    transform: InMemory | Any = field(default=None, kw_only=True)
+    transform: InMemory | Any = field(default=None, kw_only=True, metadata=declare(TRAINING))
     """Function of a training example and a NumPy generator that returns the changed example. The
     generator is seeded by (seed, epoch, index)."""
 
-    evaluation_transform: InMemory | Any = field(default=None, kw_only=True)
+    evaluation_transform: InMemory | Any = field(
+        default=None, kw_only=True, metadata=declare(TRAINING)
+    )
     """Such a function for validation and test examples. Its generator depends only on the index."""
 
-    inputs: tuple[str, ...] = field(default=(), kw_only=True)
+    inputs: tuple[str, ...] = field(default=(), kw_only=True, metadata=declare(ENCODING))
     """Columns that are the inputs, such as those of a Hugging Face data set (empty: all others)."""
 
     target: str = field(default="", kw_only=True)
     """Column that is the target (empty: `targets`)."""
 
-    epochs: PositiveInt = field(default=1, kw_only=True)
+    epochs: PositiveInt = field(default=1, kw_only=True, metadata=declare(TRAINING))
     """Number of times that a stream is read. Then the run ends, also before --run.steps."""
 
     batched: bool = field(default=False, kw_only=True)

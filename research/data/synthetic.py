@@ -17,12 +17,13 @@ the 2 are standard deviations.
 """
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from research.base.configuration import NonNegativeFloat, PositiveInt, Seed
+from research.base.meanings import TRAINING, declare
 from research.data.dataset import Dataset, LabeledArrays, NaturalClients
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ class SyntheticConfig:
     """β: how much the devices' inputs differ."""
     devices: PositiveInt = 30
     """Number of devices, which are the natural clients."""
-    batch: PositiveInt = 10
+    batch: PositiveInt = field(default=10, metadata=declare(TRAINING))
     """Number of examples per step over all devices, or per local step of a client."""
     seed: Seed = 0
     """Seed of the examples, independent of --run.seed."""

@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from numbers import Integral
 
-from research.base.configuration import IF_ABSENT, PositiveInt
+from research.base.configuration import PositiveInt
+from research.base.meanings import TRAINING, declare
 from research.errors import UserError
 from research.learner.placed_model import ModelConfig
 from research.losses import ObjectiveFunction
@@ -56,7 +57,9 @@ class MuP:
     matmuls_only: bool = field(
         default=False,
         kw_only=True,
-        metadata={IF_ABSENT: lambda old: bool(old.get("base") or old.get("base_model"))},
+        metadata=declare(
+            TRAINING, if_absent=lambda old: bool(old.get("base") or old.get("base_model"))
+        ),
     )
     """Whether to overlook products that are no matmuls of matrices, and lookups under `vmap`, as
     runs of version 0.11 did. A multiplier that no weight can absorb then only gets a warning."""

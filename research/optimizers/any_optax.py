@@ -25,7 +25,8 @@ import optax
 import optax.contrib
 
 from research.base import Tree
-from research.base.configuration import IF_ABSENT, nearest
+from research.base.configuration import nearest
+from research.base.meanings import KERNEL, TRAINING, declare
 from research.errors import UserError, in_one_line
 from research.optimizers.by_layer import by_layer
 from research.optimizers.matrix_parameters import MatrixChoice, matrix_dimensions
@@ -44,7 +45,9 @@ _TAKE_THE_RATE = (
 class _LayerChoice:
     """The setting of optimizers that do not know how layers are stored."""
 
-    joins_layers: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
+    joins_layers: bool = field(
+        default=False, kw_only=True, metadata=declare(TRAINING, if_absent=True)
+    )
     """Whether the optimizer takes the layers that `--pipeline.blocks` stacks for one array, as in
     runs of versions up to 0.6."""
 
@@ -56,7 +59,7 @@ class OwnOptimizer(_LayerChoice, MatrixChoice, Optimizer):
     function: Any
     """`function(steps)` returns an optimizer of optax for a run of this many steps."""
 
-    restarts_schedules: bool = field(default=False, metadata={IF_ABSENT: True})
+    restarts_schedules: bool = field(default=False, metadata=declare(KERNEL, if_absent=True))
     """Whether the schedules of federated clients count the local steps of each round from 0, as in
     runs of versions up to 0.10. Otherwise they count the rounds."""
 

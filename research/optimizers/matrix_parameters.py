@@ -43,7 +43,8 @@ from jax.extend import core
 from optax.contrib import MuonDimensionNumbers
 
 from research.base import Tree
-from research.base.configuration import IF_ABSENT, option_name
+from research.base.configuration import option_name
+from research.base.meanings import TRAINING, declare
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.models.parameters import Describe, without_model
@@ -76,12 +77,14 @@ class MatrixChoice:
     adam`: i input, o output, s stack of matrices. `adam` leaves a parameter to Adam."""
 
     find_matrices: Literal["use", "names"] = field(
-        default="use", kw_only=True, metadata={IF_ABSENT: "names"}
+        default="use", kw_only=True, metadata=declare(TRAINING, if_absent="names")
     )
     """How the other matrices of your own model are found: by their use in the model, or by the
     names that the built-in models have."""
 
-    joins_adapters: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
+    joins_adapters: bool = field(
+        default=False, kw_only=True, metadata=declare(TRAINING, if_absent=True)
+    )
     """Whether an adapter of our transformer's attention is one matrix for all layers, as in runs
     of versions up to 0.6."""
 

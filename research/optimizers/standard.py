@@ -19,7 +19,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from research.base.configuration import IF_ABSENT, Decay, NonNegativeFloat, PositiveFloat
+from research.base.configuration import Decay, NonNegativeFloat, PositiveFloat
+from research.base.meanings import TRAINING, declare
 from research.hosts.group.log import warn_once
 from research.optimizers.matrix_parameters import described, own_rank
 from research.optimizers.optimizer import ScheduledOptimizer
@@ -118,7 +119,7 @@ class LAMB(AdamW):
     """Number added to the denominator."""
 
     norms: Literal["layers", "arrays"] = field(
-        default="layers", kw_only=True, metadata={IF_ABSENT: "arrays"}
+        default="layers", kw_only=True, metadata=declare(TRAINING, if_absent="arrays")
     )
     """Whether each layer has its own trust ratio, as in the paper, or each stored array, which may
     stack several layers."""

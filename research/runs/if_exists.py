@@ -7,6 +7,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from research.base.meanings import Repeat
 from research.base.paths import is_address, with_absolute_paths
 from research.base.plain_text import listed
 from research.errors import UserError
@@ -22,7 +23,7 @@ from research.runs.preparation.privacy_releases import load_secret, noise_of, wi
 from research.runs.preparation.saved_experiment import lost_fields, saved_experiment
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import follow, runs_in
-from research.runs.storage.setting_changes import Repeat, is_applied_again, meaning_of
+from research.runs.storage.setting_changes import is_applied_again, meaning_of
 
 
 def as_repeated(

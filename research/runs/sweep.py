@@ -40,6 +40,7 @@ from typing import Any, NamedTuple
 
 from research.base import formats
 from research.base.configuration import check_storable
+from research.base.meanings import KERNEL
 from research.base.paths import expand_home, is_address, with_absolute_paths
 from research.errors import Diverged, Preempted, RunError, UserError, in_one_line
 from research.experiment import Experiment
@@ -70,7 +71,7 @@ from research.runs.preparation.saved_experiment import (
 )
 from research.runs.results.compare_runs import RunGroups, compare_runs
 from research.runs.storage.provenance import identity_of_run
-from research.runs.storage.setting_changes import KERNEL, meaning_of
+from research.runs.storage.setting_changes import meaning_of
 from research.runs.storage.table import StoredRun, settings_of
 from research.runs.train import resume, train
 

@@ -4,50 +4,64 @@ import dataclasses
 import json
 import operator
 import shutil
-import typing
-from collections.abc import Iterator
+import subprocess
+import sys
+from collections import defaultdict
 
 import numpy as np
 import pytest
 
 import research
 from research import Experiment
-from research.base.configuration import choices_of, field_types, members_of
+from research.base import meanings
+from research.base.configuration import field_types
+from research.base.meanings import Kind
 from research.data import ByteTokenizer, tokenize_documents
 from research.errors import UserError
 from research.runs.storage.provenance import identity_of_run
-from research.runs.storage.setting_changes import DECLARED, SETTINGS, Kind, meaning_of
+from research.runs.storage.setting_changes import OBSERVING_PARTS, all_settings, meaning_of
 from tests.laws.test_sensitivity_from_files import tokenizer
 
 
-def records_in(annotation: object) -> list[type]:
-    """Returns the shipped classes that a setting with this type can have."""
-    kinds = [*choices_of(annotation).values(), annotation, *members_of(annotation)]
-    kinds += [inner for kind in kinds for inner in typing.get_args(kind)]
-    return [kind for kind in kinds if isinstance(kind, type) and dataclasses.is_dataclass(kind)]
+def test_a_setting_has_the_same_meaning_in_all_classes():
+    """A class that repeats a field, such as `batch` or `replicas`, must repeat its declaration."""
+    meanings_at = defaultdict(set)
+    for setting in all_settings():
+        meanings_at[setting.path].add(setting.meaning)
+    ambiguous = {path for path in meanings_at if len(meanings_at[path]) > 1}
+    assert ambiguous == {"data.class_weights", "data.context"}
 
 
-def all_settings(record: type = Experiment, part: str = "") -> Iterator[tuple[str, type]]:
-    """Yields the path of each setting at any depth, with the class that has it."""
-    for field in dataclasses.fields(record):
-        path = f"{part}.{field.name}".lstrip(".")
-        inner_records = records_in(field_types(record)[field.name])
-        if part or not inner_records:
-            yield path, record
-        for inner in inner_records:
-            if inner is not research.HuggingFace:  # an experiment replaces it by its parts
-                part_like = (name for name in ("optimizer", "model") if path.endswith(name))
-                yield from all_settings(inner, next(part_like, path))
+@pytest.mark.parametrize(
+    ("path", "record", "meaning"),
+    [
+        ("run.log_every", "", meanings.OPERATION),  # declared by the field
+        ("algorithm.partition.shift.blur", "", meanings.STATE),  # by an enclosing field
+        ("optimizer.learning_rate", "", meanings.TRAINING),  # by no field
+        ("mup.base_model.width", "", meanings.TRAINING),  # a second model is one setting
+        ("data.context", "TextConfig", meanings.TRAINING),
+        ("data.context", "LabeledTextConfig", meanings.EXAMPLES),
+        ("data.field_of_a_user", "Waves", meanings.EXAMPLES),
+    ],
+)
+def test_a_field_without_a_declaration_has_the_meaning_of_its_part(path, record, meaning):
+    assert meaning_of(path, record) is meaning
 
 
-def test_every_setting_has_one_meaning():
-    settings = {*all_settings()}
-    paths = {path for path, _ in settings}
-    assert not paths - DECLARED.keys(), "add them to research/runs/storage/setting_changes.py"
-    paths |= {f"{record.__name__}.{path.rpartition('.')[2]}" for path, record in settings}
-    assert not DECLARED.keys() - paths - field_types(Experiment).keys()
-    listed = [names.split() for parts in SETTINGS.values() for names in parts.values()]
-    assert sum(map(len, listed)) == len(DECLARED)
+def test_tables_know_which_parts_are_not_in_the_identity():
+    parts = [field.name for field in dataclasses.fields(Experiment)]
+    assert {part for part in parts if not meaning_of(part).is_in_identity} == {*OBSERVING_PARTS}
+
+
+def test_the_identity_of_settings_needs_no_jax():
+    program = """
+import sys
+from research.runs.storage.provenance import Identity
+config = {"run": {"steps": 5, "log_every": 1}, "model": {"width": 8}, "callbacks": []}
+assert Identity.of(config, "", "").settings == {"run.seed": 0, "run.steps": 5, "model.width": 8}
+assert "jax" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def doubled(example, generator):

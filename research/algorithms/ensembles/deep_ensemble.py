@@ -49,6 +49,7 @@ from research.algorithms.ensembles.engine import (
 )
 from research.base import Tree
 from research.base.configuration import NonNegativeFloat, PositiveInt, Range
+from research.base.meanings import STATE, declare
 from research.data.sampling.members import MemberData
 from research.errors import UserError
 from research.learner import Batch, Learner, StepMetrics, TrainState, key_of_model
@@ -171,10 +172,10 @@ class DeepEnsemble(SideBySideEnsemble):
     dropouts: tuple[DropoutRate, ...] = ()
     """Dropout rate of each member (empty: that of the model)."""
 
-    widths: tuple[PositiveInt, ...] = ()
+    widths: tuple[PositiveInt, ...] = field(default=(), metadata=declare(STATE))
     """Width of the hidden layers of each member. Only for MLPs (empty: that of the model)."""
 
-    private_preparation: bool = field(default=True, kw_only=True)
+    private_preparation: bool = field(default=True, kw_only=True, metadata=declare(STATE))
     """Whether disjoint members get your files in a way that keeps the ε of PATE: each record
     decides its own split and member, and the schema comes from the validation examples."""
 

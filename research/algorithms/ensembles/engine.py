@@ -6,7 +6,7 @@ one all-gather over `replica` collects these sums.
 """
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial, reduce
 from typing import Any, Literal, NamedTuple, Self, get_args
 
@@ -19,6 +19,7 @@ from jax.sharding import PartitionSpec as P
 from research.algorithms.algorithm import Algorithm, Functions, Setup, State, Training
 from research.base import Tree
 from research.base.configuration import PositiveInt
+from research.base.meanings import STATE, declare
 from research.communication.collective import DEVICE, Replicas
 from research.data import MemberBatches, Source, evaluated_examples, ood_examples
 from research.data.images.out_of_distribution import OODData
@@ -268,7 +269,7 @@ class EnsembleFunctions(Functions):
 class EnsembleAlgorithm(Algorithm):
     """Base class of ensembles, which combine the predictions of their members."""
 
-    members: PositiveInt | None = None
+    members: PositiveInt | None = field(default=None, metadata=declare(STATE))
     """Number of members, a multiple of --mesh.replica (None: one per device along that axis)."""
 
     combination: CombinationName = "mean"

@@ -32,7 +32,7 @@ of the run is a step of the server. The state stores the parameters that each sl
 parameters, and the others those from before the step.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 import jax
@@ -51,6 +51,7 @@ from research.algorithms.federated.engine.method import Client, ClientUpdate, di
 from research.algorithms.federated.engine.round import FederatedState
 from research.base import Tree
 from research.base.configuration import PositiveInt
+from research.base.meanings import STATE, declare
 from research.learner import Batch
 
 ARRIVAL_ORDER = 2**32
@@ -63,7 +64,7 @@ class FedBuff(LocalStepSettings, AggregationSettings):
 
     simulates_arrivals: ClassVar[bool] = True
 
-    concurrent_clients: PositiveInt = 20
+    concurrent_clients: PositiveInt = field(default=20, metadata=declare(STATE))
     """Number of clients that train at any time."""
 
     durations: Durations = ExponentialDurations()

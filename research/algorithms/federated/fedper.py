@@ -30,7 +30,7 @@ Options:
 Communication: a client receives φ, and sends φ - φ_k.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Self
 
 from research.algorithms.federated.engine.base import (
@@ -41,6 +41,7 @@ from research.algorithms.federated.engine.base import (
 from research.algorithms.federated.engine.method import Client, ClientUpdate, difference
 from research.algorithms.federated.engine.parts import as_stored, join, split
 from research.base import Tree
+from research.base.meanings import STATE, declare
 from research.parallel.layer_stacks.paths import StackedLists
 
 
@@ -50,7 +51,7 @@ class PersonalHead(LocalStepSettings, AggregationSettings, ClientStorageSettings
 
     has_personal_models: ClassVar[bool] = True
 
-    personal_parameters: tuple[str, ...] = ("head",)
+    personal_parameters: tuple[str, ...] = field(default=("head",), metadata=declare(STATE))
     """Parameters that clients keep, by the beginnings of their names, such as hidden/layer_1 (head:
     the last layer)."""
 

@@ -32,7 +32,7 @@ Options:
 Communication: a client receives all models, and sends θ_j(i) - θ̃_i and j(i).
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 import jax
@@ -48,6 +48,7 @@ from research.algorithms.federated.engine.method import (
 )
 from research.base import Tree
 from research.base.configuration import PositiveInt
+from research.base.meanings import STATE, declare
 
 
 @dataclass(frozen=True)
@@ -56,7 +57,7 @@ class IFCA(LocalEpochSettings):
 
     has_personal_models: ClassVar[bool] = True
 
-    clusters: PositiveInt = 2
+    clusters: PositiveInt = field(default=2, metadata=declare(STATE))
     """Number of models."""
 
     def num_server_models(self) -> int | None:

@@ -31,12 +31,13 @@ Communication: each of n devices sends 2·(n-1)/n times the size of the paramete
 noise of earlier steps takes b - 1 times the memory of the parameters.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from research.algorithms.algorithm import Setup
 from research.algorithms.private.engine.base import Mechanism, PrivateAlgorithm
 from research.base.configuration import PositiveInt
+from research.base.meanings import STATE, declare
 from research.data import CyclicBatches, Dataset, PoissonBatches, Source
 from research.data.privacy_units import POSITIONS
 from research.errors import UserError
@@ -50,7 +51,7 @@ class DPFTRL(PrivateAlgorithm):
     """Uses groups of examples in a cycle, clips their gradients, and adds noise that later steps
     cancel."""
 
-    bands: PositiveInt = 8
+    bands: PositiveInt = field(default=8, metadata=declare(STATE))
     """b: number of steps over which noise is correlated. It must not exceed the number of steps in
     a pass over the data."""
 

@@ -21,6 +21,7 @@ from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import Rule, ScheduledMessages, always, unchanged
 from research.base import Tree
+from research.base.meanings import STATE, declare
 from research.communication import Replicas, StepContext, mix
 from research.communication.gossip import offsets, spectral_gap
 
@@ -32,7 +33,9 @@ class DecentralizedSGD(ReplicatedAlgorithm):
     graph: Literal["ring", "torus", "exponential", "complete"] = "ring"
     """Communication graph of the replicas."""
 
-    mixes: Literal["after", "before"] = field(default="after", kw_only=True)
+    mixes: Literal["after", "before"] = field(
+        default="after", kw_only=True, metadata=declare(STATE)
+    )
     """Whether parameters are mixed after the update, or before it, as in the paper. The latter
     keeps a second copy of them."""
 

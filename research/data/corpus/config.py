@@ -11,7 +11,8 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from research.base.configuration import IF_ABSENT, InnerShare, PositiveFloat, PositiveInt
+from research.base.configuration import InnerShare, PositiveFloat, PositiveInt
+from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, TRAINING, declare
 from research.base.paths import FilePath, PretrainedModel
 from research.base.piecewise import Piecewise, as_texts, read_changes
 from research.data.corpus.token_files import (
@@ -84,18 +85,18 @@ class Corpora(NamedTuple):
 class TokensConfig:
     """Corpora that `research tokenize` has written, also larger than memory."""
 
-    sources: tuple[FilePath, ...] = ()
+    sources: tuple[FilePath, ...] = field(default=(), metadata=declare(LOCATION))
     """Folders that `research tokenize` has written. Or files of nanoGPT, llm.c, Megatron or NumPy,
     or folders or patterns of these."""
-    weights: tuple[PositiveFloat, ...] = ()
+    weights: tuple[PositiveFloat, ...] = field(default=(), metadata=declare(TRAINING))
     """Share of each source in the training examples, in any unit ([]: by their size)."""
-    context: PositiveInt = 128
+    context: PositiveInt = field(default=128, metadata=declare(TRAINING))
     """Number of tokens per sequence."""
-    batch: PositiveInt = 32
+    batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
     """Number of sequences per step, over all devices."""
-    validation_fraction: InnerShare = 0.01
+    validation_fraction: InnerShare = field(default=0.01, metadata=declare(HELD_OUT_SHARE))
     """Fraction of each file for validation, at its end."""
-    tokenizer: PretrainedModel | None = None
+    tokenizer: PretrainedModel | None = field(default=None, metadata=declare(ENCODING))
     """Tokenizer of other programs' files: a Hugging Face folder, or a name on its Hub (None: that
     in the folders)."""
     unit: TokenUnit | None = None
@@ -113,11 +114,11 @@ class TokensConfig:
     legacy_files: bool = field(default=False, kw_only=True)
     """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
     windows: Literal["consecutive", "anywhere"] = field(
-        default="consecutive", kw_only=True, metadata={IF_ABSENT: "anywhere"}
+        default="consecutive", kw_only=True, metadata=declare(TRAINING, if_absent="anywhere")
     )
     """Where training sequences start. consecutive: each after the other, so that an epoch of a
     source has each token once. anywhere: at any token, as in nanoGPT."""
-    weight_schedule: tuple[str, ...] = field(default=(), kw_only=True)
+    weight_schedule: tuple[str, ...] = field(default=(), kw_only=True, metadata=declare(TRAINING))
     """Later weights, which can be 0. With 900:0.2,0.8, two sources have these shares after step
     900. In Python, it can be a dict such as {900: (0.2, 0.8)}."""
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from research.base.configuration import Decay, InnerShare, PositiveInt, PositiveShare
+from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, SCHEMA, TRAINING, declare
 from research.base.paths import FilePath
 from research.data.arrays import InMemory, kept_function, value_of
 from research.data.class_weights import ClassWeights, with_class_weights
@@ -56,7 +57,7 @@ if TYPE_CHECKING:
 class ImageFolderConfig:
     """A folder of your own images, with one folder for each class."""
 
-    path: FilePath = ""
+    path: FilePath = field(default="", metadata=declare(LOCATION))
     """Path of the folder, or of Parquet files with images. This option is required."""
 
     size: PositiveInt = 32
@@ -65,7 +66,7 @@ class ImageFolderConfig:
     color: Color = "color"
     """Whether images have three channels or a single one."""
 
-    classes: tuple[str, ...] = ()
+    classes: tuple[str, ...] = field(default=(), metadata=declare(ENCODING))
     """Classes in the order of their numbers. A class may then have no folder (empty: the folders
     that are there)."""
 
@@ -73,20 +74,20 @@ class ImageFolderConfig:
     """Whether the folder has a folder for each client, with its classes: `photos/anna/cat/1.png`.
     For federated algorithms with --algorithm.partition natural."""
 
-    validation: InnerShare = 0.1
+    validation: InnerShare = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Share of the images that is held out for validation, if there is no folder `validation`."""
 
-    test: Decay = 0.1
+    test: Decay = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Share of the images that is held out for the test, if there is no folder `train`."""
 
-    batch: PositiveInt = 64
+    batch: PositiveInt = field(default=64, metadata=declare(TRAINING))
     """Number of images per step, over all devices."""
 
-    schema: FilePath = ""
+    schema: FilePath = field(default="", metadata=declare(LOCATION))
     """File that states size, crop, scale and classes. `research data` writes one (empty: the scale
     is inferred from the training images)."""
 
-    schema_text: str = field(default="", repr=False)
+    schema_text: str = field(default="", repr=False, metadata=declare(SCHEMA))
     """Content of such a file. A run keeps its stated schema here."""
 
     class_weights: ClassWeights = "none"
@@ -107,14 +108,14 @@ class ImageFolderConfig:
     legacy_files: bool = field(default=False, kw_only=True)
     """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
 
-    augmentation: AugmentationKind = field(default="none", kw_only=True)
+    augmentation: AugmentationKind = field(default="none", kw_only=True, metadata=declare(TRAINING))
     """Random changes of the training images, new in each epoch. crop: a random part of the image is
     resized to --data.size. flip: half of the images are mirrored."""
 
-    smallest_crop: PositiveShare = field(default=0.08, kw_only=True)
+    smallest_crop: PositiveShare = field(default=0.08, kw_only=True, metadata=declare(TRAINING))
     """Smallest share of an image's area that a random crop has."""
 
-    transform: InMemory | Any = field(default=None, kw_only=True)
+    transform: InMemory | Any = field(default=None, kw_only=True, metadata=declare(TRAINING))
     """Function of a training example `(pixels, class)` and a NumPy generator that returns the
     changed example. It comes after the augmentation, and before the pixels are standardized."""
 

@@ -20,13 +20,14 @@ import os
 import string
 import tarfile
 import zipfile
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
 from research.base.configuration import PositiveInt
+from research.base.meanings import HELD_OUT_SHARE, TRAINING, declare
 from research.data.dataset import Dataset, LabeledArrays, NaturalClients, split_by_permutation
 from research.data.files.download import PublishedFile, find, find_on_disk, load_from_hub, packaged
 from research.data.privacy_units import SPLIT
@@ -245,9 +246,9 @@ class ImagesConfig:
     )
     """Name of the data set. digits needs no download. cifar10_5k has the first 5,000 training
     images and the first 1,000 test images of CIFAR-10. femnist has its writers as clients."""
-    batch: PositiveInt = 64
+    batch: PositiveInt = field(default=64, metadata=declare(TRAINING))
     """Number of images per step, over all devices."""
-    hold_out: bool = True
+    hold_out: bool = field(default=True, metadata=declare(HELD_OUT_SHARE))
     """Whether to hold out training images for validation. If not, all training images are used for
     training (60,000 of mnist, as in papers on federated learning), and the test images for
     validation."""

@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from research.base.configuration import Decay, InnerShare, PositiveInt
+from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, SCHEMA, TRAINING, declare
 from research.base.paths import FilePath
 from research.base.plain_text import quoted
 from research.data.class_weights import ClassWeights
@@ -93,34 +94,34 @@ from research.errors import UserError
 class TableSettings:
     """The settings that choose, split and scale the rows of a table."""
 
-    path: FilePath = ""
+    path: FilePath = field(default="", metadata=declare(LOCATION))
     """Path of the file, or a folder or pattern of files. This option is required."""
 
     target: str | tuple[str, ...] = ()
     """Column to predict, or several columns of numbers. This option is required."""
 
-    problem: Problem = "auto"
+    problem: Problem = field(default="auto", metadata=declare(ENCODING))
     """Whether the target has classes or numbers. auto: classes, if it has texts, or at most 10
     different whole numbers."""
 
-    classes: tuple[str, ...] = ()
+    classes: tuple[str, ...] = field(default=(), metadata=declare(ENCODING))
     """Classes of the target, in the order of their numbers (empty: those that the table has)."""
 
-    inputs: tuple[str, ...] = ()
+    inputs: tuple[str, ...] = field(default=(), metadata=declare(ENCODING))
     """Columns that the model sees (empty: all others)."""
 
-    ignore: tuple[str, ...] = ()
+    ignore: tuple[str, ...] = field(default=(), metadata=declare(ENCODING))
     """Columns to leave out, such as names."""
 
     client: str = ""
     """Column that says which client owns a row, such as `hospital`, for federated algorithms with
     --algorithm.partition natural."""
 
-    categories: tuple[str, ...] = ()
+    categories: tuple[str, ...] = field(default=(), metadata=declare(ENCODING))
     """Columns of numbers that are no quantities, such as postal codes, or texts with more than 100
     different values."""
 
-    scaling: Literal["all", "client"] = "all"
+    scaling: Literal["all", "client"] = field(default="all", metadata=declare(ENCODING))
     """Training rows whose mean and deviation standardize the numbers: all, or those of the same
     client. With client, no owner has to know the rows of others, and each one splits its own."""
 
@@ -128,20 +129,20 @@ class TableSettings:
     """Treatment of missing values. drop: leaves out these rows. fill: uses the mean of a column
     of numbers, and no category for texts, and leaves out rows without a target."""
 
-    validation: InnerShare = 0.1
+    validation: InnerShare = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Share of the rows that is held out for validation."""
 
-    test: Decay = 0.1
+    test: Decay = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Share of the rows that is held out for the test."""
 
-    batch: PositiveInt = 32
+    batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
     """Number of rows per step, over all devices."""
 
-    schema: FilePath = field(default="", kw_only=True)
+    schema: FilePath = field(default="", kw_only=True, metadata=declare(LOCATION))
     """File that states columns, scales, categories and classes. `research data` writes one (empty:
     they are inferred from the training rows)."""
 
-    schema_text: str = field(default="", kw_only=True, repr=False)
+    schema_text: str = field(default="", kw_only=True, repr=False, metadata=declare(SCHEMA))
     """Content of such a file. A run keeps its stated schema here."""
 
     class_weights: ClassWeights = field(default="none", kw_only=True)
@@ -163,7 +164,7 @@ class TableSettings:
     """Column whose rows with one value are all in one split, such as `store`. It is no input.
     Values such as `train` and `test` name the split."""
 
-    dates: tuple[str, ...] = field(default=(), kw_only=True)
+    dates: tuple[str, ...] = field(default=(), kw_only=True, metadata=declare(ENCODING))
     """Columns of dates that are not recognized by themselves, such as 20240131."""
 
     date_order: Order | None = field(default=None, kw_only=True)

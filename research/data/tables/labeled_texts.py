@@ -8,6 +8,7 @@ from typing import Any, Literal
 import numpy as np
 
 from research.base.configuration import Decay, InnerShare, PositiveInt, nearest
+from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, SCHEMA, TRAINING, declare
 from research.base.paths import FilePath, PretrainedModel
 from research.data.dataset import Dataset, NaturalClients
 from research.data.files.file_digests import with_file_digests
@@ -59,31 +60,31 @@ from research.errors import UserError
 class LabeledTextConfig:
     """A table of your own with a column of texts, and a column to predict from them."""
 
-    path: FilePath = ""
+    path: FilePath = field(default="", metadata=declare(LOCATION))
     """Path of the table: CSV, JSON Lines, Parquet or a workbook. This option is required."""
     target: str = ""
     """Column to predict. This option is required."""
-    inputs: tuple[str, ...] = ()
+    inputs: tuple[str, ...] = field(default=(), metadata=declare(ENCODING))
     """Column with the texts, or two columns for pairs of texts (empty: the only other column of
     texts)."""
-    problem: Problem = "auto"
+    problem: Problem = field(default="auto", metadata=declare(ENCODING))
     """Whether the target has classes or numbers. auto: classes, if it has texts, or at most 10
     different whole numbers."""
-    classes: tuple[str, ...] = ()
+    classes: tuple[str, ...] = field(default=(), metadata=declare(ENCODING))
     """Classes of the target, in the order of their numbers (empty: those that the table has)."""
     client: str = ""
     """Column that says which client owns a row, for --algorithm.partition natural."""
     missing: Literal["refuse", "drop", "fill"] = "refuse"
     """Treatment of a row that lacks a value. fill: reads a missing text as an empty one."""
-    tokenizer: PretrainedModel | None = None
+    tokenizer: PretrainedModel | None = field(default=None, metadata=declare(ENCODING))
     """Tokenizer: a Hugging Face folder, or a name on its Hub (None: that of --model hf:NAME)."""
     context: PositiveInt = 128
     """Number of tokens per example. Longer texts are cut, and counted."""
-    validation: InnerShare = 0.1
+    validation: InnerShare = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Share of the rows that is held out for validation."""
-    test: Decay = 0.1
+    test: Decay = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Share of the rows that is held out for the test."""
-    batch: PositiveInt = 32
+    batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
     """Number of rows per step, over all devices."""
     separator: str | None = None
     """Character between two values of a CSV file (None: the one that fits the first lines)."""
@@ -92,7 +93,7 @@ class LabeledTextConfig:
     person: str = field(default="", kw_only=True)
     """Column that names the person of a row. All rows of a person are in one split, and are the
     unit of privacy."""
-    schema_text: str = field(default="", kw_only=True, repr=False)
+    schema_text: str = field(default="", kw_only=True, repr=False, metadata=declare(SCHEMA))
     """The split and the estimated targets of a private run, which sets this itself."""
     file_splits: bool = field(default=True, kw_only=True)
     """Whether files with names such as `test-0.parquet` or `validation/a.txt` are that split, in

@@ -22,7 +22,7 @@ import io
 import os
 import re
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -30,6 +30,7 @@ import numpy as np
 
 from research.base.cache import cache_folder
 from research.base.configuration import PositiveInt
+from research.base.meanings import TRAINING, declare
 from research.data.dataset import Dataset, LabeledArrays, NaturalClients, split_by_permutation
 from research.data.files.download import PublishedFile, find, packaged
 from research.data.privacy_units import SCALING, SPLIT
@@ -288,7 +289,7 @@ class TableConfig:
     """Name of the table. breast_cancer: 569 patients with 30 measurements, no download.
     heart_disease: 920 patients of four hospitals, which are natural clients. credit_default: 30,000
     credit card holders. This table must be in $RESEARCH_DATA."""
-    batch: PositiveInt = 32
+    batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
     """Number of rows per step, over all devices."""
 
     def specification(self) -> "Specification":

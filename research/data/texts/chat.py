@@ -10,7 +10,16 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 import numpy as np
 
-from research.base.configuration import IF_ABSENT, InnerShare, PositiveInt
+from research.base.configuration import InnerShare, PositiveInt
+from research.base.meanings import (
+    ENCODING,
+    EXAMPLES,
+    HELD_OUT_SHARE,
+    LOCATION,
+    READING,
+    TRAINING,
+    declare,
+)
 from research.base.paths import FilePath, PathOr, PretrainedModel
 from research.data.dataset import SPLITS, Dataset, NaturalClients
 from research.data.files.download import local_data
@@ -97,25 +106,25 @@ OPEN_SEQUENCES = 32
 class ChatConfig:
     """Conversations for fine-tuning. Only the answers of the assistant count."""
 
-    source: Annotated[str, PathOr(others=True)] = ""
+    source: Annotated[str, PathOr(others=True)] = field(default="", metadata=declare(LOCATION))
     """JSON Lines, JSON or Parquet file, or a folder or pattern for several, with records such as
     {"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]}."""
-    tokenizer: PretrainedModel = "openai-community/gpt2"
+    tokenizer: PretrainedModel = field(default="openai-community/gpt2", metadata=declare(ENCODING))
     """Tokenizer: a Hugging Face folder, or a name on its Hub. --model hf:NAME sets it."""
-    template: FilePath | None = None
+    template: FilePath | None = field(default=None, metadata=declare(LOCATION))
     """Jinja file that turns messages into text (None: the template of the tokenizer)."""
-    context: PositiveInt = 512
+    context: PositiveInt = field(default=512, metadata=declare(TRAINING))
     """Number of tokens per sequence. Longer conversations are cut, and counted."""
-    batch: PositiveInt = 8
+    batch: PositiveInt = field(default=8, metadata=declare(TRAINING))
     """Number of sequences per step, over all devices."""
-    validation_fraction: InnerShare = 0.05
+    validation_fraction: InnerShare = field(default=0.05, metadata=declare(HELD_OUT_SHARE))
     """Fraction of the conversations for validation, at the end of the data or of each client."""
     files_are_clients: bool = False
     """Each file is a client of federated learning, with --algorithm.partition natural."""
     client: str | None = None
     """Field of each line that names its client, for --algorithm.partition natural (None: no
     field)."""
-    pack: bool = True
+    pack: bool = field(default=True, metadata=declare(TRAINING))
     """Whether a sequence holds several conversations, which do not attend to each other. Those of
     different units of privacy never share one."""
     person: str | None = field(default=None, kw_only=True)
@@ -129,12 +138,14 @@ class ChatConfig:
     place of its share of the training data."""
     legacy_files: bool = field(default=False, kw_only=True)
     """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
-    template_text: str = field(default="", kw_only=True, repr=False)
+    template_text: str = field(default="", kw_only=True, repr=False, metadata=declare(TRAINING))
     """Chat template as a text, if there is no --data.template. A run keeps its template here."""
-    max_bytes: PositiveInt | None = field(default=2**21, kw_only=True, metadata={IF_ABSENT: None})
+    max_bytes: PositiveInt | None = field(
+        default=2**21, kw_only=True, metadata=declare(EXAMPLES, if_absent=None)
+    )
     """Largest text of a conversation. A tokenizer needs hundreds of times as much memory."""
     strip_cells: bool = field(
-        default=False, kw_only=True, metadata={IF_ABSENT: may_have_spreadsheets}
+        default=False, kw_only=True, metadata=declare(READING, if_absent=may_have_spreadsheets)
     )
     """Whether the cells of CSV and workbooks lose the white space at their ends, as in runs of
     versions up to 0.11."""

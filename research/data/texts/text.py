@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import numpy as np
 
 from research.base.cache import cache_folder, read_cached, save_atomically
-from research.base.configuration import IF_ABSENT, Decay, PositiveInt
+from research.base.configuration import Decay, PositiveInt
+from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, READING, TRAINING, declare
 from research.base.paths import PathOr
 from research.data.dataset import SPLITS, Dataset, NaturalClients
 from research.data.files import finder
@@ -316,25 +317,29 @@ class TextConfig:
         (4, 16)
     """
 
-    source: Annotated[str, PathOr(NAMES)] = "python_stdlib"
+    source: Annotated[str, PathOr(NAMES)] = field(
+        default="python_stdlib", metadata=declare(LOCATION)
+    )
     """Name or path of the text. python_stdlib: Python's standard library, 10 MB, no download.
     python_stdlib_clean: the same, without the held-out passages that occur in training.
     tiny_shakespeare. shakespeare_by_role: each role is a client. A path is a file, a folder (all
     .txt, .py and .md files in it, or else its tables), or a pattern such as 'books/**/*.txt'. A
     table, such as JSON Lines, Parquet or CSV, has a document in each row."""
-    tokenizer: Annotated[str, PathOr(TOKENIZERS)] = "byte"
+    tokenizer: Annotated[str, PathOr(TOKENIZERS)] = field(
+        default="byte", metadata=declare(ENCODING)
+    )
     """How the text becomes tokens. byte: the 256 bytes. character: the characters of the text. bpe:
     byte pair encoding, learned from the training text. Else that of a pretrained model: its folder,
     or its name on the Hugging Face Hub, such as openai-community/gpt2."""
     vocabulary_size: PositiveInt = 4096
     """Number of tokens for bpe. The other tokenizers ignore it."""
-    context: PositiveInt = 128
+    context: PositiveInt = field(default=128, metadata=declare(TRAINING))
     """Number of tokens per sequence."""
-    batch: PositiveInt = 32
+    batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
     """Number of sequences per step, over all devices."""
-    validation_fraction: Decay = 0.1
+    validation_fraction: Decay = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Fraction of the characters for validation. They follow the training text."""
-    test_fraction: Decay = 0.0
+    test_fraction: Decay = field(default=0.0, metadata=declare(HELD_OUT_SHARE))
     """Fraction of the characters for the test, at the end of the text (0: test on the validation
     text)."""
     files_are_clients: bool = False
@@ -346,7 +351,9 @@ class TextConfig:
     private run takes the largest unit of which there are enough for a batch)."""
     column: str = field(default="text", kw_only=True)
     """Column or field with the documents, in JSON Lines and other tables."""
-    verbatim: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: _may_have_tables})
+    verbatim: bool = field(
+        default=False, kw_only=True, metadata=declare(READING, if_absent=_may_have_tables)
+    )
     """Whether JSON Lines and other tables are read as plain text, with their syntax and all their
     columns, as in runs of versions up to 0.10."""
     file_splits: bool = field(default=True, kw_only=True)
@@ -354,7 +361,9 @@ class TextConfig:
     place of its share of the training data."""
     legacy_files: bool = field(default=False, kw_only=True)
     """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
-    strip_cells: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: _may_have_cells})
+    strip_cells: bool = field(
+        default=False, kw_only=True, metadata=declare(READING, if_absent=_may_have_cells)
+    )
     """Whether the cells of CSV and workbooks lose the white space at their ends, as in runs of
     versions up to 0.11."""
 

@@ -82,19 +82,10 @@ from research.experiment import Experiment
 from research.hosts.group.log import log
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.saved_experiment import own_source, save_experiment, saved_experiment
+from research.runs.storage.setting_changes import all_settings
 
 FILES = {"key": KEY, "certificate": "certificate.pem", "authority": "authority.pem"}
 MIN_SITES = 2
-LATER_SETTINGS = (
-    ("run", "tokens_per_parameter"),
-    ("run", "public_weights"),
-    ("run", "public_tokenizer"),
-    ("compute", "memory_gb"),
-    ("sharding", "shard_over_context"),
-    ("sharding", "plan"),
-    ("sharding", "chosen"),
-)
-"""Settings that a site of release 3a5eaf52 would refuse. `config.json` omits unused ones."""
 
 
 @dataclass(frozen=True)
@@ -322,9 +313,10 @@ def _omit_later_settings(folder: RunFolder, sees_whole_batch: bool) -> None:
     config = folder.read("config")
     if config["loss"] is None or not sees_whole_batch:
         del config["loss_by_microbatch"]
-    for part, name in LATER_SETTINGS:
-        if not config[part].get(name):
-            config[part].pop(name, None)
+    for setting in all_settings():
+        part = setting.path.partition(".")[0]
+        if setting.since is not None and not config[part].get(setting.name):
+            config[part].pop(setting.name, None)
     if not (config["mup"]["base"] or config["mup"]["base_model"]):  # a whole part that is later
         del config["mup"]
     folder.write("config", config)

@@ -18,7 +18,7 @@ The vision transformer encodes the patches of an image. Dosovitskiy et al. 2020,
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import jax
@@ -26,6 +26,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from research.base.configuration import NonNegativeInt, PositiveFloat, PositiveInt
+from research.base.meanings import SHAPES, declare
 from research.errors import UserError
 from research.models.classifiers.images import ImageClassifierConfig
 from research.models.model import DropoutRate
@@ -36,13 +37,13 @@ from research.models.specification import Specification
 class EncoderConfig:
     """The sizes of an encoder. The defaults are those of BERT-base and ViT-base."""
 
-    layers: PositiveInt = 12
+    layers: PositiveInt = field(default=12, metadata=declare(SHAPES))
     """Number of layers, each with attention and an MLP."""
-    width: PositiveInt = 768
+    width: PositiveInt = field(default=768, metadata=declare(SHAPES))
     """Width of the residual stream."""
-    heads: PositiveInt = 12
+    heads: PositiveInt = field(default=12, metadata=declare(SHAPES))
     """Number of attention heads."""
-    hidden: PositiveInt = 3072
+    hidden: PositiveInt = field(default=3072, metadata=declare(SHAPES))
     """Hidden units of the MLP."""
     epsilon: PositiveFloat = 1e-12
     """Constant that the normalization adds to the variance."""
@@ -122,13 +123,15 @@ class EncoderLayer(nnx.Module):
 class BertConfig(EncoderConfig):
     """A classifier of texts. The default sizes are those of BERT-base."""
 
-    family: Literal["bert", "roberta", "distilbert"] = "bert"
+    family: Literal["bert", "roberta", "distilbert"] = field(
+        default="bert", metadata=declare(SHAPES)
+    )
     """Variant, which decides the first position and the form of the head."""
-    vocabulary_size: PositiveInt = 30522
+    vocabulary_size: PositiveInt = field(default=30522, metadata=declare(SHAPES))
     """Number of token embeddings."""
-    positions: PositiveInt = 512
+    positions: PositiveInt = field(default=512, metadata=declare(SHAPES))
     """Number of learned positions."""
-    segments: NonNegativeInt = 2
+    segments: NonNegativeInt = field(default=2, metadata=declare(SHAPES))
     """Number of embeddings that tell the texts of a pair apart."""
     padding: NonNegativeInt = 0
     """Token that fills a sequence after its text."""
@@ -200,9 +203,9 @@ class Bert(nnx.Module):
 class ViTConfig(EncoderConfig, ImageClassifierConfig):
     """A vision transformer. The default sizes are those of ViT-B/16."""
 
-    patch: PositiveInt = 16
+    patch: PositiveInt = field(default=16, metadata=declare(SHAPES))
     """Height and width of a patch (pixels)."""
-    grid: PositiveInt = 14
+    grid: PositiveInt = field(default=14, metadata=declare(SHAPES))
     """Number of learned positions along each side. For another number of patches, they are
     interpolated."""
 

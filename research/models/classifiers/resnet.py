@@ -11,13 +11,14 @@ evaluation mode. Loading folds them into the parameters:
     γ·(W∗x - μ)/σ + β  =  γ·((W/σ)∗x) + (β - γ·μ/σ)
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
 
 from research.base.configuration import PositiveInt
+from research.base.meanings import SHAPES, declare
 from research.errors import UserError
 from research.models.classifiers.images import ImageClassifierConfig
 from research.models.specification import Specification
@@ -27,13 +28,13 @@ from research.models.specification import Specification
 class ImageNetResNetConfig(ImageClassifierConfig):
     """A ResNet for fine-tuning with --model hf:NAME. The defaults are ResNet-18."""
 
-    depths: tuple[PositiveInt, ...] = (2, 2, 2, 2)
+    depths: tuple[PositiveInt, ...] = field(default=(2, 2, 2, 2), metadata=declare(SHAPES))
     """Number of blocks in each stage."""
-    widths: tuple[PositiveInt, ...] = (64, 128, 256, 512)
+    widths: tuple[PositiveInt, ...] = field(default=(64, 128, 256, 512), metadata=declare(SHAPES))
     """Number of channels after each stage."""
-    stem_width: PositiveInt = 64
+    stem_width: PositiveInt = field(default=64, metadata=declare(SHAPES))
     """Number of channels after the first convolution."""
-    bottleneck: bool = False
+    bottleneck: bool = field(default=False, metadata=declare(SHAPES))
     """Whether a block has three convolutions, with a quarter of the channels between them."""
 
     def build(self, specification: Specification, rngs: nnx.Rngs) -> "ImageNetResNet":

@@ -1,13 +1,14 @@
 """The settings of a transformer, which its layers read. `TransformerConfig` adds `build`."""
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal, Self
 
 import jax
 
 from research.base import Tree
 from research.base.configuration import NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
+from research.base.meanings import SHAPES, declare
 from research.errors import UserError
 from research.models.kernels.elementwise import ActivationName
 from research.models.model import DropoutRate
@@ -29,26 +30,26 @@ class TransformerSettings:
     shares_compute_settings: ClassVar[bool] = True
     """Whether --compute.remat and --compute.max-logits set the fields with these names."""
 
-    layers: PositiveInt = 4
+    layers: PositiveInt = field(default=4, metadata=declare(SHAPES))
     """Number of layers, each with attention and an MLP."""
 
-    width: PositiveInt = 128
+    width: PositiveInt = field(default=128, metadata=declare(SHAPES))
     """Width of the residual stream."""
 
-    heads: PositiveInt = 4
+    heads: PositiveInt = field(default=4, metadata=declare(SHAPES))
     """Number of attention heads."""
 
-    key_value_heads: PositiveInt | None = None
+    key_value_heads: PositiveInt | None = field(default=None, metadata=declare(SHAPES))
     """Number of key and value heads, a divisor of heads (None: the same as heads)."""
 
-    head_dim: PositiveInt | None = None
+    head_dim: PositiveInt | None = field(default=None, metadata=declare(SHAPES))
     """Width of one attention head (None: width / heads)."""
 
-    hidden: PositiveInt | None = None
+    hidden: PositiveInt | None = field(default=None, metadata=declare(SHAPES))
     """Hidden units of the MLP (None: 4 × width, or with a gate 8/3 × width, rounded up to a
     multiple of 64)."""
 
-    experts: NonNegativeInt = 0
+    experts: NonNegativeInt = field(default=0, metadata=declare(SHAPES))
     """Number of experts that replace each MLP (0: no mixture of experts). Experts have no
     biases."""
 
@@ -65,7 +66,7 @@ class TransformerSettings:
     router_z_loss: NonNegativeFloat = 0.001
     """Coefficient of the loss that keeps the router's logits small."""
 
-    positions: Literal["learned", "rotary"] = "learned"
+    positions: Literal["learned", "rotary"] = field(default="learned", metadata=declare(SHAPES))
     """Position encoding."""
 
     rope_theta: PositiveFloat = 10_000.0
@@ -94,10 +95,10 @@ class TransformerSettings:
     """Token between documents. With it, attention stays inside of each document, and positions
     begin again, as if each document stood alone (None: a sequence is one text)."""
 
-    query_key_norm: bool = False
+    query_key_norm: bool = field(default=False, metadata=declare(SHAPES))
     """Normalize the queries and keys of every head by RMSNorm."""
 
-    output_norms: bool = False
+    output_norms: bool = field(default=False, metadata=declare(SHAPES))
     """Also normalize the outputs of attention and MLP."""
 
     normalization: Literal["layer", "rms"] = "layer"
@@ -110,22 +111,22 @@ class TransformerSettings:
     """Activation of the MLP. gelu: GPT-2's tanh approximation; gelu_exact: with erf; swiglu: SiLU
     with a gate; geglu: gelu with a gate."""
 
-    tied_head: bool = True
+    tied_head: bool = field(default=True, metadata=declare(SHAPES))
     """Use the token embedding as output head."""
 
     scale_embedding: bool = False
     """Multiply the token embedding by √width."""
 
-    bias: bool = False
+    bias: bool = field(default=False, metadata=declare(SHAPES))
     """Add biases to linear layers and LayerNorm."""
 
-    query_key_value_bias: bool = False
+    query_key_value_bias: bool = field(default=False, metadata=declare(SHAPES))
     """Add biases to queries, keys and values, also without --model.bias."""
 
     dropout: DropoutRate = 0.0
     """Share of activations that are set to zero in training, below 1."""
 
-    vocabulary_size: PositiveInt | None = None
+    vocabulary_size: PositiveInt | None = field(default=None, metadata=declare(SHAPES))
     """Number of token embeddings (None: size of the data's vocabulary)."""
 
     initial_deviation: NonNegativeFloat = 0.02

@@ -20,13 +20,14 @@ Padding keeps the size of the image, except in LeNet's second convolution. As in
 has no padding (if the image has at least 12 x 12 pixels).
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from research.base.meanings import SHAPES, declare
 from research.errors import UserError
 from research.models.kernels.elementwise import apply_layer
 from research.models.model import Model
@@ -47,7 +48,7 @@ SIZES: dict[str, tuple[tuple[int, int], tuple[int, ...]]] = {
 class CNNConfig:
     """A small convolutional network with two convolutions."""
 
-    kind: Literal["lenet", "mcmahan"] = "mcmahan"
+    kind: Literal["lenet", "mcmahan"] = field(default="mcmahan", metadata=declare(SHAPES))
     """Network: LeNet-5 (0.06 million parameters) or that of McMahan et al. 2017 (1.7 million)."""
 
     dtype: Literal["float32", "bfloat16"] = "float32"

@@ -19,7 +19,7 @@ their convex model (MNIST: 7,850 parameters).
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import jax
@@ -28,6 +28,7 @@ from flax import nnx
 
 from research.base import Tree
 from research.base.configuration import PositiveInt
+from research.base.meanings import SHAPES, declare
 from research.models.kernels.elementwise import apply_layer
 from research.models.model import DropoutRate, Model, dropout
 from research.models.small.inputs import flatten
@@ -54,7 +55,7 @@ class MLPConfig:
         (5, 3)
     """
 
-    widths: tuple[PositiveInt, ...] = (200, 200)
+    widths: tuple[PositiveInt, ...] = field(default=(200, 200), metadata=declare(SHAPES))
     """Units of each hidden layer, first to last."""
 
     activation: Literal["relu", "gelu", "tanh"] = "relu"

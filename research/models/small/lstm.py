@@ -12,7 +12,7 @@ The mesh axis `tensor` splits the units, and each device has all gates of its un
 is sent, once per step of the sequence.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import jax
@@ -20,6 +20,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from research.base.configuration import PositiveInt
+from research.base.meanings import SHAPES, declare
 from research.errors import UserError
 from research.models.kernels.elementwise import add_bias, apply_layer
 from research.models.model import Model
@@ -36,13 +37,13 @@ Axes = tuple[str | None, ...]
 class LSTMConfig:
     """A stacked LSTM for text."""
 
-    layers: PositiveInt = 2
+    layers: PositiveInt = field(default=2, metadata=declare(SHAPES))
     """Number of layers."""
 
-    width: PositiveInt = 256
+    width: PositiveInt = field(default=256, metadata=declare(SHAPES))
     """Units of each layer."""
 
-    embedding: PositiveInt = 8
+    embedding: PositiveInt = field(default=8, metadata=declare(SHAPES))
     """Width of the token embedding."""
 
     dtype: Literal["float32", "bfloat16"] = "float32"

@@ -34,6 +34,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from research.base.configuration import PositiveInt
+from research.base.meanings import SHAPES, declare
 from research.errors import UserError
 from research.models.model import Model
 from research.models.small.inputs import Augmentation, crop_and_flip, image_shape
@@ -47,7 +48,7 @@ SMALL_IMAGE = 64  # pixels; the stem keeps the size of images up to this width a
 class ResNetConfig:
     """A residual network for images."""
 
-    depth: Literal[18] = 18
+    depth: Literal[18] = field(default=18, metadata=declare(SHAPES))
     """Number of layers with weights, as in the paper."""
 
     normalization: Literal["group", "batch"] = "group"
@@ -56,7 +57,7 @@ class ResNetConfig:
     groups: PositiveInt = 32
     """Number of groups in group normalization. It must divide the width."""
 
-    width: PositiveInt = 64
+    width: PositiveInt = field(default=64, metadata=declare(SHAPES))
     """Channels of the first stage. The fourth has 8 times as many."""
 
     dtype: Literal["float32", "bfloat16"] = "float32"
@@ -221,10 +222,10 @@ def largest_divisor(number: int, limit: int) -> int:
 class CifarResNetConfig:
     """A residual network for images of about 32 × 32 pixels."""
 
-    depth: PositiveInt = 20
+    depth: PositiveInt = field(default=20, metadata=declare(SHAPES))
     """Number of layers with weights, 6·n + 2: the paper has 20, 32, 44, 56 and 110."""
 
-    width: PositiveInt = 16
+    width: PositiveInt = field(default=16, metadata=declare(SHAPES))
     """Channels of the first stage. The third has 4 times as many."""
 
     normalization: Literal["group", "batch"] = "batch"

@@ -22,7 +22,8 @@ import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
-from research.base.configuration import IF_ABSENT, PositiveFloat, PositiveInt, Range
+from research.base.configuration import PositiveFloat, PositiveInt, Range
+from research.base.meanings import KERNEL, TRAINING, declare
 from research.errors import UserError
 from research.models.model import Model
 from research.models.stacks.blocks import Path, change_settings, find_blocks
@@ -63,7 +64,9 @@ class ComputeConfig:
     matmuls and convolutions with 2,048 terms or more. dots saves the results of all matmuls, and
     dots_without_batch those with weights (None: as the model states)."""
 
-    memory_gb: PositiveFloat | None = field(default=None, kw_only=True)
+    memory_gb: PositiveFloat | None = field(
+        default=None, kw_only=True, metadata=declare(TRAINING, since="0.10")
+    )
     """Memory of a step on each device, in GB. The run replaces this budget by the --compute.remat
     that recomputes least within it, and compiles up to six programs for that. It overrides a stated
     or stored remat, so give it again when you resume on another mesh."""
@@ -74,15 +77,21 @@ class ComputeConfig:
     H100 and later GPUs (None: as the model states)."""
 
     own_matmuls: bool = field(
-        default=True, kw_only=True, metadata={IF_ABSENT: lambda old: not old.get("dtype")}
+        default=True,
+        kw_only=True,
+        metadata=declare(KERNEL, if_absent=lambda old: not old.get("dtype")),
     )
     """Whether bfloat16 also reaches the matmuls and convolutions outside of Flax's layers."""
 
-    local_experts: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
+    local_experts: bool = field(
+        default=True, kw_only=True, metadata=declare(KERNEL, if_absent=False)
+    )
     """Whether a mixture with `jax.lax.ragged_dot` sorts on each device, and gets our kernel.
     Without it, --mesh.expert may gather the weights of a mixture, and not send its tokens."""
 
-    fused_attention: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
+    fused_attention: bool = field(
+        default=True, kw_only=True, metadata=declare(KERNEL, if_absent=False)
+    )
     """Give attention a kernel that stores no scores. --mesh.context needs this."""
 
     bfloat16_attention: bool = field(default=False, kw_only=True)
@@ -91,19 +100,21 @@ class ComputeConfig:
     its queries and keys."""
 
     rewrite_version: Annotated[int, KNOWN_VERSION] = field(
-        default=2, kw_only=True, metadata={IF_ABSENT: 1}
+        default=2, kw_only=True, metadata=declare(KERNEL, if_absent=1)
     )
     """Former version of the rewrites. It has no effect: all runs get the present kernels, which
     change only their rounding."""
 
     max_logits: PositiveInt | None = field(
-        default=MAX_LOGITS, kw_only=True, metadata={IF_ABSENT: None}
+        default=MAX_LOGITS, kw_only=True, metadata=declare(KERNEL, if_absent=None)
     )
     """Number of logits that a device holds at most. With more, a linear head and its loss run on
     chunks of tokens. A CPU holds at most 2²⁴. With the default, a device with spare memory may hold
     more where that is faster (None: never use chunks)."""
 
-    bucket_gradients: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
+    bucket_gradients: bool = field(
+        default=True, kw_only=True, metadata=declare(KERNEL, if_absent=False)
+    )
     """Whether CPU processes on --mesh.data add all small gradients in one message."""
 
     @property

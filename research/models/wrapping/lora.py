@@ -12,7 +12,7 @@ and B have gradients and optimizer states, and only they are sent and saved.
 import copy
 import math
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal
 
@@ -22,6 +22,7 @@ from flax import nnx
 from jax.ad_checkpoint import checkpoint_name
 
 from research.base.configuration import PositiveFloat, PositiveInt, choices
+from research.base.meanings import SHAPES, declare
 from research.errors import UserError
 from research.models.frozen import freeze
 from research.models.specification import Specification
@@ -36,7 +37,7 @@ ADAPTER_MATRICES = ("lora_down", "lora_up")
 class Adapter:
     """A way to fine-tune a model of which most weights stay frozen."""
 
-    trained: tuple[str, ...] = ()
+    trained: tuple[str, ...] = field(default=(), metadata=declare(SHAPES))
     """Names of layers that are trained whole, such as a new head (empty: those that the model lists
     in its attribute `new_layers`)."""
     base_dtype: Literal["auto", "float32", "bfloat16"] = "auto"
@@ -86,11 +87,11 @@ class Head(Adapter):
 class LoRA(Adapter):
     """Low-rank adapters, which are trained instead of the model's own parameters."""
 
-    rank: PositiveInt = 8
+    rank: PositiveInt = field(default=8, metadata=declare(SHAPES))
     """Rank of the product that is added to each matrix."""
     alpha: PositiveFloat = 16.0
     """The product is multiplied by alpha / rank."""
-    matrices: tuple[str, ...] = ()
+    matrices: tuple[str, ...] = field(default=(), metadata=declare(SHAPES))
     """Names of the adapted layers, such as `query` or `mlp`, which means all layers in it (empty:
     all linear layers, or all convolutions of a model without any)."""
 

@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeVar
 
 import numpy as np
 
-from research.base.configuration import IF_ABSENT, PositiveInt
+from research.base.configuration import PositiveInt
+from research.base.meanings import KERNEL, PLACEMENT, declare
 from research.base.spelling import setting
 from research.errors import UserError
 from research.parallel.pipelines import orders
@@ -200,36 +201,42 @@ IN_LOCKSTEP = ("gpipe", "interleaved", "1f1b")
 class PipelineConfig:
     """Schedule of the microbatches in a pipeline, if --mesh.stage is more than 1."""
 
-    schedule: Literal["gpipe", "interleaved", "1f1b", "zb-h1", "zb-v"] | Order = "1f1b"
+    schedule: Literal["gpipe", "interleaved", "1f1b", "zb-h1", "zb-v"] | Order = field(
+        default="1f1b", metadata=declare(PLACEMENT)
+    )
     """Order of the passes. gpipe: all forward, then all backward. 1f1b: alternates them, with the
     least memory. interleaved: several rounds, with less idle time. zb-h1 and zb-v: the gradients of
     the weights fill the idle time. FILE.py:NAME selects a function of your own."""
 
-    rounds: PositiveInt = 2
+    rounds: PositiveInt = field(default=2, metadata=declare(PLACEMENT))
     """Number of times that a microbatch passes through all stages (interleaved only)."""
 
-    blocks: str | None = None
+    blocks: str | None = field(default=None, metadata=declare(PLACEMENT))
     """Path of the repeated blocks in a model of your own, such as `encoder.layers`: a list, an
     `nnx.Sequential`, a `Blocks`, the stacked module of a scan, or `Block` for Linen's `Block_0`,
     `Block_1` and so on. `layers[1:]` names a part of a list, and `*` cuts the program into unequal
     pieces (None: the list that gives the busiest stage the least work, unless pieces are far
     better)."""
 
-    recompute: bool = False
+    recompute: bool = field(default=False, metadata=declare(PLACEMENT))
     """Save only the input of a stage, and run its layers forward again before the backward pass.
     This needs the least memory, and a third more FLOPs."""
 
-    skip_idle: bool | None = None
+    skip_idle: bool | None = field(default=None, metadata=declare(PLACEMENT))
     """Whether each stage runs its own passes, and an idle one computes nothing. Otherwise all
     stages run the same pass, in lockstep (None: on CPUs, and for schedules that need it)."""
 
     joins_layers: bool = field(
-        default=False, kw_only=True, metadata={IF_ABSENT: lambda old: bool(old.get("blocks"))}
+        default=False,
+        kw_only=True,
+        metadata=declare(KERNEL, if_absent=lambda old: bool(old.get("blocks"))),
     )
     """Whether noise, clipping by layer and subclasses of optimizers take the layers that `blocks`
     stacks for one array, as in runs of versions up to 0.7."""
 
-    stores_in_order: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
+    stores_in_order: bool = field(
+        default=False, kw_only=True, metadata=declare(KERNEL, if_absent=True)
+    )
     """Whether the state keeps the layers in the model's order, even if a step then has to send them
     to the stages that compute them. Streaming DiLoCo then has the fragments of version 0.7."""
 

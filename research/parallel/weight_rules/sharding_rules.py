@@ -5,11 +5,12 @@ Runs and `research.shard` both give each weight its rule with `match_rules`.
 
 import difflib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Literal, NamedTuple
 
 from research.base.configuration import Range
+from research.base.meanings import COUNTER, PLACEMENT, declare
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
 from research.hosts.group.log import warn_once
@@ -36,16 +37,18 @@ class ShardingConfig:
     """Stage of ZeRO over --mesh.fsdp. 1 keeps whole parameters, 2 gathers them once in a step, and
     3 gathers them in every pass (None: 3)."""
 
-    shard_over_context: bool | None = None
+    shard_over_context: bool | None = field(default=None, metadata=declare(PLACEMENT, since="0.11"))
     """Whether --mesh.context also shards the weights, the gradients and the optimizer's state, as
     --mesh.fsdp does (None: False)."""
 
-    plan: Literal["estimated", "timed"] | None = None
+    plan: Literal["estimated", "timed"] | None = field(
+        default=None, metadata=declare(PLACEMENT, since="0.11")
+    )
     """Choose the mesh, the microbatches, the stage of ZeRO and remat for the devices that are
     there, as far as they have their defaults. estimated ranks all plans by formulas, and timed also
     measures the best few (None: choose nothing)."""
 
-    chosen: str | None = None
+    chosen: str | None = field(default=None, metadata=declare(COUNTER, since="0.11"))
     """The options that --sharding.plan has chosen. A run writes them itself, and chooses them again
     on other devices."""
 

@@ -1,4 +1,4 @@
-"""Refuses a change that `setting_changes` declares as refused, if it has an effect.
+"""Refuses a change that its field declares as refused, if it has an effect.
 
 The reader of checkpoints finds other shapes, and this file names the setting that causes them.
 """
@@ -9,6 +9,7 @@ from dataclasses import fields, is_dataclass
 from pathlib import Path
 
 from research.base.configuration import Json, check, check_type, field_types, to_json
+from research.base.meanings import ENCODING, EXAMPLES, HELD_OUT_SHARE, LOCATION, Kind
 from research.base.plain_text import listed
 from research.data import DataConfig, Dataset, TokensConfig
 from research.data.files.file_digests import PARTIAL
@@ -19,15 +20,7 @@ from research.run_folder.storage.checkpoints import OtherState
 from research.run_folder.storage.folder import RunFolder
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.saved_experiment import lost_fields
-from research.runs.storage.setting_changes import (
-    ENCODING,
-    EXAMPLES,
-    HELD_OUT,
-    LOCATION,
-    Kind,
-    meaning_of,
-    names_with,
-)
+from research.runs.storage.setting_changes import meaning_of, names_with
 
 
 def check_changed_types(saved: Experiment, changed: Experiment) -> None:
@@ -96,7 +89,7 @@ def check_held_out(saved: DataConfig, changed: DataConfig, data: Dataset, run: R
     A branch can have new `data`. It is refused only if it holds out more of the same examples, and
     gets a warning if it has some of the run's files.
     """
-    for name in names_with(HELD_OUT, "data"):
+    for name in names_with(HELD_OUT_SHARE, "data"):
         before = getattr(saved, name, None)
         after = getattr(changed, name, None)
         if not (isinstance(before, int | float) and isinstance(after, int | float)):

@@ -23,7 +23,7 @@ from research.base.configuration import IMPORT
 from research.base.user_code.source import DIGESTS, digest_of_source, read_source
 from research.run_folder.storage.folder import RunFolder, read_json
 from research.runs.storage.parent import Parent
-from research.runs.storage.setting_changes import learning_settings, meaning_of
+from research.runs.storage.setting_changes import OBSERVING_PARTS, learning_settings, meaning_of
 
 SEED = "run.seed"
 
@@ -45,7 +45,7 @@ class Identity:
     def of(cls, config: dict[str, Any], code: str, data: str) -> "Identity":
         """Returns the identity of an experiment in the form of `config.json`."""
         run = {name: value for name, value in learning_settings(config["run"]).items() if value}
-        parts = (part for part in config if part != "type" and meaning_of(part).is_in_identity)
+        parts = (part for part in config if part != "type" and part not in OBSERVING_PARTS)
         learned = {part: config[part] for part in parts}
         return cls(dict(_by_name(learned | {"run": {"seed": 0} | run}, "")), code, data)
 
@@ -82,7 +82,8 @@ def _by_name(value: Any, name: str) -> Iterator[tuple[str, Any]]:
 
 
 def identity_of_run(path: Path | str, as_given: bool = False) -> Identity:
-    """Returns the identity of a stored run. It runs no code of the user, and imports no JAX.
+    """Returns the identity of a stored run. It runs no code of the user, and imports JAX only
+    for a run whose settings have changed.
 
     Settings such as `auto` are resolved. `as_given` leaves them as `train` got them, to compare
     the run with `identity_of_experiment`. Raises UserError for a damaged file.

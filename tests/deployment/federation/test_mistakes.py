@@ -103,7 +103,7 @@ def test_a_folder_has_no_path_and_no_key_of_others(federation: Path, tables: Any
 
 
 def test_a_site_of_the_last_release_knows_every_setting_for_tables(federation: Path) -> None:
-    """A new setting belongs into `LATER_SETTINGS`, because that site refuses unknown ones."""
+    """The field of a new setting needs a `since`, because that site refuses unknown ones."""
     listing = (Path(__file__).parents[2] / "releases/3a5eaf52/interface.txt").read_text()
 
     def check(record: dict[str, Any]) -> None:

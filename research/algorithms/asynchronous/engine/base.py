@@ -24,12 +24,12 @@ from research.algorithms.asynchronous.engine.virtual_time import (
 )
 from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.base.configuration import (
-    IF_ABSENT,
     NonNegativeFloat,
     NonNegativeInt,
     PositiveFloat,
     PositiveInt,
 )
+from research.base.meanings import KERNEL, STATE, declare
 from research.learner import Learner
 from research.learner.stack import check_divides
 from research.optimizers import with_learning_rate
@@ -39,7 +39,7 @@ from research.optimizers import with_learning_rate
 class AsynchronousAlgorithm(Algorithm):
     """Base class of algorithms whose workers have given speeds."""
 
-    workers: PositiveInt = 4
+    workers: PositiveInt = field(default=4, metadata=declare(STATE))
     """Number of workers, a multiple of --mesh.replica."""
 
     durations: Durations = ConstantDurations()
@@ -51,7 +51,9 @@ class AsynchronousAlgorithm(Algorithm):
     latency: NonNegativeFloat = 0.0
     """Latency between worker and server in each direction (virtual seconds)."""
 
-    sends_frozen: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
+    sends_frozen: bool = field(
+        default=False, kw_only=True, metadata=declare(KERNEL, if_absent=True)
+    )
     """Whether parameters with a rate factor of 0 are sent too, as in runs of earlier releases."""
 
     def _sent_part(self, single: Learner) -> SentPart:

@@ -55,6 +55,7 @@ from research.base.configuration import (
     divisors,
     option_name,
 )
+from research.base.meanings import STATE, declare
 from research.data import Dataset, check_cohort, federate
 from research.data.federated.cohorts import LocalWork, Sampling
 from research.data.sampling.poisson import padded_batch_size
@@ -159,7 +160,7 @@ class ClientPrivacy:
     """Makes noise and sampling repeatable, for simulations. The run then protects nobody, because
     config.json has the seed (None: secret random keys)."""
 
-    private_preparation: bool = field(default=True, kw_only=True)
+    private_preparation: bool = field(default=True, kw_only=True, metadata=declare(STATE))
     """Whether files become examples in a way that keeps ε. False prepares them as without privacy,
     and the run says if its ε then does not hold."""
 

@@ -30,6 +30,7 @@ from research.algorithms.private.engine.clipping import ClippedSum, per_example
 from research.algorithms.sensitivity import Clipping
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, PositiveInt, PositiveShare
+from research.base.meanings import STATE, declare
 from research.communication.collective import DEVICE
 from research.data import IID, Dataset, FederatedDataset, Natural, Quantity
 from research.data.dataset import by_unit
@@ -79,7 +80,7 @@ class ExamplePrivacy(FederatedAlgorithm):
     """k: number of examples of a sampled person or document that are clipped together. A larger
     unit gives another sample in each step (None: 8, or 1 for sequences of tokens)."""
 
-    private_preparation: bool = field(default=True, kw_only=True)
+    private_preparation: bool = field(default=True, kw_only=True, metadata=declare(STATE))
     """Whether files become examples in a way that keeps ε. False prepares them as without privacy,
     and the run says if its ε then does not hold."""
 

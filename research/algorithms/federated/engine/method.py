@@ -32,6 +32,7 @@ from research.algorithms.federated.engine.aggregation import build_chain
 from research.algorithms.federated.engine.parts import fill, join, select_like
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeInt, PositiveInt, divisors
+from research.base.meanings import STATE, declare
 from research.data import IID, Cohorts, FederatedDataset, Partition
 from research.data.federated.cohorts import LocalWork, Sampling
 from research.data.source import weighted
@@ -346,7 +347,7 @@ class FederatedMethod(Algorithm):
     allows_streams: ClassVar[bool] = False
     shares_data: ClassVar[bool] = False
 
-    partition: Partition = IID()
+    partition: Partition = field(default=IID(), metadata=declare(STATE))
     """How the examples are divided among clients: iid, shards, dirichlet, natural, ..."""
 
     clients_per_round: PositiveInt = 10

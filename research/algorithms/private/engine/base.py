@@ -50,6 +50,7 @@ from research.algorithms.private.engine.clipping import (
 from research.algorithms.sensitivity import Clipping
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, PositiveInt
+from research.base.meanings import STATE, declare
 from research.data import Dataset, DistillationData, PoissonBatches, Source
 from research.data.dataset import by_unit
 from research.data.privacy_units import UnitExamples
@@ -463,7 +464,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
     clip_norm: PositiveFloat = 1.0
     """C: largest norm of an example's gradient. Longer gradients are scaled down."""
 
-    clip_by_layer: bool = False
+    clip_by_layer: bool = field(default=False, metadata=declare(STATE))
     """Whether each of m layers is clipped to C/√m, instead of the whole gradient to C."""
 
     norm_method: NormMethod = "auto"
@@ -486,7 +487,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
     """k: number of examples of a sampled person or document that are clipped together. A larger
     unit gives another sample in each step (None: 8, or 1 for sequences of tokens)."""
 
-    private_preparation: bool = field(default=True, kw_only=True)
+    private_preparation: bool = field(default=True, kw_only=True, metadata=declare(STATE))
     """Whether files become examples in a way that keeps ε. False prepares them as without privacy,
     and the run says if its ε then does not hold."""
 

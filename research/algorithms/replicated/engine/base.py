@@ -27,7 +27,8 @@ from research.algorithms.replicated.engine.functions import ReplicatedFunctions
 from research.algorithms.replicated.engine.rule import Rule, on_part
 from research.algorithms.sent_part import SentPart
 from research.base import Tree
-from research.base.configuration import IF_ABSENT, PositiveInt, option_name
+from research.base.configuration import PositiveInt, option_name
+from research.base.meanings import KERNEL, STATE, TRAINING, declare
 from research.communication import Collective, Exchange, Mean, Replicas, StepContext
 from research.data import Partition, federate
 from research.data.federated.partition import Division
@@ -48,7 +49,7 @@ from research.parallel.layer_stacks.stored_parameters import Parameter
 class ReplicatedAlgorithm(Algorithm):
     """Base class of algorithms that train several replicas, whose parameters may differ."""
 
-    replicas: PositiveInt | None = None
+    replicas: PositiveInt | None = field(default=None, metadata=declare(STATE))
     """Number of replicas, a multiple of --mesh.replica (None: one per device along that axis)."""
 
     schedule: Literal["scan", "vmap", "auto"] = "scan"
@@ -60,15 +61,17 @@ class ReplicatedAlgorithm(Algorithm):
     """What happens if a gradient is not finite: stop the run, or drop its replica from the step."""
 
     find_layers: Literal["auto", "names"] = field(
-        default="auto", kw_only=True, metadata={IF_ABSENT: "names"}
+        default="auto", kw_only=True, metadata=declare(TRAINING, if_absent="names")
     )
     """How exchanges find the arrays that stack layers: from the model (auto), or by the name
     `blocks`, with which runs of version 0.6 or earlier continue."""
 
-    sends_frozen: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
+    sends_frozen: bool = field(
+        default=False, kw_only=True, metadata=declare(KERNEL, if_absent=True)
+    )
     """Whether parameters with a rate factor of 0 are sent too, as in runs of earlier releases."""
 
-    partition: Partition | None = field(default=None, kw_only=True)
+    partition: Partition | None = field(default=None, kw_only=True, metadata=declare(STATE))
     """How the training examples are divided among the replicas, such as dirichlet or natural. Each
     replica draws its part of a batch from its own ones (None: all draw from all examples)."""
 
