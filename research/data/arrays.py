@@ -227,7 +227,7 @@ class ArraysConfig:
     """Number of classes (None: the largest one plus 1)."""
 
     batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
-    """Number of examples per step, over all devices."""
+    """Global batch size: the number of examples in one step, on all devices together."""
 
     class_weights: ClassWeights = field(default="none", metadata=declare(TRAINING))
     """Weight of each class in the training loss. balanced: all classes count equally."""

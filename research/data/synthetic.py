@@ -47,7 +47,8 @@ class SyntheticConfig:
     devices: PositiveInt = 30
     """Number of devices, which are the natural clients."""
     batch: PositiveInt = field(default=10, metadata=declare(TRAINING))
-    """Number of examples per step over all devices, or per local step of a client."""
+    """Global batch size: the number of examples in one step, on all devices together. In federated
+    learning, it is the batch size of each client's local steps."""
     seed: Seed = 0
     """Seed of the examples, independent of --run.seed."""
 

@@ -164,7 +164,8 @@ class TreeData:
     has_clients: bool
     """Whether the user has divided the examples among clients."""
     batch: PositiveInt
-    """Number of examples in a step, or in a local step of a client or member."""
+    """Global batch size: the number of examples in one step, on all devices together. Federated
+    clients and ensemble members each get a batch of this size."""
     persons: InMemory | None = None
     """The `hashes` of the persons of the training examples (None: each example is a unit)."""
 

@@ -93,7 +93,7 @@ class TokensConfig:
     context: PositiveInt = field(default=128, metadata=declare(TRAINING))
     """Number of tokens per sequence."""
     batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
-    """Number of sequences per step, over all devices."""
+    """Global batch size: the number of sequences in one step, on all devices together."""
     validation_fraction: InnerShare = field(default=0.01, metadata=declare(HELD_OUT_SHARE))
     """Fraction of each file for validation, at its end."""
     tokenizer: PretrainedModel | None = field(default=None, metadata=declare(ENCODING))

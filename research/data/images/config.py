@@ -81,7 +81,7 @@ class ImageFolderConfig:
     """Share of the images that is held out for the test, if there is no folder `train`."""
 
     batch: PositiveInt = field(default=64, metadata=declare(TRAINING))
-    """Number of images per step, over all devices."""
+    """Global batch size: the number of images in one step, on all devices together."""
 
     schema: FilePath = field(default="", metadata=declare(LOCATION))
     """File that states size, crop, scale and classes. `research data` writes one (empty: the scale

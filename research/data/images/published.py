@@ -247,7 +247,7 @@ class ImagesConfig:
     """Name of the data set. digits needs no download. cifar10_5k has the first 5,000 training
     images and the first 1,000 test images of CIFAR-10. femnist has its writers as clients."""
     batch: PositiveInt = field(default=64, metadata=declare(TRAINING))
-    """Number of images per step, over all devices."""
+    """Global batch size: the number of images in one step, on all devices together."""
     hold_out: bool = field(default=True, metadata=declare(HELD_OUT_SHARE))
     """Whether to hold out training images for validation. If not, all training images are used for
     training (60,000 of mnist, as in papers on federated learning), and the test images for

@@ -136,7 +136,7 @@ class TableSettings:
     """Share of the rows that is held out for the test."""
 
     batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
-    """Number of rows per step, over all devices."""
+    """Global batch size: the number of rows in one step, on all devices together."""
 
     schema: FilePath = field(default="", kw_only=True, metadata=declare(LOCATION))
     """File that states columns, scales, categories and classes. `research data` writes one (empty:

@@ -85,7 +85,7 @@ class LabeledTextConfig:
     test: Decay = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Share of the rows that is held out for the test."""
     batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
-    """Number of rows per step, over all devices."""
+    """Global batch size: the number of rows in one step, on all devices together."""
     separator: str | None = None
     """Character between two values of a CSV file (None: the one that fits the first lines)."""
     encoding: str | None = None

@@ -290,7 +290,7 @@ class TableConfig:
     heart_disease: 920 patients of four hospitals, which are natural clients. credit_default: 30,000
     credit card holders. This table must be in $RESEARCH_DATA."""
     batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
-    """Number of rows per step, over all devices."""
+    """Global batch size: the number of rows in one step, on all devices together."""
 
     def specification(self) -> "Specification":
         """Returns the shape and the number of classes, without reading the table."""

@@ -116,7 +116,7 @@ class ChatConfig:
     context: PositiveInt = field(default=512, metadata=declare(TRAINING))
     """Number of tokens per sequence. Longer conversations are cut, and counted."""
     batch: PositiveInt = field(default=8, metadata=declare(TRAINING))
-    """Number of sequences per step, over all devices."""
+    """Global batch size: the number of sequences in one step, on all devices together."""
     validation_fraction: InnerShare = field(default=0.05, metadata=declare(HELD_OUT_SHARE))
     """Fraction of the conversations for validation, at the end of the data or of each client."""
     files_are_clients: bool = False

@@ -336,7 +336,7 @@ class TextConfig:
     context: PositiveInt = field(default=128, metadata=declare(TRAINING))
     """Number of tokens per sequence."""
     batch: PositiveInt = field(default=32, metadata=declare(TRAINING))
-    """Number of sequences per step, over all devices."""
+    """Global batch size: the number of sequences in one step, on all devices together."""
     validation_fraction: Decay = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Fraction of the characters for validation. They follow the training text."""
     test_fraction: Decay = field(default=0.0, metadata=declare(HELD_OUT_SHARE))

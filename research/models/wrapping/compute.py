@@ -53,69 +53,78 @@ class ComputeConfig:
     """
 
     scan: bool = False
-    """Run the repeated blocks in one loop. A deep model then compiles faster, and --mesh.fsdp
-    gathers one block at a time. If there are several candidates, name one with --pipeline.blocks.
-    """
+    """Whether to run the model's repeated blocks in one `jax.lax.scan`. A deep model then compiles
+    faster, and --mesh.fsdp all-gathers only one block at a time. If the model has several lists of
+    blocks, name one with --pipeline.blocks."""
 
     remat: Level | None = None
-    """Activation checkpointing. Repeated blocks then run in a loop, and any other model is cut into
-    pieces. full saves only their inputs. attention_output also saves the result of fused attention,
-    narrow_dots also those of matmuls that do not widen their input, and deep_dots also those of
-    matmuls and convolutions with 2,048 terms or more. dots saves the results of all matmuls, and
-    dots_without_batch those with weights (None: as the model states)."""
+    """Activation checkpointing policy, which saves memory by recomputing activations in the
+    backward pass. Repeated blocks then run in a scan, and any other model is cut into segments.
+    full saves only the input of each. attention_output also saves the output of fused attention.
+    narrow_dots adds the results of matmuls that do not widen their input. deep_dots adds those of
+    matmuls and convolutions that sum 2,048 products or more. dots saves the results of all matmuls,
+    and dots_without_batch only those of matmuls with weights. By default, the model runs as you
+    wrote it."""
 
     memory_gb: PositiveFloat | None = field(
         default=None, kw_only=True, metadata=declare(TRAINING, since="0.10")
     )
-    """Memory of a step on each device, in GB. The run replaces this budget by the --compute.remat
-    that recomputes least within it, and compiles up to six programs for that. It overrides a stated
-    or stored remat, so give it again when you resume on another mesh."""
+    """Memory budget of a training step on each device, in GB. The run compiles up to six programs
+    to find the --compute.remat policy that fits with the least recomputation. That policy overrides
+    a stated or stored one, and the run stores it instead of the budget. So give the budget again if
+    you resume on another mesh."""
 
     dtype: Literal["bfloat16", "float8"] | None = None
-    """Type in which the layers compute (mixed precision). Parameters, long sums and the model's
-    outputs have 32 bits. float8 is bfloat16 with 8 bits in the matmuls of large weights, for the
-    H100 and later GPUs (None: as the model states)."""
+    """The dtype in which the layers compute, for mixed precision. The parameters, long sums and the
+    model's outputs stay in float32. float8 is like bfloat16, but uses 8 bits in matmuls with large
+    weights, and needs an H100 or a later GPU. By default, the model keeps its own dtypes."""
 
     own_matmuls: bool = field(
         default=True,
         kw_only=True,
         metadata=declare(KERNEL, if_absent=lambda old: not old.get("dtype")),
     )
-    """Whether bfloat16 also reaches the matmuls and convolutions outside of Flax's layers."""
+    """Whether --compute.dtype also applies to matmuls and convolutions outside of Flax's layers,
+    such as your own `einsum`."""
 
     local_experts: bool = field(
         default=True, kw_only=True, metadata=declare(KERNEL, if_absent=False)
     )
-    """Whether a mixture with `jax.lax.ragged_dot` sorts on each device, and gets our kernel.
-    Without it, --mesh.expert may gather the weights of a mixture, and not send its tokens."""
+    """Whether a mixture of experts (MoE) that calls `jax.lax.ragged_dot` gets our grouped matmul
+    kernel. Each device then sorts only its own tokens. Without it, --mesh.expert may all-gather the
+    experts' weights instead of sending the tokens to them."""
 
     fused_attention: bool = field(
         default=True, kw_only=True, metadata=declare(KERNEL, if_absent=False)
     )
-    """Give attention a kernel that stores no scores. --mesh.context needs this."""
+    """Whether to replace the model's attention by a kernel that stores no scores, such as flash
+    attention. --mesh.context needs this."""
 
     bfloat16_attention: bool = field(default=False, kw_only=True)
-    """Round the queries, keys and values of attention in float32 to bfloat16 on GPUs and TPUs, so
-    that it gets a fused kernel. Scores and softmax keep 32 bits. Use it for a model that widens
-    its queries and keys."""
+    """Whether to round float32 queries, keys and values to bfloat16 on GPUs and TPUs, so that
+    attention can use a fused kernel. The scores and the softmax stay in float32. Use it if your
+    model casts its queries and keys to float32."""
 
     rewrite_version: Annotated[int, KNOWN_VERSION] = field(
         default=2, kw_only=True, metadata=declare(KERNEL, if_absent=1)
     )
-    """Former version of the rewrites. It has no effect: all runs get the present kernels, which
-    change only their rounding."""
+    """Version of the compiler's rewrites, as earlier releases stored it. It no longer has an
+    effect. Every run gets the current kernels, which differ from earlier ones only in their
+    rounding."""
 
     max_logits: PositiveInt | None = field(
         default=MAX_LOGITS, kw_only=True, metadata=declare(KERNEL, if_absent=None)
     )
-    """Number of logits that a device holds at most. With more, a linear head and its loss run on
-    chunks of tokens. A CPU holds at most 2²⁴. With the default, a device with spare memory may hold
-    more where that is faster (None: never use chunks)."""
+    """Largest number of logits that a device holds at once. If a batch has more, a linear output
+    layer and its loss are computed for one chunk of tokens at a time. A CPU holds at most 2²⁴
+    logits. With the default value, a device with spare memory may hold more if that is faster. None
+    switches the chunks off."""
 
     bucket_gradients: bool = field(
         default=True, kw_only=True, metadata=declare(KERNEL, if_absent=False)
     )
-    """Whether CPU processes on --mesh.data add all small gradients in one message."""
+    """Whether several CPU processes on --mesh.data combine all small gradients into one
+    all-reduce."""
 
     @property
     def runs_blocks(self) -> bool:

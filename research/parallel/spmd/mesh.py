@@ -54,25 +54,31 @@ class MeshConfig:
     """
 
     replica: AxisSize = 1
-    """Groups of devices that train separate models, such as replicas, clients or members."""
+    """Number of device groups that train separate models, such as DiLoCo replicas, federated
+    clients or ensemble members."""
 
     stage: AxisSize = 1
-    """Pipeline stages, each of which holds some of the layers."""
+    """Number of stages for pipeline parallelism. Each stage computes some of the layers."""
 
     data: AxisSize = -1
-    """Parts of the batch; gradients are averaged at every step (-1: all remaining devices)."""
+    """Number of devices for data parallelism, or -1 for all that the other axes leave. Each device
+    gets a part of the batch, and the gradients are all-reduced in every step."""
 
     fsdp: AxisSize = 1
-    """Parts of the batch, and of all parameters and optimizer states (fully sharded)."""
+    """Number of devices for fully sharded data parallelism (FSDP). They split the batch, and also
+    shard the parameters, the gradients and the optimizer state."""
 
     expert: AxisSize = 1
-    """Groups of experts, in a mixture of experts."""
+    """Number of devices for expert parallelism. Each one holds some of the experts of a mixture of
+    experts (MoE)."""
 
     context: AxisSize = 1
-    """Parts of the sequence."""
+    """Number of devices for context parallelism. Each one gets some of the tokens of every
+    sequence."""
 
     tensor: AxisSize = 1
-    """Parts of the attention heads and hidden units of every layer."""
+    """Number of devices for tensor parallelism. Each one computes some of the attention heads and
+    hidden units of every layer."""
 
     @property
     def named_devices(self) -> int:

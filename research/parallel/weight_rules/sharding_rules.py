@@ -26,31 +26,34 @@ class ShardingConfig:
     """
 
     rules: tuple[str, ...] = ()
-    """Rules such as `mlp.up.kernel=None,tensor`: the end of a parameter's path, where * stands for
-    any text, and an axis for each dimension. The first rule that matches replaces the parameter's
-    annotation."""
+    """Rules that say how to shard particular parameters, such as `mlp.up.kernel=None,tensor`. A
+    rule names the end of a parameter's path, in which * matches any text, and then a mesh axis for
+    each dimension. The first matching rule overrides the parameter's annotation."""
 
     axes: tuple[str, ...] = ()
-    """Mesh axes for the model's own logical names, such as `hidden=tensor` or `embed=data+fsdp`."""
+    """Mesh axes for the logical axis names in your model's annotations, such as `hidden=tensor` or
+    `embed=data+fsdp`."""
 
     zero: Annotated[int, Range("1, 2 or 3", lambda stage: stage in (1, 2, 3))] | None = None
-    """Stage of ZeRO over --mesh.fsdp. 1 keeps whole parameters, 2 gathers them once in a step, and
-    3 gathers them in every pass (None: 3)."""
+    """ZeRO stage of the axis --mesh.fsdp, by default 3. Stage 1 keeps the parameters replicated.
+    Stage 2 shards them, and all-gathers them once per step. Stage 3 all-gathers them in every
+    forward and backward pass, and needs the least memory."""
 
     shard_over_context: bool | None = field(default=None, metadata=declare(PLACEMENT, since="0.11"))
-    """Whether --mesh.context also shards the weights, the gradients and the optimizer's state, as
-    --mesh.fsdp does (None: False)."""
+    """Whether --mesh.context also shards the weights, the gradients and the optimizer state, as
+    --mesh.fsdp does. By default, it shards only the tokens."""
 
     plan: Literal["estimated", "timed"] | None = field(
         default=None, metadata=declare(PLACEMENT, since="0.11")
     )
-    """Choose the mesh, the microbatches, the stage of ZeRO and remat for the devices that are
-    there, as far as they have their defaults. estimated ranks all plans by formulas, and timed also
-    measures the best few (None: choose nothing)."""
+    """Method by which the run chooses its own mesh, microbatches, ZeRO stage and activation
+    checkpointing. It keeps any of these that you have changed from its default. estimated ranks all
+    plans with a cost model, and timed also measures the best few on your devices. By default, the
+    run chooses nothing."""
 
     chosen: str | None = field(default=None, metadata=declare(COUNTER, since="0.11"))
-    """The options that --sharding.plan has chosen. A run writes them itself, and chooses them again
-    on other devices."""
+    """Record of the options that --sharding.plan has chosen. You need not set it. The run writes
+    it, and chooses again if it resumes on other devices."""
 
     def __post_init__(self) -> None:
         rules: Any = self.rules
