@@ -33,7 +33,7 @@ def plan_of(count, width, rows, **options):
 
 
 def test_many_layers_run_in_a_scan_and_the_choice_says_why(capsys):
-    assert "64 of" in plan_of(64, width=16, rows=64)
+    assert "64 of the weights' top level" in plan_of(64, width=16, rows=64)
     assert re.search(r"its scan over the layers starts about \d+ s sooner", capsys.readouterr().out)
 
 

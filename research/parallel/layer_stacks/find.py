@@ -28,6 +28,11 @@ Shapes = Sequence[jax.ShapeDtypeStruct | ShapedArray]
 """The shape and the dtype of each leaf."""
 
 
+def in_words(name: str) -> str:
+    """Returns the path of a list of layers for a message. The weights may be the list itself."""
+    return f"`{name}`" if name else "the weights' top level"
+
+
 class Repeated(NamedTuple):
     """Equal layers, as numbers of the leaves of a tree."""
 

@@ -175,7 +175,7 @@ class LocalArguments:
             warn_once(
                 f"{difference}, but the step takes it for one array, and drops the rows of other "
                 "devices: give all processes the same seed, or join their rows with "
-                "`jax.make_array_from_process_local_data(sharded.batch_sharding, rows)`"
+                "`jax.make_array_from_process_local_data`, under a sharding that splits the rows"
             )
 
 

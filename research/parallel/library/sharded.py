@@ -22,7 +22,7 @@ from research.parallel.gradients.step import Division, guards
 from research.parallel.jaxprs.rewriting import Note, call_rewritten
 from research.parallel.jaxprs.strict_flags import has_lifted_flags, lifting_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt
-from research.parallel.layer_stacks.find import Repeated
+from research.parallel.layer_stacks.find import Repeated, in_words
 from research.parallel.library.around_loss import (
     calls_of_loss,
     entering_loss,
@@ -236,7 +236,7 @@ class Sharded:
         if self.mesh.shape["context"] > 1:
             lines["sequences"] = "split over context"
         if layers := self._passes.layers:
-            lines["blocks"] = f"{layers.count} of `{layers.name}`"
+            lines["blocks"] = f"{layers.count} of {in_words(layers.name)}"
             if stages := self._passes.stages:
                 lines["blocks"] += f" on {settings.stages} stages, by {stages.schedule.name}"
             if self._last.remat is not None:

@@ -33,7 +33,7 @@ from research.parallel.jaxprs.rewriting import (
     place_of,
     shape_of,
 )
-from research.parallel.layer_stacks.find import Repeated, rows_taken_by, size_of
+from research.parallel.layer_stacks.find import Repeated, in_words, rows_taken_by, size_of
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.pipelines.flat import FlatProgram, bytes_of, flattened
 from research.parallel.pipelines.pieces import ANYWHERE, Piece, cut_into, num_passes
@@ -243,7 +243,7 @@ class Work:
         inside = sum(self._passes(parts.inside)) / total
         line = (
             f"the busiest of {schedule.stages} stages computes an estimated {busiest:.0%} of one "
-            f"device's FLOPs, and the blocks of `{layers.name}` have {inside:.0%} of them"
+            f"device's FLOPs, and the blocks of {in_words(layers.name)} have {inside:.0%} of them"
         )
         limit = self._limit(layers, schedule)
         if busiest <= limit:
@@ -388,7 +388,7 @@ class Work:
         inside = sum(sizes.get(id(equation), 0) for equation in self._parts(layers).inside)
         return Estimate(
             f"remat covers an estimated {inside / sum(sizes.values()):.0%} of the activations in "
-            f"the blocks of `{layers.name}`, and further layers in pieces"
+            f"the blocks of {in_words(layers.name)}, and further layers in pieces"
         )
 
     # The parts of the program -------------------------------------------------------------------

@@ -21,6 +21,7 @@ from research.hosts.system.hardware import GPUS, Hardware
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.jaxprs.rewriting import warnings_of
+from research.parallel.layer_stacks.find import in_words
 from research.parallel.library.sharded import Sharded
 from research.parallel.library.trees import ARRAYS, restore_static
 from research.parallel.spmd.compilation import compile_program
@@ -226,7 +227,7 @@ def _summary(sharded: Sharded, weights: dict[str, Tree]) -> dict[str, str]:
     lines = {"sharding": describe_sharding(weights), "precision": sharded._settings.dtype}
     if layers := passes.layers:
         scan = f"run in a scan, with remat {sharded._last.remat or 'auto'}"
-        lines["blocks"] = f"{layers.count} of `{layers.name}` {scan}"
+        lines["blocks"] = f"{layers.count} of {in_words(layers.name)} {scan}"
     if (budget := sharded._settings.memory_gb) is not None:
         lines["budget"] = f"{budget:g} GB, with remat={sharded._last.remat!r}"
     lines |= {name: estimate.line for name, estimate in sharded._estimates().items()}
