@@ -34,7 +34,7 @@ def plan_of(count, width, rows, **options):
 
 def test_many_layers_run_in_a_scan_and_the_choice_says_why(capsys):
     assert "64 of the weights' top level" in plan_of(64, width=16, rows=64)
-    assert re.search(r"its scan over the layers starts about \d+ s sooner", capsys.readouterr().out)
+    assert re.search(r"compiles about \d+ s sooner.*use remat=False", capsys.readouterr().out)
 
 
 def test_the_layers_stay_unrolled_if_they_are_few_or_their_steps_are_long(capsys):

@@ -415,10 +415,11 @@ class Choice:
         is_faster = self.fits(unrolled) and unrolled.seconds < chosen.seconds
         if not (is_faster and unrolled.delay and None in self._values.remat):
             return ""
-        return (
-            f"its scan over the layers starts about {unrolled.delay:.0f} s sooner, and a step "
-            f"takes {chosen.seconds / unrolled.seconds - 1:.0%} longer than without remat"
+        trade = (
+            f"it runs the layers in a loop, which compiles about {unrolled.delay:.0f} s sooner but "
+            f"makes a step {chosen.seconds / unrolled.seconds - 1:.0%} longer"
         )
+        return f"{trade}, so for a long run use remat=False" if has_arguments() else trade
 
     def gain_of_bfloat16(self, chosen: Estimate) -> str:
         """Returns a sentence if bfloat16 would make a step clearly faster."""
