@@ -153,6 +153,21 @@ def with_declarations(origins: Iterable[Origin], declarations: Collection[str]) 
     return list(dict.fromkeys(declared))
 
 
+def without_digests(origins: Iterable[Origin], private: PrivateData) -> list[Origin]:
+    """Returns the `origins` of a private model for its export, in which a digest of data would
+    confirm a guess about a record.
+
+    Only these digests show that a thing has seen the `private` data although it was declared
+    public. So such a thing becomes unknown again.
+    """
+    published = []
+    for origin in origins:
+        if origin.source == "public" and private.are_in(origin):
+            origin = replace(origin, source="unknown")
+        published.append(replace(origin, data=(), has_file_digests=False))
+    return published
+
+
 def without_ledger(origins: Iterable[Origin]) -> list[Origin]:
     """Returns the `origins` of a model for a run whose ε does not include that model's releases."""
     return [

@@ -177,6 +177,14 @@ def test_the_log_and_the_export_name_the_declaration_that_settles_it(tmp_path, c
     assert RunFolder(run).read("guarantee")["holds"]
 
 
+def test_an_export_does_not_pass_on_a_refuted_declaration(verdict, tmp_path):
+    settings = {"source": "seen.txt", "tokenizer": "export", "public_tokenizer": True}
+    run = research.Stepper(PRIVATE, **settings).save(tmp_path / "declared")
+    exported = research.export(run, tmp_path / "export")
+    assert read_json(exported / "guarantee.json")["violations"] == [SEEN_BY_TOKENIZER]
+    assert verdict(source="seen.txt", tokenizer=str(exported)) == [UNKNOWN_TOKENIZER]
+
+
 @pytest.mark.exhaustive
 def test_a_branch_keeps_the_origin_after_its_folder_is_gone(tmp_path):
     tokenizer = shutil.copytree("bare", tmp_path / "tokenizer")

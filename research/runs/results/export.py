@@ -57,7 +57,13 @@ from research.models.wrapping.modes import FLAGS, name_of, wrapped_linen
 from research.models.wrapping.sharding_annotations import call_sharded
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.rows import Layers
-from research.privacy.origins import Origin, declarations_in, violations_of, with_declarations
+from research.privacy.origins import (
+    Origin,
+    declarations_in,
+    violations_of,
+    with_declarations,
+    without_digests,
+)
 from research.run_folder.storage.checkpoints import Step
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, write_atomically
@@ -73,7 +79,7 @@ from research.runs.preparation.saved_experiment import SCHEMA, stored_schema, wi
 from research.runs.results.load import ChosenMesh, chosen_step, on_mesh
 from research.runs.results.sample import has_tokenizer, read_tokenizer
 from research.runs.results.trained_model import TrainedModel
-from research.runs.storage.guarantee import GUARANTEE
+from research.runs.storage.guarantee import GUARANTEE, protected_data
 from research.runs.storage.origin_list import ORIGINS, remove_origins, write_origins
 from research.runs.storage.parent import Parent
 
@@ -166,7 +172,9 @@ def export(
     on_process_0(lambda: _write_guarantee(guarantee, destination))
     if not is_run(destination):  # so that a private run from these weights can be judged
         origins = origins_of_model(folder, origins, loaded.step, step == "best")
-        on_process_0(lambda: _publish_origins(origins, guarantee is not None, destination))
+        if guarantee is not None:
+            origins = without_digests(origins, protected_data(folder))
+        on_process_0(lambda: _publish_origins(origins, destination))
     log(f"exported step {loaded.step} of {folder.path} to {destination}")
     print_guarantee(guarantee)
     _report(problem, is_named)
@@ -223,9 +231,7 @@ def _files_in(destination: Path) -> set[str]:
     return {path.name for path in matching(destination, "*")} - records
 
 
-def _publish_origins(origins: list[Origin], is_private: bool, destination: Path) -> None:
-    if is_private:  # a digest of data would confirm a guess about a record
-        origins = [replace(origin, data=(), has_file_digests=False) for origin in origins]
+def _publish_origins(origins: list[Origin], destination: Path) -> None:
     contents = {name: content_of_file(name) for name in sorted(_files_in(destination))}
     Parent.remove(destination)
     write_origins(destination, origins, {name: holds for name, holds in contents.items() if holds})

@@ -36,7 +36,7 @@ from research.privacy.accounting import (
     does_not_hold,
     pld_epsilon,
 )
-from research.privacy.origins import Origin, awaits_declaration, violations_of
+from research.privacy.origins import Origin, PrivateData, awaits_declaration, violations_of
 from research.privacy.votes import events_of_labels
 from research.run_folder.storage.folder import RunFolder, complete_steps, read_json
 from research.runs.storage.data_names import private_data_of
@@ -74,7 +74,7 @@ def judge(
     # The origins say whether these still apply.
     reasons = [reason for reason in reasons if not awaits_declaration(reason)]
     origins = origins_of(folder) if origins is None else origins
-    reasons += violations_of(origins, private_data_of([folder, *_voting_teachers(folder)]))
+    reasons += violations_of(origins, protected_data(folder))
     if found is None and not _has_checked_data(folder, config, recorded):
         reasons.append(NEVER_CHECKED)
     elif found is None and recorded is None and not config.get("algorithm", {}).get("privacy"):
@@ -84,6 +84,11 @@ def judge(
     if step is not None and (reason := chosen_steps(folder).get(str(step))):
         reasons.append(reason)
     return tuple(dict.fromkeys(reasons))
+
+
+def protected_data(folder: RunFolder) -> PrivateData:
+    """Returns the data that a run's ε protects: its own, and those of teachers that vote for it."""
+    return private_data_of([folder, *_voting_teachers(folder)])
 
 
 def violations_of_settings(config: Mapping[str, Any]) -> list[str]:
