@@ -23,6 +23,7 @@ from research.base.plain_text import listed
 from research.data.source import read_rows
 from research.errors import UserError
 from research.experiment import Change, Experiment
+from research.hosts.group.log import warn
 from research.hosts.group.processes import to_host
 from research.losses import Loss
 from research.models.model import num_rows
@@ -31,6 +32,7 @@ from research.models.wrapping.tracing import trace_of
 from research.optimizers.groups import name_of
 from research.optimizers.mup.activations import Layer, Layers, Output, shapes_in, width_ratio
 from research.optimizers.mup.graph import Graph, Node, Operand, as_vector, size_of
+from research.optimizers.optimizer import ScheduledOptimizer
 from research.runs.preparation.mup import result_of, without_kernels
 from research.runs.stepper import Stepper
 
@@ -166,7 +168,8 @@ def coordinate_check(
     Args:
         experiment: all settings, with or without `mup`.
         sizes: the settings of each copy, such as `{"width": 64, "heads": 4}`, or its experiment.
-            They should span at least 4 times the width, and have the same depth.
+            They should span at least 4 times the width, and have the same depth. An experiment
+            is trained as it is, with its own `mup` and its own optimizer.
         steps: number of updates.
 
     Returns:
@@ -201,6 +204,12 @@ def coordinate_check(
                 "experiments"
             )
     given = [size if isinstance(size, Experiment) else experiment.replace(size) for size in sizes]
+    has_mup = any(each.mup.is_on for each in given)
+    if has_mup != experiment.mup.is_on:
+        warn(
+            f"the check runs {'with' if has_mup else 'without'} μP, because the experiments in "
+            "`sizes` keep their own `mup`: change it there too"
+        )
     copies = [_Copy(each) for each in given]
     shapes = [shapes_in(copy.initial) for copy in copies]
     if not all(shapes):
@@ -215,6 +224,8 @@ def coordinate_check(
 
     rows = []
     doubts = [*layers.doubts]
+    if has_mup:  # without it, the user may scale the rate by hand
+        doubts += _doubts_about_rates(given)
     for width in widths:
         copy = copies.pop(0)  # frees the devices for the next one
         rows += [row | {"width": width} for row in copy.measure(layers, steps)]
@@ -302,6 +313,17 @@ class _Copy:
                 np.concatenate(results), aligned=math.nan, update=math.nan, terms=1
             )
         return outputs
+
+
+def _doubts_about_rates(experiments: Sequence[Experiment]) -> list[str]:
+    """Returns a doubt if the copies differ in their learning rate, which looks like a wrong factor,
+    or hides one."""
+    optimizers = [experiment.optimizer for experiment in experiments]
+    rates = {each.learning_rate for each in optimizers if isinstance(each, ScheduledOptimizer)}
+    if len(rates) < 2:
+        return []
+    shown = " and ".join(f"{rate:g}" for rate in sorted(rates))
+    return [f"the sizes have the learning rates {shown}: give them the same one"]
 
 
 def _doubts_about(table: "pandas.DataFrame", scores: Sequence[str]) -> list[str]:

@@ -39,6 +39,14 @@ def test_a_model_passes_with_mup(name):
     assert {*check.table["width"]} == {1, WIDE / BASE}
 
 
+def test_the_check_says_if_its_sizes_do_not_have_the_settings_of_its_experiment(capsys):
+    narrow, wide = experiments(next(iter(MODELS.values())))
+    faster = wide.replace(learning_rate=0.0031)  # too small a difference for a layer to fail
+    check = research.coordinate_check(wide.replace(mup=None), [narrow, faster], steps=2)
+    assert "cannot decide: the sizes have the learning rates 0.003 and 0.0031" in str(check)
+    assert "the check runs with μP" in capsys.readouterr().err
+
+
 def without_one_factor(weights, plain_sizes):
     """Yields a name, and the scalings of some weights, for each factor that Adam needs."""
     multiplied = {}
