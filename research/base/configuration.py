@@ -477,6 +477,15 @@ IF_ABSENT = "if_absent"
 function that finds this value from the stored fields."""
 
 
+def value_if_absent(field: dataclasses.Field[Any], stored: Json) -> Any:
+    """Returns the JSON that a `field` means if the `stored` fields of its record lack it."""
+    if IF_ABSENT in field.metadata:
+        value = field.metadata[IF_ABSENT]
+        return value(stored) if callable(value) else value
+    factory = field.default_factory
+    return to_json(field.default if factory is dataclasses.MISSING else factory())
+
+
 def to_json(config: Any) -> Any:
     """Returns `config`, a dataclass or the value of a field, in a form for the json module."""
     if dataclasses.is_dataclass(config) and not isinstance(config, type):
@@ -605,8 +614,7 @@ def _record_from_json(
     given = {key: item for key, item in value.items() if key != "type"}
     check_names(given, [field.name for field in dataclasses.fields(kind)], where)
     earlier = [field for field in dataclasses.fields(kind) if IF_ABSENT in field.metadata]
-    absent = {field.name: field.metadata[IF_ABSENT] for field in earlier}
-    given = {name: old(given) if callable(old) else old for name, old in absent.items()} | given
+    given = {field.name: value_if_absent(field, given) for field in earlier} | given
     create: Any = kind
     return create(
         **{

@@ -126,8 +126,8 @@ def declare(
 
     Args:
         meaning: what a change of the setting means for a run that has begun.
-        since: the first release with this setting, such as "0.11" (None: 0.9 or an earlier one).
-            Earlier releases refuse a config that names it.
+        since: the first release with this setting, such as "0.12". Every new setting needs it,
+            because earlier releases refuse a config that names the setting.
         if_absent: the value in runs that were stored before the setting existed, or a function
             that finds this value from the stored fields. Leave it out if that is the default.
     """

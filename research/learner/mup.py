@@ -58,7 +58,9 @@ class MuP:
         default=False,
         kw_only=True,
         metadata=declare(
-            TRAINING, if_absent=lambda old: bool(old.get("base") or old.get("base_model"))
+            TRAINING,
+            since="0.12",
+            if_absent=lambda old: bool(old.get("base") or old.get("base_model")),
         ),
     )
     """Whether to overlook products that are no matmuls of matrices, and lookups under `vmap`, as

@@ -145,7 +145,9 @@ class ChatConfig:
     )
     """Largest text of a conversation. A tokenizer needs hundreds of times as much memory."""
     strip_cells: bool = field(
-        default=False, kw_only=True, metadata=declare(READING, if_absent=may_have_spreadsheets)
+        default=False,
+        kw_only=True,
+        metadata=declare(READING, since="0.12", if_absent=may_have_spreadsheets),
     )
     """Whether the cells of CSV and workbooks lose the white space at their ends, as in runs of
     versions up to 0.11."""

@@ -362,7 +362,9 @@ class TextConfig:
     legacy_files: bool = field(default=False, kw_only=True)
     """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
     strip_cells: bool = field(
-        default=False, kw_only=True, metadata=declare(READING, if_absent=_may_have_cells)
+        default=False,
+        kw_only=True,
+        metadata=declare(READING, since="0.12", if_absent=_may_have_cells),
     )
     """Whether the cells of CSV and workbooks lose the white space at their ends, as in runs of
     versions up to 0.11."""

@@ -13,7 +13,7 @@ from dataclasses import fields, is_dataclass
 from typing import NamedTuple
 
 from research.base.configuration import Json, choices_of, field_types, is_in_package, members_of
-from research.base.meanings import MEANING, SINCE, TRAINING, Kind, Meaning, Repeat
+from research.base.meanings import MEANING, TRAINING, Kind, Meaning, Repeat
 from research.base.run_config import RunConfig
 
 OBSERVING_PARTS = ("callbacks", "on_evaluation")
@@ -32,8 +32,6 @@ class Setting(NamedTuple):
     record: type
     """Class with the field. Several classes can have a field at the same path."""
     meaning: Meaning
-    since: str | None
-    """First release with the setting, if its field declares one."""
 
     @property
     def name(self) -> str:
@@ -54,7 +52,7 @@ def _settings_in(record: type, part: str, inherited: Meaning) -> Iterator[Settin
     for field in fields(record):
         path = f"{part}.{field.name}" if part else field.name
         meaning = field.metadata.get(MEANING, inherited)
-        yield Setting(path, record, meaning, field.metadata.get(SINCE))
+        yield Setting(path, record, meaning)
         # A second optimizer or model, such as `mup.base_model`, has one meaning as a whole.
         if part and field.name.endswith(("optimizer", "model")):
             continue
