@@ -106,7 +106,7 @@ def _is_checkpoint_of_run(path: Path) -> bool:
 
 
 def _is_deleted_run(path: Path, step: Step) -> bool:
-    """Returns whether a stored config names a run that is gone, as in `/home/ann/runs/a@500`.
+    """Returns whether a stored config names a run that is gone, as in `/data/runs/a@500`.
 
     A run stores its parent with an absolute path and a step. A name on the Hub, which does not
     exist on the disk either, is never absolute.
