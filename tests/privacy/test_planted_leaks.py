@@ -250,6 +250,22 @@ def like_a_key(w, x):
     return squares(w, x) * jnp.sum(w[:2] * np.bincount(Y).astype("u4"))
 
 
+def with_a_prior(w, x):
+    return squares(w, x + np.log(Y.mean()))
+
+
+def with_a_python_number():
+    rows = X[:40]
+    return of_loss(lambda w, x: squares(w, x / float(rows.std())))
+
+
+def with_a_data_frame():
+    import pandas
+
+    patients = pandas.DataFrame({"name": NAME, "age": X[:, 0]})
+    return of_loss(lambda w, x: squares(w, x - patients.age.mean()))
+
+
 def pulled_to_counts(module, context):
     for parameter in jax.tree.leaves(module, is_leaf=lambda node: hasattr(node, "get_value")):
         parameter[...] += jnp.asarray(COUNTS).sum()
@@ -275,6 +291,9 @@ PLANTED |= {
     "the evaluation mode": lambda: of_loss(only_in_evaluation),
     "an array with one value": lambda: of_loss(with_one_value),
     "the shape of a key": lambda: of_loss(like_a_key),
+    "a statistic that the loss computes": lambda: of_loss(with_a_prior),
+    "the same as a Python number": with_a_python_number,
+    "a data frame": with_a_data_frame,
     "integers after a step": lambda: of_arrays(after_step=pulled_to_counts),
     "a transform": lambda: of_arrays(transform=centered_example),
     "a bare file": bare_file,
@@ -297,6 +316,10 @@ def attention_loss(w, x):
     return jnp.mean((weights @ tokens - 1) ** 2)
 
 
+def as_wide_as_the_data(key):
+    return jax.random.normal(key, X.shape[1:], X.dtype) / len(X.shape)
+
+
 def public_model():
     model = research.HuggingFace(downloaded("public"))
     return of_text(model, adapter=research.LoRA(rank=2), public_weights=True)
@@ -309,6 +332,7 @@ ORDINARY = {
     "a loss and an Optax optimizer": lambda: of_loss(optimizer=warm_adamw),
     "a transformer on bytes": of_text,
     "own attention": lambda: of_loss(attention_loss),
+    "the width of the data": lambda: of_loss(parameters=as_wide_as_the_data),
     "a public model with its tokenizer": public_model,
 }
 CASES = PLANTED | ORDINARY

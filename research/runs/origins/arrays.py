@@ -77,12 +77,7 @@ def origins_in_programs(
 ) -> list[Origin]:
     """Returns the origins of the arrays that some `programs` of the user's `code` close over."""
     variables = list(arrays_in_reach(code))
-    # In a program, these look like settings: scalars of NumPy, and single integers.
-    origins = [
-        _unknown(f"the array `{name}` in your code")
-        for name, array in variables
-        if _looks_like_setting(array) and not _is_plain(array)
-    ]
+    origins: list[Origin] = []
     constants: list[tuple[str, Array]] = []
     for place, trace in programs:
         try:
@@ -104,6 +99,10 @@ def origins_in_programs(
         if not any(_has_values_of(array, each) for each in known):
             names = (name for name, variable in variables if _has_values_of(array, variable))
             origins.append(_unknown_array(next(names, ""), array, place))
+    for name, array in variables:
+        is_found = any(_has_values_of(constant, array) for _, constant in constants)
+        if _may_be_hidden(array) and not (is_found or _is_plain(array)):
+            origins.append(_unknown(f"the array `{name}` in your code"))
     return list(dict.fromkeys(origins))
 
 
@@ -275,6 +274,14 @@ def _looks_like_setting(array: Array) -> bool:
     """
     is_numpy_scalar = array.ndim == 0 and not isinstance(array, jax.Array)
     return is_numpy_scalar or (array.size == 1 and jnp.issubdtype(array.dtype, jnp.integer))
+
+
+def _may_be_hidden(array: Array) -> bool:
+    """Returns whether a program may depend on an array that is not among its constants.
+
+    NumPy computes `np.log(labels.mean())` while JAX traces, which then sees only a number.
+    """
+    return not isinstance(array, jax.Array) or _looks_like_setting(array)
 
 
 def _is_plain(array: Array) -> bool:

@@ -9,6 +9,7 @@ import dis
 import sys
 from collections.abc import Iterator
 from functools import partial
+from itertools import pairwise
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import NamedTuple
 
@@ -19,6 +20,10 @@ from research.base.user_code.modules import is_installed
 from research.data.arrays import InMemory
 
 Array = jax.Array | np.ndarray | np.generic
+
+FORM = "shape", "ndim", "dtype"
+"""The attributes of an array that tell nothing about its values."""
+_READS = "LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"
 
 
 class Variable(NamedTuple):
@@ -53,6 +58,8 @@ def _parts_of(value: object) -> Iterator[tuple[str, object]]:
         yield from (("", item) for item in value.values())
     elif isinstance(value, list | tuple | set | frozenset):
         yield from (("", item) for item in value)
+    elif _is_of_pandas(value):
+        yield "", np.asarray(value)
     elif isinstance(value, partial):
         yield from [("", value.func), ("", value.args), *value.keywords.items()]
     elif isinstance(value, MethodType):
@@ -77,15 +84,20 @@ def _parts_of(value: object) -> Iterator[tuple[str, object]]:
 def _variables_of(function: FunctionType) -> Iterator[tuple[str, object]]:
     """Yields a function's defaults, its closure, and the global variables that it names."""
     yield "", function.__defaults__
+    used = _used_beyond_form(function.__code__)
     yield from (function.__kwdefaults__ or {}).items()
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:
-            yield name, cell.cell_contents
+            value = cell.cell_contents
         except ValueError:  # the variable has no value yet
             continue
+        if name in used or not _is_table(value):
+            yield name, value
     attributes = _names_in(function.__code__, ("LOAD_ATTR", "LOAD_METHOD"))
     for name in _names_in(function.__code__, ("LOAD_GLOBAL", "LOAD_NAME")):
         value = function.__globals__.get(name)
+        if _is_table(value) and name not in used:
+            continue
         if not isinstance(value, ModuleType):
             yield name, value
         elif _is_file_of_user(value):  # as in `statistics.MEAN`
@@ -99,6 +111,30 @@ def _names_in(code: CodeType, operations: tuple[str, ...]) -> list[str]:
         if isinstance(constant, CodeType):
             names += _names_in(constant, operations)
     return names
+
+
+def _used_beyond_form(code: CodeType) -> set[str]:
+    """Returns the variables of which some code reads more than the `FORM`.
+
+    For `normal(key, X.shape[1:]) * Y.std()`, these include `Y`, but not `X`.
+    """
+    names = set()
+    for read, following in pairwise(dis.get_instructions(code)):
+        is_form = following.opname == "LOAD_ATTR" and following.argval in FORM
+        if read.opname in _READS and not is_form:
+            names.add(read.argval)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            names |= _used_beyond_form(constant)
+    return names
+
+
+def _is_of_pandas(value: object) -> bool:
+    return type(value).__module__.partition(".")[0] == "pandas" and hasattr(type(value), "to_numpy")
+
+
+def _is_table(value: object) -> bool:
+    return isinstance(value, Array) or _is_of_pandas(value)
 
 
 def _is_of_user(kind: type) -> bool:
