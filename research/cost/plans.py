@@ -14,7 +14,9 @@ from research.cost.goodput import METHODS, Assumptions, goodput
 from research.cost.inspect_program import Memory
 from research.cost.step_time import StepTime
 from research.errors import UserError
+from research.parallel.library.choice.plans import Plan as ChosenPlan
 from research.parallel.library.choice.ranking import Work
+from research.parallel.spmd.mesh import AXES
 
 
 @dataclass(frozen=True)
@@ -56,43 +58,19 @@ class PlannedTime:
         return names[max(names, key=lambda name: getattr(self, name))]
 
 
-@dataclass(frozen=True)
-class Division:
-    """The mesh of a step, and its microbatches."""
-
-    stage: int = 1
-    data: int = 1
-    fsdp: int = 1
-    expert: int = 1
-    context: int = 1
-    tensor: int = 1
-    microbatches: int = 1
-
-    @classmethod
-    def of(cls, mesh: Mapping[str, int], microbatches: int = 1) -> "Division":
-        """Returns the division for a mesh with these sizes of its axes."""
-        return cls(**mesh, microbatches=microbatches)
+class Division(ChosenPlan):
+    """A plan whose `mesh` also names the axes with one device, as scripts and --json expect."""
 
     @property
     def mesh(self) -> dict[str, int]:
-        return {axis: size for axis, size in vars(self).items() if axis != "microbatches"}
-
-    @property
-    def devices(self) -> int:
-        return math.prod(self.mesh.values())
-
-    @property
-    def parts_of_batch(self) -> int:
-        """Number of parts into which the mesh splits the examples of a batch."""
-        return self.data * self.fsdp * self.expert
+        return {axis: getattr(self, axis) for axis in AXES if axis != "replica"}
 
 
 @dataclass(frozen=True)
 class Plan:
-    """A division of a step, with its estimated cost."""
+    """A plan with its estimated cost."""
 
-    division: Division
-    remat: str
+    plan: ChosenPlan  # of one replica
     memory: PlannedMemory
     time: PlannedTime
     lower_bound: float  # of the time, with the best rates
@@ -100,14 +78,25 @@ class Plan:
     tokens_per_second: float  # of all devices
     utilization: float  # model FLOPs per second and device, relative to the peak
     options: str  # of `research train`
-    zero: int = 3
+
+    @property
+    def division(self) -> Division:
+        return Division(*self.plan)
+
+    @property
+    def remat(self) -> str:
+        return self.plan.remat or "none"
+
+    @property
+    def zero(self) -> int:
+        return self.plan.zero
 
     def to_json(self) -> dict[str, Any]:
         """Returns the plan in a form for the json module."""
         time = vars(self.time) | {"products": self.time.matmuls}  # the name that scripts know
         return {
             "mesh": self.division.mesh,
-            "microbatches": self.division.microbatches,
+            "microbatches": self.plan.microbatches,
             "remat": self.remat,
             "zero": self.zero,
             "options": self.options,
@@ -116,7 +105,7 @@ class Plan:
             "lower_bound": self.lower_bound,
             "counts": self.counts._asdict(),
             "tokens_per_second": self.tokens_per_second,
-            "tokens_per_second_and_device": self.tokens_per_second / self.division.devices,
+            "tokens_per_second_and_device": self.tokens_per_second / self.plan.devices,
             "utilization": self.utilization,
         }
 
@@ -127,7 +116,7 @@ def ranked(plans: Iterable[Plan]) -> list[Plan]:
     for plan in sorted(plans, key=lambda plan: plan.time.total):
         if plan.time.total > 1.01 * leader:
             leader = plan.time.total
-        keyed.append(((leader, sum(size > 1 for size in plan.division.mesh.values())), plan))
+        keyed.append(((leader, len(plan.plan.mesh)), plan))
     return [plan for _, plan in sorted(keyed, key=itemgetter(0))]
 
 
@@ -239,7 +228,7 @@ def remaining(devices: int, hours_between_failures: float) -> dict[str, float]:
 def length_of(plan: Plan, step: int, share: float, budget: Budget) -> Length:
     """Returns how long a run takes, if the share `share` of its time is useful and each step has
     `step` tokens. Raises UserError if the budget is less than a step."""
-    devices, speed = plan.division.devices, share * plan.tokens_per_second
+    devices, speed = plan.plan.devices, share * plan.tokens_per_second
     tokens = budget.tokens
     if tokens is None:
         assert budget.hours is not None, "a budget has hours or tokens"

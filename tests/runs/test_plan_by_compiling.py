@@ -113,6 +113,7 @@ def test_a_loss_is_ranked_for_tpus_by_formulas_alone():
     assert 'dtype="bfloat16" would change the numbers' in ranking.warnings[1].replace("'", '"')
     assert all(plan.memory.total <= 0.9 * 16e9 for plan in ranking)
     assert {plan.division.devices for plan in ranking} == {8}
+    assert [*ranking[0].division.mesh] == ["stage", "data", "fsdp", "expert", "context", "tensor"]
     assert "Length of the run" not in ranking._repr_html_()
 
 

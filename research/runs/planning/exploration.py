@@ -151,16 +151,16 @@ class Candidate(Plan):
     @property
     def shard_arguments(self) -> dict[str, Any]:
         """The keyword arguments with which `research.shard` follows this plan."""
-        own, mesh = self.experiment, {a: n for a, n in self.division.mesh.items() if n > 1}
+        own = self.experiment
         names = "blocks", "schedule", "rounds", "recompute", "skip_idle"
         found = {name: getattr(own.pipeline, name) for name in names}
         has_own_options = is_shipped(type(own.model)) or shares_settings(own.model)
         stated = own.model if has_own_options else own.compute
         found |= {name: getattr(stated, name, None) for name in ("remat", "dtype")}
-        found |= {"zero": self.zero, "microbatches": self.division.microbatches}
+        found |= {"zero": self.zero, "microbatches": self.plan.microbatches}
         if own.sharding.shard_over_context:
             found["shard_over_context"] = True
-        return {"mesh": mesh, "rules": dict(own.sharding.parsed_rules()), **found}
+        return {"mesh": self.plan.mesh, "rules": dict(own.sharding.parsed_rules()), **found}
 
     def __repr__(self) -> str:
         return f"<Candidate {self.options}>"

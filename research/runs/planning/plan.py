@@ -98,7 +98,7 @@ def plan_experiment(
     choice = shortlist.choice
     best = shortlist.fitting[0]
     configured = _configured(experiment, choice)
-    staged = [plan for plan in (configured, shortlist.plans[best]) if plan and plan.stage > 1]
+    staged = [plan for plan in (configured, best.plan) if plan and plan.stage > 1]
     warnings = shortlist.warnings
     if "bfloat16" in best.options:
         warnings += (ROUNDING,)

@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, takewhile
+from itertools import chain, filterfalse, takewhile
 
 import jax
 
 from research.cost.inspect_program import Inspection
-from research.cost.plans import Division, PlannedMemory, PlannedTime, compiled_figures, ranked
 from research.cost.plans import Plan as Figures
+from research.cost.plans import PlannedMemory, PlannedTime, compiled_figures, ranked
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS
@@ -58,7 +58,7 @@ class Shortlist:
     """Returns the text with which a user states a plan."""
     units: int
     """Number of the tokens or examples in a step."""
-    plans: dict[Figures, Plan] = field(default_factory=dict)
+    plans: list[Figures] = field(default_factory=list)
     inspections: dict[Figures, Inspection] = field(default_factory=dict)
     refusals: dict[Plan, Refusal] = field(default_factory=dict)
     """The plans that are too large for the compiler, and so have no figures."""
@@ -68,8 +68,7 @@ class Shortlist:
         best: dict[tuple[tuple[str, int], ...], Estimate] = {}
         for estimate in self.choice.candidates():
             best.setdefault(tuple(estimate.plan.mesh.items()), estimate)
-        for estimate in best.values():
-            self.plans[self.figures_of(estimate)] = estimate.plan
+        self.plans += map(self.figures_of, best.values())
         self._check()
 
     def figures_of(self, estimate: Estimate) -> Figures:
@@ -111,7 +110,7 @@ class Shortlist:
                 *compiled_figures(inspection.memory, inspection.time, idle),
                 work=work_of(inspection, self.units),
             )
-            self.plans[figures] = estimate.plan
+            self.plans.append(figures)
             self.inspections[figures] = inspection
         self._check()
 
@@ -121,8 +120,7 @@ class Shortlist:
         machine = self.choice.machine
         peak = machine.size * machine.hardware.flops
         return Figures(
-            division=Division.of(plan._replace(replica=1).mesh, plan.microbatches),
-            remat=plan.remat or "none",
+            plan=plan._replace(replica=1),
             memory=memory,
             time=time,
             lower_bound=lower_bound,
@@ -130,7 +128,6 @@ class Shortlist:
             tokens_per_second=self.units / plan.replica / time.total,
             utilization=self.choice.counts.model_flops / time.total / peak,
             options=self.options(plan),
-            zero=plan.zero,
         )
 
     def _check(self) -> None:
@@ -141,7 +138,7 @@ class Shortlist:
 
     @property
     def _tried(self) -> list[Plan]:
-        return [*self.plans.values(), *self.refusals]
+        return [*(figures.plan for figures in self.plans), *self.refusals]
 
     @property
     def _usable(self) -> float:
@@ -149,16 +146,19 @@ class Shortlist:
         assert memory_gb is not None, "the hardware is known"
         return 1e9 * memory_gb
 
+    def _fits(self, figures: Figures) -> bool:
+        return figures.memory.total <= self._usable
+
     @property
     def fitting(self) -> list[Figures]:
         """The plans that fit, the fastest first."""
-        fitting = [plan for plan in self.plans if plan.memory.total <= self._usable]
+        fitting = [*filter(self._fits, self.plans)]
         return ranked(fitting) if self.inspections else fitting
 
     @property
     def too_large(self) -> tuple[Figures, ...]:
-        plans = [plan for plan in self.plans if plan.memory.total > self._usable]
-        plans.sort(key=lambda plan: len(self.plans[plan].mesh))  # users miss the simplest ones
+        plans = [*filterfalse(self._fits, self.plans)]
+        plans.sort(key=lambda figures: len(figures.plan.mesh))  # users miss the simplest ones
         return tuple(plans[:MAX_TOO_LARGE])
 
     @property
@@ -169,7 +169,7 @@ class Shortlist:
         reasons = {self.options(plan): why for plan, why in self.choice.refused.items()}
         for refused, refusal in self.refusals.items():
             reasons[self.options(refused)] = f"the step exceeds a device's memory: {refusal.reason}"
-        for plan in self.plans.keys() - self.fitting:
+        for plan in filterfalse(self._fits, self.plans):
             reasons[plan.options] = (
                 f"the step needs {plan.memory.total / 1e9:,.1f} GB on a device, but "
                 f"{self._usable / 1e9:.1f} GB are usable"

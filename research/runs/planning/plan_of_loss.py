@@ -30,8 +30,6 @@ from research.runs.plots.console import ProgressBar
 class LossCandidate(Figures):
     """A plan for a loss. Its `options` are Python's keyword arguments."""
 
-    plan: Plan
-
     @property
     def shard_arguments(self) -> dict[str, Tree]:
         """The keyword arguments with which `research.shard` follows this plan."""
@@ -107,7 +105,7 @@ def plan_loss(
         else:
             shortlist.compile(inspect, num_compiled, ProgressBar())
         hint = choice.gain_of_bfloat16(next(choice.candidates()))
-    plans = (LossCandidate(**vars(each), plan=shortlist.plans[each]) for each in shortlist.fitting)
+    plans = (LossCandidate(**vars(each)) for each in shortlist.fitting)
     return Planning(
         hardware=name,
         devices=count,

@@ -40,6 +40,10 @@ class Plan(NamedTuple):
         return {axis: getattr(self, axis) for axis in AXES if getattr(self, axis) > 1}
 
     @property
+    def devices(self) -> int:
+        return math.prod(self.mesh.values())
+
+    @property
     def model_axes(self) -> dict[str, int]:
         return {axis: size for axis, size in self.mesh.items() if axis in MODEL_AXES}
 
