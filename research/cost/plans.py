@@ -5,9 +5,8 @@ programs that XLA has compiled for the best plans.
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from operator import itemgetter
 from typing import Any
 
 from research.cost.goodput import METHODS, Assumptions, goodput
@@ -110,14 +109,11 @@ class Plan:
         }
 
 
-def ranked(plans: Iterable[Plan]) -> list[Plan]:
-    """Orders plans by their time, and those within 1 % by their number of mesh axes."""
-    keyed, leader = [], 0.0  # the shortest time among those that count as equal
-    for plan in sorted(plans, key=lambda plan: plan.time.total):
-        if plan.time.total > 1.01 * leader:
-            leader = plan.time.total
-        keyed.append(((leader, len(plan.plan.mesh)), plan))
-    return [plan for _, plan in sorted(keyed, key=itemgetter(0))]
+def simplest_of_fastest(plans: Sequence[Plan]) -> Plan:
+    """Returns the plan with the fewest mesh axes among those within 1 % of the shortest time."""
+    shortest = min(plan.time.total for plan in plans)
+    fastest = (plan for plan in plans if plan.time.total <= 1.01 * shortest)
+    return min(fastest, key=lambda figures: (len(figures.plan.mesh), figures.time.total))
 
 
 def compiled_figures(
@@ -181,7 +177,7 @@ class Planning:
     hardware: str
     devices: int
     parameters: float
-    plans: tuple[Plan, ...]  # fastest first
+    plans: tuple[Plan, ...]  # the chosen one, and then the others by their time
     configured: Plan | None  # as in the config; None if its mesh has other devices
     replicated: tuple[ReplicatedPlan, ...]
     goodput: Mapping[str, float]  # share of the time that remains with failures, by method

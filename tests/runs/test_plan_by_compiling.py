@@ -110,6 +110,7 @@ def test_a_loss_gets_the_plan_that_shard_would_choose_with_its_compiled_figures(
 def test_a_loss_is_ranked_for_tpus_by_formulas_alone():
     ranking = research.plan(*dense_arguments(16_384, 4096), hardware="v5e", devices=8)
     assert not ranking.is_compiled and "formulas alone" in ranking.warnings[0]
+    assert "compiled only for a100" in ranking.warnings[0]
     assert 'dtype="bfloat16" would change the numbers' in ranking.warnings[1].replace("'", '"')
     assert all(plan.memory.total <= 0.9 * 16e9 for plan in ranking)
     assert {plan.division.devices for plan in ranking} == {8}

@@ -167,7 +167,7 @@ class Candidate(Plan):
 
 
 class Ranking(Planning):
-    """The candidates that fit, fastest first: `ranking[0]` is the best one."""
+    """The candidates that fit. `ranking[0]` is the chosen one, and the others follow by time."""
 
     def __getitem__(self, number: int) -> Any:
         return self.plans[number]

@@ -35,7 +35,7 @@ from research.parallel.library.choice.plans import Plan as ChosenPlan
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import IN_LOCKSTEP
 from research.runs.planning.inspect import data_for_shapes, inspect_on, largest_batch
-from research.runs.planning.plan_by_compiling import Shortlist, absent_devices
+from research.runs.planning.plan_by_compiling import Shortlist, absent_devices, how_to_compile
 from research.runs.planning.problem import (
     Values,
     defaults_of,
@@ -187,7 +187,7 @@ def _shortlist(
 
         shortlist = Shortlist(choice, options, largest_batch(experiment)[1] * tokens)
         if devices is None or num_compiled == 0:
-            shortlist.estimate()
+            shortlist.estimate(how_to_compile(name_of(hardware), devices is not None))
         else:
             shortlist.compile(inspect, num_compiled, bar)
     return shortlist

@@ -15,7 +15,7 @@ import jax
 
 from research.cost.inspect_program import Inspection
 from research.cost.plans import Plan as Figures
-from research.cost.plans import PlannedMemory, PlannedTime, compiled_figures, ranked
+from research.cost.plans import PlannedMemory, PlannedTime, compiled_figures, simplest_of_fastest
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS
@@ -29,10 +29,7 @@ COMPILED = 6
 """Number of plans that are compiled, unless the user names one."""
 MAX_TOO_LARGE = 3
 """Number of plans that a report lists although they do not fit."""
-NOT_COMPILED = (
-    "these figures come from formulas alone, and may be a fifth off: plans for the GPUs of "
-    "--hardware can be compiled, with the extra gpu-compiler"
-)
+NOT_COMPILED = "these figures come from formulas alone, and may be a fifth off"
 
 
 @contextmanager
@@ -49,6 +46,15 @@ def absent_devices(name: str, count: int) -> Iterator[list[jax.Device] | None]:
         yield devices
 
 
+def how_to_compile(name: str, has_compiler: bool) -> str:
+    """Returns what a user must do to get compiled plans for the hardware with this `name`."""
+    if has_compiler:
+        return "to compile the best plans, leave out --compile 0, or pass compile=None in Python"
+    if name in GPUS:
+        return "to compile the best plans, install the extra gpu-compiler"
+    return f"plans can be compiled only for {', '.join(GPUS)}"
+
+
 @dataclass
 class Shortlist:
     """The best plans of a `choice`."""
@@ -62,9 +68,12 @@ class Shortlist:
     inspections: dict[Figures, Inspection] = field(default_factory=dict)
     refusals: dict[Plan, Refusal] = field(default_factory=dict)
     """The plans that are too large for the compiler, and so have no figures."""
+    advice: str = ""
+    """How to get compiled figures, if the plans have none."""
 
-    def estimate(self) -> None:
+    def estimate(self, advice: str) -> None:
         """Lists the best plan of each mesh with the figures of the formulas."""
+        self.advice = advice
         best: dict[tuple[tuple[str, int], ...], Estimate] = {}
         for estimate in self.choice.candidates():
             best.setdefault(tuple(estimate.plan.mesh.items()), estimate)
@@ -151,9 +160,12 @@ class Shortlist:
 
     @property
     def fitting(self) -> list[Figures]:
-        """The plans that fit, the fastest first."""
+        """The plans that fit: the chosen one, and then the others by their time."""
         fitting = [*filter(self._fits, self.plans)]
-        return ranked(fitting) if self.inspections else fitting
+        if not fitting:
+            return []
+        chosen = simplest_of_fastest(fitting) if self.inspections else fitting[0]
+        return sorted(fitting, key=lambda plan: (plan is not chosen, plan.time.total))
 
     @property
     def too_large(self) -> tuple[Figures, ...]:
@@ -183,7 +195,7 @@ class Shortlist:
     def warnings(self) -> tuple[str, ...]:
         """The warnings about the fastest plan."""
         inspection = self.inspections.get(self.fitting[0])
-        warnings = inspection.warnings if inspection else (NOT_COMPILED,)
+        warnings = inspection.warnings if inspection else (f"{NOT_COMPILED}: {self.advice}",)
         if doubt := self.choice.counts.doubt:
             warnings += (f"the formulas may have missed a better plan, because {doubt}",)
         return warnings

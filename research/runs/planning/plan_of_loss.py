@@ -22,7 +22,7 @@ from research.parallel.library.trial_step import TrialStep
 from research.parallel.steps.modules import shapes_on_no_mesh
 from research.runs.planning.inspect_shard import inspect_sharded
 from research.runs.planning.plan import check_hosts
-from research.runs.planning.plan_by_compiling import Shortlist, absent_devices
+from research.runs.planning.plan_by_compiling import Shortlist, absent_devices, how_to_compile
 from research.runs.plots.console import ProgressBar
 
 
@@ -101,7 +101,7 @@ def plan_loss(
 
         shortlist = Shortlist(choice, options=str, units=choice.counts.rows)
         if devices is None or num_compiled == 0:
-            shortlist.estimate()
+            shortlist.estimate(how_to_compile(name, devices is not None))
         else:
             shortlist.compile(inspect, num_compiled, ProgressBar())
         hint = choice.gain_of_bfloat16(next(choice.candidates()))

@@ -18,6 +18,8 @@ from research.runs.plots.placement import mesh_text
 
 RECOMPUTED = {"none": "nothing", "full": "all"}
 RECOMPUTED |= {"attention_output": "all but attention", "narrow_dots": "wide matmuls"}
+AT_BEST = "at best: a lower bound for the step, with the best rates that kernels and links reach"
+SIMPLER = "* is chosen: the rows above it are more complex, and gain less than estimates can tell"
 NEAR = 0.05
 """Distance of points that share a label, as a share of the picture."""
 
@@ -37,6 +39,9 @@ def report(planning: Planning, top: int, in_notebook: bool = False) -> Group:
     parts += [Text(f"warning: {sentence}", style="yellow") for sentence in planning.warnings]
     parts.append(time_over_memory(planning, top) if in_notebook else Text(""))
     ranking: list[RenderableType] = [_plans(planning, top, in_notebook)]
+    if any(plan.time.total < planning.plans[0].time.total for plan in planning.plans[:top]):
+        ranking.append(Text(SIMPLER))
+    ranking.append(Text(AT_BEST))
     ranking += [Text(f"assumed: {sentence}") for sentence in planning.assumptions]
     if planning.length is not None and planning.configured is None:  # a loss has no config
         ranking.append(Text("the config's own mesh has no row, because it is for other sizes"))
@@ -164,7 +169,8 @@ def _table(*columns: str) -> Table:
 
 
 def _plans(planning: Planning, top: int, has_marks: bool) -> Table:
-    """Returns the ranking. With `has_marks`, a row begins as its point in the picture does."""
+    """Returns the plans by their time. With `has_marks`, a row begins as its point in the picture
+    does."""
 
     def name(mark: object, plan: Plan) -> str:
         text = f"{_mesh(plan)}, bfloat16" if "bfloat16" in plan.options else _mesh(plan)
@@ -172,8 +178,10 @@ def _plans(planning: Planning, top: int, has_marks: bool) -> Table:
 
     columns = "mesh", "microbatches", "recomputes", "memory", "step", "at best"
     table = _table(*columns, f"{planning.unit}/s", "MFU", "limited by")
-    for number, plan in enumerate(planning.plans[:top]):
-        table.add_row(name(number, plan), *_cells(plan))
+    rows = sorted(enumerate(planning.plans[:top]), key=lambda row: row[1].time.total)
+    for position, (number, plan) in enumerate(rows):
+        star = " *" if number == 0 and position > 0 else ""
+        table.add_row(name(number, plan) + star, *_cells(plan))
     for letter, plan in zip(ascii_lowercase, planning.too_large, strict=False):
         table.add_row(name(letter, plan), *_cells(plan)[:3], *"----", "does not fit")
     if planning.configured is not None:

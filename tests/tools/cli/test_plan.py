@@ -1,6 +1,7 @@
 """`research plan` prints plans for GPUs that need not exist, and explains mistakes."""
 
 import json
+import re
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -36,6 +37,17 @@ def test_the_report_names_the_fastest_options(capsys: pytest.CaptureFixture[str]
     assert "as in the config: fsdp 256" in report
     assert "fastest: --mesh.data 4 --mesh.fsdp 64" in report
     assert "15,000 B tokens" in report
+
+
+def test_the_rows_are_sorted_by_their_step_and_the_choice_is_marked(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "200")
+    sizes = "--model.width 4096 --model.layers 24 --data.batch 32768 --hardware h100 --devices 16"
+    assert main(["plan", "plain_flax", *sizes.split(), "--compile", "0", "--top", "30"]) == 0
+    report = capsys.readouterr().out
+    steps = [float(ms) for ms in re.findall(r" GB +([\d.]+) ms +[\d.]+ ms", report)]
+    assert len(steps) > 20 and steps[:-1] == sorted(steps[:-1])  # the last row is the config's
+    assert "at best: a lower bound" in report
+    assert ("install the extra gpu-compiler" in report) == (not find_spec("jax_plugins"))
 
 
 def plan_in_json(capsys, words):
