@@ -157,10 +157,25 @@ def attention_loss(weights, x):
     return (x**2).mean()
 
 
-def test_few_long_sequences_get_context():
-    arguments = attention_loss, blocks(floats, 2048, 2048), floats(2, 65_536, 2048)
+@pytest.mark.parametrize("tokens", [65_536, 65_537])  # a class token makes the length odd
+def test_few_long_sequences_get_context(tokens):
+    arguments = attention_loss, blocks(floats, 2048, 2048), floats(2, tokens, 2048)
     plan = first_plan(*arguments, GPUS["h100"], 16, dtype="bfloat16")
     assert plan.context == 8 and plan.arguments["shard_over_context"]
+
+
+def test_a_video_with_few_frames_gets_context_for_its_rows():
+    video = floats(1, 2, 65_536, 63)  # `tensor` divides no weight
+    assert first_plan(loss, blocks(floats, 63, 255), video, GPUS["h100"], 8).mesh == {"context": 8}
+
+
+def test_padded_tokens_keep_the_gradients_unless_fewer_devices_are_faster(use_devices):
+    use_devices(3)
+    weights, x = blocks(new, 8, 64), new(1, 16_385, 8)
+    sharded = research.shard(loss, weights, x)
+    assert sizes(sharded) == {"context": 3}
+    assert_close(sharded.value_and_grad(weights, x), jax.value_and_grad(loss)(weights, x))
+    assert research.shard(loss, weights, floats(2, 5, 8)).mesh.size == 2
 
 
 def test_a_large_mixture_gets_expert():

@@ -107,11 +107,11 @@ class Choice:
         self._hardware = machine.hardware
         self.counts = self._counts(rounds=settings.dtype is not None)
         self._state_factor = self._size_of_state()
+        self.formulas = self._formulas(self.counts)
         self.machine = machine._replace(
             size=self._usable(machine), memory_gb=settings.memory_gb or machine.memory_gb
         )
         """The devices that work, with the user's budget in the place of their memory."""
-        self.formulas = self._formulas(self.counts)
         self.ranking = self._ranked()
         self.refused: dict[Plan, str] = {}
         """The reason why the loss cannot have a plan, nor others of its kind."""
@@ -196,11 +196,21 @@ class Choice:
         count = machine.size
         values = self._problem.values
 
-        def has_plan(devices: int) -> bool:
-            return any(map(self._keeps_results, plans_for(self.counts, devices, values)))
+        def plans_on(devices: int) -> Iterator[Plan]:
+            return filter(self._keeps_results, plans_for(self.counts, devices, values))
 
-        usable = next(filter(has_plan, range(count, 0, -1)), 0)
+        def has_even_plan(devices: int) -> bool:
+            return any(not self.counts.pads_tokens(plan.context) for plan in plans_on(devices))
+
+        def seconds_on(devices: int) -> float:
+            return min(self.formulas.estimate(plan).seconds for plan in plans_on(devices))
+
+        usable = next(filter(has_even_plan, range(count, 0, -1)), 0)
         if usable == count:
+            return count
+        may_idle = usable > 0 and machine.may_idle and not values.needs_all_devices
+        # Any number of devices can split padded tokens, but fewer devices may be faster.
+        if any(plans_on(count)) and not (may_idle and seconds_on(usable) < seconds_on(count)):
             return count
         rows = values.rows or self.counts.rows
         fix = f"use {multiples_near(rows, count * (values.microbatches or 1))} examples"
@@ -208,7 +218,7 @@ class Choice:
         if stated := " × ".join(f"{axis} {n}" for axis, n in values.axes.items() if n > 1):
             cause += f" beside {stated}"
             fix = f"state other axes, or {fix}"
-        if usable and machine.may_idle and not values.needs_all_devices:
+        if may_idle:
             warn_once(f"only {usable} devices work, because {cause}: {fix}")
             return usable
         if not values.may_be_uneven:

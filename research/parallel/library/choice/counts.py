@@ -3,7 +3,7 @@
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from functools import cached_property
+from functools import cache, cached_property
 from typing import NamedTuple
 
 import jax
@@ -66,6 +66,13 @@ class Whole(NamedTuple):
     """The size of their inputs and results."""
 
 
+class _SplitTokens(NamedTuple):
+    """The axis that `context` splits, and the operations that mix the tokens along it."""
+
+    axis: TokenAxis
+    crossings: list[Crossing]
+
+
 class Counts:
     """The sizes of a loss on a batch of so many `rows`."""
 
@@ -98,6 +105,7 @@ class Counts:
         }
         """The bytes of the loss's further arguments that every device holds, by their names."""
         self._splits: dict[int, TensorSplit] = {}
+        self._tokens = cache(self._find_tokens)
 
     # The work -----------------------------------------------------------------------------------
 
@@ -307,28 +315,49 @@ class Counts:
         """The multiplications of the forward pass as written, of which `tensor` splits some."""
         return sum(matmul.multiplications for matmul in self.matmuls)
 
-    @cached_property
-    def tokens(self) -> TokenAxis | None:
-        """The axis that `context` would split."""
+    def _tokens_for(self, context: int) -> _SplitTokens | None:
+        """Returns what the step splits over so many devices along `context`.
+
+        The step pads a length that they do not divide, or takes another axis: the rows of a video
+        with few frames. All sizes that divide the length share one pass over the loss.
+        """
+        usual = self._tokens(1)
+        return usual if usual is None or usual.axis.length % context == 0 else self._tokens(context)
+
+    def _find_tokens(self, parts: int) -> _SplitTokens | None:
         inputs = self._program.invars[len(self.weights) :]
         batch = [array for array in inputs if shape_of(array).shape[:1] == (self.rows,)]
-        return find_tokens(self._program, batch)
+        axis = find_tokens(self._program, batch, parts)
+        if axis is None:
+            return None
+        propagation = Tokens()
+        places = propagation.through(self._program, axis.places)
+        return _SplitTokens(axis, [*crossings_in(self._program, propagation, places)])
 
-    @cached_property
-    def share_of_tokens(self) -> float:
-        """The share of the FLOPs that `context` splits. A mixture sorts its tokens, which ends
-        their axis, but each device sends only its own to the experts."""
-        if self.tokens is None:
+    def share_of_tokens(self, context: int) -> float:
+        """Returns the share of the FLOPs that `context` splits, of which padding takes some away.
+        A mixture sorts its tokens, which ends their axis, but each device sends only its own."""
+        tokens = self._tokens_for(context) if context > 1 else None
+        if tokens is None:
             return 0.0
         of_experts = sum(each.multiplications for each in self._of_experts)
-        return min(self.tokens.share + of_experts / max(self.multiplications, 1), 1.0)
+        return min(tokens.axis.share + of_experts / max(self.multiplications, 1), 1.0)
 
     def can_split_tokens(self, context: int) -> bool:
-        """Returns whether this size divides the tokens. Nothing tells the cost of an operation
-        without a rule, such as a Pallas kernel, which all these devices would repeat."""
-        if self.tokens is None or self.tokens.length % context:
+        """Returns whether each of so many devices gets tokens. Nothing tells the cost of an
+        operation without a rule, such as a Pallas kernel, which all these devices would repeat."""
+        tokens = self._tokens_for(context)
+        if tokens is None:
             return False
-        return all(rule_of(crossing.equation) for crossing in self._running_whole(context))
+        length = tokens.axis.length
+        last_has_tokens = (context - 1) * math.ceil(length / context) < length
+        has_rules = all(rule_of(crossing.equation) for crossing in self._running_whole(context))
+        return last_has_tokens and has_rules
+
+    def pads_tokens(self, context: int) -> bool:
+        """Returns whether so many devices along `context` get unequal numbers of tokens."""
+        tokens = self._tokens_for(context) if context > 1 else None
+        return tokens is not None and tokens.axis.length % context > 0
 
     def whole(self, context: int) -> Whole:
         """Returns the work of the operations that so many devices along `context` cannot split."""
@@ -342,15 +371,9 @@ class Counts:
         return Whole(flops, sizes)
 
     def _running_whole(self, context: int) -> list[Crossing]:
-        crossings = self._crossings if self.tokens and context > 1 else []
+        tokens = self._tokens_for(context) if context > 1 else None
+        crossings = tokens.crossings if tokens else []
         return [crossing for crossing in crossings if not stays_split(crossing, context)]
-
-    @cached_property
-    def _crossings(self) -> list[Crossing]:
-        assert self.tokens is not None
-        propagation = Tokens()
-        places = propagation.through(self._program, self.tokens.places)
-        return [*crossings_in(self._program, propagation, places)]
 
     @cached_property
     def attention_bytes(self) -> float:

@@ -188,6 +188,7 @@ class Formulas:
         self._other_bytes = sum(counts.other_arrays.values())
         # Thousands of plans read these sums over all weights or matmuls.
         self._activations = cache(counts.activations)
+        self._share_of_tokens = cache(counts.share_of_tokens)
         self._whole = cache(counts.whole)
         self._weights = cache(self._weights_on_device)
         self._pipeline = cache(self._effect_of_schedule)
@@ -355,7 +356,7 @@ class Formulas:
 
     def _token_share(self, plan: Plan) -> float:
         """Returns the share of the examples and of their tokens that one device computes."""
-        split = self._counts.share_of_tokens if plan.context > 1 else 0
+        split = self._share_of_tokens(plan.context)
         share = (1 - split + split / plan.context) / plan.parts_of_batch
         repeats = 1.0
         for axes, of_flops in self._counts.repeated_shares.items():
@@ -479,8 +480,12 @@ class Formulas:
             size *= (2 + activations.is_checkpointed) * of_stage / plan.tensor
             yield Message(("context",), size, 4 * calls, to_all=True)
             # The forward pass gathers an input, and the backward pass the gradient of a result.
-            gathered = self._whole(plan.context).bytes / plan.parts_of_batch / plan.stage
-            yield Message(("context",), gathered, calls=0)
+            gathered = self._whole(plan.context).bytes
+            if plan.tensor * plan.stage > 1 and counts.pads_tokens(plan.context):
+                # Beside these axes, `as_activations` keeps padded tokens whole between the layers.
+                passes = 2 + activations.is_checkpointed
+                gathered += passes * counts.num_blocks * counts.stream_bytes
+            yield Message(("context",), gathered / plan.parts_of_batch / plan.stage, calls=0)
         if plan.expert > 1:
             passes = 3 if plan.remat in REPEATS_MLP else 2
             size = passes * counts.dispatched_bytes * of_stage
