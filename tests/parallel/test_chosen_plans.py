@@ -354,13 +354,40 @@ def test_the_shortlist_has_plain_data_and_plain_fsdp_however_slow_they_are():
     assert sorted([*each.plan.mesh] for each in plain) == [["data"], ["fsdp"]]
 
 
-def test_an_array_that_fills_each_device_is_named():
-    def replay(weights, rows, buffer):
-        return (buffer["states"][rows].astype(float) @ weights).mean()
+def integers(*shape):
+    return jax.ShapeDtypeStruct(shape, "int32")
 
-    buffer = {"states": jax.ShapeDtypeStruct((2**25, 1024), "int32")}
-    with pytest.raises(UserError, match="each holds all 137 GB of `states`"):
-        choice_on_h100s(replay, floats(1024, 8), jax.ShapeDtypeStruct((64,), "int32"), buffer)
+
+@pytest.mark.parametrize(
+    ("buffer", "error"),
+    [
+        ({"states": integers(2**25, 1024)}, "all 137 GB of `states`: more devices do not help"),
+        # A matrix of floats is sharded like a frozen weight. 1,100 GB need 15.3 devices.
+        ({"states": floats(2**28, 1024)}, "holds 137 GB of `states`: use at least 16 devices"),
+        (floats(2**28, 1024), "137 GB of the loss's argument 3: use at least 16 devices"),
+        ({"states": integers(64, 2**22, 1024)}, "holds 137 GB of `states`: use at least 16"),
+        ([integers(2**23, 1024)] * 3, "103 GB of arrays without gradients, the largest being `0`"),
+    ],
+    ids=["replicated", "sharded", "unnamed", "by-example", "several"],
+)
+def test_an_array_that_fills_each_device_is_named(buffer, error):
+    def replay(weights, rows, buffer):
+        states = sum(array[rows].astype(float) for array in jax.tree.leaves(buffer))
+        return (states.reshape(len(rows), -1, 1024)[:, 0] @ weights).mean()
+
+    with pytest.raises(UserError, match=error):
+        choice_on_h100s(replay, floats(1024, 8), integers(64), buffer)
+
+
+def test_a_large_array_is_named_if_only_the_compiled_step_does_not_fit(use_devices):
+    def replay(weights, rows, buffer):
+        return (jnp.sort(buffer["states"], 0)[rows] @ weights).mean()  # it needs a copy
+
+    use_devices(1)
+    arguments = floats(256, 8), integers(1), {"states": floats(1000, 256)}
+    sharded = research.shard(replay, *arguments, memory_gb=0.0015, remat=False)
+    with pytest.raises(UserError, match="a device holds 0.00102 GB of `states`"):
+        sharded.jit(sharded.value_and_grad).lower(*arguments).compile()
 
 
 def test_an_unknown_device_is_named_as_assumed():

@@ -87,6 +87,8 @@ class Limit(NamedTuple):
     attempts: Callable[[], Iterable[Attempt]]
     chosen_for: int | None = None
     """The number of devices, if Reigen has chosen their mesh."""
+    first_fix: str = ""
+    """The advice with which the error begins if no attempt fits, followed by a comma."""
 
 
 def level_within(memory_gb: float, compiled: Callable[[Level | None], Compiled]) -> Level | None:
@@ -111,7 +113,7 @@ def first_within(
         needs.append(need)
     least = Need.least(needs)
     fix = unless_refused(first_fix)  # the trace of a pipeline may compile it
-    first = f"{fix}, " if isinstance(fix, str) else ""
+    first = limit.first_fix + (f"{fix}, " if isinstance(fix, str) else "")
     if limit.chosen_for is not None:
         if has_arguments():
             first += "name your `optimizer` if its state is larger than Adam's, "

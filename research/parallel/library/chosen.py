@@ -166,7 +166,7 @@ def _limit(problem: Problem, choice: Choice, first: Estimate) -> Limit | None:
         if plan.remat != "full" and "full" in problem.values.remat:
             yield plan._replace(remat="full")
 
-    return Limit(machine.memory_gb, attempts, chosen_for=machine.size)
+    return Limit(machine.memory_gb, attempts, chosen_for=machine.size, first_fix=choice.first_fix)
 
 
 def _times(problem: Problem, choice: Choice, devices: Sequence[jax.Device], batch: Tree) -> Times:

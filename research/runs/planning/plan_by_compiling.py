@@ -143,7 +143,10 @@ class Shortlist:
         if not self.fitting:
             needs = [Need(plan.memory.total / 1e9) for plan in self.plans]
             needs += [Need(math.inf, refusal) for refusal in self.refusals.values()]
-            raise fits_no_plan(Need.least(needs), self._usable / 1e9, self.choice.machine.size)
+            choice = self.choice
+            raise fits_no_plan(
+                Need.least(needs), self._usable / 1e9, choice.machine.size, choice.first_fix
+            )
 
     @property
     def _tried(self) -> list[Plan]:

@@ -128,7 +128,8 @@ class _Search:
             log(f"the compiled step needs too much memory with {self.options(estimate.plan)}")
         machine = choice.machine
         assert machine.memory_gb is not None
-        raise fits_no_plan(Need.least(self._needs.values()), machine.memory_gb, machine.size)
+        least = Need.least(self._needs.values())
+        raise fits_no_plan(least, machine.memory_gb, machine.size, choice.first_fix)
 
     def times(self) -> dict[Plan, float]:
         """Returns the times of the best few plans that fit."""

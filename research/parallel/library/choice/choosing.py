@@ -19,7 +19,7 @@ from research.hosts.group.log import warn_once
 from research.hosts.system.hardware import peak_flops
 from research.parallel.gradients.batch_sums import BatchSums
 from research.parallel.layer_stacks.remat import ByLayer
-from research.parallel.library.choice.counts import Counts
+from research.parallel.library.choice.counts import MUCH, Counts, Untrained
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Open, Plan, plans_for
 from research.parallel.library.choice.ranking import Estimate, Formulas, doubted_seconds
@@ -227,29 +227,57 @@ class Choice:
         return count
 
     def _check_state(self) -> None:
-        memory_gb = self.machine.memory_gb
-        least = min(estimate.state_bytes for estimate in self.ranking)
-        if memory_gb is None or least <= self._room:
+        least = min(self.ranking, key=lambda estimate: estimate.state_bytes)
+        if self.machine.memory_gb is None or least.state_bytes <= self._room:
             return
         count = self.machine.size
-        others = self.counts.other_arrays
-        replicated = sum(others.values())
-        if replicated > self._room / 2:
-            largest = max(others, key=others.__getitem__)
+        needs = (
+            f"at least {least.state_bytes / 1e9:.3g} GB on each of {count} devices, which have "
+            f"{self.machine.memory_gb:.3g} GB"
+        )
+        replicated = self.counts.untrained_bytes("nothing")
+        fix = "more devices do not help, so"
+        if replicated < self._room:
+            fewest = math.ceil(count * (least.state_bytes - replicated) / (self._room - replicated))
+            fix = (
+                f"use at least {fewest} devices, in a number that divides the batch and the "
+                "weights, or"
+            )
+        if arrays := self._large_arrays(least.plan):
+            trained = least.state_bytes - self.formulas.untrained_bytes(least.plan)
             raise UserError(
-                f"the step needs at least {least / 1e9:.3g} GB on each of {count} devices, which "
-                f"have {memory_gb:.3g} GB, because each holds all {others[largest] / 1e9:.3g} GB "
-                f"of `{largest}`: pass the loss only the rows that it reads, as a part of the batch"
+                f"the step needs {needs}, because beside {trained / 1e9:.3g} GB for the trained "
+                f"weights and their state, each holds {arrays}: {fix} give the loss smaller "
+                "arrays, with fewer bits or with only the rows that it reads"
             )
         is_assumed = self._problem.optimizer is None and has_arguments()
         state = "Adam's" if is_assumed else "the optimizer's"
-        needed = math.ceil(count * (least - replicated) / (self._room - replicated))
         raise UserError(
-            f"the weights, their gradients and {state} state need at least {least / 1e9:.3g} GB on "
-            f"each of {count} devices, which have {memory_gb:.3g} GB: use at least {needed} "
-            "devices, in a number that divides the batch and the weights, or an optimizer with "
+            f"the weights, their gradients and {state} state need {needs}: {fix} an optimizer with "
             "less state"
         )
+
+    def _large_arrays(self, plan: Plan) -> str:
+        """Names the arrays without gradients if they take much of a device: "60 GB of `buffer`"."""
+        held = self.formulas.untrained_bytes(plan)
+        if held < MUCH * self._room:
+            return ""
+
+        def on_device(array: Untrained) -> float:
+            return array.bytes / (1 if array.split_like == "nothing" else plan.devices)
+
+        largest, *others = sorted(self.counts.untrained, key=on_device, reverse=True)
+        if on_device(largest) < (1 - MUCH) * held and others:
+            names = f"arrays without gradients, the largest being {largest.name}"
+            return f"{held / 1e9:.3g} GB of {names}"
+        share = "all " if largest.split_like == "nothing" else ""
+        return f"{share}{on_device(largest) / 1e9:.3g} GB of {largest.name}"
+
+    @cached_property
+    def first_fix(self) -> str:
+        """The beginning of the advice if no compiled step fits: it names large further arrays."""
+        arrays = self._large_arrays(min(self.ranking, key=lambda estimate: estimate.bytes).plan)
+        return f"give the loss smaller arrays (a device holds {arrays}), " if arrays else ""
 
     @property
     def _room(self) -> float:

@@ -4,7 +4,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import cache, cached_property
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import jax
 
@@ -18,7 +18,7 @@ from research.parallel.jaxprs.rewriting import equations_of, shape_of
 from research.parallel.kernels.attention_choice import suits_fused_kernel
 from research.parallel.layer_stacks.find import Repeated, outer_layers
 from research.parallel.library.choice.matmuls import Matmul, matmuls_of
-from research.parallel.library.frozen_weights import Weights
+from research.parallel.library.frozen_weights import Leaf, Weights
 from research.parallel.spmd.tables import Lookups, lookups_in
 from research.parallel.weight_rules.derived_rules import (
     TensorSplit,
@@ -34,7 +34,7 @@ RESIDUAL_COPIES = 1.25
 SCORE_COPIES = 3
 """Arrays like its scores that an attention without a kernel writes and saves."""
 MUCH = 0.25
-"""Share of the FLOPs or of the weights from which it matters that their work is unknown."""
+"""Share of the FLOPs, the weights or the memory from which a message names a part of them."""
 OPAQUE = "custom_partitioning", "ffi_call", "pallas_call", "pure_callback"
 
 
@@ -64,6 +64,22 @@ class Whole(NamedTuple):
     flops: float
     bytes: float
     """The size of their inputs and results."""
+
+
+SplitLike = Literal["weights", "examples", "nothing"]
+
+
+class Untrained(NamedTuple):
+    """An argument of the loss that is neither a trained weight nor the batch."""
+
+    name: str
+    bytes: int
+    split_like: SplitLike
+
+    @classmethod
+    def of(cls, leaf: Leaf, split_like: SplitLike) -> "Untrained":
+        name = f"`{leaf.name}`" if leaf.name else f"the loss's argument {leaf.argument + 2}"
+        return cls(name, math.prod(leaf.shape) * leaf.dtype.itemsize, split_like)
 
 
 class _SplitTokens(NamedTuple):
@@ -97,15 +113,19 @@ class Counts:
         paths = [leaf.path for leaf in weights.leaves]
         self.lists: list[Repeated] = outer_layers(paths, program, has_flat_names)
         """The lists of equal layers, the largest first."""
-        self.other_arrays = {
-            leaf.name or f"argument {leaf.argument + 2}": math.prod(leaf.shape)
-            * leaf.dtype.itemsize
-            for leaf in weights.others
-            if leaf.shape[:1] != (rows,)
-        }
-        """The bytes of the loss's further arguments that every device holds, by their names."""
+        self.untrained = [
+            *(Untrained.of(leaf, "weights") for leaf in weights.leaves[self.num_trained :]),
+            *(
+                Untrained.of(leaf, "examples" if leaf.shape[:1] == (rows,) else "nothing")
+                for leaf in weights.others
+            ),
+        ]
+        """The frozen weights and all further arguments of the loss."""
         self._splits: dict[int, TensorSplit] = {}
         self._tokens = cache(self._find_tokens)
+
+    def untrained_bytes(self, split_like: SplitLike) -> int:
+        return sum(array.bytes for array in self.untrained if array.split_like == split_like)
 
     # The work -----------------------------------------------------------------------------------
 

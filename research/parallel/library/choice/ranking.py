@@ -185,10 +185,10 @@ class Formulas:
         self._schedule = pipeline or PipelineConfig()
         self._rates = calibrated(hardware)
         self._links = Links(hardware)
-        self._other_bytes = sum(counts.other_arrays.values())
         # Thousands of plans read these sums over all weights or matmuls.
         self._activations = cache(counts.activations)
         self._share_of_tokens = cache(counts.share_of_tokens)
+        self._untrained_bytes = cache(counts.untrained_bytes)
         self._whole = cache(counts.whole)
         self._weights = cache(self._weights_on_device)
         self._pipeline = cache(self._effect_of_schedule)
@@ -224,10 +224,10 @@ class Formulas:
         messages = [*in_layers, *(message for kind in for_weights for message in kind)]
 
         trained = weights.trained
-        held = trained.shard + weights.frozen.shard + self._other_bytes
+        held = trained.shard + self.untrained_bytes(plan)
         gradients = trained.shard
         if plan.zero < 3:  # all weights are gathered at once, and have whole gradients
-            held += trained.sent + weights.frozen.sent
+            held += trained.sent
             gradients = trained.whole if plan.microbatches > 1 else trained.sent
         return Estimate(
             plan,
@@ -266,6 +266,13 @@ class Formulas:
     def trained_bytes(self, plan: Plan) -> float:
         """Returns the size of one device's shard of the trained weights."""
         return self._weights(self._placement(plan)).trained.shard
+
+    def untrained_bytes(self, plan: Plan) -> float:
+        """Returns what one device holds of the frozen weights and the loss's further arguments."""
+        frozen = self._weights(self._placement(plan)).frozen
+        gathered = frozen.sent if plan.zero < 3 else 0
+        of_examples = self._untrained_bytes("examples") / plan.parts_of_batch
+        return frozen.shard + gathered + of_examples + self._untrained_bytes("nothing")
 
     def lower_bound(self, estimate: Estimate) -> float:
         """Returns the time of the matmuls at their best rate. Nothing else has to show."""
