@@ -18,7 +18,7 @@ from research.hosts.system.hardware import GPUS
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
 from research.parallel.compiling.memory_budget import planned_bytes
-from research.parallel.layer_stacks.remat import ByLayer
+from research.parallel.layer_stacks.remat import ByLayer, check_two_policies
 from research.parallel.library import chosen
 from research.parallel.library.choice import timing
 from research.parallel.library.choice.choosing import Choice
@@ -437,8 +437,23 @@ def test_the_choice_fills_the_memory_with_two_policies():
     assert ByLayer.of(next(choice.fallbacks(best)).plan.remat) is None
 
 
-def test_stages_refuse_two_policies():
-    with pytest.raises(UserError, match="use remat='full'"):
-        research.shard(
-            loss, blocks(floats, 8, 8), floats(8, 8), mesh={"stage": 2}, remat="full:1,dots"
-        )
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"remat": "full:1,dots", "mesh": {"stage": 2}}, "stages run one program: use only full"),
+        ({"remat": "full:9,dots", "mesh": {}}, "only 4 repeated blocks: .* a number below 4"),
+        ({"remat": "full:4,dots"}, "only 4 repeated blocks"),
+        ({"remat": "full:1,dots", "blocks": "*"}, "no repeated blocks in a loop"),
+    ],
+)
+def test_a_second_policy_without_effect_is_refused(options, error):
+    with pytest.raises(UserError, match=error):
+        research.shard(loss, blocks(floats, 8, 8, count=4), floats(8, 8), **options)
+
+
+def test_the_choice_takes_one_policy_if_the_loss_refuses_two():
+    weights = blocks(floats, 4096, 16_384, count=32)
+    sharded = research.shard(loss, weights, floats(2**18, 4096), mesh={}, microbatches=1)
+    choice = Choice(sharded._problem_on(DEVICE), Machine.absent(GPUS["h100"], 8))
+    estimate, _ = next(choice.built(lambda plan: check_two_policies(plan.remat, blocks=0)))
+    assert choice.refused and estimate.plan.mesh == {"fsdp": 8}

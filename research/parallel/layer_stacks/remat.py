@@ -10,6 +10,7 @@ from jax.core import AbstractValue, ShapedArray
 from jax.extend.core import JaxprEqn, Primitive, primitives
 
 from research.base import Tree
+from research.errors import UserError
 from research.parallel.spmd.fsdp import LayerPolicy
 
 Policy = Callable[..., bool]
@@ -137,3 +138,25 @@ def first_policy(remat: str | None) -> str:
     """Returns the policy of the first layer. It also holds for all that lies outside of a loop
     over the layers, such as the pieces of a model without equal layers."""
     return policies_of(remat)[0]
+
+
+def check_two_policies(remat: object, blocks: int, stages: int = 1) -> None:
+    """Raises UserError if `remat` has two policies, but one of them would have no effect on so many
+    repeated `blocks` (0: the model is cut into pieces)."""
+    by_layer = ByLayer.of(remat)
+    if by_layer is None:
+        return
+    fix = f"use only {by_layer.first}"
+    if stages > 1:
+        cause = "all pipeline stages run one program"
+    elif blocks < 2:
+        cause = "the model runs no repeated blocks in a loop"
+    elif by_layer.layers >= blocks:
+        cause = f"the model has only {blocks} repeated blocks"
+        fix += f", or a number below {blocks}"
+    else:
+        return
+    raise UserError(
+        f"remat {remat} gives {by_layer.rest} to the blocks after the first {by_layer.layers}, but "
+        f"{cause}: {fix}"
+    )

@@ -23,7 +23,12 @@ from research.parallel.layer_stacks.find import (
     rows_taken_by,
 )
 from research.parallel.layer_stacks.paths import Path
-from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
+from research.parallel.layer_stacks.remat import (
+    REMAT_POLICIES,
+    ByLayer,
+    check_two_policies,
+    first_policy,
+)
 from research.parallel.library.frozen_weights import Weights
 from research.parallel.library.settings import Settings
 from research.parallel.pipelines.pieces import ANYWHERE
@@ -80,10 +85,18 @@ def find_blocks(
 ) -> FoundBlocks:
     """Returns the blocks, if the `settings` need them, for a batch of so many `rows`.
 
-    Raises UserError as `find_layers` does.
+    Raises UserError as `find_layers` does, and if the blocks do not suit two policies of remat.
     """
     if settings.stages == 1 and settings.remat is None:
         return FoundBlocks()
+    found = _layers_or_pieces(weights, settings, has_flat_names, rows)
+    check_two_policies(settings.remat, found.layers.length if found.layers else 0, settings.stages)
+    return found
+
+
+def _layers_or_pieces(
+    weights: Weights, settings: Settings, has_flat_names: bool, rows: int
+) -> FoundBlocks:
     trees = _trees(weights)
     lists = [
         [*map(tree.among_all, outer_layers(tree.paths, tree.jaxpr, has_flat_names))]
@@ -112,7 +125,8 @@ def find_blocks(
     devices = settings.mesh.size
     if devices == settings.mesh.shape["data"] and work.is_costly_to_stack(layers, devices):
         is_suited = False  # on other meshes, a device copies only its shards
-    if name is None and not is_suited and (staging or settings.remat != "none"):
+    needs_scan = settings.remat == "none" or ByLayer.of(settings.remat) is not None
+    if name is None and not is_suited and (staging or not needs_scan):
         if staging and work.fit_on_stages(layers, staging):
             return in_pieces._replace(staging=staging._replace(may_differ=False), fallback=layers)
         return in_pieces

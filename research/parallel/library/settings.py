@@ -13,7 +13,6 @@ from research.parallel.layer_stacks.remat import (
     REMAT_POLICIES,
     REPEATS_SCORES,
     ByLayer,
-    first_policy,
     policies_of,
 )
 from research.parallel.pipelines.orders import ORDERS
@@ -61,11 +60,6 @@ class Settings:
                     "'full:12,dots', with the number of layers that get the first one"
                 )
             check_choice("remat", self.remat, [None, "none", *REMAT_POLICIES])
-        elif self.stages > 1:
-            raise UserError(
-                f"remat={self.remat!r} gives the layers two policies, but all pipeline stages run "
-                f"one program: use remat={first_policy(self.remat)!r}"
-            )
         check_choice("dtype", self.dtype, [None, "bfloat16", "float8"])
         for name, annotation in field_types(PipelineConfig).items():
             value = getattr(self.pipeline, name)

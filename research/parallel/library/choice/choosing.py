@@ -29,6 +29,7 @@ from research.parallel.library.trees import hide_static, restore_static, shapes_
 from research.parallel.library.user_loss import UserLoss
 from research.parallel.microbatches import phases
 from research.parallel.microbatches.planning import Request, plan_for
+from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.pipelines.schedules import PipelineConfig
 
 ADAM_STATE = 2
@@ -147,7 +148,8 @@ class Choice:
 
         With 72 GB, `dots` may need 90 GB and `narrow_dots` 48. Half of the layers can have `dots`.
         """
-        if not (self._values.by_layer and self.counts.in_layers and self.machine.memory_gb):
+        has_loop = self.counts.in_layers and self._problem.settings.pipeline.blocks != ANYWHERE
+        if not (has_loop and self.machine.memory_gb):
             return
         alike = defaultdict[Plan, list[Estimate]](list)
         for estimate in ranking:
@@ -312,7 +314,10 @@ class Choice:
             try:
                 result = build(plan)
             except UserError as error:
-                if not plan.model_axes and plan.zero == 3:
+                is_plain = not plan.model_axes and plan.zero == 3
+                if is_plain and (
+                    ByLayer.of(plan.remat) is None or plan.remat in self._values.remat
+                ):
                     raise
                 self.refused[plan] = str(error)
                 refusal = error
@@ -518,7 +523,8 @@ def _kind(plan: Plan) -> tuple[bool, int, frozenset[str]]:
 def _is_alike(plan: Plan, refused: Plan) -> bool:
     """Returns whether a `plan` has all that may have caused the refusal of another one."""
     has_axes = refused.model_axes.items() <= plan.model_axes.items()
-    return has_axes and refused.zero in (3, plan.zero)
+    has_policies = ByLayer.of(refused.remat) is None or ByLayer.of(plan.remat) is not None
+    return has_axes and has_policies and refused.zero in (3, plan.zero)
 
 
 def _bytes(arrays: Tree) -> int:

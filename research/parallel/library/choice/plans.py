@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from research.base import Tree
 from research.base.configuration import divisors
+from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.library.choice.counts import Counts
 from research.parallel.spmd.mesh import AXES
 
@@ -106,6 +107,8 @@ def plans_for(counts: Counts, devices: int, values: Open) -> Iterator[Plan]:
         remats = values.remat
         if mesh.stage > 1 and len(remats) > 1:  # on accelerators, a stage has `dots` by default
             remats = [remat for remat in remats if remat is not None]
+        if mesh.stage > 1 and "stage" not in values.axes:  # all stages run one program
+            remats = [remat for remat in remats if ByLayer.of(remat) is None]
         for zero, microbatches, remat in product(stages, numbers, remats):
             yield mesh._replace(zero=zero, microbatches=microbatches, remat=remat)
 
