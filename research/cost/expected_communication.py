@@ -57,7 +57,12 @@ from research.models import TransformerConfig
 from research.models.experts.routing import capacity_of
 from research.parallel.compiling.collectives import Collective, wire_share
 from research.parallel.kernels.expert_exchange import rows_of_further_round
-from research.parallel.layer_stacks.remat import REMAT_POLICIES, REPEATS_MLP, REPEATS_PROJECTIONS
+from research.parallel.layer_stacks.remat import (
+    REMAT_POLICIES,
+    REPEATS_MLP,
+    REPEATS_PROJECTIONS,
+    first_policy,
+)
 from research.parallel.spmd.layout import axes_of_spec, bytes_per_device
 from research.parallel.weight_rules.optimizer_sharding import Transfer, parameter_layout
 
@@ -240,10 +245,11 @@ class LayerRuns:
 def _layers(step: Step, passes: Passes) -> Iterator[Expected]:
     """Yields the messages of `LayerRuns` for the sizes of a step that has been built."""
     model, mesh, platform = step.model, step.mesh, step.platform
-    runs = LayerRuns(mesh, passes.forward, passes.backward, model.remat)
+    remat = first_policy(model.remat)  # of two policies, it usually sends more
+    runs = LayerRuns(mesh, passes.forward, passes.backward, remat)
     if mesh["tensor"] > 1 and not model.experts and model.sequence_parallel:
         gathers_again = bool(step.among("fsdp", "stage")) and step.single.zero == 3
-        is_checkpoint = model.remat in REMAT_POLICIES or gathers_again
+        is_checkpoint = remat in REMAT_POLICIES or gathers_again
         ends = (passes.embeds + passes.embeds_back) * (mesh["stage"] == 1)
         yield from runs.split_tokens(step.activation, is_checkpoint, ends)
     elif mesh["tensor"] > 1 and not model.experts:
@@ -271,7 +277,7 @@ def _layers(step: Step, passes: Passes) -> Iterator[Expected]:
             rows, further = step.tokens * k, rows_of_further_round(step.tokens * k)
         else:  # enough for every possible choice, which only recomputed experts send again
             rows = mesh["expert"] * step.tokens * min(k, model.experts // mesh["expert"])
-            runs = runs if model.remat in REPEATS_MLP else replace(runs, remat="none")
+            runs = runs if remat in REPEATS_MLP else replace(runs, remat="none")
         row = step.width * step.itemsize
         yield from runs.experts(rows * row, further * row, model.capacity_factor is not None)
 

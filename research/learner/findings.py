@@ -31,7 +31,7 @@ from research.models.wrapping.sharding_annotations import check_collectives, mes
 from research.models.wrapping.tracing import Trace
 from research.optimizers.groups import name_of
 from research.parallel.jaxprs.rewriting import warnings_of
-from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.library.undivided_work import warning_of_idle_context
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.pipelines.work import Estimate, Staging
@@ -123,7 +123,7 @@ def _estimates(learner: Learner) -> dict[str, Estimate]:
     """Returns the estimates for stages and remat of a user's model, by the names of their lines."""
     estimates: dict[str, Estimate] = {}
     pipeline = learner.pipeline
-    has_remat = learner.compute.remat in REMAT_POLICIES
+    has_remat = first_policy(learner.compute.remat) in REMAT_POLICIES
     if learner.structure.is_model or not (pipeline or has_remat):
         return estimates
     trace = learner.analysis.trace(True)

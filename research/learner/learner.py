@@ -39,6 +39,7 @@ from research.learner.gradient_average import (
     zeros_if_fixed,
 )
 from research.learner.model_parts import (
+    check_remat,
     nothing_changes,
     only_changed,
     with_changed,
@@ -143,6 +144,7 @@ class Learner(PlacedModel):
             shard_over_context,
         )
 
+        check_remat(self.structure, stages)
         self.mup = mup
         self.skips = skips
         self._learning_rate = learning_rate

@@ -26,7 +26,7 @@ from research.losses.loss import Totals
 from research.losses.objective import at_step, current_step
 from research.models.decoder.transformer import Transformer
 from research.models.model import inputs_of
-from research.models.stacks.blocks import change_settings, find_blocks, layer_scan_of
+from research.models.stacks.blocks import change_settings, find_blocks, layer_scan_of, settings_of
 from research.models.wrapping.any_module import Structure, arrange, buffers_of
 from research.models.wrapping.pipeline_stages import (
     has_own_parts,
@@ -37,6 +37,7 @@ from research.models.wrapping.pipeline_stages import (
 from research.parallel.gradients.step import SummedFunction, Weights
 from research.parallel.jaxprs.rewriting import Note, with_rewrites
 from research.parallel.layer_stacks.paths import Path
+from research.parallel.layer_stacks.remat import check_two_policies
 from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
@@ -87,6 +88,17 @@ def with_cut_blocks(
         shards=Weights(shards, structure.weights.abstract),
         remat=structure.compute.remat,
     )
+
+
+def check_remat(structure: Structure, stages: int) -> None:
+    """Raises UserError if a module has two policies of remat, but one of them has no effect."""
+    module = structure.shapes()
+    all_blocks = find_blocks(module).values()
+    layers = None if has_pieces(module) else staged_layers(module)
+    _, num_staged = layers or ((), 0)
+    longest = max([num_staged, *map(len, all_blocks)])
+    for remat in (structure.compute.remat, *(settings_of(blocks).remat for blocks in all_blocks)):
+        check_two_policies(remat, longest, stages)
 
 
 def _layers(structure: Structure, loss: Objective, buffers: Tree) -> ModelLayers:

@@ -14,7 +14,7 @@ from research.losses import Objective
 from research.models.wrapping.any_module import Structure
 from research.parallel.jaxprs.rewriting import Note, with_rewrites
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
-from research.parallel.layer_stacks.remat import REPEATS_SCORES
+from research.parallel.layer_stacks.remat import REPEATS_SCORES, all_among
 from research.parallel.rewrites.logits import MAX_ON_CPUS
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.spmd.mesh import platform
@@ -31,7 +31,7 @@ def rewrite_settings(structure: Structure, batch: Batch | None = None) -> Rewrit
         attention=compute.fused_attention,
         experts=compute.local_experts,
         max_logits=compute.max_logits,
-        has_remat=compute.remat in REPEATS_SCORES,
+        has_remat=all_among(compute.remat, REPEATS_SCORES),
         bfloat16_attention=compute.bfloat16_attention,
     )
     if batch is not None and _is_too_small(structure, batch):

@@ -1,5 +1,7 @@
 """With `--sharding.plan`, a run chooses its mesh, keeps it, and chooses again on other devices."""
 
+from pathlib import Path
+
 import jax
 import numpy as np
 import pytest
@@ -7,11 +9,20 @@ import pytest
 import research
 from research.deployment.elastic.standby import requirements_of
 from research.errors import UserError
+from research.hosts.system.hardware import GPUS
+from research.parallel.compiling.flops import matrix_flops
+from research.parallel.compiling.hlo import parse
 from research.parallel.compiling.memory_budget import planned_bytes
+from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.library.choice import timing
+from research.parallel.library.choice.choosing import Choice
+from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.ranking import Formulas
+from research.runs.planning.inspect import data_for_shapes
+from research.runs.planning.problem import problem_of
 from research.runs.preparation import chosen_plan
 from research.runs.preparation.memory_budget import largest_step
+from research.tools.cli.options import override
 from tests.small_devices import refuse_above, report_memory
 
 EXPERIMENT = research.Experiment(
@@ -105,3 +116,68 @@ def test_a_resume_keeps_a_plan_that_fits_only_before_the_rounding(use_devices, m
 def test_other_algorithms_are_refused():
     with pytest.raises(UserError, match="chooses for synchronous training .* state the mesh"):
         research.prepare(EXPERIMENT.replace(algorithm="diloco", batch=16))
+
+
+# Two policies of remat ----------------------------------------------------------------------------
+
+CONFIGS = Path(__file__).parents[2] / "configs"
+MODELS = {
+    "own": lambda: research.Experiment.load(CONFIGS / "plain_flax.py"),
+    "ours": lambda: research.Experiment(
+        research.TransformerConfig(layers=4, width=16, heads=2),
+        research.TextConfig(context=16, batch=2),
+    ),
+}
+
+
+def with_options(model, options):
+    return override(MODELS[model](), f"--mesh.data 1 {options}".split(), "research train")
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_a_run_gives_each_policy_its_layers(use_devices, model):
+    def flops(remat):
+        setup = research.prepare(with_options(model, f"--compute.remat {remat}"))
+        if model == "ours":  # JSON cannot find a class of a config file
+            assert research.Experiment.from_json(setup.experiment.to_json()) == setup.experiment
+        return matrix_flops(parse(largest_step(setup).as_text()))
+
+    use_devices(1)
+    full, mixed, dots = map(flops, ["full", "full:2,dots", "dots"])
+    # The layers outside of the blocks keep the first policy. They have under 1 % of the FLOPs.
+    assert full > 1.05 * dots and mixed == pytest.approx((full + dots) / 2, rel=0.01)
+
+
+@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ("full:4,dots", "only 4 repeated blocks"),
+        ("full:1,dots --mesh.stage 2 --optimizer.microbatches 2", "stages run one program"),
+        ("full:0,dots", "remat must be one of none, .* as in full:12,dots"),
+        ("ful", "remat must be one of none, full"),
+    ],
+)
+def test_a_run_refuses_policies_that_it_cannot_follow(use_devices, model, options, error):
+    use_devices(2)
+    with pytest.raises(UserError, match=error):
+        research.prepare(with_options(model, f"--compute.remat {options}"))
+
+
+def test_a_ranking_fills_the_memory_with_two_policies_as_the_choice_of_a_run_does():
+    llama = research.Experiment.load(CONFIGS / "llama3_8b.py")
+    llama = llama.replace({"data.batch": 8, "data.context": 22_528, "model.remat": "none"})
+    best = research.plan(llama, hardware="h100", devices=8)[0]
+    assert ByLayer.of(best.experiment.model.remat) and best.remat in best.options
+
+    llama = llama.replace(mesh=research.MeshConfig())
+    problem = problem_of(llama, data_for_shapes(llama), jax.devices()[0])
+    assert next(Choice(problem, Machine.absent(GPUS["h100"], 8)).candidates()).plan == best.plan
+
+
+def test_a_resume_keeps_two_policies_although_more_memory_is_free(use_devices, monkeypatch):
+    use_devices(1)
+    report_memory(monkeypatch, 1e9, lambda device: 0)
+    stored = with_options("own", "--sharding.plan estimated --compute.remat full:1,dots")
+    stored = stored.replace({"sharding.chosen": "--mesh.data 1 --compute.remat full:1,dots"})
+    assert research.prepare(stored).experiment.compute.remat == "full:1,dots"

@@ -51,7 +51,7 @@ from research.parallel.kernels.sharded_attention import (
     ring_attention,
     zigzag,
 )
-from research.parallel.layer_stacks.remat import ATTENDED, REPEATS_SCORES
+from research.parallel.layer_stacks.remat import ATTENDED, REPEATS_SCORES, all_among
 from research.parallel.rewrites.attention import Layer, with_kernel
 from research.parallel.rewrites.patterns import AS_WRITTEN
 from research.parallel.spmd.layout import constrain, num_parts
@@ -88,7 +88,7 @@ def attend_with_kernel(
         if facts.platform in FUSED and (is_long or query.dtype == jnp.bfloat16):
             _warn(facts.fused, obstacle)
 
-    num_live = 1 if config.remat in ("attention", *REPEATS_SCORES) else config.layers
+    num_live = 1 if all_among(config.remat, ("attention", *REPEATS_SCORES)) else config.layers
     layer = Layer(wanted, num_live, keeps_queries_split, on_choice)
     attended, notes = with_kernel(attend, layer, query, *others)
     is_changed = not recognized or len(recognized) < len(notes)

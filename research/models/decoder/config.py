@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self, get_args
 
 import jax
 
@@ -14,13 +14,14 @@ from research.models.kernels.elementwise import ActivationName
 from research.models.model import DropoutRate
 from research.models.specification import Specification
 from research.parallel.kernels.float8 import SMALLEST
-from research.parallel.layer_stacks.remat import Level
+from research.parallel.layer_stacks.remat import Level, one_or_two
 
 LOW_FREQUENCY, HIGH_FREQUENCY = 1.0, 4.0
 """Turns over the trained context below which Llama 3 scales a rotary frequency as a whole, and
 above which not at all."""
 
 Remat = Literal[Level, "attention"]
+RematByLayer = Annotated[str, one_or_two(*get_args(Remat))]
 
 
 @dataclass(frozen=True)
@@ -141,10 +142,11 @@ class TransformerSettings:
     float8 needs an H100 or a later GPU. auto: bfloat16 on a single CPU device with AVX512-BF16 or
     AMX (None: --model.dtype)."""
 
-    remat: Remat = "none"
+    remat: Remat | RematByLayer = "none"
     """Another name of --compute.remat: the results that the backward pass recomputes. full: all;
     dots: all but matmuls; dots_without_batch: all but matmuls with weights; attention: only the
-    attention scores. Above 1,024 tokens, those are never saved."""
+    attention scores. Above 1,024 tokens, those are never saved. full:12,dots gives the first 12
+    layers full, and the others dots."""
 
     max_logits: PositiveInt = 2**29
     """Another name of --compute.max-logits: the number of logits that a device holds at most. With

@@ -65,7 +65,7 @@ from research.models.model import (
 from research.models.specification import Specification
 from research.models.stacks.blocks import Blocks, LayerNumber, change_settings
 from research.parallel.kernels.embedding_lookup import take_rows
-from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, all_among
 from research.parallel.rewrites.precision import mean_of_head
 from research.parallel.spmd.fsdp import are_whole, gather_parameter
 from research.parallel.spmd.layout import constrain, is_split
@@ -192,7 +192,7 @@ class MLP(nnx.Module):
             rngs=rngs,
         )
         self.activation = config.activation
-        self.is_recomputed = config.remat in REMAT_POLICIES
+        self.is_recomputed = all_among(config.remat, REMAT_POLICIES)
 
     def __call__(self, x: jax.Array, training: bool = False) -> jax.Array:
         """Returns the output [batch, sequence, width]. Only a `Mixture` depends on `training`."""

@@ -28,7 +28,13 @@ from research.base import Tree
 from research.errors import UserError, located, place_of_error
 from research.models.frozen import is_frozen
 from research.models.model import Extras, add_extras, collect_extras, report
-from research.parallel.layer_stacks.remat import REMAT_POLICIES, Level
+from research.parallel.layer_stacks.remat import (
+    REMAT_POLICIES,
+    ByLayer,
+    Level,
+    LevelByLayer,
+    check_two_policies,
+)
 from research.parallel.pipelines.graph import layer_scope
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.pipeline import on_current_mesh
@@ -291,13 +297,14 @@ class Blocks(nnx.Module):
         self,
         blocks: Iterable[nnx.Module] | nnx.Module,
         *,
-        remat: Level | Literal["auto", "attention"] = "auto",
+        remat: Level | LevelByLayer | Literal["auto", "attention"] = "auto",
         unroll: int = 1,
         dtype: Any = None,
         split_loss: Literal["examples", "tokens"] = "examples",
         name: str = "blocks",
     ):
-        _check_choice("remat", remat, ("auto", "none", *REMAT_POLICIES, "attention"))
+        if ByLayer.of(remat) is None:
+            _check_choice("remat", remat, ("auto", "none", *REMAT_POLICIES, "attention"))
         _check_choice("split_loss", split_loss, ("examples", "tokens"))
         if isinstance(blocks, nnx.Sequential):
             blocks = blocks.layers
@@ -307,6 +314,7 @@ class Blocks(nnx.Module):
                 stacked, layers = stack(blocks, name), len(blocks)
             else:
                 stacked, layers = nnx.clone(blocks), _num_layers(blocks, name)
+        check_two_policies(remat, layers)
         for _, node in nnx.iter_graph(stacked):
             if isinstance(node, nnx.Variable):
                 node.set_metadata(stacked=node.get_metadata("stacked", 0) + 1)

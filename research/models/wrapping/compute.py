@@ -30,7 +30,7 @@ from research.models.stacks.blocks import Path, change_settings, find_blocks
 from research.models.wrapping.batch_invariance import intercepting
 from research.models.wrapping.effects import layers_of, place_of_rounded_positions
 from research.parallel.jaxprs.rewriting import equations_of
-from research.parallel.layer_stacks.remat import Level
+from research.parallel.layer_stacks.remat import Level, LevelByLayer
 from research.parallel.rewrites.logits import MAX_LOGITS
 from research.parallel.rewrites.precision import pinned, widened
 from research.parallel.spmd.layout import path_text
@@ -57,14 +57,14 @@ class ComputeConfig:
     faster, and --mesh.fsdp all-gathers only one block at a time. If the model has several lists of
     blocks, name one with --pipeline.blocks."""
 
-    remat: Level | None = None
+    remat: Level | LevelByLayer | None = None
     """Activation checkpointing policy, which saves memory by recomputing activations in the
     backward pass. Repeated blocks then run in a scan, and any other model is cut into segments.
     full saves only the input of each. attention_output also saves the output of fused attention.
     narrow_dots adds the results of matmuls that do not widen their input. deep_dots adds those of
     matmuls and convolutions that sum 2,048 products or more. dots saves the results of all matmuls,
-    and dots_without_batch only those of matmuls with weights. By default, the model runs as you
-    wrote it."""
+    and dots_without_batch only those of matmuls with weights. full:12,dots gives the first 12
+    blocks the policy full, and the others dots. By default, the model runs as you wrote it."""
 
     memory_gb: PositiveFloat | None = field(
         default=None, kw_only=True, metadata=declare(TRAINING, since="0.10")

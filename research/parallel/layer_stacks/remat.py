@@ -2,14 +2,15 @@
 
 import math
 import re
-from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from collections.abc import Callable, Collection
+from typing import Annotated, Any, Literal, NamedTuple, get_args
 
 import jax
 from jax.core import AbstractValue, ShapedArray
 from jax.extend.core import JaxprEqn, Primitive, primitives
 
 from research.base import Tree
+from research.base.configuration import Range
 from research.errors import UserError
 from research.parallel.spmd.fsdp import LayerPolicy
 
@@ -126,6 +127,23 @@ class ByLayer(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.first}:{self.layers},{self.rest}"
+
+
+def one_or_two(*levels: str) -> Range:
+    """Returns the range of an option that takes one of these `levels`, or two policies."""
+    return Range(
+        f"one of {', '.join(levels)}, or two policies as in full:12,dots",
+        lambda remat: remat in levels or ByLayer.of(remat) is not None,
+    )
+
+
+LevelByLayer = Annotated[str, one_or_two(*get_args(Level))]
+"""A `Level`, or the text of a `ByLayer`."""
+
+
+def all_among(remat: str | None, levels: Collection[str]) -> bool:
+    """Returns whether the policies of all layers are among these `levels`."""
+    return all(policy in levels for policy in policies_of(remat))
 
 
 def policies_of(remat: str | None) -> list[str]:

@@ -104,9 +104,8 @@ def _with_stored_plan(problem: Problem, plan: Plan, devices: Sequence[jax.Device
     def attempts() -> Iterator[Attempt]:
         yield Attempt(plan.remat, plan.microbatches)
         choice = Choice(problem, machine)
-        for estimate in choice.ranking:
-            if estimate.plan == plan and (limit := _limit(problem, choice, estimate)):
-                yield from islice(limit.attempts(), 1, None)
+        if limit := _limit(problem, choice, choice.formulas.estimate(plan)):
+            yield from islice(limit.attempts(), 1, None)
 
     memory_gb = problem.settings.memory_gb or machine.memory_gb
     limit = None if memory_gb is None else Limit(memory_gb, attempts, chosen_for=len(used))

@@ -13,7 +13,7 @@ from research.parallel.layer_stacks.remat import (
     REMAT_POLICIES,
     REPEATS_SCORES,
     ByLayer,
-    policies_of,
+    all_among,
 )
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import PipelineConfig
@@ -101,7 +101,7 @@ class Settings:
             experts=self.kernels,
             max_logits=MAX_LOGITS if self.kernels else None,
             center_head=self.kernels,
-            has_remat={*policies_of(self.remat)} <= {*REPEATS_SCORES},
+            has_remat=all_among(self.remat, REPEATS_SCORES),
             bfloat16_attention=self.bfloat16_attention,
             is_chosen=self.is_chosen,
         )

@@ -28,7 +28,7 @@ from research.experiment import Experiment, MeshConfig
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.hosts.system.hardware import GPUS, HARDWARE, NETWORK, Hardware, reported_hardware
 from research.parallel.kernels.attention_choice import FUSED, NAMES
-from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, ByLayer
 from research.parallel.library.choice.choosing import Choice, Problem
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Plan as ChosenPlan
@@ -41,6 +41,7 @@ from research.runs.planning.problem import (
     defaults_of,
     options_of,
     problem_of,
+    remat_of,
     settings_of,
     value_of,
 )
@@ -250,12 +251,12 @@ def _configured(experiment: Experiment, choice: Choice) -> ChosenPlan | None:
         sizes = experiment.mesh.sizes(choice.machine.size)
     except UserError:
         return None
-    remat = experiment.compute.remat or getattr(experiment.model, "remat", None)
+    remat = remat_of(experiment)
     plan = ChosenPlan(
         **sizes,
         zero=experiment.sharding.zero or 3,
         microbatches=experiment.optimizer.microbatches,
-        remat=remat if remat in REMAT_POLICIES else None,
+        remat=remat if remat in REMAT_POLICIES or ByLayer.of(remat) else None,
         shard_over_context=bool(experiment.sharding.shard_over_context),
     )
     divides = choice.counts.rows % (plan.parts_of_batch * plan.microbatches) == 0

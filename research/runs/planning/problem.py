@@ -168,6 +168,11 @@ def value_of(experiment: Experiment, path: str) -> int | str | bool | None:
     return getattr(getattr(experiment, part), name)
 
 
+def remat_of(experiment: Experiment) -> str | None:
+    """Returns the remat of an experiment, whichever section has it."""
+    return experiment.compute.remat or getattr(experiment.model, "remat", None)
+
+
 def _open_values(experiment: Experiment) -> Open:
     defaults = defaults_of(experiment)
     stated = {path for path in defaults if value_of(experiment, path) != defaults[path]}
@@ -187,7 +192,6 @@ def _open_values(experiment: Experiment) -> Open:
         remat=remats,
         microbatches=microbatches if microbatches > 1 else None,
         axes=axes,
-        by_layer=False,  # a config has one policy
     )
 
 

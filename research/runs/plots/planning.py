@@ -12,7 +12,7 @@ from rich.text import Text
 
 from research.cost.advice import limit_of
 from research.cost.plans import Length, Plan, Planning
-from research.parallel.layer_stacks.remat import policies_of
+from research.parallel.layer_stacks.remat import ByLayer
 from research.runs.plots.console import Answer, Fold, report_console, size_text, time_text
 from research.runs.plots.placement import mesh_text
 
@@ -198,10 +198,17 @@ def _mesh(plan: Plan) -> str:
     return f"{text}, scan" if "--compute.remat none" in plan.options else text
 
 
+def _recomputed(remat: str) -> str:
+    if by_layer := ByLayer.of(remat):
+        first = _recomputed(by_layer.first)
+        return f"{first} in {by_layer.layers} layers, then {_recomputed(by_layer.rest)}"
+    return RECOMPUTED.get(remat, "all but matmuls")
+
+
 def _cells(plan: Plan) -> tuple[str, ...]:
     return (
         f"{plan.division.microbatches:,}",
-        " or ".join(RECOMPUTED.get(each, "all but matmuls") for each in policies_of(plan.remat)),
+        _recomputed(plan.remat),
         size_text(plan.memory.total),
         time_text(plan.time.total),
         time_text(plan.lower_bound),

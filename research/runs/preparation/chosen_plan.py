@@ -16,6 +16,7 @@ from research.data import Dataset
 from research.experiment import Experiment
 from research.hosts.group.log import log
 from research.parallel.compiling.memory_budget import Need, fits_no_plan
+from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Plan
@@ -26,6 +27,7 @@ from research.runs.planning.problem import (
     defaults_of,
     options_of,
     problem_of,
+    remat_of,
     settings_of,
     value_of,
 )
@@ -65,14 +67,11 @@ def setup_with_chosen_plan(
     choice = Choice(problem_of(stated, data, devices[0]), Machine.of(devices))
     search = _Search(stated, choice, devices[: choice.machine.size], build)
 
-    candidates = choice.ranking if experiment.sharding.chosen else []
-    earlier = [
-        each for each in candidates if search.options(each.plan) == experiment.sharding.chosen
-    ]
+    earlier = search.earlier_plan(experiment)
     # The rounding of the free memory must not cost a resume its plan. A stated budget is exact.
     tolerance_gb = choice.machine.rounded_off_gb if stated.compute.memory_gb is None else 0.0
-    if earlier and search.fits(earlier[0].plan, tolerance_gb):
-        return search.setup(earlier[0].plan)
+    if earlier and search.fits(earlier, tolerance_gb):
+        return search.setup(earlier)
 
     times = search.times() if stated.sharding.plan == "timed" and may_time else {}
     if times:
@@ -101,6 +100,15 @@ class _Search:
 
     def options(self, plan: Plan) -> str:
         return options_of(settings_of(self._stated, plan))
+
+    def earlier_plan(self, experiment: Experiment) -> Plan | None:
+        """Returns the plan that an `experiment` has stored, if it suits these devices."""
+        chosen = experiment.sharding.chosen
+        plans = [estimate.plan for estimate in self._choice.ranking] if chosen else []
+        remat = remat_of(experiment)
+        if ByLayer.of(remat):  # the ranking's number of layers follows the memory that is free now
+            plans = [plan._replace(remat=remat) for plan in plans]
+        return next((plan for plan in plans if self.options(plan) == chosen), None)
 
     def _setup(self, plan: Plan) -> RunSetup:
         settings = settings_of(self._stated, plan)

@@ -28,6 +28,7 @@ from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, with_sharding
 from research.models.wrapping.pipeline_stages import large_lists, repeated_blocks, user_class
 from research.models.wrapping.tracing import Trace, trace_of
+from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.spmd.layout import Axes, path_text
 from research.parallel.weight_rules.derived_rules import (
@@ -108,7 +109,7 @@ def _for_scan(module: nnx.Module) -> str:
 def _for_remat(module: nnx.Module, trace: Trace, compute: ComputeConfig) -> str:
     work = trace.work()
     lists = large_lists(module, work.paths)
-    wants_scan = compute.scan or compute.remat == "none"
+    wants_scan = compute.scan or compute.remat == "none" or ByLayer.of(compute.remat) is not None
     return lists[0].name if lists and (wants_scan or work.suits_remat(lists[0])) else ANYWHERE
 
 

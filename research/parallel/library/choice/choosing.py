@@ -163,6 +163,10 @@ class Choice:
             if best and doubted_seconds(best) < doubted_seconds(estimates[len(too_large)]):
                 yield best
 
+    def _fills_memory(self, plan: Plan) -> bool:
+        """Returns whether a plan has two policies that the user has not stated."""
+        return ByLayer.of(plan.remat) is not None and plan.remat not in self._values.remat
+
     def best_of_replica(self, replicas: int) -> Estimate | None:
         """Returns the best plan if so many `replicas` divide the devices and the batch, and train
         alone. It is None if no plan fits."""
@@ -314,10 +318,7 @@ class Choice:
             try:
                 result = build(plan)
             except UserError as error:
-                is_plain = not plan.model_axes and plan.zero == 3
-                if is_plain and (
-                    ByLayer.of(plan.remat) is None or plan.remat in self._values.remat
-                ):
+                if not plan.model_axes and plan.zero == 3 and not self._fills_memory(plan):
                     raise
                 self.refused[plan] = str(error)
                 refusal = error
@@ -350,7 +351,7 @@ class Choice:
         count = 0
         last = None
         for estimate in self.candidates():
-            is_by_layer = ByLayer.of(estimate.plan.remat) is not None
+            is_by_layer = self._fills_memory(estimate.plan)
             if estimate.bytes >= limit or count > FALLBACKS or (is_by_layer and last is not None):
                 continue
             last = estimate
@@ -375,11 +376,11 @@ class Choice:
             for estimate in self.ranking
             if placement(estimate.plan) == placement(first.plan)
             and estimate.bytes < first.bytes
-            and ByLayer.of(estimate.plan.remat) is None
+            and not self._fills_memory(estimate.plan)
             and self._keeps_results(estimate.plan)
         ]
         last = first
-        if ByLayer.of(first.plan.remat) and alike:  # it has aimed at the limit, and missed narrowly
+        if self._fills_memory(first.plan) and alike:  # it has missed the limit narrowly
             last = alike[0]
             yield last
         for _ in range(FALLBACKS):

@@ -88,8 +88,6 @@ class Open(NamedTuple):
     """Whether the devices may get unequal shares of the batch, if no plan divides it."""
     needs_all_devices: bool = False
     """Whether no device may idle, because the arrays lie on all of them already."""
-    by_layer: bool = True
-    """Whether the layers may get two of the values of `remat`."""
     allows: Callable[..., bool] = lambda **sizes: True
     """`allows(tensor=8, ...)` says whether the model's own annotations accept these sizes."""
 
