@@ -14,7 +14,7 @@ import pytest
 import research
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.hosts.system.hardware import GPUS
+from research.hosts.system.hardware import GPUS, HOP
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
 from research.parallel.compiling.memory_budget import planned_bytes
@@ -23,6 +23,7 @@ from research.parallel.library import chosen
 from research.parallel.library.choice import timing
 from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.machine import Machine
+from research.parallel.library.choice.plans import Plan
 from research.parallel.library.choice.ranking import Formulas
 
 DEVICE = jax.devices()[0]
@@ -176,6 +177,19 @@ def test_padded_tokens_keep_the_gradients_unless_fewer_devices_are_faster(use_de
     assert sizes(sharded) == {"context": 3}
     assert_close(sharded.value_and_grad(weights, x), jax.value_and_grad(loss)(weights, x))
     assert research.shard(loss, weights, floats(2, 5, 8)).mesh.size == 2
+
+
+def test_large_weights_count_as_one_message_each():
+    """XLA combines no gathers above 30 MB, and our options no sums of gradients."""
+
+    def waiting(count, width):
+        choice = choice_on_h100s(loss, blocks(floats, width, width, count), floats(8, width))
+        without_bytes = replace(GPUS["h100"], link=1e30)
+        formulas = Formulas(choice.counts, without_bytes, state_factor=2)
+        return formulas.estimate(Plan(fsdp=8, zero=1)).parts.communication / (8 * HOP)
+
+    assert waiting(4, width=4096) == pytest.approx(8 + 8)
+    assert waiting(4, width=64) == pytest.approx(8 / 4 + 8)
 
 
 def test_a_large_mixture_gets_expert():

@@ -239,6 +239,16 @@ class Counts:
         return {number for layers in alike for number in layers.leaves}
 
     @cached_property
+    def matrices(self) -> list[int]:
+        """The number of matrices in each weight: one for each layer of a stack, and 0 in a bias."""
+        stacks = (each for each in self.lists if each.is_stacked)
+        lengths = {number: layers.length for layers in stacks for number in layers.leaves}
+        return [
+            lengths.get(number, 1) if weight.ndim - (number in lengths) > 1 else 0
+            for number, weight in enumerate(self.weights)
+        ]
+
+    @cached_property
     def in_layers(self) -> Sequence[Matmul]:
         """The matmuls from the first layer to the last one, if the layers have most of the work."""
         uses = [n for n, each in enumerate(self.matmuls) if each.weights & self.layer_weights]

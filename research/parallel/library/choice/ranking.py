@@ -43,6 +43,8 @@ SHORTEST_KERNEL = 2e-6
 """Seconds. They make many small microbatches slow."""
 MATMULS_PER_MESSAGE = 4
 """XLA combines the collectives of so many matmuls."""
+LARGEST_COMBINED = 30 * 2**20
+"""Bytes up to which it does so. A larger weight is gathered alone."""
 HIDING = 0.4
 """Share of the computation beside which weights or gradients can travel."""
 HIDING_GATHERS = 0.1
@@ -186,6 +188,8 @@ class Formulas:
         self._rates = calibrated(hardware)
         self._links = Links(hardware)
         # Thousands of plans read these sums over all weights or matmuls.
+        self._matrices = sum(counts.matrices)
+        self._trained_matrices = sum(counts.matrices[: counts.num_trained])
         self._activations = cache(counts.activations)
         self._share_of_tokens = cache(counts.share_of_tokens)
         self._untrained_bytes = cache(counts.untrained_bytes)
@@ -512,6 +516,10 @@ class Formulas:
         trained = weights.trained
         gathered = trained.sent + weights.frozen.sent
         calls = counts.num_matmuls / MATMULS_PER_MESSAGE / plan.stage
+        # Our compiler options let each gradient travel alone.
+        scatter_calls = self._trained_matrices / plan.stage
+        combined = max(calls, gathered / LARGEST_COMBINED)
+        gather_calls = min(combined, self._matrices / plan.stage)
         # A single gradient travels like its weight, and a sum of several with 32 bits.
         summed = 1.0
         if plan.microbatches == 1 and not weights.in_place_of_tables:
@@ -525,11 +533,11 @@ class Formulas:
         if plan.zero == 3:
             gathers = 2 if activations.is_in_loop else 1.5  # XLA keeps some for the backward pass
             size = plan.microbatches * (gathers * gathered + trained.sent)
-            count = plan.microbatches * (gathers + 1) * calls
+            count = plan.microbatches * (gathers * gather_calls + scatter_calls)
             messages.in_passes.append(Message(shards, size, count))
         else:
             size = gathered + summed * trained.whole
-            messages.around_passes.append(Message(shards, size, 2 * calls))
+            messages.around_passes.append(Message(shards, size, gather_calls + scatter_calls))
         if plan.stage > 1 and not counts.lists[0].is_stacked:
             # Each stage stores a part of every layer in a list, so a step exchanges them.
             messages.around_passes.append(Message(("stage",), 2 * trained.shard, 2, to_all=True))
