@@ -368,6 +368,15 @@ def test_the_shortlist_has_plain_data_and_plain_fsdp_however_slow_they_are():
     assert sorted([*each.plan.mesh] for each in plain) == [["data"], ["fsdp"]]
 
 
+def test_the_shortlist_varies_what_a_wrong_network_would_change():
+    """Plans that only differ from the first in their sizes must not fill the list."""
+    choice = choice_on_h100s(loss, blocks(floats, 4096, 16_384, 8), floats(8192, 4096), devices=512)
+    plans = [estimate.plan for estimate in choice.shortlist(6)]
+    on_axes = [plan for plan in plans if plan.model_axes.keys() == plans[0].model_axes.keys()]
+    assert len({plan.tensor for plan in on_axes}) > 1
+    assert len({(plan.zero, plan.microbatches > 1) for plan in on_axes}) > 1
+
+
 def integers(*shape):
     return jax.ShapeDtypeStruct(shape, "int32")
 
@@ -449,6 +458,7 @@ def test_the_choice_fills_the_memory_with_two_policies():
     assert by_layer.rest == "dots" and 0.9 * 72e9 < best.bytes <= 72e9
     # If the compiled step needs more, one policy takes over.
     assert ByLayer.of(next(choice.fallbacks(best)).plan.remat) is None
+    assert ByLayer.of([*choice.shortlist(2)][1].plan.remat) is None
 
 
 @pytest.mark.parametrize(

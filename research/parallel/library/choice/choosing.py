@@ -4,7 +4,7 @@ devices, so all processes agree, and a resume gets the same plan."""
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import filterfalse, islice, product, takewhile
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -482,43 +482,62 @@ def of_many_kinds(
 ) -> Iterator[Estimate]:
     """Yields the `first` plan, and then the `others` in the order in which they are worth a try.
 
-    The formulas tell plans with the same axes apart far better than others. So plain `fsdp` and
-    plain `data` come next, whatever their estimates are. Of the plans that take at most so many
-    times as long as is `promising`, those with new axes follow, and then those with new sizes.
+    The formulas tell similar plans apart far better than others, and know the network least. So
+    plain `fsdp` and plain `data` come next, whatever their estimates are. Then promising plans take
+    turns: one with new axes, one with new sizes, and one that sends at other times. A plan is
+    promising within this factor of the first one, if the first one waits twice as long as expected.
     """
     listed = [first.plan]
+    longest = promising * first.seconds + first.parts.communication
+
+    def next_one(is_wanted: Callable[[Estimate], bool]) -> Iterator[Estimate]:
+        for estimate in others():
+            if estimate.plan not in listed and is_wanted(estimate):
+                listed.append(estimate.plan)
+                yield estimate
+                return
+
+    def has_one_policy(estimate: Estimate) -> bool:
+        return ByLayer.of(estimate.plan.remat) is None
 
     def is_plain(estimate: Estimate) -> bool:
         plan = estimate.plan
         has_one_axis = plan.zero == 3 and [*plan.mesh] in (["fsdp"], ["data"])
         return has_one_axis and all((each.mesh, each.zero) != (plan.mesh, 3) for each in listed)
 
-    def is_promising(estimate: Estimate) -> bool:
-        return estimate.seconds <= promising * first.seconds
-
-    def has_new_kind(estimate: Estimate) -> bool:
-        return is_promising(estimate) and _kind(estimate.plan) not in map(_kind, listed)
-
-    def has_new_sizes(estimate: Estimate) -> bool:
-        sizes = estimate.plan.model_axes
-        return is_promising(estimate) and all(plan.model_axes != sizes for plan in listed)
+    def has_new(trait: Callable[[Plan], object], estimate: Estimate) -> bool:
+        return estimate.seconds <= longest and trait(estimate.plan) not in map(trait, listed)
 
     def is_on_rare_mesh(estimate: Estimate) -> bool:
         return sum(plan.mesh == estimate.plan.mesh for plan in listed) < 2
 
     yield first
-    for is_wanted in (is_plain, has_new_kind, has_new_sizes, is_on_rare_mesh, lambda _: True):
-        for estimate in others():
-            if estimate.plan not in listed and is_wanted(estimate):
-                listed.append(estimate.plan)
-                yield estimate
+    if not has_one_policy(first):  # it aims at the limit of the memory, and may miss it
+        yield from next_one(has_one_policy)
+    differences = [partial(has_new, trait) for trait in (_axes, _sizes, _rhythm)]
+    for turns in ([is_plain], differences, [is_on_rare_mesh], [lambda _: True]):
+        count = 0
+        while count < len(listed):
+            count = len(listed)
+            for is_wanted in turns:
+                yield from next_one(is_wanted)
 
 
-def _kind(plan: Plan) -> tuple[bool, int, frozenset[str]]:
+def _axes(plan: Plan) -> tuple[bool, int, frozenset[str]]:
     """Returns whether a plan shards its weights, its stage of ZeRO, and its further axes."""
     if plan.model_axes:
         return True, 3, frozenset(plan.model_axes)
     return plan.shards > 1, plan.zero, frozenset()
+
+
+def _sizes(plan: Plan) -> dict[str, int]:
+    """Returns the sizes that decide how many bytes cross between hosts."""
+    return plan.model_axes
+
+
+def _rhythm(plan: Plan) -> tuple[object, ...]:
+    """Returns what decides how often a plan sends: once in a step, or for each microbatch."""
+    return _axes(plan), plan.zero, plan.microbatches > 1
 
 
 def _is_alike(plan: Plan, refused: Plan) -> bool:
