@@ -4,12 +4,15 @@
 
 Each plan's step with AdamW is compiled, and `research.inspect` reads its memory and estimates its
 time. The choice compiles only its own plan, and the next one if that does not fit. The benchmark
-also measures the CPU time that the choice adds for Llama 3 8B. It needs the extra gpu-compiler.
+also measures the CPU time that the choice adds for Llama 3 8B, and that a second policy of remat
+adds to the start with 64 B weights. It needs the extra gpu-compiler.
 """
 
 import json
 import os
 import time
+from collections import defaultdict
+from collections.abc import Sequence
 from pathlib import Path
 
 import jax
@@ -109,6 +112,17 @@ def seconds_of_choice(task: Task) -> float:
         return (chosen - began) - (time.process_time() - chosen)
 
 
+def seconds_of_starts(task: Task, plans: Sequence[Arguments]) -> dict[str, float]:
+    """Returns the CPU time to trace, compile and inspect each plan: the shorter of two turns."""
+    seconds = defaultdict[str, list[float]](list)
+    for arguments in [*plans, *plans]:
+        jax.clear_caches()
+        began = time.process_time()
+        cost_of(task, arguments)
+        seconds[text_of(arguments)].append(time.process_time() - began)
+    return {text: min(turns) for text, turns in seconds.items()}
+
+
 def compare(name: str, known: dict[str, Cost]) -> dict[str, object]:
     """Returns the costs of a workload's plans and of the choice. `known` ones are not compiled."""
     task = TASKS[name]
@@ -165,6 +179,11 @@ def main() -> None:
     seconds = seconds_of_choice(TASKS[timed])
     result["CPU seconds of the choice"] = seconds
     print(results.goal(f"CPU time of the choice for {timed}", seconds, 10, " s"))
+    if "64b" in names:
+        one_policy, *_, two_policies = TASKS["64b"].plans
+        starts = seconds_of_starts(TASKS["64b"], [one_policy, two_policies])
+        result["CPU seconds of a start"] = starts
+        print("CPU seconds of a start:", starts)
     if options.output or not options.workloads:  # a part must not replace the published whole
         results.write("chosen_plans", result, options)
 

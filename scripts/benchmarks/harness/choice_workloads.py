@@ -271,6 +271,7 @@ TASKS = {
             plan(fsdp=8, remat="attention_output"),
             plan(fsdp=4, tensor=2, microbatches=8, remat="dots"),
             plan(tensor=8, microbatches=16, remat="dots"),
+            plan(fsdp=8, microbatches=2, remat="narrow_dots:9,dots"),
         ],
     ),
     "64b": Task(
@@ -285,6 +286,7 @@ TASKS = {
             plan(data=4, fsdp=64, remat="attention_output"),
             plan(fsdp=64, tensor=4, microbatches=2, remat="dots"),
             plan(fsdp=32, tensor=8, microbatches=4, remat="dots"),
+            plan(fsdp=256, remat="full:37,dots"),
         ],
     ),
     "few-rows": Task(
@@ -357,6 +359,7 @@ TASKS = {
             plan(stage=2, data=8, microbatches=32, remat="dots"),
             plan(stage=4, data=4, microbatches=32, remat="dots"),
             plan(stage=8, data=2, microbatches=64, remat="dots"),
+            plan(fsdp=16, remat="narrow_dots:6,dots"),
         ],
     ),
     "small-model": Task(
