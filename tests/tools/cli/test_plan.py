@@ -39,7 +39,7 @@ def test_the_report_names_the_fastest_options(capsys: pytest.CaptureFixture[str]
     assert "15,000 B tokens" in report
 
 
-def test_the_rows_are_sorted_by_their_step_and_the_choice_is_marked(capsys, monkeypatch):
+def test_the_rows_are_sorted_by_their_step(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "200")
     sizes = "--model.width 4096 --model.layers 24 --data.batch 32768 --hardware h100 --devices 16"
     assert main(["plan", "plain_flax", *sizes.split(), "--compile", "0", "--top", "30"]) == 0
