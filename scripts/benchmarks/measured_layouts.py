@@ -30,7 +30,7 @@ from research.runs.planning.inspect import data_for_shapes
 from research.runs.planning.problem import problem_of
 
 FITTED = "1B", "8B"
-"""The sizes to which `DOUBT_OF_STAGES` is fitted. The others had one try."""
+"""The sizes on which `DOUBT_OF_STAGES` and the order of the shortlist were selected."""
 
 Row = dict[str, str]
 
