@@ -38,9 +38,6 @@ FALLBACKS = 3
 """Number of further plans that are compiled before the one with the least memory."""
 CLEARLY_LESS = 0.7
 """Share of a plan's activations that its fallback may have. Each takes a compilation."""
-FILLED = 0.96
-"""Share of the memory that a plan with two policies of remat aims at. The estimate may be too low,
-and the step would then compile twice."""
 PROMISING = 1.25
 """Factor over the best estimate up to which another kind of plan is worth a try."""
 WORTH_A_HINT = 1.2
@@ -158,7 +155,7 @@ class Choice:
         for estimates in alike.values():
             too_large = [*takewhile(lambda each: not self.fits(each), estimates)]
             pairs = product(filter(self.fits, estimates), too_large)
-            filling = (self.formulas.filling(FILLED * self._room, *pair) for pair in pairs)
+            filling = (self.formulas.filling(self._room, *pair) for pair in pairs)
             best = min(filter(None, filling), key=doubted_seconds, default=None)
             if best and doubted_seconds(best) < doubted_seconds(estimates[len(too_large)]):
                 yield best
