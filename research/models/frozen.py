@@ -25,6 +25,25 @@ def is_frozen(_: Any, variable: Any) -> bool:
     return isinstance(variable, nnx.Variable) and variable.get_metadata("frozen", False)
 
 
+def with_frozen_parameters(module: nnx.Module) -> nnx.Module:
+    """Returns `module`, or a copy in which each frozen variable is a frozen `nnx.Param`.
+
+    A module gives its frozen weights another class so that `nnx.grad` skips them. A run skips them
+    by their mark, and finds the weights that it shards and stacks by the class `nnx.Param`.
+    """
+    has_other_class = nnx.All(is_frozen, nnx.Not(nnx.Param))
+    if not any(has_other_class(path, node) for path, node in nnx.iter_graph(module)):
+        return module
+
+    def as_parameter(_: object, variable: nnx.Variable) -> nnx.Param:
+        parameter = nnx.Param(variable.get_value())
+        freeze(parameter)
+        return parameter
+
+    graph, frozen, others = nnx.split(module, has_other_class, ...)
+    return nnx.merge(graph, nnx.map_state(as_parameter, frozen), others, copy=True)
+
+
 class FrozenWeights:
     """The frozen weights of a model. Most models have none."""
 

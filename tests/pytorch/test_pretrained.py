@@ -2,7 +2,7 @@
 
 import warnings
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 
 import jax
 import numpy as np
@@ -146,6 +146,22 @@ class FromFiles:
         return research.from_torch(on_meta(), **example, safetensors=self.folder, check=False)
 
 
+def with_adapter():
+    peft = pytest.importorskip("peft")
+    return peft.get_peft_model(llama(), peft.LoraConfig(r=2, task_type="CAUSAL_LM"))
+
+
+@dataclass(frozen=True)
+class WithAdapter:
+    def build(self, specification, rngs):
+        return nnx.clone(converted_adapter())
+
+
+@cache
+def converted_adapter():
+    return research.from_torch(with_adapter(), input_ids=TOKENS, check=False)
+
+
 def next_token(model, batch, context):
     losses = optax.softmax_cross_entropy_with_integer_labels(
         model(input_ids=batch["inputs"]).logits[:, :-1], batch["inputs"][:, 1:]
@@ -167,6 +183,32 @@ def test_a_run_reads_slices_and_trains_like_pytorch(tmp_path, parts_read):
     loss = research.Stepper(experiment).step({"inputs": TOKENS, "targets": TOKENS})["loss"]
     assert_close(loss, torch_loss(module).item())
     assert parts_read and all(part * 8 == whole for part, whole in parts_read)
+
+
+@pytest.mark.exhaustive
+def test_a_run_splits_frozen_weights_and_trains_the_adapter_like_pytorch(tmp_path):
+    module = with_adapter()
+    experiment = research.Experiment(
+        model=WithAdapter(),
+        data=research.ArraysConfig(train=(TOKENS, TOKENS), validation=(TOKENS, TOKENS), batch=8),
+        objective=next_token,
+        optimizer=research.SGD(
+            learning_rate=1.0, schedule="constant", warmup_steps=0, clip=None, microbatches=2
+        ),
+        mesh=research.MeshConfig(fsdp=2, tensor=2, stage=2),
+        run=research.RunConfig(steps=1, directory=str(tmp_path / "run")),
+    )
+    frozen = research.prepare(experiment).training.functions.single.frozen.abstract
+    stack = frozen["base_model"]["model"]["model"]["layers"]["mlp"]["up_proj"]["weight"]
+    assert np.prod(stack.sharding.shard_shape(stack.shape)) * 8 == stack.size
+
+    research.train(experiment)
+    trained = research.load(tmp_path / "run").module
+    torch_loss(module).backward()
+    torch.optim.SGD(module.parameters(), lr=1.0).step()
+    written = trained.to_torch(with_adapter()).state_dict()
+    for name, tensor in module.state_dict().items():
+        assert_close(written[name], tensor, err_msg=name)
 
 
 @pytest.mark.exhaustive

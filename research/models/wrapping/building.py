@@ -20,6 +20,7 @@ from jax.sharding import AbstractMesh, use_abstract_mesh
 from research.base.configuration import is_shipped
 from research.base.scoped import Scoped
 from research.errors import UserError
+from research.models.frozen import with_frozen_parameters
 from research.models.model import Model, inputs_of
 from research.models.specification import Specification
 from research.models.stacks.blocks import arrays_as_data, find_blocks
@@ -147,7 +148,7 @@ def plain_module(config: Any, specification: Specification, rngs: nnx.Rngs) -> n
     def build(rngs: nnx.Rngs) -> nnx.Module:
         arrays_as_data(module := _initialized(config, specification, rngs))
         unpack_parameters(module)
-        return _knowing_hidden_flags(module, specification)
+        return _knowing_hidden_flags(with_frozen_parameters(module), specification)
 
     if is_shipped(type(config)):
         return build(rngs)
