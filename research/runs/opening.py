@@ -95,6 +95,8 @@ from research.runs.preparation.refused_changes import (
     check_changed_types,
     check_held_out,
     check_same_examples,
+    check_same_frozen,
+    frozen_checksum,
 )
 from research.runs.preparation.saved_experiment import (
     check_data,
@@ -203,6 +205,7 @@ class Opening:
         if parent is None or not (is_other_data or saved.algorithm != changed.algorithm):
             check_same_examples(saved, experiment, setup.data, folder, parent or folder.path)
         check_held_out(saved.data, experiment.data, setup.data, folder)
+        check_same_frozen(setup, folder)
         check_storable(experiment.to_json(), "experiment")
         self.evaluated = evaluated_digests(setup)
         warn_of_means_of_means(setup, folder)
@@ -243,9 +246,12 @@ class Opening:
         """Makes the folder a run. All processes call it, and process 0 knows where it starts."""
         check_storable(setup.experiment.to_json(), "experiment")
         folder, place = self.folder, str(self.given.run.directory)
+        checksum = frozen_checksum(setup)
         if is_first():
             for file, content in setup.data.files().items():
                 folder.write(file, content)
+            if checksum is not None:
+                folder.write("frozen", {"checksum": checksum})
             start = {"evaluated": Evaluated(0, evaluated_digests(setup))._asdict()}
             folder.write("environment", self._environment(setup.experiment) | start)
             record_kernels(setup.kernels, folder)

@@ -1,8 +1,10 @@
 """A converted module behaves like the PyTorch module. Expected values come from eager PyTorch."""
 
 import copy
+import os
 import random
-from functools import partial
+from dataclasses import dataclass
+from functools import cache, partial
 
 import jax
 import jax.numpy as jnp
@@ -187,6 +189,61 @@ def test_random_numbers_have_their_distributions():
     # Two means of 20,000 numbers with a deviation of at most 2 differ by about 0.02.
     np.testing.assert_allclose(actual.mean(1), expected.mean(1), atol=0.08)
     np.testing.assert_allclose(actual.std(1), expected.std(1), rtol=0.06)
+
+
+# Frozen weights in a run --------------------------------------------------------------------------
+
+
+def random_features():
+    """Returns a trained layer after a frozen one, whose weights the variable `SEED` decides."""
+    torch.manual_seed(int(os.environ["SEED"]))
+    return nn.Sequential(nn.Linear(4, 8).requires_grad_(False), nn.Linear(8, 2))
+
+
+@cache
+def converted_features(seed):
+    return research.from_torch(random_features(), X, check=False)
+
+
+@dataclass(frozen=True)
+class RandomFeatures:
+    def build(self, specification, rngs):
+        return nnx.clone(converted_features(os.environ["SEED"]))
+
+
+def train_on_features(folder):
+    data = X.numpy(), np.arange(6) % 2
+    experiment = research.Experiment(
+        model=RandomFeatures(),
+        data=research.ArraysConfig(train=data, validation=data, batch=6),
+        optimizer=research.SGD(learning_rate=1.0, schedule="constant", warmup_steps=0, clip=None),
+        mesh=research.MeshConfig(data=1, fsdp=2),
+        run=research.RunConfig(steps=1, directory=str(folder)),
+    )
+    research.train(experiment)
+
+
+def test_a_run_trains_only_what_requires_a_gradient(tmp_path, monkeypatch):
+    monkeypatch.setenv("SEED", "0")
+    train_on_features(tmp_path)
+    module = random_features()
+    F.cross_entropy(module(X), torch.arange(6) % 2).backward()
+    torch.optim.SGD(module.parameters(), lr=1.0).step()
+    written = research.load(tmp_path).module.to_torch(random_features())
+    for name, tensor in module.state_dict().items():
+        assert_close(written.state_dict()[name], tensor, err_msg=name)
+
+
+def test_a_run_refuses_other_frozen_weights(tmp_path, monkeypatch):
+    monkeypatch.setenv("SEED", "0")
+    train_on_features(tmp_path)
+    monkeypatch.setenv("SEED", "1")  # as in a new process, if `build` sets no seed
+    with pytest.raises(UserError, match="other frozen weights"):
+        research.evaluate(tmp_path)
+    with pytest.raises(UserError, match="other frozen weights"):
+        research.resume(tmp_path, steps=2)
+    monkeypatch.setenv("SEED", "0")
+    research.resume(tmp_path, lambda e: e.replace({"run.steps": 2, "mesh.fsdp": 1}))
 
 
 # The conversion proves itself ---------------------------------------------------------------------

@@ -25,6 +25,7 @@ outcome.json       how the run has last ended: its state, its step, and any erro
 goodput.json       the time of the kept steps, and that lost to starts, saves and repeated steps
 skipped.jsonl      the batches that were skipped, because their gradient was not finite
 consumed.json      the examples and tokens of each step, and the position in the data
+frozen.json        a checksum of the frozen weights, if they come from the model's `build`
 tasks.json         the results of `research evaluate --tasks`
 tensorboard/       events
 generations.jsonl  elastic runs: processes and meshes, and why each generation ended

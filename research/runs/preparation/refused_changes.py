@@ -8,6 +8,10 @@ from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
 from pathlib import Path
 
+import jax
+import jax.numpy as jnp
+
+from research.algorithms.own_loss import TreeModel
 from research.base.configuration import Json, check, check_type, field_types, to_json
 from research.base.meanings import ENCODING, EXAMPLES, HELD_OUT_SHARE, LOCATION, Kind
 from research.base.plain_text import listed
@@ -20,6 +24,7 @@ from research.run_folder.storage.checkpoints import OtherState
 from research.run_folder.storage.folder import RunFolder
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.saved_experiment import lost_fields
+from research.runs.preparation.setup import RunSetup
 from research.runs.storage.setting_changes import meaning_of, names_with
 
 
@@ -123,6 +128,38 @@ def check_held_out(saved: DataConfig, changed: DataConfig, data: Dataset, run: R
                 "examples would move between training and evaluation: add a file such as val.bin "
                 "to the --data.sources of a branch"
             )
+
+
+def frozen_checksum(setup: RunSetup) -> int | None:
+    """Returns a checksum of the frozen weights that the model's `build` returns, if it has any.
+
+    It is a sum of their bits, so it is the same on every mesh. All processes must call this.
+    """
+    experiment = setup.experiment
+    frozen = setup.training.functions.single.frozen
+    # The files below an adapter and the arrays of `from_loss` have digests in the config. What JAX
+    # draws for them from the run's seed is rounded differently on other devices.
+    is_from_config = experiment.adapter is not None or isinstance(experiment.model, TreeModel)
+    if is_from_config or not jax.tree.leaves(frozen.abstract):
+        return None
+
+    def checksum(weights: list[jax.Array]) -> jax.Array:
+        bits = (weight.real.astype(jnp.float32).view(jnp.uint32) for weight in weights)
+        return jnp.stack([x.sum(dtype=jnp.uint32) for x in bits]).sum(dtype=jnp.uint32)
+
+    with jax.set_mesh(setup.mesh):
+        return int(jax.jit(checksum)(jax.tree.leaves(frozen.values)))
+
+
+def check_same_frozen(setup: RunSetup, run: RunFolder) -> None:
+    """Raises UserError unless `build` has returned the frozen weights with which a `run` began."""
+    stored = run.read("frozen", missing_ok=True)
+    if stored and stored.get("checksum") != frozen_checksum(setup):
+        raise UserError(
+            f"{type(setup.experiment.model).__name__}.build returns other frozen weights than when "
+            f"{run.path} was started, and no checkpoint has them: restore the files that it loads, "
+            "or start a new run whose `build` sets a seed for its random weights"
+        )
 
 
 def _reading(config: DataConfig, raw_digest: str) -> Json:

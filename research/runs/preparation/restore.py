@@ -34,6 +34,7 @@ from research.run_folder.storage.translation import (
 )
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.pretrained import find_start, weights_in_files, with_known_base
+from research.runs.preparation.refused_changes import check_same_frozen
 from research.runs.preparation.saved_experiment import (
     config_at,
     context_at,
@@ -101,6 +102,7 @@ class LoadedRun:
         self.step: int = restored[0]
         self.state: Tree = restored[1]
         run.read_base()
+        check_same_frozen(run, folder)
 
 
 def setup_of_stored(folder: RunFolder, step: int | None) -> RunSetup:
