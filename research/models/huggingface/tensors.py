@@ -77,14 +77,18 @@ class WeightFiles:
     def read(self, name: str, part: tuple[slice, ...] = ()) -> np.ndarray:
         """Returns a `part` of a tensor in the type of its file. Raises UserError if it is not
         finite."""
-        with _open(self.tensors[name].file) as file:
-            value = file.get_slice(name)[part] if part else file.get_tensor(name)
+        value = self.read_unchecked(name, part)
         if not _is_finite(value):
             raise UserError(
                 f"tensor {name} in {self.folder} contains NaN or infinite numbers: download it "
                 "again, or use another model"
             )
         return value
+
+    def read_unchecked(self, name: str, part: tuple[slice, ...] = ()) -> np.ndarray:
+        """Returns a `part` of a tensor in the type of its file, whatever its values."""
+        with _open(self.tensors[name].file) as file:
+            return file.get_slice(name)[part] if part else file.get_tensor(name)
 
 
 def write_files(
