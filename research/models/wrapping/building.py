@@ -181,7 +181,7 @@ def _initialized(config: Any, specification: Specification, rngs: nnx.Rngs) -> n
     elif is_linen:
         raise UserError(
             f"{type(config).__name__}.build returns a {type(module).__name__}, but must return a "
-            "Flax nnx.Module or linen.Module"
+            "Flax nnx.Module or linen.Module: convert one of PyTorch with `research.from_torch`"
         )
     if (multiple := getattr(config, "batch_multiple", 1)) > 1:
         module.to_nnx__multiple = multiple
