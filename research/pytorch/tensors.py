@@ -39,7 +39,11 @@ def to_numpy(tensor: torch.Tensor) -> np.ndarray:
     dtype = jax_dtype(tensor.dtype)
     if tensor.is_floating_point() and tensor.itemsize < 4:  # NumPy lacks most of these dtypes
         tensor = tensor.float()
-    exact = tensor.numpy(force=True)
+    return in_dtype(tensor.numpy(force=True), dtype)
+
+
+def in_dtype(exact: np.ndarray, dtype: np.dtype) -> np.ndarray:
+    """Returns a copy of an array in another dtype. Raises UserError if integers do not fit it."""
     array = exact.astype(dtype, order="C")
     if exact.dtype.kind in "iu" and not np.array_equal(array, exact):
         raise UserError("a tensor has integers beyond 32 bits: set JAX_ENABLE_X64=1")

@@ -25,7 +25,7 @@ from research.models.huggingface.hub import find_model
 from research.models.huggingface.tensors import FLOATS, WeightFiles
 from research.models.wrapping.building import mesh_of_build
 from research.models.wrapping.concrete_values import outside_of_traces
-from research.pytorch.tensors import shape_of, to_numpy, to_tensor
+from research.pytorch.tensors import in_dtype, shape_of, to_numpy, to_tensor
 from research.pytorch.twin import copy_with, first_names, tensors_of
 
 
@@ -72,7 +72,7 @@ def _stored_values(
     module: torch.nn.Module, tensors: Mapping[str, torch.Tensor], place: str
 ) -> dict[str, jax.Array]:
     """Returns the tensors that the files have. Raises UserError if one on `meta` is missing."""
-    files = WeightFiles(Path(place) if Path(place).is_file() else find_model(place))
+    files = _files_at(place)
     keys: dict[str, str] = {}
     used = set()
     for name, first in first_names(module).items():
@@ -99,7 +99,19 @@ def _stored_values(
             )
     if unused := sorted(files.tensors.keys() - used):
         warnings.warn(f"the module has no place for {_some(unused)} in {place}", stacklevel=4)
-    return {name: _read(files, key, shape_of(tensors[name])) for name, key in keys.items()}
+    return {name: _read(files, key, tensors[name]) for name, key in keys.items()}
+
+
+def _files_at(place: str) -> WeightFiles:
+    path = Path(place)
+    if not path.is_file():
+        return WeightFiles(find_model(place))
+    if path.suffix != ".safetensors":
+        raise UserError(
+            f"{place} is no .safetensors file, and no pickle is read: give the model's folder, or "
+            "load the weights with PyTorch and leave out `safetensors`"
+        )
+    return WeightFiles(path)
 
 
 def _keys_in_files(module: torch.nn.Module, name: str) -> list[str]:
@@ -116,11 +128,16 @@ def _some(names: list[str]) -> str:
     return f"`{names[0]}`" + (f" and {len(names) - 1} more tensors" if names[1:] else "")
 
 
-def _read(files: WeightFiles, key: str, like: jax.ShapeDtypeStruct) -> jax.Array:
-    """Returns a tensor, of which each device reads a slice."""
+def _read(files: WeightFiles, key: str, tensor: torch.Tensor) -> jax.Array:
+    """Returns the stored value of a module's `tensor`, of which each device reads a slice."""
+    like = shape_of(tensor)
+    if like.size == 0:  # safetensors cannot slice it
+        return jnp.zeros(like.shape, like.dtype)
+    # A buffer may be a mask with -inf.
+    read_part = files.read if isinstance(tensor, torch.nn.Parameter) else files.read_unchecked
 
     def read(part: tuple[slice, ...] | None) -> np.ndarray:
-        return np.asarray(files.read(key, part or ()), like.dtype)
+        return in_dtype(np.asarray(read_part(key, part or ())), like.dtype)
 
     if not is_tracing():
         mesh = jax.make_mesh((jax.device_count(),), ("fsdp",), (jax.sharding.AxisType.Auto,))
