@@ -1,11 +1,12 @@
-"""Gives masks and experts the forms that the compiler's rewrites know.
+"""Gives masks, experts and adapters the forms that the compiler's passes know.
 
-`transformers` writes both in ways that suit PyTorch's compiler. Each step below keeps all values:
+`transformers` and peft write them in ways that suit PyTorch. Each step below keeps all values:
 
     mask[arange(batch)[:, None], arange(keys)]          mask, reshaped
     cumsum(diff(arange(n)) != 1)                        zeros, so a causal mask has no documents
     empty.index_copy(0, order, rows)                    rows[argsort(order)]
     grouped_mm(x, w, cumsum(histc(sort(chosen))))       ragged_dot(x, w, bincount(chosen))
+    linear(eye(n), w)                                   w.T
 """
 
 import math
@@ -56,6 +57,7 @@ class _Simplifier:
         steps = {
             "aten.index.Tensor": self._without_ranges,
             "aten.cumsum.default": self._folded,
+            "aten.linear.default": self._without_identity,
             "aten.index_put.default": self._as_unsort,
             "aten._grouped_mm.default": self._as_ragged_dot,
             "transformers.grouped_mm_fallback.default": self._as_ragged_dot,
@@ -100,10 +102,9 @@ class _Simplifier:
         if addition := self._source(value, "aten.add.Tensor"):
             return addition.arguments["other"] == 0 and self._is_range(addition.arguments["x"])
         arange = self._source(value, "aten.arange.start_step")
-        return arange is not None and (arange.arguments["start"], arange.arguments["step"]) == (
-            0,
-            1,
-        )
+        if arange is None:
+            return False
+        return arange.arguments["start"] == 0 and arange.arguments["step"] == 1
 
     def _folded(self, node: Node) -> Node | None:
         """Replaces constant integers that are all equal by their value."""
@@ -118,6 +119,19 @@ class _Simplifier:
             return None
         arguments = {"size": node.result.shape, "fill_value": values.item(), "dtype": None}
         return replace(node, operation="aten.full.default", arguments=arguments)
+
+    # Adapters -------------------------------------------------------------------------------------
+
+    def _without_identity(self, node: Node) -> Node | None:
+        """Replaces a layer's output for the identity matrix by its weight, which DoRA reads so.
+
+        That matrix has the layer's input dimension twice, so `tensor` would not split it.
+        """
+        eye = self._source(node.arguments["input"], "aten.eye.default")
+        if eye is None or node.arguments["bias"] is not None or node.result.ndim != 2:
+            return None
+        arguments = {"x": node.arguments["weight"], "dims": [1, 0]}
+        return replace(node, operation="aten.permute.default", arguments=arguments)
 
     # Experts --------------------------------------------------------------------------------------
 

@@ -13,9 +13,11 @@ from flax import nnx
 import research
 from research.errors import UserError
 from research.models.huggingface.tensors import WeightFiles
+from research.parallel.weight_rules.derived_rules import split_dimensions
 
 torch = pytest.importorskip("torch")
 import transformers  # noqa: E402
+from safetensors.torch import save_file  # noqa: E402
 
 SIZES = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 4}
 TOKENS = np.random.default_rng(0).integers(64, size=(8, 8), dtype=np.int32)
@@ -101,6 +103,29 @@ def test_weights_that_do_not_fit_are_refused(tmp_path):
         model.to_torch(llama(1))
 
 
+def from_file(path, tensor):
+    """Returns the value that a buffer on `meta` gets from a file with this tensor."""
+    save_file({"table": tensor}, path)
+    module = torch.nn.Identity()
+    module.register_buffer("table", tensor.to("meta"))
+    return research.from_torch(module, torch.ones(1), safetensors=path, check=False).table[...]
+
+
+def test_buffers_in_files_keep_their_values_or_are_refused(tmp_path):
+    path = tmp_path / "weights.safetensors"
+    for tensor in torch.full((8, 8), -torch.inf).triu(1), torch.zeros(0, 2), torch.tensor(7):
+        np.testing.assert_array_equal(from_file(path, tensor), tensor)
+    with pytest.raises(UserError, match="beyond 32 bits: set JAX_ENABLE_X64=1"):
+        from_file(path, torch.tensor([2**40 + 1]))
+
+
+def test_nobody_is_told_to_delete_a_checkpoint_of_another_format(tmp_path):
+    module = torch.nn.Linear(2, 2)
+    torch.save(module.state_dict(), tmp_path / "model.pt")
+    with pytest.raises(UserError, match="no .safetensors file, and no pickle is read"):
+        research.from_torch(module, torch.ones(2), safetensors=tmp_path / "model.pt")
+
+
 def test_only_adapters_train_and_peft_reads_them(tmp_path):
     peft = pytest.importorskip("peft")
     module = peft.get_peft_model(llama(1), peft.LoraConfig(r=2, task_type="CAUSAL_LM"))
@@ -114,6 +139,19 @@ def test_only_adapters_train_and_peft_reads_them(tmp_path):
     second = step(model, optimizer, BATCH)
     assert abs(second - first) > 1e-3
     assert_close(torch_loss(peft.PeftModel.from_pretrained(llama(1), tmp_path)).item(), second)
+
+
+def test_tensor_parallelism_splits_the_layers_below_dora():
+    peft = pytest.importorskip("peft")
+    adapter = peft.LoraConfig(r=2, use_dora=True, target_modules=["up_proj", "down_proj"])
+    model = research.from_torch(peft.get_peft_model(llama(1), adapter), **BATCH, check=False)
+    graph, state = nnx.split(model)
+    paths = [".".join(map(str, path)) for path, _ in nnx.to_flat_state(state)]
+    program = jax.make_jaxpr(lambda state: nnx.merge(graph, state, copy=True)(**BATCH).loss)(state)
+    split = dict(zip(paths, split_dimensions(program.jaxpr, len(paths), devices=2), strict=True))
+    # Megatron-LM splits the hidden units, and PyTorch stores a matrix as [out, in].
+    assert split["base_model.model.model.layers.0.mlp.up_proj.base_layer.weight"] == 0
+    assert split["base_model.model.model.layers.0.mlp.down_proj.base_layer.weight"] == 1
 
 
 def test_masks_and_experts_arrive_in_the_forms_of_the_rewrites():

@@ -31,6 +31,7 @@ rule("full")(lambda size, fill_value, dtype, result: _filled(fill_value, result)
 rule("full_like")(lambda x, fill_value, dtype, result: _filled(fill_value, result))
 rule("fill.Scalar", "fill.Tensor")(lambda x, value, result: _filled(value, result))
 rule("scalar_tensor")(lambda s, dtype, result: _filled(s, result))
+rule("eye")(lambda n, dtype, result: jnp.eye(n, dtype=result.dtype))
 # An empty tensor may hold any values, and its layout in memory changes none.
 rule("empty.memory_format")(lambda size, dtype, result: _filled(0, result))
 rule("empty_strided")(lambda size, stride, dtype, result: _filled(0, result))
