@@ -67,7 +67,8 @@ def compare(call: Call, graph: Graph, rules: Mapping[str, Rule]) -> None:
     differences = _differences(actual, expected)
     if max(differences.values(), default=0) <= TOLERANCE:
         return
-    rounding = _differences(_in_torch(call, _rounded(weights, call.module)), expected)
+    rounded = _rounded(weights, call.module, _largest_rounding(graph))
+    rounding = _differences(_in_torch(call, rounded), expected)
     typical = float(np.median([*rounding.values()]))  # a single sample of noise may be near 0
     for name, difference in differences.items():
         if not difference <= TOLERANCE + MARGIN * min(max(rounding[name], typical), 0.1):
@@ -93,13 +94,20 @@ def _revealing_weights(module: torch.nn.Module) -> Arrays:
     return weights
 
 
-def _rounded(weights: Arrays, module: torch.nn.Module) -> Arrays:
-    """Returns the weights with errors in the last bits of the parameters."""
+def _largest_rounding(graph: Graph) -> float:
+    """Returns the relative precision of the narrowest floats that `graph` computes. Under
+    `autocast`, they have fewer bits than its weights."""
+    results = jax.tree.leaves([node.result for node in graph.nodes])
+    return max([1e-6, *(float(jnp.finfo(x.dtype).eps) for x in results if _is_float(x))])
+
+
+def _rounded(weights: Arrays, module: torch.nn.Module, precision: float) -> Arrays:
+    """Returns the weights with errors in the parameters: their last bits, or this `precision`."""
     generator = np.random.default_rng(1)
     rounded = dict(weights)
     for name, _ in module.named_parameters():
         if _is_float(weight := weights[name]):
-            size = max(float(jnp.finfo(weight.dtype).eps), 1e-6)
+            size = max(float(jnp.finfo(weight.dtype).eps), precision)
             factors = 1 + size * generator.standard_normal(weight.shape, np.float32)
             rounded[name] = np.asarray(weight * factors, weight.dtype)
     return rounded
