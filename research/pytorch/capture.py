@@ -19,6 +19,8 @@ import numpy as np
 import torch
 from torch import fx
 from torch._decomp import get_decompositions
+from torch._dynamo.exc import TorchDynamoException
+from torch._subclasses.fake_tensor import FakeTensor
 from torch.export import ExportedProgram
 from torch.export.graph_signature import InputKind, OutputKind
 from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
@@ -29,7 +31,7 @@ from research.pytorch.graph import Graph, Node, Origin, Reference, parameters_of
 from research.pytorch.operations.table import Rule
 from research.pytorch.simplify import simplified
 from research.pytorch.tensors import Signature, jax_dtype, shape_of, to_numpy, torch_dtype
-from research.pytorch.twin import Twin, first_names
+from research.pytorch.twin import Modes, Twin, first_names
 from research.pytorch.watch import Watcher, line_of, origin_of
 
 aten = torch.ops.aten
@@ -49,18 +51,23 @@ PLACEMENT = (
 FURTHER_DECOMPOSITIONS = (aten.col2im, aten.grid_sampler_2d, aten.upsample_bicubic2d)
 """Operations that `torch.export` would keep, although PyTorch defines them by simpler ones."""
 
+STRIDED_VIEW = "aten.as_strided.of_a_view"
+"""Our name for `as_strided` of a tensor that is not contiguous. It has no rule, as JAX has no
+strides."""
+
 ROOT = "module"
 """The attribute of the exported wrapper that holds the user's module."""
 
 
-def capture(twin: Twin, signature: Signature, rules: Mapping[str, Rule]) -> Graph:
-    """Returns the graph of a call in the twin's present mode. Raises UserError if it has none."""
-    call = _Call(twin.module, signature)
+def capture(twin: Twin, modes: Modes, signature: Signature, rules: Mapping[str, Rule]) -> Graph:
+    """Returns the graph of a call in these `modes`. Raises UserError if it has none."""
+    module = twin.in_modes(modes)
+    call = _Call(module, signature)
     tensors = tuple(twin.fake(x.shape, torch_dtype(x.dtype)) for x in signature.shapes)
-    with _quiet(), torch.inference_mode(False), torch.enable_grad(), _explained(twin.module):
+    with _quiet(), torch.inference_mode(False), torch.enable_grad(), _explained(module):
         program = torch.export.export(call, tensors, strict=False)
         program = program.run_decompositions(_decompositions(rules))
-    graph = pruned(_record(program, call.found.outputs, first_names(twin.module)))
+    graph = pruned(_record(program, call.found.outputs, first_names(module)))
     _refuse_carried_tensors(graph, program, call.found.assigned)
     _refuse_unknown_operations(graph, rules)
     _refuse_other_arguments(graph, rules)
@@ -178,6 +185,12 @@ def _explained(module: torch.nn.Module) -> Iterator[None]:
                 f"{origin} branches on the value of a tensor, which is unknown while it is traced: "
                 "select with `torch.where`, or choose a setting of the model that avoids the branch"
             ) from error
+        if isinstance(error, TorchDynamoException):  # only these functions run Dynamo in an export
+            raise UserError(
+                f"{origin} calls `torch.cond`, `flex_attention` or another function of functions, "
+                "which is not converted: select with `torch.where`, loop in Python, and attend "
+                "with `scaled_dot_product_attention`"
+            ) from error
         raise UserError(
             f"torch.export fails in {origin} ({in_one_line(error)}): make sure that PyTorch can "
             "call the module with these inputs, and that this line computes only with tensors"
@@ -240,6 +253,11 @@ def _sources(program: ExportedProgram, names: Mapping[str, str]) -> _Sources:
             sources.variables[name] = names[target]
         elif name not in unread:
             constant = program.constants[specification.target]
+            if isinstance(constant, FakeTensor):  # one of the twin's, which the export cannot name
+                raise UserError(
+                    "a function of the module holds one of its weights or buffers in a variable: "
+                    "read it from the module in each call, as in `self.layer.weight`"
+                )
             if constant.requires_grad or constant.is_meta:
                 raise UserError(
                     f"the module reads `{target}`, which needs a gradient or is on `meta`, "
@@ -257,7 +275,7 @@ def _node(node: fx.Node) -> Node:
         arguments = {"arguments": list(node.args)}
     operation = str(node.target)
     if operation == "aten.as_strided.default" and not _is_contiguous(arguments["x"]):
-        operation = "aten.as_strided.of_a_view"  # it has no rule, because JAX has no strides
+        operation = STRIDED_VIEW
     arguments = {name: _argument(value) for name, value in arguments.items()}
     return Node(node.name, operation, arguments, _result(node.meta.get("val")), origin)
 

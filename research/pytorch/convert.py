@@ -1,5 +1,6 @@
 """The steps of a conversion, in their order."""
 
+import operator
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ import torch
 from research.base import Tree
 from research.errors import UserError
 from research.models.wrapping.concrete_values import outside_of_traces
+from research.pytorch.capture import STRIDED_VIEW
 from research.pytorch.check import MAX_BYTES, Call, compare, estimated_bytes
 from research.pytorch.graph import Graph, run
 from research.pytorch.module import Program, TorchModule, modes_of
@@ -34,7 +36,7 @@ def convert(
     """Returns the NNX module for `research.from_torch`, which describes the arguments."""
     _refuse_other_objects(module)
     refuse_backward_hooks(module)
-    rules = RULES | {full_name(str(name)): rule for name, rule in operations.items()}
+    rules = RULES | {_operation_name(name): rule for name, rule in operations.items()}
     program = Program(module, rules)
     model = TorchModule(module, program, initial_values(module, safetensors))
 
@@ -72,6 +74,20 @@ def _refuse_other_objects(module: object) -> None:
                 f"`{name}` is a sparse, quantized or distributed tensor: load the module with "
                 "plain tensors"
             )
+
+
+def _operation_name(given: object) -> str:
+    """Returns the full name of an operation. Raises UserError if its rule would never be used."""
+    name = full_name(str(given))
+    try:
+        operator.attrgetter(name)(torch.ops)
+    except AttributeError:
+        if name != STRIDED_VIEW:
+            raise UserError(
+                f"`operations` has {str(given)!r}, which is no operation of PyTorch: give its "
+                'namespace, its name and its overload, as in "aten.gelu.default"'
+            ) from None
+    return name
 
 
 def _try_rules(

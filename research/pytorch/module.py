@@ -25,7 +25,7 @@ from research.pytorch.graph import Graph, run
 from research.pytorch.operations.random import KeyedDraws
 from research.pytorch.operations.table import Rule
 from research.pytorch.tensors import Signature, arrays_of, to_numpy
-from research.pytorch.twin import Modes, Twin, set_modes, tensors_of
+from research.pytorch.twin import Modes, Twin, tensors_of
 from research.pytorch.weights import write_back
 
 LISTS = (torch.nn.ModuleList, torch.nn.Sequential)
@@ -52,8 +52,7 @@ class Program:
     def graph(self, modes: Modes, signature: Signature) -> Graph:
         """Returns the graph of a call, which is made at its first use."""
         if (modes, signature) not in self._graphs:
-            set_modes(self._twin.module, modes)
-            self._graphs[modes, signature] = capture(self._twin, signature, self.rules)
+            self._graphs[modes, signature] = capture(self._twin, modes, signature, self.rules)
         return self._graphs[modes, signature]
 
     def __deepcopy__(self, memo: dict[int, object]) -> "Program":
@@ -69,6 +68,12 @@ class Submodule(nnx.Module):
     def __init__(self, deterministic: bool):
         self.deterministic = deterministic
         """Whether it is in evaluation mode. Flax's `train()` and `eval()` set this attribute."""
+
+    def __call__(self, *inputs: Tree, **keywords: Tree) -> Tree:
+        raise UserError(
+            "only the whole converted module can be called: give `from_torch` this submodule, or "
+            "a PyTorch module whose `forward` calls it"
+        )
 
     def set_view(self, deterministic: bool | None = None, **others: Tree) -> dict[str, Tree]:
         """Sets the mode for `nnx.view`, and returns the options that are not its own."""

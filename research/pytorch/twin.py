@@ -1,11 +1,14 @@
 """Copies of a PyTorch module with other tensors. The user's module is never called or changed."""
 
 import copy
+import functools
 from collections.abc import Callable
+from types import CellType, FunctionType, MethodType
 
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 
+from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.pytorch.tensors import jax_dtype
 
@@ -42,12 +45,57 @@ def copy_with(
             new = torch.nn.Parameter(new, tensor.requires_grad)
         replaced[id(tensor)] = new
     try:
-        return copy.deepcopy(module, replaced)
+        copied = copy.deepcopy(module, replaced)
     except (TypeError, RuntimeError) as error:
         raise UserError(
             f"{type(module).__name__} cannot be copied ({in_one_line(error)}): remove the "
             "attribute that `copy.deepcopy` refuses, or convert the module before you wrap it"
         ) from error
+    _rebind_functions(copied, replaced)
+    return copied
+
+
+def _rebind_functions(copied: torch.nn.Module, copies: dict[int, object]) -> None:
+    """Lets the hooks and other functions in a `copied` module refer to its own parts.
+
+    `deepcopy` shares functions. So `lambda layer, x, y: setattr(self, "features", y)` would write
+    into the user's module, and the copy would read the features of an earlier batch for ever.
+    `copies` has the copy of each object by the original's `id`.
+    """
+    containers = [vars(submodule) for submodule in copied.modules()]
+    containers += [each for each in copies.values() if isinstance(each, dict | list)]
+    for container in containers:
+        for key in list(container) if isinstance(container, dict) else range(len(container)):
+            if isinstance(container[key], FunctionType | MethodType):
+                container[key] = _rebound(container[key], copies)
+
+
+def _rebound(value: Tree, copies: dict[int, object]) -> Tree:
+    """Returns the copy of `value`. That of a function has the copies in its closure, its defaults
+    and its global variables."""
+    if isinstance(value, MethodType):
+        return MethodType(_rebound(value.__func__, copies), _rebound(value.__self__, copies))
+    if id(value) in copies or not isinstance(value, FunctionType):
+        return copies.get(id(value), value)
+    copies[id(value)] = value  # a function can be in its own closure
+
+    def rebound_cell(cell: CellType) -> CellType:
+        if cell == CellType():  # its variable has no value
+            return cell
+        contents = _rebound(cell.cell_contents, copies)
+        # Other cells stay shared, so that two functions still agree on a `nonlocal` variable.
+        return cell if contents is cell.cell_contents else CellType(contents)
+
+    variables = value.__globals__
+    read = {name: variables[name] for name in value.__code__.co_names if name in variables}
+    if changed := {name: copies[id(x)] for name, x in read.items() if id(x) in copies}:
+        variables = variables | changed
+    closure = tuple(map(rebound_cell, value.__closure__ or ()))
+    defaults = tuple(_rebound(default, copies) for default in value.__defaults__ or ())
+    function = FunctionType(value.__code__, variables, value.__name__, defaults, closure)
+    function.__kwdefaults__ = value.__kwdefaults__
+    copies[id(value)] = functools.update_wrapper(function, value)
+    return function
 
 
 def _on_cpu(tensor: torch.Tensor) -> torch.Tensor:
@@ -69,7 +117,17 @@ class Twin:
 
     def __init__(self, module: torch.nn.Module):
         self._fake_mode = FakeTensorMode()
-        self.module = copy_with(module, lambda _, x: self.fake(x.shape, narrowed(x)))
+        self.module = self._without_weights(module)
+
+    def in_modes(self, modes: Modes) -> torch.nn.Module:
+        """Returns a copy in these modes. Each export needs a new one: it replaces the dicts and
+        lists of a module, while hooks still write into the old ones."""
+        module = self._without_weights(self.module)
+        set_modes(module, modes)
+        return module
+
+    def _without_weights(self, module: torch.nn.Module) -> torch.nn.Module:
+        return copy_with(module, lambda _, x: self.fake(x.shape, narrowed(x)))
 
     def fake(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
         """Returns a tensor without memory."""

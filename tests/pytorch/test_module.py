@@ -105,6 +105,7 @@ GRADIENTS = {
     "padding_idx": padded_embedding,
     "ignore_index": ignored_label,
     "write through data": moving_average,
+    "identity matrix": lambda self, h: F.linear(torch.eye(4), h) @ h.sin(),
     "kinks": lambda self, h: h + (z := h - h.detach()).abs() + z.norm() + F.leaky_relu(z),
     "LayerDrop of 0": lambda self, h: -h if torch.rand([]) < 0.0 else h.exp(),
 }
@@ -119,6 +120,40 @@ def test_a_forward_hook_is_converted():
     module = Around(lambda self, h: h)
     module.layer.register_forward_hook(lambda layer, inputs, output: 3 * output)
     assert_same_gradients(module, X)
+
+
+class WithClosures(nn.Module):
+    """A module whose hook and activation refer to it from outside of its methods."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer = nn.Linear(4, 4)
+        self.outputs = outputs = {}
+
+        def keep(output):
+            self.kept = output
+
+        self.layer.register_forward_hook(lambda layer, inputs, output: keep(output))
+        self.layer.register_forward_pre_hook(lambda layer, x, to=outputs: to.update(x=x[0]))
+        self.activation = lambda h: h.sin() if self.training else h.cos()
+        unpatched = self.layer.forward
+        self.layer.forward = lambda x: 2 * unpatched(x)
+
+    def forward(self, x):
+        return self.activation(self.layer(x)) * self.kept + self.outputs["x"]
+
+
+def test_closures_refer_to_the_converted_module_and_leave_the_original_alone():
+    module = WithClosures()
+    module(-X)  # the module now holds activations of another batch
+    kept = module.kept
+    model = research.from_torch(module, X, check=False)
+    model.eval()
+    actual = model(X.numpy())
+    assert module.kept is kept
+    assert_close(actual, module.eval()(X).detach())
+    assert_same_gradients(WithClosures(), X)
 
 
 # Variables and modes ------------------------------------------------------------------------------
@@ -276,6 +311,26 @@ def test_a_user_adds_an_operation_and_the_check_finds_its_faults():
         convert(lambda y: 2 * y)
 
 
+@pytest.mark.parametrize("name", ["aten.gelu", "gelu.Tensor", torch.ops.aten.gelu])
+def test_a_rule_for_no_operation_is_refused(name):
+    with pytest.raises(UserError, match="which is no operation of PyTorch"):
+        research.from_torch(nn.GELU(), X, operations={name: lambda x, approximate: x})
+
+
+def test_the_check_allows_for_the_rounding_of_autocast():
+    def in_16_bits(self, h):
+        with torch.autocast("cpu", torch.bfloat16):
+            return twice(self.layer(h))
+
+    def convert(rule):
+        operations = {"reigen_tests.twice.default": rule}
+        return research.from_torch(Around(in_16_bits), X, operations=operations)
+
+    assert convert(lambda x: 2 * x)(X.numpy()).dtype == jnp.bfloat16
+    with pytest.raises(UserError, match="differs from PyTorch's"):
+        convert(lambda x: 2.5 * x)
+
+
 def test_a_skipped_check_is_reported():
     with pytest.warns(UserWarning, match="not compared with PyTorch, because the example has no"):
         research.from_torch(nn.Tanh(), jax.ShapeDtypeStruct((2,), jnp.float32))
@@ -319,6 +374,10 @@ def clip_weights(self, h):
 HERE = r"test_module.py:\d+\)"
 REFUSALS = {
     "data": (lambda self, h: h if h.sum() > 0 else -h, rf"{HERE} branches on the value"),
+    "cond": (
+        lambda self, h: torch.cond(h.sum() > 0, torch.sin, torch.cos, (h,)),
+        rf"{HERE} calls `torch.cond`.*select with `torch.where`",
+    ),
     "shape": (lambda self, h: h[h > 0].sum(), rf"{HERE} takes a size"),
     "LayerDrop": (lambda self, h: h if torch.rand([]) < 0.1 else -h, "on a random number"),
     "Python's random": (lambda self, h: h if random.random() < 0.5 else -h, "draw of Python"),
@@ -351,6 +410,20 @@ def test_an_error_names_the_submodule():
         module = nn.Sequential(nn.Identity(), Around(REFUSALS[name][0]))
         with pytest.raises(UserError, match=rf"`1` \(.*{HERE}"):
             research.from_torch(module, X)
+
+
+def test_a_closure_over_a_buffer_is_refused():
+    module = Around(None)
+    average = module.average
+    module.function = lambda self, h: h + average
+    with pytest.raises(UserError, match="holds one of its weights or buffers in a variable"):
+        research.from_torch(module, X, check=False)
+
+
+def test_a_submodule_cannot_be_called():
+    model = research.from_torch(Around(lambda self, h: h), X, check=False)
+    with pytest.raises(UserError, match="only the whole converted module can be called"):
+        model.layer(X.numpy())
 
 
 def test_backward_hooks_and_other_objects_are_refused():
