@@ -40,7 +40,8 @@ def with_frozen_parameters(module: nnx.Module) -> nnx.Module:
         freeze(parameter)
         return parameter
 
-    graph, frozen, others = nnx.split(module, has_other_class, ...)
+    graph, *states = nnx.split(module, has_other_class, ...)
+    frozen, others = states
     return nnx.merge(graph, nnx.map_state(as_parameter, frozen), others, copy=True)
 
 

@@ -62,7 +62,7 @@ def _rebind_functions(copied: torch.nn.Module, copies: dict[int, object]) -> Non
     into the user's module, and the copy would read the features of an earlier batch for ever.
     `copies` has the copy of each object by the original's `id`.
     """
-    containers = [vars(submodule) for submodule in copied.modules()]
+    containers: list[Tree] = [vars(submodule) for submodule in copied.modules()]
     containers += [each for each in copies.values() if isinstance(each, dict | list)]
     for container in containers:
         for key in list(container) if isinstance(container, dict) else range(len(container)):
