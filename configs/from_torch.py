@@ -4,8 +4,9 @@
     research train configs/from_torch.py --cpu-devices 4 --mesh.fsdp 2 --mesh.stage 2 \\
         --optimizer.microbatches 2
 
-It needs the extra `torch`, and downloads 88 MB. docs/from_torch.md also trains it with DP-SGD and
-with FedAvg, and saves the result for `transformers`.
+Expect a validation accuracy of about 97 % after 2 minutes on one CPU core. It needs the extra
+`torch`, and downloads 88 MB. docs/from_torch.md also trains it with DP-SGD and with FedAvg, and
+saves the result for `transformers`.
 """
 
 from dataclasses import dataclass
