@@ -120,6 +120,8 @@ def _is_single_example(program: Jaxpr, arrays: list[Var], rival: _Trial | None, 
         return True
     if reach <= _reach(program, [rival.array]):
         return False
+    if find_tokens(program, [rival.array]):  # it has examples and tokens, so it is no table
+        return False
     tokens = find_tokens(program, arrays)
     return tokens is not None and tokens.length == rival.rows
 

@@ -29,6 +29,12 @@ def with_positions(w, table, x):
     return (jnp.tanh(x) + table) @ w
 
 
+def with_buffers(w, positions, types, x):
+    """As in BERT, whose buffers [1, tokens] pass through more operations than its batch."""
+    tables = jnp.sin(positions[:, :4, None] * w[0]) + jnp.cos(types[:, :4, None] * w[1])
+    return (x[..., None] + tables) @ w
+
+
 def with_own_kernel(w, x):
     x = jax.pure_callback(jnp.sin, floats(*x.shape), x @ w)
     for _ in range(8):
@@ -43,6 +49,7 @@ def with_own_kernel(w, x):
         (two_towers, [(64, 8), (64, 12)], 64, {0, 1}),
         (long_sequence, [(64, 8), (1, 64, 8)], 1, {1}),
         (with_positions, [(1, 4, 8), (4, 4, 8)], 4, {1}),
+        (with_buffers, [(1, 16), (1, 16), (4, 4)], 4, {2}),
         (with_own_kernel, [(16, 8)], 16, {0}),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
