@@ -7,6 +7,9 @@
 A user's loss returns a mean, but a learner adds up the sums and counts of its microbatches and
 devices. `SummedLoss.__call__` has the steps from one to the other.
 
+A further argument of the loss gets its role in `_role_by_name`, and its value in
+`TreeLoss.keys_and_modes`, from the `Context` of the step: its `training`, `rngs` and `step`.
+
 The variables have the paths that `research.shard` gives the arrays, so the same rules and blocks
 name them (`own_trees.py`). Runs name the classes with `@adapter`, so these stay in this module.
 """

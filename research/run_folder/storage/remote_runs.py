@@ -426,8 +426,11 @@ def _fetch_checkpoint(folder: Path) -> None:
 
 
 def fetch_newest(folder: Path) -> None:
-    """Adds the newest checkpoint at the address to this working folder. Raises UserError if the
-    run has lost all its checkpoints."""
+    """Adds `digests.json` of the newest checkpoint at the address to this working folder. Only
+    process 0 calls it. Each process later gets the arrays that it needs with `fetch_files`.
+
+    Raises UserError if the run has lost all its checkpoints.
+    """
     store = store_of(folder)
     steps = copied_steps(store)
     if not steps and not local_steps(folder):

@@ -6,6 +6,9 @@ Weights from a run, an Orbax tree or safetensors are matched by their paths, in 
 2. The layers in `--run.new-layers` drop out, and so does a head for another number of classes.
 3. All other arrays must have their stored shapes. Arrays without a match start new.
 
+`Fit.read` then reads the matches with `Translation`, which copies whole arrays or whole layers of a
+stack, and never changes their shapes.
+
 A Hugging Face model has other names and layouts, which `research.models.huggingface` translates.
 """
 
