@@ -436,7 +436,9 @@ def moved(array: jax.Array, like: Abstract) -> jax.Array:
     )
 
 
-def restore_arguments(stored: Tree, wanted: Mapping[str, Abstract]) -> ocp.args.PyTreeRestore:
+def restore_arguments(
+    stored: Tree, wanted: Mapping[str, Abstract | np.ndarray]
+) -> ocp.args.PyTreeRestore:
     """Returns the arguments with which Orbax reads only the `wanted` arrays of a `stored` tree."""
     types = ocp.checkpoint_utils.construct_restore_args(dict(wanted))
     return ocp.args.PyTreeRestore(
