@@ -6,7 +6,8 @@ working folder has `digests.json`, and those of its files that this host has wri
 
 `remote_checkpoints` copies the run to the address, and commands on other machines fetch it from
 there. Each training process chooses a random name, and writes it into `.writer` at the address and
-in its working folder. That file tells the three kinds of working folders apart:
+in its working folder. The name also signs a `_Manifest`, so no message shows it. That file tells
+the three kinds of working folders apart:
 
     its `.writer`    the folder                         if a command opens the run there
     has a name       has trained (`_has_trained`)       it stays, if the address has the same name

@@ -49,7 +49,7 @@ from research.run_folder.storage.translation import (
 from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
 
 COLLECTIONS = ("params", "parameters", "batch_stats", "buffers")
-"""First parts of paths that say what kind of array follows."""
+"""Parts of a path, at any depth, that only say what kind of array follows."""
 
 
 def match_paths(stored: Collection[str], wanted: Collection[str]) -> dict[str, str]:
