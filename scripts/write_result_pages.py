@@ -13,6 +13,7 @@ from research.algorithms import ALGORITHMS
 from research.tools.comparison.page import read_results, write_page
 from research.tools.comparison.records import load_comparison
 from research.tools.reproduction.catalog import DEFAULT, FULL, with_summary
+from research.tools.reproduction.confirmation import read_record
 from research.tools.reproduction.measurements import read_rows, with_numbers, write_rows
 from research.tools.reproduction.paper import load_paper, read_programs
 from research.tools.reproduction.report import HEADINGS, markdown_table, write_table
@@ -62,7 +63,8 @@ def main() -> None:
             rows = with_numbers(stored, paper.numbers)
             if rows != stored:
                 write_rows(results, rows)
-            write_table(results.with_name("README.md"), rows, form.markers, paper)
+            record = read_record(results.with_name(form.confirmation))
+            write_table(results.with_name("README.md"), rows, form.markers, paper, record)
     page = ROOT / "docs/reproductions.md"
     text = with_summary(page.read_text(encoding="utf-8"), ROOT / "experiments")
     page.write_text(text, encoding="utf-8")

@@ -113,5 +113,10 @@ def draw(axes: Axes, results: Results) -> None:
 
 
 reproduction = Reproduction(
-    variants, seeds=(0, 1, 2, 3, 4), measure=measure, draw=draw, may_diverge=True
+    variants,
+    seeds=(0, 1, 2, 3, 4),
+    measure=measure,
+    draw=draw,
+    may_diverge=True,
+    first_steps=100,  # the compensation is of second order, so it needs some of the warm-up
 )

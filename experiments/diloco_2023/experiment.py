@@ -90,4 +90,10 @@ def draw(axes: "Axes", results: Results) -> None:
     axes.legend(title="thin lines: single seeds", alignment="left")
 
 
-reproduction = Reproduction(variants, seeds=(1, 2, 3), measure=measure, draw=draw)
+reproduction = Reproduction(
+    variants,
+    seeds=(1, 2, 3),
+    measure=measure,
+    draw=draw,
+    first_steps=110,  # with two outer steps
+)

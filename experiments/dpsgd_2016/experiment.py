@@ -105,6 +105,12 @@ def measure(results: Results) -> list[Measurement]:
                 "%",
             )
         )
+    return rows + accounted(results)
+
+
+def accounted(results: Results) -> list[Measurement]:
+    """Returns the ε of some settings by two accountants."""
+    rows = []
     mechanisms = {
         f"q = 0.01, σ = 4, {epochs} epochs": (0.01, 4.0, 100 * epochs) for epochs in (100, 400)
     }
@@ -144,4 +150,6 @@ def draw(axes: Axes, results: Results) -> None:
     axes.legend()
 
 
-reproduction = Reproduction(variants, seeds=(0, 1), measure=measure, draw=draw)
+reproduction = Reproduction(
+    variants, seeds=(0, 1), measure=measure, draw=draw, without_training=accounted
+)

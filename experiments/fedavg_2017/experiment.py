@@ -201,4 +201,5 @@ reproduction = Reproduction(
     draw=draw,
     for_accelerators=[name for name, way in WAYS.items() if way.hours],
     client_examples={"*": 600},
+    first_steps=2,
 )

@@ -108,4 +108,4 @@ def draw(axes: Axes, results: Results) -> None:
     axes.set_ylabel("accuracy of the next character")
 
 
-reproduction = Reproduction(variants, seeds=(0,), measure=measure, draw=draw)
+reproduction = Reproduction(variants, seeds=(0,), measure=measure, draw=draw, first_steps=3)

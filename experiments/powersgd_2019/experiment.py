@@ -65,17 +65,17 @@ def mebibytes_per_epoch(exchange: Exchange) -> float:
     return STEPS_PER_EPOCH * sum(message.payload for message in messages) / 2**20
 
 
-def measure(results: Results) -> list[Measurement]:
-    """Returns the bytes that the algorithms state, and the accuracies of the runs."""
-    rows = [
-        # Half a unit of the last digit.
-        Measurement(
-            f"data an epoch, {name}",
-            mebibytes_per_epoch(exchange),
-            "MiB",
-        )
+def stated_bytes(results: Results) -> list[Measurement]:
+    """Returns the bytes that the algorithms state."""
+    return [
+        Measurement(f"data an epoch, {name}", mebibytes_per_epoch(exchange), "MiB")
         for name, exchange in EXCHANGES.items()
     ]
+
+
+def measure(results: Results) -> list[Measurement]:
+    """Returns the bytes that the algorithms state, and the accuracies of the runs."""
+    rows = stated_bytes(results)
     accuracy = {name: 100 * results.test(name, "accuracy") for name in EXCHANGES}
     rows += [Measurement(f"test accuracy, {name}", accuracy[name], "%") for name in EXCHANGES]
     rows += [
@@ -95,5 +95,11 @@ def draw(axes: Axes, results: Results) -> None:
 
 
 reproduction = Reproduction(
-    variants, seeds=(0, 1, 2, 3, 4), measure=measure, draw=draw, cpu_devices=4
+    variants,
+    seeds=(0, 1, 2, 3, 4),
+    measure=measure,
+    draw=draw,
+    cpu_devices=4,
+    first_steps=30,
+    without_training=stated_bytes,
 )

@@ -76,6 +76,10 @@ def played(clients: int, dropout: float) -> Outcome:
     outcome = simulate(round, server, people, values, dict.fromkeys(gone, 2))
     expected = values[len(gone) :].sum(0, dtype=np.uint32)
     np.testing.assert_array_equal(outcome.total, expected)
+    if not dropout:
+        last = clients - 1
+        counted = sum(outcome.sent[last]) + sum(outcome.received[last])
+        assert counted == by_our_messages(clients, VALUES)
     return outcome
 
 
@@ -84,8 +88,8 @@ def round_down(number: float) -> int:
     return math.floor(number + 1e-9)
 
 
-def measure(results: Results) -> list[Measurement]:
-    """Expansions by the sizes; seconds by rounds."""
+def expansions(results: Results) -> list[Measurement]:
+    """Returns a client's traffic over that in the clear, by the paper's sizes and by ours."""
     rows = []
     for clients, values in SIZES:
         n, m = 2**clients, 2**values
@@ -96,13 +100,21 @@ def measure(results: Results) -> list[Measurement]:
         n, m = 2**clients, 2**values
         name = f"of our messages, 2^{clients} clients, 2^{values} values"
         rows.append(Measurement(name, by_our_messages(n, m) / in_the_clear(m), "×"))
+    return rows
+
+
+def confirmed_expansions(results: Results) -> list[Measurement]:
+    """Returns the expansions, after a small round has shown that our messages have their sizes."""
+    played(10, dropout=0.0)
+    return expansions(results)
+
+
+def measure(results: Results) -> list[Measurement]:
+    """Expansions by the sizes; seconds by rounds."""
+    rows = expansions(results)
     for clients in FORM["clients"]:
         for dropout in (0.0, 0.1, 0.3):
             outcome = played(clients, dropout)
-            last = clients - 1
-            if not dropout:
-                counted = sum(outcome.sent[last]) + sum(outcome.received[last])
-                assert counted == by_our_messages(clients, VALUES)
             stayed = [outcome.client_seconds[one] for one in outcome.survivors]
             what = f"{clients} clients, {dropout:.0%} gone"
             client, server = statistics.median(stayed), outcome.server_seconds
@@ -122,9 +134,9 @@ def draw(axes: Axes, results: Results) -> None:
             (by_the_paper_s_sizes, "--", "the paper's sizes"),
             (by_our_messages, "-", "our messages"),
         ):
-            expansions = [of(n, 2**values) / clear for n in clients]
+            ratios = [of(n, 2**values) / clear for n in clients]
             label = f"2$^{{{values}}}$ values, {whose}"
-            axes.plot(clients, expansions, style, color=color, label=label)
+            axes.plot(clients, ratios, style, color=color, label=label)
     axes.plot(
         [2**power for power, _ in SIZES],
         (1.73, 1.98),
@@ -140,4 +152,6 @@ def draw(axes: Axes, results: Results) -> None:
     axes.legend()
 
 
-reproduction = Reproduction(variants, seeds=(0,), measure=measure, draw=draw)
+reproduction = Reproduction(
+    variants, seeds=(0,), measure=measure, draw=draw, without_training=confirmed_expansions
+)

@@ -225,6 +225,15 @@ def reproduce(command: str, parser: Parser, rest: list[str]) -> int:
     parser.add_argument("--full", action="store_true", help="run the paper's own setting")
     parser.add_argument("--cost", action="store_true", help="only estimate the time of the runs")
     parser.add_argument(
+        "--confirm",
+        action="store_true",
+        help="check the stored results with today's code, by the first steps of one seed; without "
+        "NAME, those of all experiments",
+    )
+    parser.add_argument(
+        "--record", action="store_true", help="write the verdicts of --confirm into the pages"
+    )
+    parser.add_argument(
         "--variants", nargs="+", default=(), help="names or patterns of some variants of --full"
     )
     parser.add_argument(
@@ -248,11 +257,17 @@ def reproduce(command: str, parser: Parser, rest: list[str]) -> int:
     options = parser.parse_args(rest)
     if options.experiments is not None and not options.experiments.is_dir():
         raise UserError(f"--experiments {options.experiments} is no folder: give an existing one")
+    _check_confirm_options(options)
     from research.hosts.group import processes
 
     processes.initialize(options.cpu_devices)
     from research.tools.reproduction import reproduce as reproduction
 
+    if options.confirm:
+        from research.tools.reproduction.confirm import confirm
+
+        has_passed = confirm(options.name, options.record, options.directory, options.experiments)
+        return 0 if has_passed else 1
     if options.name is None:
         reproduction.list_experiments(options.experiments)
         return 0
@@ -268,3 +283,16 @@ def reproduce(command: str, parser: Parser, rest: list[str]) -> int:
         options.cost,
     )
     return 0
+
+
+def _check_confirm_options(options: argparse.Namespace) -> None:
+    """Raises UserError for an option of `research reproduce` that --confirm would ignore."""
+    if options.record and not options.confirm:
+        raise UserError("--record writes the verdicts of --confirm: add it, or leave --record out")
+    if not options.confirm:
+        return
+    for name in ("quick", "full", "cost", "variants", "seeds"):
+        if getattr(options, name):
+            raise UserError(f"--confirm checks all stored results as they are: leave out --{name}")
+    if options.directory is not None and options.name is None:
+        raise UserError("--run.directory is the folder of one experiment: give its NAME too")

@@ -11,7 +11,15 @@ from typing import NamedTuple
 
 from research.base.configuration import nearest
 from research.errors import UserError
-from research.tools.reproduction.measurements import read_rows, with_numbers
+from research.tools.reproduction.confirmation import (
+    CheckedResult,
+    checked_results,
+    confirmed_by,
+    count_verdicts,
+    made_by,
+    read_record,
+)
+from research.tools.reproduction.measurements import Row, read_rows, with_numbers
 from research.tools.reproduction.paper import is_same_setting, load_paper, read_programs
 from research.tools.reproduction.report import BEGIN, END, markdown_table
 from research.tools.reproduction.verdicts import (
@@ -35,6 +43,8 @@ class Form(NamedTuple):
     figure: str
     markers: tuple[str, str]  # comments around its table in the README
     runs: str  # subfolder of its runs
+    curves: str = "curves.json"
+    confirmation: str = "confirmation.json"
 
 
 DEFAULT = Form("experiment.py", "results.json", "figure.svg", (BEGIN, END), "")
@@ -44,6 +54,8 @@ FULL = Form(
     "figure_full.svg",
     ("<!-- full results -->", "<!-- end of full results -->"),
     "full",
+    "curves_full.json",
+    "confirmation_full.json",
 )
 
 
@@ -97,12 +109,17 @@ def find_experiment(name: str, experiments: Path | None) -> Path:
     raise UserError(f"there is no experiment `{name}`:{suggestion} {places[0]} has {listed}")
 
 
-def prepare_output(folder: Path, runs_folder: Path) -> Path:
-    """Returns the folder for the results of the experiment in `folder`, with its README.
+def output_folder(folder: Path, runs_folder: Path) -> Path:
+    """Returns the folder for the results of the experiment in `folder`.
 
     An installed package stays unchanged, so the results of its experiments go beside their runs.
     """
-    if folder.resolve().parent != SHIPPED:
+    return runs_folder if folder.resolve().parent == SHIPPED else folder
+
+
+def prepare_output(folder: Path, runs_folder: Path) -> Path:
+    """Returns the `output_folder` of the experiment in `folder`, and gives it the README."""
+    if output_folder(folder, runs_folder) == folder:
         return folder
     runs_folder.mkdir(parents=True, exist_ok=True)
     if not (runs_folder / "README.md").exists():
@@ -135,11 +152,30 @@ def read_findings(folder: Path) -> list[Finding]:
     return findings
 
 
+def _read_checks(folder: Path) -> tuple[list[Row], list[CheckedResult]]:
+    """Returns an experiment's stored rows, in both settings, and their last checks."""
+    rows, results = [], []
+    for form in (DEFAULT, FULL):
+        stored = read_rows(folder / form.results)
+        rows += stored
+        results += checked_results(stored, read_record(folder / form.confirmation))
+    return rows, results
+
+
+def _confirmed_share(results: list[CheckedResult]) -> str:
+    """Returns the version that last confirmed results, with their number unless it is all."""
+    count = sum(result.verdict == "confirmed" for result in results)
+    if not count:
+        return "**none**"
+    share = "" if count == len(results) else f": **{count} of {len(results)}**"
+    return confirmed_by(results) + share
+
+
 def summary(experiments: Path) -> str:
-    """Returns Markdown with a row of verdicts for each paper, and the counts of all verdicts."""
+    """Returns Markdown with the verdicts and versions of each paper, and the counts of verdicts."""
     # A comparison of programs can belong to several papers, or to none.
     found = [judge_program(program) for program in read_programs(experiments)]
-    papers, totals = [], []
+    papers, totals, checked = [], [], []
     for name in names(experiments):
         folder = experiments / name
         findings = read_findings(folder)
@@ -149,12 +185,17 @@ def summary(experiments: Path) -> str:
         if (folder / FULL.code).exists() and not (folder / FULL.results).exists():
             waiting.append("`--full`")
         counts = [_count_verdicts(findings, kind) for kind in VERDICTS]
-        papers.append((f"[{name}](../experiments/{name})", *counts, ", ".join(waiting)))
+        rows, results = _read_checks(folder)
+        checked += results
+        versions = made_by(rows), _confirmed_share(results)
+        papers.append((f"[{name}](../experiments/{name})", *counts, ", ".join(waiting), *versions))
     for kind in VERDICTS:
         for basis in sorted({finding.basis for finding in found}, reverse=True):
             if counted := _count_verdicts([f for f in found if f.basis == basis], kind):
                 totals.append((kind + f", {basis}" * bool(basis), counted))
-    by_paper = markdown_table(("paper", *map(str.lower, VERDICTS), "not run"), papers)
+    totals.append(("Stored results at their last check", count_verdicts(checked)))
+    headings = ("paper", *map(str.lower, VERDICTS), "not run", "made by", "confirmed by")
+    by_paper = markdown_table(headings, papers)
     return f"{by_paper}\n\n{markdown_table(('all evidence', 'verdicts'), totals)}"
 
 

@@ -163,6 +163,14 @@ class Reproduction:
     """Whether `measure` compiles programs for GPUs, which needs the extra `gpu-compiler`."""
     other_data: Sequence[Any] = ()
     """Configs of data that only `measure` reads. They must load before the first run starts."""
+    first_steps: int = 10
+    """Number of steps of each run that are stored as its curve, and that --confirm takes again.
+    They must reach every part of the update rule, such as DiLoCo's outer step."""
+    without_training: Callable[[Results], Sequence[Measurement]] | None = None
+    """Returns those measurements that need no run and no clock. --confirm computes them again."""
+    random_stream: int = 0
+    """Raise this number if Reigen deliberately gives a seed other random numbers than before.
+    --confirm then compares with the spread over the stored seeds, and not with one seed's curve."""
 
 
 def computed(
@@ -173,7 +181,13 @@ def computed(
 ) -> Reproduction:
     """Returns a reproduction that trains nothing: `measure` computes its numbers."""
     return Reproduction(
-        lambda quick: {}, (0,), measure, draw, cpu_devices, needs_gpu_compiler=needs_gpu_compiler
+        lambda quick: {},
+        (0,),
+        measure,
+        draw,
+        cpu_devices,
+        needs_gpu_compiler=needs_gpu_compiler,
+        without_training=measure,
     )
 
 

@@ -9,6 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from research.runs.plots.console import report_console
+from research.tools.reproduction.confirmation import CheckedResult, about_versions
 from research.tools.reproduction.measurements import Row, replace_text
 from research.tools.reproduction.paper import Paper
 from research.tools.reproduction.verdicts import CLAIM, NUMBERS, PROGRAM, Finding, judge, mean_text
@@ -143,11 +144,14 @@ def _listed(names: Sequence[str]) -> str:
     return "; ".join(dict.fromkeys(names))
 
 
-def markdown(rows: Sequence[Row], paper: Paper | None = None) -> str:
-    """Returns a table for each kind of evidence with its notes, and the other measurements."""
+def markdown(
+    rows: Sequence[Row], paper: Paper | None = None, record: Sequence[CheckedResult] = ()
+) -> str:
+    """Returns the versions that made and confirmed the rows, a table for each kind of evidence
+    with its notes, and the other measurements."""
     paper = paper or Paper()
     findings = judge(rows, paper)
-    parts = []
+    parts = about_versions(rows, record)
     for kind in HEADINGS:
         if chosen := [finding for finding in findings if finding.kind == kind]:
             parts += _section(kind, chosen)
@@ -193,11 +197,12 @@ def write_table(
     rows: Sequence[Row],
     markers: tuple[str, str] = (BEGIN, END),
     paper: Paper | None = None,
+    record: Sequence[CheckedResult] = (),
 ) -> bool:
     """Replaces the text between two comments of a README. Returns False if it lacks them."""
     text = readme.read_text(encoding="utf-8") if readme.exists() else ""
     before, begin, rest = text.partition(markers[0])
     _, end, after = rest.partition(markers[1])
     if begin and end:
-        replace_text(readme, f"{before}{begin}\n{markdown(rows, paper)}\n{end}{after}")
+        replace_text(readme, f"{before}{begin}\n{markdown(rows, paper, record)}\n{end}{after}")
     return bool(begin and end)

@@ -8,11 +8,12 @@ paper.json      contains the paper's numbers and claims
 README.md       describes the differences from the paper's setup
 
 This module trains each variant in its own run folder, as a sweep does. Then it prints
-the table and writes `results.json`, the README's table and the figure.
+the table and writes `results.json`, `curves.json`, the README's table and the figure.
 """
 
 import fnmatch
 import hashlib
+import json
 import tempfile
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -25,11 +26,12 @@ import jax
 from research.base.optional_packages import install_command
 from research.base.paths import source_files
 from research.data import load_data
-from research.errors import UserError
+from research.errors import RunError, UserError, in_one_line
 from research.experiment import Experiment
+from research.hosts.group.log import warn
 from research.hosts.group.processes import count
 from research.hosts.system.cpu import create_virtual_devices
-from research.run_folder.storage.folder import write_atomically
+from research.run_folder.storage.folder import read_json, write_atomically
 from research.run_folder.storage.remote_runs import read_file
 from research.runs.clean import TEMPORARY_PREFIX
 from research.runs.sweep import Job, check_same, claim_missing, finish, state_at
@@ -43,7 +45,17 @@ from research.tools.reproduction.catalog import (
     names,
     prepare_output,
 )
+from research.tools.reproduction.confirmation import read_record
 from research.tools.reproduction.cost import costs, describe_costs
+from research.tools.reproduction.curves import (
+    Curve,
+    Training,
+    VariantCurves,
+    deciding_settings,
+    first_steps,
+    read_trainings,
+    write_trainings,
+)
 from research.tools.reproduction.definition import (
     Reproduction,
     Results,
@@ -92,9 +104,9 @@ def reproduce(
 ) -> list[Row]:
     """Runs the experiment `name`, prints its table, and returns the rows.
 
-    It writes the rows, the figure and the README's table into the experiment's folder, or into
-    `directory` for an experiment of an installed package. The `quick` form runs the same code at a
-    smaller scale. It writes nothing there, and gives no verdict.
+    It writes the rows, their curves, the figure and the README's table into the experiment's
+    folder, or into `directory` for an experiment of an installed package. The `quick` form runs the
+    same code at a smaller scale. It writes nothing there, and gives no verdict.
 
     `full` runs the paper's own setting, and prints its cost first. `patterns` then choose some of
     its variants, and the others keep their stored rows. With `only_cost`, nothing is trained.
@@ -106,16 +118,12 @@ def reproduce(
     run stops early.
     """
     folder = find_experiment(name, experiments)
-    if count() > 1:
-        raise UserError(
-            f"research reproduce needs a single process, but there are {count()}: run it without "
-            "`research launch`, and use --cpu-devices for virtual devices"
-        )
+    check_single_process()
     if patterns and not full:
         raise UserError("--variants chooses among the variants of --full: add it, or leave it out")
     form = full_form(folder) if full else DEFAULT
     reproduction = load_reproduction(folder / form.code)
-    _make_devices(reproduction.cpu_devices)
+    make_devices(reproduction.cpu_devices)
     paper = load_paper(folder / "paper.json", form is FULL)
     seeds = list(seeds or (reproduction.seeds[:1] if quick else reproduction.seeds))
     if len(set(seeds)) < len(seeds) or min(seeds) < 0:
@@ -149,6 +157,9 @@ def reproduce(
             print("quick form: nothing was written into the experiment's folder")
             return rows
         output = prepare_output(folder, runs_folder)
+        trainings = read_trainings(output / form.curves) if patterns else []
+        if training := _training(reproduction, variants, finished, rows):
+            trainings.append(training)
         keeps_figure = len(variants) < len(every) and (output / form.figure).exists()
         if patterns and (output / form.results).exists():
             stored = {row.name: row for row in read_rows(output / form.results)}
@@ -160,21 +171,38 @@ def reproduce(
         _draw(reproduction, results, None if keeps_figure else output / form.figure)
     write_rows(output / form.results, rows)
     written = [form.results] if keeps_figure else [form.results, form.figure]
-    if write_table(output / "README.md", rows, form.markers, paper):
+    if write_trainings(output / form.curves, trainings, rows):
+        written.append(form.curves)
+    record = read_record(output / form.confirmation)
+    if write_table(output / "README.md", rows, form.markers, paper, record):
         written.append("README.md")
     print("written:", ", ".join(str(output / file) for file in written))
     return rows
+
+
+def check_single_process() -> None:
+    """Raises UserError if the command was launched in several processes."""
+    if count() > 1:
+        raise UserError(
+            f"research reproduce needs a single process, but there are {count()}: run it without "
+            "`research launch`, and use --cpu-devices for virtual devices"
+        )
+
+
+def check_compiler(name: str, reproduction: Reproduction) -> None:
+    """Raises UserError if the experiment compiles for GPUs, and that compiler is missing."""
+    if reproduction.needs_gpu_compiler and find_spec("jax_plugins") is None:
+        raise UserError(
+            f"{name} compiles programs for GPUs, which needs the extra `gpu-compiler` but no GPU: "
+            f"run `{install_command('gpu-compiler')}`"
+        )
 
 
 def _check_inputs(
     name: str, reproduction: Reproduction, variants: Mapping[str, Experiment]
 ) -> None:
     """Raises UserError if the compiler or any data are missing."""
-    if reproduction.needs_gpu_compiler and find_spec("jax_plugins") is None:
-        raise UserError(
-            f"{name} compiles programs for GPUs, which needs the extra `gpu-compiler` but no GPU: "
-            f"run `{install_command('gpu-compiler')}`"
-        )
+    check_compiler(name, reproduction)
     needed = [*(each.data for each in variants.values()), *reproduction.other_data]
     for data in {repr(each): each for each in needed}.values():
         load_data(data)
@@ -207,7 +235,7 @@ def _for_this_machine(
     return {name: variants[name] for name in variants if name not in skipped}
 
 
-def _make_devices(cpu_devices: int) -> None:
+def make_devices(cpu_devices: int) -> None:
     """Creates virtual devices, unless the command line has set their number or JAX is in use."""
     if jax.config.jax_num_cpu_devices == -1:  # type: ignore[attr-defined]
         with suppress(RuntimeError):  # JAX is already in use
@@ -276,6 +304,51 @@ def _check_one_code(paths: Sequence[Path], code: str | None = None) -> None:
                 f"{path} was trained with other code of Reigen than the remaining runs, and their "
                 "results must not be mixed: return to that code, or use another --run.directory"
             )
+
+
+def _training(
+    reproduction: Reproduction,
+    variants: Mapping[str, Experiment],
+    finished: Mapping[str, Sequence[Run]],
+    rows: Sequence[Row],
+) -> Training | None:
+    """Returns the first steps of the runs that gave the `rows`, or None unless all have them."""
+    code, by_variant = _package_digest(), {}
+    for name, experiment in variants.items():
+        curves = []
+        for run in finished[name]:
+            if (curve := _curve_of(run, experiment, reproduction.first_steps, code)) is None:
+                return None
+            curves.append(curve)
+        by_variant[name] = VariantCurves(
+            settings=deciding_settings(experiment),
+            steps=reproduction.first_steps,
+            seeds=[run.seed for run in finished[name]],
+            curves=curves,
+        )
+    results = {row.name: row.ours for row in rows if row.was_run}
+    return Training(results, reproduction.random_stream, by_variant) if by_variant else None
+
+
+def _curve_of(run: Run, experiment: Experiment, steps: int, code: str) -> Curve | None:
+    """Returns the first steps of a finished run, which logs too few of them to have a curve.
+
+    So the code that has trained it takes them once more. A curve of other code would confirm
+    nothing, and then this warns and returns None.
+    """
+    path = run.folder / f"first_{steps}_steps.json"
+    if path.exists():
+        return dict(read_json(path, fix="remove it"))
+    if read_file(run.folder / CODE) != code.encode():
+        warn(f"--confirm gets no curves, because other code of Reigen has trained {run.folder}")
+        return None
+    try:
+        curve = first_steps(replace(experiment, run=replace(experiment.run, seed=run.seed)), steps)
+    except (UserError, RunError, jax.errors.JaxRuntimeError) as error:  # the results still count
+        warn(f"--confirm gets no curves, because {run.folder} has none: {in_one_line(error)}")
+        return None
+    write_atomically(path, json.dumps(curve))
+    return curve
 
 
 def _draw(reproduction: Reproduction, results: Results, path: Path | None) -> None:

@@ -14,6 +14,7 @@ from rich.console import Console
 from research.base.paths import source_files
 from research.errors import UserError
 from research.tools.cli.main import main
+from research.tools.reproduction.confirmation import read_record
 from research.tools.reproduction.measurements import (
     Measurement,
     Provenance,
@@ -256,7 +257,9 @@ def test_the_full_form_writes_rows_figure_and_table(
     assert re.search(r"bytes saved +2 times +2 times +agrees", printed)
     assert "1 of 1 numbers agree with the paper's." in printed
     assert "says what differs" not in printed
-    written = (str(tiny / name) for name in ("results.json", "figure.svg", "README.md"))
+    written = (
+        str(tiny / name) for name in ("results.json", "figure.svg", "curves.json", "README.md")
+    )
     assert printed.endswith(f"written: {', '.join(written)}\n")
 
     accuracy, saved = read_rows(tiny / "results.json")
@@ -465,7 +468,8 @@ def test_a_folder_contains_the_papers_numbers_and_ours(folder: Path) -> None:
     readme = (folder / "README.md").read_text()
     if "(figure.svg)" in readme or all(row.was_run for row in rows):
         assert (folder / "figure.svg").is_file()
-    assert f"{BEGIN}\n{markdown(rows, load_paper(folder / 'paper.json'))}\n{END}" in readme
+    record = read_record(folder / "confirmation.json")
+    assert f"{BEGIN}\n{markdown(rows, load_paper(folder / 'paper.json'), record)}\n{END}" in readme
     assert "differs" in readme, "the README must describe the differences from the paper's setup"
 
 

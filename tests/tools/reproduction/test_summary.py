@@ -166,12 +166,13 @@ def test_the_summary_keeps_the_kinds_apart_with_a_row_for_each_paper(tmp_path):
     papers, totals = (table.splitlines()[2:] for table in summary(tmp_path).split("\n\n"))
     assert papers == [
         "| [a](../experiments/a) | agrees: 1, **misses**: 1 | agrees: 1 | holds: 1 "
-        "| 1 of its results, `--full` |"
+        "| 1 of its results, `--full` | of unknown version | **none** |"
     ]
     assert totals == [
         "| Same numbers, trained | agrees: 1, **misses**: 1 |",
         "| Same program | agrees: 1 |",
         "| Same claim, test written after the runs | holds: 1 |",
+        "| Stored results at their last check | not run: 2 |",
     ]
     page = markdown(rows, load_paper(tmp_path / "a/paper.json"))
     assert "| `m`: steps | [o/r](https://github.com/o/r/tree/c), the authors' | 2e-07 (" in page

@@ -1,0 +1,303 @@
+"""Confirms stored results with today's code, at a small part of their cost.
+
+A result that needs no training is computed again. A trained result is confirmed if every variant
+of its command still has its settings, and the first steps of one seed give the stored curve.
+That shows nothing about later steps, or about the code that measures a finished run.
+"""
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import jax
+import numpy as np
+
+from research.errors import RunError, UserError
+from research.experiment import Experiment, MeshConfig
+from research.run_folder.storage.environment import versions
+from research.tools.reproduction.catalog import (
+    DEFAULT,
+    FULL,
+    Form,
+    experiments_folder,
+    find_experiment,
+    names,
+    output_folder,
+)
+from research.tools.reproduction.confirmation import (
+    Check,
+    CheckedResult,
+    Verdict,
+    checked_results,
+    count_verdicts,
+    explanations,
+    made_by,
+    read_record,
+    write_record,
+)
+from research.tools.reproduction.curves import (
+    Curve,
+    Training,
+    VariantCurves,
+    deciding_settings,
+    first_steps,
+    read_trainings,
+    training_of,
+)
+from research.tools.reproduction.definition import Reproduction, Results, load_reproduction
+from research.tools.reproduction.measurements import Row, read_rows, with_numbers
+from research.tools.reproduction.paper import load_paper
+from research.tools.reproduction.report import write_table
+from research.tools.reproduction.reproduce import (
+    check_compiler,
+    check_single_process,
+    make_devices,
+)
+from research.tools.reproduction.verdicts import MAX_TOLERANCE
+
+TOLERANCE = 1e-3
+"""Largest difference from a stored value, as a share of that metric's largest value.
+
+Another processor, mesh or version of XLA sums in another order. That changes float32 by 1e-7, and
+the first steps amplify it. The tolerance lies between that and a learning rate that is 1 % off.
+"""
+
+COVERAGE = 0.99
+"""Probability that a correct run with other random numbers lies within the spread of the seeds."""
+
+MAX_NAMED = 3
+"""Number of variants whose fault a reason spells out. It only names the others."""
+
+
+def confirm(
+    name: str | None = None,
+    records: bool = False,
+    directory: Path | None = None,
+    experiments: Path | None = None,
+) -> bool:
+    """Checks the stored results of the experiment `name`, or of all, and prints the verdicts.
+
+    Args:
+        name: the experiment (None: all, in this one process).
+        records: whether to write the verdicts into `confirmation.json` and the README.
+        directory: folder of the results, if the experiment is that of an installed package.
+        experiments: folder of the experiments (None: `experiments/`).
+
+    Returns:
+        False if a result differs, or if one that the record has as confirmed is not any more.
+
+    Raises:
+        UserError: if there are no stored results, or their files are damaged.
+    """
+    check_single_process()
+    chosen = [name] if name else list(names(experiments or experiments_folder()))
+    stored: list[tuple[Path, Path, Form]] = []
+    for folder in (find_experiment(each, experiments) for each in chosen):
+        output = output_folder(folder, directory or Path("runs/reproduce") / folder.name)
+        forms = [form for form in (DEFAULT, FULL) if (output / form.results).exists()]
+        stored += [(folder, output, form) for form in forms]
+        if not forms and not name:
+            print(f"{folder.name} has no stored results")
+    if not stored:
+        raise UserError(
+            f"--confirm needs stored results, but {name or 'each experiment'} has none: make them "
+            f"with `research reproduce {name or 'NAME'}`"
+        )
+    reproductions = [load_reproduction(folder / form.code) for folder, _, form in stored]
+    make_devices(max(reproduction.cpu_devices for reproduction in reproductions))
+    everything: list[CheckedResult] = []
+    failed = []
+    for (folder, output, form), reproduction in zip(stored, reproductions, strict=True):
+        title = folder.name + (" --full" if form is FULL else "")
+        paper = load_paper(folder / "paper.json", form is FULL)
+        rows = with_numbers(read_rows(output / form.results), paper.numbers)
+        earlier = read_record(output / form.confirmation)
+        print(f"{title}: checking the results of Reigen {made_by(rows)}", flush=True)
+        checks = check_rows(title, reproduction, rows, read_trainings(output / form.curves))
+        results = _updated(checked_results(rows, earlier), checks)
+        for sentence in explanations(results):
+            print(f"  {sentence}", flush=True)
+        if _has_failed(results, earlier):
+            failed.append(title)
+        if records:
+            write_record(output / form.confirmation, results)
+            write_table(output / "README.md", rows, form.markers, paper, results)
+        everything += results
+    print(f"{len(everything)} stored results: {count_verdicts(everything)}")
+    if failed:
+        print(f"results differ, or are no longer confirmed: {', '.join(failed)}")
+    return not failed
+
+
+def _updated(results: Sequence[CheckedResult], checks: Mapping[str, Check]) -> list[CheckedResult]:
+    """Returns the `results` with today's checks. One that fails keeps its last confirmation."""
+    version = versions().get("reigen", "of unknown version")
+    updated = []
+    for result in results:
+        verdict, reason = checks[result.name]
+        last = version if verdict == "confirmed" else result.last_confirmed
+        updated.append(CheckedResult(result.name, result.ours, verdict, reason, version, last))
+    return updated
+
+
+def _has_failed(results: Sequence[CheckedResult], earlier: Sequence[CheckedResult]) -> bool:
+    """Returns whether a result differs or has lost its confirmation, as by missing data."""
+    were_confirmed = {result.name for result in earlier if result.verdict == "confirmed"}
+    return any(
+        result.verdict == "differs"
+        or (result.verdict != "confirmed" and result.name in were_confirmed)
+        for result in results
+    )
+
+
+def check_rows(
+    title: str, reproduction: Reproduction, rows: Sequence[Row], trainings: Sequence[Training]
+) -> dict[str, Check]:
+    """Returns the check of every row that was run, by its name."""
+    rows = [row for row in rows if row.was_run]
+    checks = _computed_again(title, reproduction, rows)
+    variants = reproduction.variants(False)
+    by_training: dict[int, Check] = {}
+    for row in (row for row in rows if row.name not in checks):
+        if not variants:
+            reason = "they are times, or come from a loop of the experiment's own, without a curve"
+            checks[row.name] = Check("not run", reason)
+        elif (training := training_of(row, trainings)) is None:
+            reason = f"no curve is stored for them, so `research reproduce {title}` must run again"
+            checks[row.name] = Check("not run", reason)
+        else:
+            if id(training) not in by_training:
+                by_training[id(training)] = _trained_again(reproduction, variants, training)
+            checks[row.name] = by_training[id(training)]
+    return checks
+
+
+def _computed_again(
+    title: str, reproduction: Reproduction, rows: Sequence[Row]
+) -> dict[str, Check]:
+    """Returns the checks of those rows that the experiment can compute without training."""
+    if reproduction.without_training is None:
+        return {}
+    try:
+        check_compiler(title, reproduction)
+        measurements = reproduction.without_training(Results({}))
+    except (UserError, RunError) as error:
+        return {row.name: Check("not run", str(error)) for row in rows if not row.seeds}
+    values = {each.name: float(np.mean(each.values)) for each in measurements}
+    checks = {}
+    for row in rows:
+        if row.name not in values or row.ours is None:
+            continue
+        if math.isclose(values[row.name], row.ours, rel_tol=TOLERANCE):
+            reason = f"computed again, they equal the stored values within {100 * TOLERANCE:g} %"
+            checks[row.name] = Check("confirmed", reason)
+        else:
+            today = f"{values[row.name]:.5g} {row.unit}".strip()
+            checks[row.name] = Check("differs", f"it is now {today}, and was {row.ours:.5g}")
+    return checks
+
+
+def _trained_again(
+    reproduction: Reproduction, variants: Mapping[str, Experiment], training: Training
+) -> Check:
+    """Returns the worst check of the variants. Any result may depend on any of them."""
+    has_same_stream = training.random_stream == reproduction.random_stream
+    checks = {}
+    for name, stored in training.variants.items():
+        if name in variants:
+            experiment = variants[name]
+            checks[name] = _check_variant(
+                experiment, stored, has_same_stream, reproduction.cpu_devices
+            )
+        else:
+            checks[name] = Check("differs", "the experiment no longer has this variant")
+        print(f"  {name}: {checks[name].verdict} ({checks[name].reason})", flush=True)
+    worst_first: tuple[Verdict, ...] = ("differs", "not run", "undecided")
+    for verdict in worst_first:
+        if faulty := [name for name, check in checks.items() if check.verdict == verdict]:
+            reasons = [f"in `{name}`, {checks[name].reason}" for name in faulty[:MAX_NAMED]]
+            reasons += [f"also `{name}`" for name in faulty[MAX_NAMED:]]
+            return Check(verdict, "; ".join(reasons))
+    steps = max(stored.steps for stored in training.variants.values())
+    taken = f"the first {steps} steps of one seed of each variant"
+    if has_same_stream:
+        return Check("confirmed", f"{taken} equal the stored curves within {100 * TOLERANCE:g} %")
+    return Check("confirmed", f"with other random numbers, {taken} lie within the seeds' spread")
+
+
+def _check_variant(
+    experiment: Experiment, stored: VariantCurves, has_same_stream: bool, cpu_devices: int
+) -> Check:
+    # A setting that only one of the two versions has is left to the curve.
+    for name, value in deciding_settings(experiment).items():
+        if stored.settings.get(name, value) != value:
+            return Check("differs", f"{name} is now {value!r}, and was {stored.settings[name]!r}")
+    run = replace(experiment.run, seed=stored.seeds[0])
+    try:
+        mesh = _own_mesh(experiment.mesh, cpu_devices)
+        curve = first_steps(replace(experiment, run=run, mesh=mesh), stored.steps)
+    except (UserError, RunError) as error:
+        return Check("not run", str(error))
+    if has_same_stream:
+        return compare_with_curve(curve, stored.curves[0])
+    return compare_with_seeds(curve, stored.curves)
+
+
+def _own_mesh(mesh: MeshConfig, cpu_devices: int) -> MeshConfig:
+    """Returns a mesh without the virtual devices that only other papers in this process need."""
+    if jax.default_backend() != "cpu" or jax.device_count() <= cpu_devices:
+        return mesh
+    if -1 not in vars(mesh).values():
+        return mesh
+    return MeshConfig(**mesh.sizes(max(cpu_devices, mesh.named_devices)))
+
+
+def compare_with_curve(curve: Curve, stored: Curve) -> Check:
+    """Compares today's curve with that of the same seed, value by value."""
+    if not stored["step"] and not curve["step"]:
+        return Check("undecided", "the run diverges in its first step, as it did before")
+    largest = 0.0
+    for metric, expected in stored.items():
+        values = curve.get(metric, [])
+        if len(values) != len(expected):
+            return Check("differs", f"{metric} has {len(values)} values, and had {len(expected)}")
+        differences = np.abs(np.subtract(values, expected))
+        scale = max(np.abs(expected).max(), np.abs(values).max())
+        if (worst := differences.max()) > TOLERANCE * scale:
+            index = int(differences.argmax())
+            step = stored["step"][index - len(expected)]  # an evaluation is at the last step
+            change = f"is now {values[index]:.5g}, and was {expected[index]:.5g}"
+            return Check("differs", f"{metric} at step {step:g} {change}")
+        largest = max(largest, worst / scale if worst else 0.0)
+    return Check("confirmed", f"the largest relative difference from its curve is {largest:.1g}")
+
+
+def compare_with_seeds(curve: Curve, stored: Sequence[Curve]) -> Check:
+    """Compares a curve that has other random numbers with the curves of all stored seeds.
+
+    Metrics that all seeds share, such as the learning rate, must be equal. The mean loss must lie
+    in the interval that Student's t predicts for one more seed. As with a paper's number, an
+    interval above `MAX_TOLERANCE` of the loss is too easy a test, and confirms nothing.
+    """
+    from scipy.stats import t
+
+    first, count = stored[0], len(stored)
+    if count < 2 or any(other["step"] != first["step"] for other in stored) or not first["step"]:
+        return Check("undecided", "other random numbers need two stored seeds that did not diverge")
+    shared = {
+        name: first[name] for name in first if all(c.get(name) == first[name] for c in stored)
+    }
+    if (check := compare_with_curve(curve, shared)).verdict != "confirmed":
+        return check
+    losses = [statistics.fmean(other["loss"]) for other in stored]
+    mean, loss = statistics.fmean(losses), statistics.fmean(curve["loss"])
+    factor = t.ppf((1 + COVERAGE) / 2, count - 1) * math.sqrt(1 + 1 / count)
+    width = max(factor * statistics.stdev(losses), TOLERANCE * abs(mean))
+    text = f"the mean loss is {loss:.4g}, and {count} stored seeds predict {mean:.4g} ± {width:.2g}"
+    if abs(loss - mean) > width:
+        return Check("differs", text)
+    if width > MAX_TOLERANCE * abs(mean):
+        return Check("undecided", f"{text}, which is too wide a range")
+    return Check("confirmed", text)

@@ -1,0 +1,280 @@
+"""`research reproduce --confirm`: it passes today's results, and fails for planted faults."""
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import jax
+import numpy as np
+import pytest
+
+from research import Experiment, ImagesConfig, LinearConfig, MeshConfig, RunConfig
+from research.algorithms import DPSGD
+from research.algorithms.replicated import diloco
+from research.run_folder.storage.environment import versions
+from research.run_folder.storage.metrics import read
+from research.tools.cli.main import main
+from research.tools.reproduction.catalog import DEFAULT, FULL, names, summary
+from research.tools.reproduction.confirm import compare_with_curve, compare_with_seeds
+from research.tools.reproduction.confirmation import checked_results, read_record
+from research.tools.reproduction.curves import first_steps, read_trainings
+from research.tools.reproduction.measurements import read_rows
+from research.tools.reproduction.report import BEGIN, END
+
+EXPERIMENTS = Path(__file__).parents[3] / "experiments"
+VERSION = versions()["reigen"]
+
+TINY = '''"""A tiny experiment: digits by a linear model."""
+
+from research.algorithms import DiLoCo
+from research.experiment import *
+from research.tools.reproduction.reproduce import Measurement, Reproduction
+
+
+def variants(quick):
+    experiment = Experiment(
+        model=LinearConfig(),
+        data=ImagesConfig("digits", batch=64),
+        algorithm=DiLoCo(replicas=2, period=2),
+        optimizer=SGD(learning_rate=0.1, schedule="constant", clip=None),
+        mesh=MeshConfig(data=1),
+        run=RunConfig(steps=6, log_every=1, checkpoint_every=0, tensorboard=False),
+    )
+    return {"DiLoCo": experiment}
+
+
+def counted(results):
+    return [Measurement("pixels", 64, "")]
+
+
+def measure(results):
+    return [Measurement("loss", results.last("DiLoCo", "loss"), "nats"), *counted(results)]
+
+
+reproduction = Reproduction(
+    variants, (0, 1), measure, lambda axes, results: None, first_steps=5, without_training=counted
+)
+'''
+PAPER = {"title": "A paper", "authors": "Nobody", "year": 2020, "url": "", "numbers": []}
+
+
+def command(folder, *more):
+    options = ["--experiments", folder.parent, "--run.directory", folder.parents[1] / "runs", *more]
+    return ["reproduce", folder.name, *map(str, options)]
+
+
+def must_fail(words):
+    with pytest.raises(SystemExit) as end:
+        main(words)
+    assert end.value.code == 1
+
+
+def edit(path, old, new):
+    assert old in path.read_text()
+    path.write_text(path.read_text().replace(old, new))
+
+
+@pytest.fixture(scope="module")
+def reproduced(tmp_path_factory):
+    """Returns the folder of the tiny experiment with its results. No test may change it."""
+    folder = tmp_path_factory.mktemp("reproduced") / "experiments" / "tiny_2020"
+    folder.mkdir(parents=True)
+    (folder / "experiment.py").write_text(TINY)
+    (folder / "paper.json").write_text(json.dumps(PAPER))
+    (folder / "README.md").write_text(f"{BEGIN}\n{END}\n")
+    assert main(command(folder)) == 0
+    return folder
+
+
+@pytest.fixture
+def tiny(reproduced, tmp_path):
+    """Returns a copy at another place, without the runs."""
+    return Path(shutil.copytree(reproduced, tmp_path / "experiments" / reproduced.name))
+
+
+def test_a_stored_curve_is_what_its_run_has_logged(reproduced):
+    [training] = read_trainings(reproduced / "curves.json")
+    variant = training.variants["DiLoCo"]
+    assert variant.seeds == [0, 1] and variant.settings["run.steps"] == 6
+    for seed, curve in zip(variant.seeds, variant.curves, strict=True):
+        records = read(reproduced.parents[1] / f"runs/DiLoCo-seed{seed}/metrics.jsonl")[:5]
+        for metric in ("step", "loss", "parameter_norm", "bytes_sent_total"):
+            # The file has seven digits.
+            assert curve[metric] == pytest.approx([each[metric] for each in records], rel=1e-6)
+
+
+def test_only_a_record_changes_the_page_and_the_table(tiny, capsys):
+    before = {path: path.read_bytes() for path in tiny.glob("*.*")}
+    assert main(command(tiny, "--confirm")) == 0
+    assert "2 stored results: confirmed: 2\n" in capsys.readouterr().out
+    assert {path: path.read_bytes() for path in tiny.glob("*.*")} == before
+    assert f"| {VERSION} | **none** |" in summary(tiny.parent)
+
+    edit(tiny / "results.json", f'"reigen": "{VERSION}"', '"reigen": "0.1.0"')
+    assert main(["reproduce", "--experiments", str(tiny.parent), "--confirm", "--record"]) == 0
+    page = (tiny / "README.md").read_text()
+    assert f"Reigen 0.1.0 made these results. Reigen {VERSION} last confirmed them." in page
+    assert "the first 5 steps of one seed of each variant equal the stored curves" in page
+    assert f"| 0.1.0 | {VERSION} |" in summary(tiny.parent)
+
+
+def test_a_broken_update_rule_is_found_and_the_last_confirmation_stays(tiny, capsys, monkeypatch):
+    assert main(command(tiny, "--confirm", "--record")) == 0
+    edit(tiny / "confirmation.json", VERSION, "0.2.0")
+    outer_step = diloco.outer_step
+
+    def without_old_velocity(parameters, velocity, delta, *arguments, **keywords):
+        zeros = jax.tree.map(lambda x: 0 * x, velocity)
+        return outer_step(parameters, zeros, delta, *arguments, **keywords)
+
+    monkeypatch.setattr(diloco, "outer_step", without_old_velocity)
+    must_fail(command(tiny, "--confirm", "--record"))
+    assert "2 stored results: confirmed: 1, differs: 1\n" in capsys.readouterr().out
+    page = (tiny / "README.md").read_text()
+    assert "Not confirmed (differs), 1 of 2 results (loss): in `DiLoCo`, loss at step 5" in page
+    assert "Reigen 0.2.0 last confirmed them." in page
+    assert f"| {VERSION}: **1 of 2** |" in summary(tiny.parent)
+
+
+def test_a_rate_that_is_one_percent_off_is_found_by_the_curve_alone(tiny, capsys):
+    """The stored setting and the logged rate get the fault too, so only the weights show it."""
+    edit(tiny / "experiment.py", "learning_rate=0.1,", "learning_rate=0.101,")
+    content = json.loads((tiny / "curves.json").read_text())
+    [training] = content["trainings"]
+    training["shared_settings"]["optimizer.learning_rate"] = 0.101
+    training["variants"]["DiLoCo"]["curves"][0].pop("learning_rate")
+    (tiny / "curves.json").write_text(json.dumps(content))
+    must_fail(command(tiny, "--confirm"))
+    assert "DiLoCo: differs (loss at step" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "reason"),
+    [
+        ("steps=6", "steps=60", "run.steps is now 60, and was 6"),
+        ('{"DiLoCo": e', '{"other": e', "the experiment no longer has this variant"),
+        ('"pixels", 64', '"pixels", 65', "(pixels): it is now 65, and was 64"),
+    ],
+)
+def test_a_change_that_the_first_steps_cannot_show_is_found(tiny, capsys, old, new, reason):
+    edit(tiny / "experiment.py", old, new)
+    must_fail(command(tiny, "--confirm"))
+    assert reason in capsys.readouterr().out
+
+
+def test_a_result_without_its_curve_is_named_and_not_confirmed(tiny, capsys):
+    """Releases up to 0.11 stored no curves."""
+    (tiny / "curves.json").unlink()
+    assert main(command(tiny, "--confirm", "--record")) == 0
+    assert "2 stored results: confirmed: 1, not run: 1\n" in capsys.readouterr().out
+    page = (tiny / "README.md").read_text()
+    assert "Not confirmed (not run), 1 of 2 results (loss): no curve is stored for them" in page
+
+
+def test_another_value_inherits_neither_curve_nor_confirmation(tiny, capsys):
+    assert main(command(tiny, "--confirm", "--record")) == 0
+    edit(tiny / "results.json", repr(read_rows(tiny / "results.json")[0].ours), "0.5")
+    assert f"| {VERSION}: **1 of 2** |" in summary(tiny.parent)
+    must_fail(command(tiny, "--confirm"))
+    assert "no longer confirmed: tiny_2020" in capsys.readouterr().out
+
+
+def test_runs_of_other_code_get_no_curve_from_todays(reproduced, tiny, monkeypatch, capfd):
+    runs = shutil.copytree(reproduced.parents[1] / "runs", tiny.parents[1] / "runs")
+    for path in runs.glob("*/first_*_steps.json"):
+        path.unlink()
+    monkeypatch.setattr("research.tools.reproduction.reproduce.source_files", list)
+    assert main(command(tiny)) == 0
+    assert "gets no curves, because other code" in "".join(capfd.readouterr())
+    assert not (tiny / "curves.json").exists()
+
+
+def test_other_random_numbers_are_compared_with_the_seeds(tiny, capsys):
+    edit(tiny / "experiment.py", "first_steps=5", "first_steps=5, random_stream=1")
+    assert main(command(tiny, "--confirm")) == 0
+    printed = capsys.readouterr().out
+    assert "2 stored seeds predict" in printed and "confirmed: 1, undecided: 1\n" in printed
+
+
+def curve(loss, rate=0.1):
+    return {"step": [1, 2], "loss": [loss + 0.5, loss - 0.5], "learning_rate": [rate, rate]}
+
+
+@pytest.mark.parametrize(
+    ("today", "losses", "verdict"),
+    [
+        # From a table, t(0.995) is 9.925 for 3 seeds. So the interval is 2 ± 9.925·0.01·√(4/3),
+        # which is 2 ± 0.1146.
+        (curve(2.114), (1.99, 2.0, 2.01), "confirmed"),
+        (curve(2.115), (1.99, 2.0, 2.01), "differs"),
+        (curve(1.885), (1.99, 2.0, 2.01), "differs"),
+        (curve(2.0, rate=0.11), (1.99, 2.0, 2.01), "differs"),
+        ({"step": []}, (1.99, 2.0, 2.01), "differs"),
+        (curve(2.0), (1.9, 2.0, 2.1), "undecided"),
+        (curve(2.0), (2.0,), "undecided"),
+    ],
+)
+def test_the_spread_of_the_seeds_confirms_only_if_it_could_have_failed(today, losses, verdict):
+    assert compare_with_seeds(today, [*map(curve, losses)]).verdict == verdict
+
+
+@pytest.mark.parametrize(
+    ("today", "stored", "verdict"),
+    [
+        (curve(2.002), curve(2.0), "confirmed"),  # 0.1 % of the largest loss is 0.0025
+        (curve(2.003), curve(2.0), "differs"),
+        ({"step": [1], "loss": [2.5], "learning_rate": [0.1]}, curve(2.0), "differs"),
+        (curve(2.0), {"step": []}, "differs"),
+        ({"step": []}, {"step": []}, "undecided"),
+    ],
+)
+def test_a_curve_must_have_the_stored_values_and_diverge_where_it_did(today, stored, verdict):
+    assert compare_with_curve(today, stored).verdict == verdict
+
+
+def test_the_noise_of_a_private_curve_follows_from_its_seed():
+    experiment = Experiment(
+        model=LinearConfig(),
+        data=ImagesConfig("digits", batch=64),
+        algorithm=DPSGD(delta=1e-4, noise_multiplier=1.3),
+        mesh=MeshConfig(data=1),
+        run=RunConfig(steps=2),
+    )
+    first, second = (first_steps(experiment, 2) for _ in range(2))
+    assert first == second and np.all(np.diff(first["epsilon"]) > 0)
+
+
+def test_errors_are_one_sentence(tiny, mistake):
+    assert "leave out --quick" in mistake(*command(tiny, "--confirm", "--quick"))
+    assert "add it, or leave --record out" in mistake(*command(tiny, "--record"))
+    edit(tiny / "curves.json", '"loss": [', '"lost": [')
+    assert "curves.json is damaged" in mistake(*command(tiny, "--confirm"))
+    (tiny / "confirmation.json").write_text('[{"name": 3}]')
+    assert "confirmation.json is damaged" in mistake(*command(tiny, "--confirm"))
+    (tiny / "results.json").unlink()
+    assert "tiny_2020 has none: make them with" in mistake(*command(tiny, "--confirm"))
+
+
+# The experiments of this project ------------------------------------------------------------------
+
+every_experiment = pytest.mark.parametrize("name", list(names(EXPERIMENTS)))
+
+
+@every_experiment
+def test_this_version_has_checked_every_published_result(name):
+    """So a release, which raises the version, needs `make confirm`."""
+    for form in (DEFAULT, FULL):
+        rows = read_rows(EXPERIMENTS / name / form.results)
+        results = checked_results(rows, read_record(EXPERIMENTS / name / form.confirmation))
+        assert {result.version for result in results} <= {VERSION}, "run `make confirm`"
+
+
+@every_experiment
+def test_todays_code_confirms_the_published_results(name, research):
+    # These programs compute for longer than they compile, and those for GPUs are the results.
+    optimized = {"JAX_DISABLE_MOST_OPTIMIZATIONS": "0", "XLA_FLAGS": ""}
+    if (EXPERIMENTS / name / "curves.json").exists() and "RESEARCH_DATA" not in os.environ:
+        pytest.skip("RESEARCH_DATA is not set")
+    done = research("reproduce", name, "--confirm", **optimized)
+    assert " stored results: " in done.stdout and "differs" not in done.stdout
