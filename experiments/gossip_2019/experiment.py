@@ -94,6 +94,4 @@ def draw(axes: Axes, results: Results) -> None:
     axes.set_ylabel("validation error")
 
 
-reproduction = Reproduction(
-    variants, seeds=(0, 1, 2), measure=measure, draw=draw, cpu_devices=8, first_steps=30
-)
+reproduction = Reproduction(variants, seeds=(0, 1, 2), measure=measure, draw=draw, cpu_devices=8)

@@ -100,6 +100,5 @@ reproduction = Reproduction(
     measure=measure,
     draw=draw,
     cpu_devices=4,
-    first_steps=30,
     without_training=stated_bytes,
 )

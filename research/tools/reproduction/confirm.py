@@ -61,7 +61,8 @@ TOLERANCE = 1e-3
 """Largest difference from a stored value, as a share of that metric's largest value.
 
 Another processor, mesh or version of XLA sums in another order. That changes float32 by 1e-7, and
-the first steps amplify it. The tolerance lies between that and a learning rate that is 1 % off.
+the first steps amplify it, up to 4e-4 for a LeNet with Adam. A learning rate that is 1 % off still
+exceeds the tolerance.
 """
 
 COVERAGE = 0.99
@@ -86,7 +87,7 @@ def confirm(
         experiments: folder of the experiments (None: `experiments/`).
 
     Returns:
-        False if a result differs, or if one that the record has as confirmed is not any more.
+        False if a result differs, or if one that was once confirmed is not any more.
 
     Raises:
         UserError: if there are no stored results, or their files are damaged.
@@ -144,7 +145,7 @@ def _updated(results: Sequence[CheckedResult], checks: Mapping[str, Check]) -> l
 
 def _has_failed(results: Sequence[CheckedResult], earlier: Sequence[CheckedResult]) -> bool:
     """Returns whether a result differs or has lost its confirmation, as by missing data."""
-    were_confirmed = {result.name for result in earlier if result.verdict == "confirmed"}
+    were_confirmed = {result.name for result in earlier if result.last_confirmed}
     return any(
         result.verdict == "differs"
         or (result.verdict != "confirmed" and result.name in were_confirmed)
@@ -161,8 +162,11 @@ def check_rows(
     variants = reproduction.variants(False)
     by_training: dict[int, Check] = {}
     for row in (row for row in rows if row.name not in checks):
-        if not variants:
-            reason = "they are times, or come from a loop of the experiment's own, without a curve"
+        if not variants and reproduction.without_training is not None:
+            reason = "the experiment leaves them out of its check, since they depend on the machine"
+            checks[row.name] = Check("not run", reason)
+        elif not variants:
+            reason = "the experiment measures them in a loop of its own, which stores no curve"
             checks[row.name] = Check("not run", reason)
         elif (training := training_of(row, trainings)) is None:
             reason = f"no curve is stored for them, so `research reproduce {title}` must run again"

@@ -167,7 +167,8 @@ class Reproduction:
     """Number of steps of each run that are stored as its curve, and that --confirm takes again.
     They must reach every part of the update rule, such as DiLoCo's outer step."""
     without_training: Callable[[Results], Sequence[Measurement]] | None = None
-    """Returns those measurements that need no run and no clock. --confirm computes them again."""
+    """Returns all measurements that need no run and do not depend on the machine, as a time does.
+    --confirm computes them again."""
     random_stream: int = 0
     """Raise this number if Reigen deliberately gives a seed other random numbers than before.
     --confirm then compares with the spread over the stored seeds, and not with one seed's curve."""

@@ -12,6 +12,8 @@ import pytest
 from research import Experiment, ImagesConfig, LinearConfig, MeshConfig, RunConfig
 from research.algorithms import DPSGD
 from research.algorithms.replicated import diloco
+from research.data import load_data
+from research.errors import RunError, UserError
 from research.run_folder.storage.environment import versions
 from research.run_folder.storage.metrics import read
 from research.tools.cli.main import main
@@ -19,6 +21,7 @@ from research.tools.reproduction.catalog import DEFAULT, FULL, names, summary
 from research.tools.reproduction.confirm import compare_with_curve, compare_with_seeds
 from research.tools.reproduction.confirmation import checked_results, read_record
 from research.tools.reproduction.curves import first_steps, read_trainings
+from research.tools.reproduction.definition import load_reproduction
 from research.tools.reproduction.measurements import read_rows
 from research.tools.reproduction.report import BEGIN, END
 
@@ -180,6 +183,19 @@ def test_another_value_inherits_neither_curve_nor_confirmation(tiny, capsys):
     assert "no longer confirmed: tiny_2020" in capsys.readouterr().out
 
 
+def test_missing_data_fail_the_command_until_they_are_back(tiny, capsys, monkeypatch):
+    def refuse(config):
+        raise UserError("the digits are missing")
+
+    assert main(command(tiny, "--confirm", "--record")) == 0
+    monkeypatch.setattr(ImagesConfig, "load", refuse)
+    for _ in range(2):
+        must_fail(command(tiny, "--confirm", "--record"))
+        assert "(not run), 1 of 2 results (loss): in `DiLoCo`, the dig" in capsys.readouterr().out
+    monkeypatch.undo()
+    assert main(command(tiny, "--confirm")) == 0
+
+
 def test_runs_of_other_code_get_no_curve_from_todays(reproduced, tiny, monkeypatch, capfd):
     runs = shutil.copytree(reproduced.parents[1] / "runs", tiny.parents[1] / "runs")
     for path in runs.glob("*/first_*_steps.json"):
@@ -272,9 +288,15 @@ def test_this_version_has_checked_every_published_result(name):
 
 @every_experiment
 def test_todays_code_confirms_the_published_results(name, research):
-    # These programs compute for longer than they compile, and those for GPUs are the results.
-    optimized = {"JAX_DISABLE_MOST_OPTIMIZATIONS": "0", "XLA_FLAGS": ""}
+    """The command fails if a result differs, or has lost its published confirmation."""
     if (EXPERIMENTS / name / "curves.json").exists() and "RESEARCH_DATA" not in os.environ:
-        pytest.skip("RESEARCH_DATA is not set")
-    done = research("reproduce", name, "--confirm", **optimized)
-    assert " stored results: " in done.stdout and "differs" not in done.stdout
+        variants = load_reproduction(EXPERIMENTS / name / "experiment.py").variants(False)
+        try:
+            load_data(next(iter(variants.values())).data)
+        except (UserError, RunError) as error:
+            pytest.skip(f"RESEARCH_DATA is not set, and the download failed: {error}")
+    # The programs that XLA has optimized for GPUs are what some papers measure.
+    optimized = {"JAX_DISABLE_MOST_OPTIMIZATIONS": "0", "XLA_FLAGS": ""}
+    process = research.start("reproduce", name, "--confirm", **optimized)
+    output, errors = process.communicate()
+    assert process.returncode == 0 and " stored results: " in output, output + errors
