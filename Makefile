@@ -30,7 +30,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup train test test-oldest test-newest test-installed test-rest test-all lint format lab notebooks docs bench lock clean
+.PHONY: help setup train test test-oldest test-newest test-installed test-rest test-all lint format lab notebooks docs bench confirm lock clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -109,6 +109,11 @@ docs: $(SETUP)-docs  ## build the documentation site in build/docs/
 bench: $(SETUP)-torch  ## run scripts/benchmarks/, PyTorch's side included
 	@set -e; for benchmark in $(BENCHMARKS); do \
 	  echo "== $$benchmark"; $(BIN)/python "$$benchmark" $(ARGS); done
+
+# The summary is also written if a result differs, so that it agrees with the papers' pages.
+confirm: $(SETUP)-gpu-compiler  ## check the stored results of all papers with this version, and rewrite their pages
+	$(BIN)/research reproduce --confirm --record $(ARGS); status=$$?; \
+	  $(BIN)/python scripts/write_result_pages.py && exit $$status
 
 lock:  ## compile requirements/*.txt from pyproject.toml (needs uv); ARGS=--upgrade for newest versions
 	scripts/lock $(ARGS)
