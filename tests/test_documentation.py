@@ -213,6 +213,7 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         }
     if "reproduce" in words:
         functions["research.tools.reproduction.reproduce.reproduce"] = stubs.reproduce
+        functions["research.tools.reproduction.confirm.confirm"] = lambda *_: stubs.look() or True
     if "--tasks" in words:
         pytest.importorskip("lm_eval", reason="lm_eval is not installed: make setup EXTRA=lm-eval")
         functions["research.runs.results.harness.evaluate_tasks"] = stubs.change
