@@ -269,6 +269,8 @@ def compare_with_curve(curve: Curve, stored: Curve) -> Check:
             return Check("differs", f"{metric} has {len(values)} values, and had {len(expected)}")
         differences = np.abs(np.subtract(values, expected))
         scale = max(np.abs(expected).max(), np.abs(values).max())
+        if metric == "consensus_distance":  # that of equal replicas is their weights' rounding
+            scale = max(scale, TOLERANCE * max(stored.get("parameter_norm", [0.0])))
         if (worst := differences.max()) > TOLERANCE * scale:
             index = int(differences.argmax())
             step = stored["step"][index - len(expected)]  # an evaluation is at the last step

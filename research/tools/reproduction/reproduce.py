@@ -45,7 +45,7 @@ from research.tools.reproduction.catalog import (
     names,
     prepare_output,
 )
-from research.tools.reproduction.confirmation import read_record
+from research.tools.reproduction.confirmation import CheckedResult, read_record, write_record
 from research.tools.reproduction.cost import costs, describe_costs
 from research.tools.reproduction.curves import (
     Curve,
@@ -160,6 +160,7 @@ def reproduce(
         trainings = read_trainings(output / form.curves) if patterns else []
         if training := _training(reproduction, variants, finished, rows):
             trainings.append(training)
+        measured = {row.name for row in rows if row.was_run}
         keeps_figure = len(variants) < len(every) and (output / form.figure).exists()
         if patterns and (output / form.results).exists():
             stored = {row.name: row for row in read_rows(output / form.results)}
@@ -173,7 +174,7 @@ def reproduce(
     written = [form.results] if keeps_figure else [form.results, form.figure]
     if write_trainings(output / form.curves, trainings, rows):
         written.append(form.curves)
-    record = read_record(output / form.confirmation)
+    record = _forget_checks(output / form.confirmation, measured)
     if write_table(output / "README.md", rows, form.markers, paper, record):
         written.append("README.md")
     print("written:", ", ".join(str(output / file) for file in written))
@@ -349,6 +350,14 @@ def _curve_of(run: Run, experiment: Experiment, steps: int, code: str) -> Curve 
         return None
     write_atomically(path, json.dumps(curve))
     return curve
+
+
+def _forget_checks(path: Path, measured: Collection[str]) -> list[CheckedResult]:
+    """Removes the results that were `measured` anew from a record, and returns the remainder."""
+    record = [entry for entry in read_record(path) if entry.name not in measured]
+    if path.exists():
+        write_record(path, record)
+    return record
 
 
 def _draw(reproduction: Reproduction, results: Results, path: Path | None) -> None:

@@ -196,6 +196,13 @@ def test_missing_data_fail_the_command_until_they_are_back(tiny, capsys, monkeyp
     assert main(command(tiny, "--confirm")) == 0
 
 
+def test_a_new_result_starts_unchecked_even_with_the_old_value(reproduced, tiny):
+    shutil.copytree(reproduced.parents[1] / "runs", tiny.parents[1] / "runs")
+    assert main(command(tiny, "--confirm", "--record")) == 0
+    assert main(command(tiny)) == 0
+    assert f"| {VERSION} | **none** |" in summary(tiny.parent)
+
+
 def test_runs_of_other_code_get_no_curve_from_todays(reproduced, tiny, monkeypatch, capfd):
     runs = shutil.copytree(reproduced.parents[1] / "runs", tiny.parents[1] / "runs")
     for path in runs.glob("*/first_*_steps.json"):
@@ -246,6 +253,13 @@ def test_the_spread_of_the_seeds_confirms_only_if_it_could_have_failed(today, lo
     ],
 )
 def test_a_curve_must_have_the_stored_values_and_diverge_where_it_did(today, stored, verdict):
+    assert compare_with_curve(today, stored).verdict == verdict
+
+
+@pytest.mark.parametrize(("distance", "verdict"), [(3e-6, "confirmed"), (1e-3, "differs")])
+def test_the_distance_of_equal_replicas_may_be_any_rounding_error(distance, verdict):
+    stored = curve(2.0) | {"parameter_norm": [20, 20], "consensus_distance": [1e-6, 1e-6]}
+    today = stored | {"consensus_distance": [1e-6, distance]}
     assert compare_with_curve(today, stored).verdict == verdict
 
 
