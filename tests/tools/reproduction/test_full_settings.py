@@ -20,6 +20,7 @@ from research.models import Specification
 from research.models.wrapping.building import abstract_module
 from research.runs.preparation.setup import RunSetup
 from research.tools.reproduction.catalog import FULL
+from research.tools.reproduction.confirmation import read_record
 from research.tools.reproduction.cost import duration
 from research.tools.reproduction.definition import Results, load_reproduction, provenance_of
 from research.tools.reproduction.measurements import compare, read_rows
@@ -44,7 +45,9 @@ def test_a_full_setting_is_valid_and_its_readme_says_whether_it_was_run(file):
     compare(numbers, reproduction.measure(nothing), [0], provenance_of(nothing, ""))  # all names
     results, (begin, end) = file.with_name(FULL.results), FULL.markers
     paper = load_paper(file.with_name("paper.json"), full=True)
-    table = markdown(read_rows(results), paper) if results.exists() else "Not run in full."
+    table = "Not run in full."
+    if results.exists():
+        table = markdown(read_rows(results), paper, read_record(file.with_name(FULL.confirmation)))
     assert f"{begin}\n{table}\n{end}" in file.with_name("README.md").read_text()
 
 
