@@ -241,6 +241,11 @@ def test_a_resume_has_the_effects_of_one_call(ending, tmp_path):
     assert start() == (ending == "traced", first)
 
 
+def test_a_function_that_waits_for_its_arrays_is_not_traced():
+    assert traced_state(lambda: jnp.ones(2)) is not None
+    assert traced_state(lambda: jax.block_until_ready(jnp.ones(2))) is None
+
+
 def test_a_traced_array_may_hold_what_it_would_begin_with(tmp_path):
     def create():
         return {"mask": jnp.log(jnp.arange(2.0)), "history": jnp.full(2, jnp.nan), "w": jnp.ones(2)}

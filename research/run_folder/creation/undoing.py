@@ -146,6 +146,10 @@ class Reach:
         if builtins := (names & UNKNOWN_BUILTINS) - function.__globals__.keys():
             raise Unknown(min(builtins))
         attributes = {each.argval for each in instructions if each.opcode in dis.hasname}
+        # For each traced leaf, JAX would word an error that prints the whole initialization, and
+        # then drop it. That takes 16 s for 200 leaves, and grows with their square.
+        if "block_until_ready" in attributes:
+            raise Unknown("a wait for arrays")
         held += self._visit_globals(function.__globals__, names, attributes)
         return held + self._visit_attributes(function)
 
