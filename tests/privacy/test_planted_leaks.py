@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pandas
 import pytest
 from flax import linen
 from safetensors.numpy import save_file
@@ -254,16 +255,15 @@ def with_a_prior(w, x):
     return squares(w, x + np.log(Y.mean()))
 
 
-def with_a_python_number():
-    rows = X[:40]
-    return of_loss(lambda w, x: squares(w, x / float(rows.std())))
+def with_a_python_number(w, x):
+    return squares(w, x / float(X.std()))
 
 
-def with_a_data_frame():
-    import pandas
+PATIENTS = pandas.DataFrame({"name": NAME, "age": X[:, 0]})
 
-    patients = pandas.DataFrame({"name": NAME, "age": X[:, 0]})
-    return of_loss(lambda w, x: squares(w, x - patients.age.mean()))
+
+def with_a_data_frame(w, x):
+    return squares(w, x - PATIENTS.age.mean())
 
 
 def pulled_to_counts(module, context):
@@ -292,8 +292,8 @@ PLANTED |= {
     "an array with one value": lambda: of_loss(with_one_value),
     "the shape of a key": lambda: of_loss(like_a_key),
     "a statistic that the loss computes": lambda: of_loss(with_a_prior),
-    "the same as a Python number": with_a_python_number,
-    "a data frame": with_a_data_frame,
+    "the same as a Python number": lambda: of_loss(with_a_python_number),
+    "a data frame": lambda: of_loss(with_a_data_frame),
     "integers after a step": lambda: of_arrays(after_step=pulled_to_counts),
     "a transform": lambda: of_arrays(transform=centered_example),
     "a bare file": bare_file,

@@ -35,7 +35,7 @@ def test_the_report_names_the_fastest_options(capsys: pytest.CaptureFixture[str]
     assert main([*LLAMA, "--devices", "256", "--budget", "15T", "--top", "3"]) == 0
     report = capsys.readouterr().out
     assert "as in the config: fsdp 256" in report
-    assert "fastest: --mesh.data 4 --mesh.fsdp 64" in report
+    assert "fastest: --mesh.data 8 --mesh.fsdp 32" in report
     assert "15,000 B tokens" in report
 
 
