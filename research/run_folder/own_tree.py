@@ -40,7 +40,7 @@ from research.run_folder.storage.checkpoints import Checkpoints, OtherState, Ste
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.outline import Outline, nesting_of
 from research.run_folder.storage.remote_runs import fetch_checkpoint
-from research.run_folder.storage.translation import is_key
+from research.run_folder.storage.translation import as_host_template, is_key
 
 Array = jax.Array | np.ndarray
 NUMBERS = jax.Array | np.ndarray | np.generic | int | float | complex
@@ -554,7 +554,7 @@ def _described(leaf: Tree) -> _Leaf:
     if isinstance(leaf, jax.ShapeDtypeStruct):
         return _described_shape(leaf)
     if not isinstance(leaf, jax.Array):
-        on_host = _on_host(np.asarray(leaf))
+        on_host = as_host_template(np.asarray(leaf))
         if isinstance(leaf, np.ndarray):
             return _Leaf(on_host, np.asarray)
         kind = type(leaf)
@@ -575,7 +575,7 @@ def _described(leaf: Tree) -> _Leaf:
 
 def _described_shape(array: jax.ShapeDtypeStruct) -> _Leaf:
     """Describes an array of JAX. One without a sharding is free to join any mesh."""
-    on_host = _on_host(array)
+    on_host = as_host_template(array)
     is_weak = array.weak_type
     if is_weak and not array.shape:  # a strong float32 would widen the bfloat16 it meets
         return _Leaf(on_host, lambda stored: jnp.asarray(stored.item()), is_weak=True)
@@ -585,7 +585,3 @@ def _described_shape(array: jax.ShapeDtypeStruct) -> _Leaf:
         return _Leaf(on_host, partial(jax.device_put, device=array.sharding), is_weak=is_weak)
     like = jax.ShapeDtypeStruct(array.shape, array.dtype, sharding=array.sharding)
     return _Leaf(like, lambda stored: stored, is_weak=is_weak)
-
-
-def _on_host(array: np.ndarray | jax.ShapeDtypeStruct) -> np.ndarray:
-    return np.broadcast_to(np.zeros((), array.dtype), array.shape)  # takes no memory

@@ -105,8 +105,8 @@ class Sharded:
         self.mesh: Mesh = settings.mesh
         """The mesh that holds all arrays. It has every axis, and the unused ones have size 1."""
         self.notes: list[Note] = []
-        """What Reigen has done to the loss, with the source lines. A note says which operation got
-        a kernel or a lower precision, or why it did not."""
+        """The notes on Reigen's rewrites of the loss. Each names a source line, and says which
+        operation got a kernel or a lower precision, or why it did not."""
         self._loss = loss
         self._settings = settings
         self._limit = limit

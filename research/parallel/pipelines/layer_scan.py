@@ -21,6 +21,7 @@ from research.base import Tree
 from research.parallel.jaxprs.side_effects import as_scan_body
 from research.parallel.jaxprs.tracing import known_primitives
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, ByLayer
+from research.parallel.layer_stacks.stacks import unstack_arrays
 from research.parallel.pipelines.pipeline import as_activations, as_shares
 from research.parallel.spmd.fsdp import gather_again_in_backward
 from research.parallel.spmd.layout import is_split, with_stated_sharding
@@ -191,7 +192,7 @@ def _one_by_one(layer: Body, x: Tree, rows: Tree) -> tuple[Tree, Tree]:
     """Returns `jax.lax.scan(layer, x, rows)`, without a loop in the program."""
     stacks, structure = jax.tree.flatten(rows)
     results = []
-    for row in zip(*map(jnp.unstack, stacks), strict=True):
+    for row in unstack_arrays(stacks):
         x, result = layer(x, jax.tree.unflatten(structure, row))
         results.append(result)
     return x, jax.tree.map(lambda *by_layer: jnp.stack(by_layer), *results)

@@ -31,7 +31,6 @@ from pathlib import Path
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import orbax.checkpoint as ocp
 
 from research.base import Tree
@@ -64,6 +63,7 @@ from research.run_folder.storage.translation import (
     Shape,
     Translation,
     Weights,
+    as_host_template,
     as_key,
     as_numbers,
     by_path,
@@ -101,7 +101,7 @@ class StoredArrays:
     def read(self, wanted: dict[str, Abstract]) -> dict[str, jax.Array]:
         """Returns the `wanted` arrays by their exact names, with these types and shardings."""
         small = {name: like for name, like in wanted.items() if _is_read_whole(like)}
-        on_host = {name: _on_host(like) for name, like in small.items()}
+        on_host = {name: as_host_template(like) for name, like in small.items()}
         arguments = restore_arguments(self.tree, wanted | on_host)
         with readable(self._folder) as folder:
             arrays = by_path(tree_handler().restore(folder, args=arguments))
@@ -116,11 +116,6 @@ def _is_read_whole(like: Abstract) -> bool:
     if processes.count() > 1 or getattr(like, "sharding", None) is None or is_key(like):
         return False
     return like.size * like.dtype.itemsize <= SMALL_ARRAY
-
-
-def _on_host(like: Abstract) -> np.ndarray:
-    """Returns what asks Orbax for a NumPy array of this shape and dtype. It takes no memory."""
-    return np.broadcast_to(np.zeros((), like.dtype), like.shape)
 
 
 class OtherState(UserError):
@@ -540,7 +535,9 @@ class Checkpoints:
         if not shapes:
             raise ValueError("its metadata lists no arrays")
         if abstract is None:
-            abstract = {name: _on_host(array) for name, array in by_path(stored.tree).items()}
+            abstract = {
+                name: as_host_template(array) for name, array in by_path(stored.tree).items()
+            }
         rename = None
         if digests.origin(self.folder / str(step)).step is None:  # format 1 has no origin
             from research.compatibility.upgrade import as_stored

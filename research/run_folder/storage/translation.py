@@ -436,6 +436,11 @@ def moved(array: jax.Array, like: Abstract) -> jax.Array:
     )
 
 
+def as_host_template(like: Abstract | np.ndarray) -> np.ndarray:
+    """Returns a template that asks Orbax for a NumPy array of this form. It takes no memory."""
+    return np.broadcast_to(np.zeros((), like.dtype), like.shape)
+
+
 def restore_arguments(
     stored: Tree, wanted: Mapping[str, Abstract | np.ndarray]
 ) -> ocp.args.PyTreeRestore:

@@ -298,7 +298,8 @@ def compare_with_seeds(curve: Curve, stored: Sequence[Curve]) -> Check:
     if (check := compare_with_curve(curve, shared)).verdict != "confirmed":
         return check
     losses = [statistics.fmean(other["loss"]) for other in stored]
-    mean, loss = statistics.fmean(losses), statistics.fmean(curve["loss"])
+    mean = statistics.fmean(losses)
+    loss = statistics.fmean(curve["loss"])
     factor = t.ppf((1 + COVERAGE) / 2, count - 1) * math.sqrt(1 + 1 / count)
     width = max(factor * statistics.stdev(losses), TOLERANCE * abs(mean))
     text = f"the mean loss is {loss:.4g}, and {count} stored seeds predict {mean:.4g} ± {width:.2g}"

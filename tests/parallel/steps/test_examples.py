@@ -30,7 +30,7 @@ def with_positions(w, table, x):
 
 
 def with_buffers(w, positions, types, x):
-    """As in BERT, whose buffers [1, tokens] pass through more operations than its batch."""
+    """Imitates BERT, whose buffers [1, tokens] pass through more operations than its batch."""
     tables = jnp.sin(positions[:, :4, None] * w[0]) + jnp.cos(types[:, :4, None] * w[1])
     return (x[..., None] + tables) @ w
 

@@ -293,7 +293,7 @@ every_experiment = pytest.mark.parametrize("name", list(names(EXPERIMENTS)))
 
 @every_experiment
 def test_this_version_has_checked_every_published_result(name):
-    """So a release, which raises the version, needs `make confirm`."""
+    """A release raises the version, so this test fails until `make confirm` has run."""
     for form in (DEFAULT, FULL):
         rows = read_rows(EXPERIMENTS / name / form.results)
         results = checked_results(rows, read_record(EXPERIMENTS / name / form.confirmation))
