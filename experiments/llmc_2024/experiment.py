@@ -26,7 +26,7 @@ from research.models.huggingface.hub import find_model
 from research.run_folder.storage.folder import complete_steps
 from research.runs.plots.picture import SERIES
 from research.runs.sweep import state_at
-from research.tools.reproduction.reproduce import Measurement, Reproduction, Results, Run
+from research.tools.reproduction.reproduce import Measurement, OwnLoop, Reproduction, Results, Run
 
 ONE_DEVICE, DATA, C_TEST = "one device", "data 2", "test_gpt2.c"
 THREE_AXES = "fsdp 2, tensor 2, stage 2"
@@ -163,4 +163,17 @@ def draw(axes: Axes, results: Results) -> None:
     axes.legend(lines.values(), lines.keys())
 
 
-reproduction = Reproduction(variants, (0,), measure, draw, cpu_devices=8)
+def own_loop(layout: dict[str, Any]) -> OwnLoop:
+    """Returns the loop of the plain Flax model. It draws nothing, so it needs no seed."""
+    return OwnLoop(layout, lambda seed, steps: in_plain_jax(steps, **layout))
+
+
+reproduction = Reproduction(
+    variants,
+    (0,),
+    measure,
+    draw,
+    cpu_devices=8,
+    first_steps=2,
+    own_loops={f"plain Flax, {name}": own_loop(layout) for name, layout in IN_LIBRARY.items()},
+)

@@ -27,7 +27,7 @@ from research.optimizers import derive_mup
 from research.optimizers.matrix_parameters import hidden_matrices, with_forms
 from research.optimizers.muon import Muon
 from research.runs.plots.picture import SERIES
-from research.tools.reproduction.reproduce import Measurement, Reproduction, Results
+from research.tools.reproduction.reproduce import Measurement, OwnLoop, Reproduction, Results
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -88,10 +88,27 @@ def examples(split: str, count: int, seed: int) -> Tree:
     return {name: rows[name] for name in ("inputs", "targets")}
 
 
-def train(method: str, width: int, base: int, rate: jax.Array, key: jax.Array, data: Tree) -> Tree:
-    """Returns the weights after the batches `data` [steps, batch, context]. With `base` equal to
-    `width`, the model trains as it is written."""
-    steps = len(data["inputs"])
+class Trained(NamedTuple):
+    """The end of a training."""
+
+    weights: Tree
+    losses: jax.Array  # [steps]
+
+
+@cache
+def batches(steps: int, seed: int) -> Tree:
+    """Returns the training data of a seed, [steps, batch, context] each."""
+    data = examples("train", steps * BATCH, seed)
+    return jax.tree.map(lambda x: x.reshape(steps, BATCH, -1), data)
+
+
+def train(
+    method: str, width: int, base: int, steps: int, rate: jax.Array, key: jax.Array, data: Tree
+) -> Trained:
+    """Trains on the batches `data`, with the schedule of a training that has `steps` of them.
+
+    With `base` equal to `width`, the model trains as it is written.
+    """
     weights, own_loss = init(width, key), partial(loss, width)
     batch = jax.tree.map(lambda x: x[0], data)
     with jax.core.eval_context():  # the base model's weights are measured now
@@ -114,29 +131,34 @@ def train(method: str, width: int, base: int, rate: jax.Array, key: jax.Array, d
 
     def step(carry: Tree, batch: Tree) -> Tree:
         weights, state = carry
-        updates, state = optimizer.update(jax.grad(own_loss)(weights, batch), state, weights)
-        return (optax.apply_updates(weights, updates), state), None
+        value, gradients = jax.value_and_grad(own_loss)(weights, batch)
+        updates, state = optimizer.update(gradients, state, weights)
+        return (optax.apply_updates(weights, updates), state), value
 
     weights = mup.initialize(weights)
     state = optimizer.init(weights)
     if method != "DiLoCo":
-        return jax.lax.scan(step, (weights, state), data)[0][0]
+        (weights, _), values = jax.lax.scan(step, (weights, state), data)
+        return Trained(weights, values)
 
     def one_round(carry: Tree, batches: Tree) -> Tree:
         start, velocity, states = carry
 
         def local_steps(own: Tree) -> Tree:
-            return jax.lax.scan(step, (start, own[0]), own[1])[0]
+            return jax.lax.scan(step, (start, own[0]), own[1])
 
-        ends, states = jax.lax.map(local_steps, (states, batches))
+        (ends, states), values = jax.lax.map(local_steps, (states, batches))
         delta = jax.tree.map(lambda w, end: w - end.mean(axis=0), start, ends)
-        return (*outer_step(start, velocity, delta, learning_rate=0.7, momentum=0.9), states), None
+        start, velocity = outer_step(start, velocity, delta, learning_rate=0.7, momentum=0.9)
+        return (start, velocity, states), values.mean(axis=0)
 
     # [round, replica, step, batch, context]
     shape = -1, REPLICAS, PERIOD, BATCH // REPLICAS, DATA.context
     rounds = jax.tree.map(lambda x: x.reshape(shape), data)
     states = jax.tree.map(lambda x: jnp.stack([x] * REPLICAS), state)
-    return jax.lax.scan(one_round, (weights, optax.tree.zeros_like(weights), states), rounds)[0][0]
+    velocity = optax.tree.zeros_like(weights)
+    (weights, _, _), values = jax.lax.scan(one_round, (weights, velocity, states), rounds)
+    return Trained(weights, values.ravel())
 
 
 @cache
@@ -147,14 +169,14 @@ def losses(grid: Grid, method: str, width: int, base: int) -> np.ndarray:
 
     @jax.jit
     def final_loss(rate: jax.Array, key: jax.Array, data: Tree, held_out: Tree) -> jax.Array:
-        return loss(width, train(method, width, base, rate, key, data), held_out)
+        trained = train(method, width, base, grid.steps, rate, key, data)
+        return loss(width, trained.weights, held_out)
 
     def of_seed(seed: int) -> list[float]:
         settings = repr((grid, method, width, base, seed, jax.__version__)).encode()
         file = cache_folder() / "mup_2022" / f"{hashlib.sha256(code + settings).hexdigest()}.json"
         if not file.exists():
-            data = examples("train", grid.steps * BATCH, seed)
-            data = jax.tree.map(lambda x: x.reshape(grid.steps, BATCH, -1), data)
+            data = batches(grid.steps, seed)
             arguments = jax.random.key(seed), data, examples("validation", 512, 0)
             values = [float(final_loss(2.0**n, *arguments)) for n in grid.exponents]
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -226,4 +248,29 @@ def draw(axes: "Axes", results: Results) -> None:
     figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3)
 
 
-reproduction = Reproduction(lambda quick: {}, SEEDS, measure, draw, other_data=(DATA,))
+def own_loop(method: str, width: int, base: int) -> OwnLoop:
+    """Returns the first steps of one model at a middle rate, by which its results are confirmed."""
+    first_steps = jax.jit(partial(train, method, width, base, GRID.steps))
+
+    def first_losses(seed: int, steps: int) -> list[float]:
+        data = jax.tree.map(lambda x: x[:steps], batches(GRID.steps, seed))
+        return first_steps(2.0**-7, jax.random.key(seed), data).losses.tolist()
+
+    return OwnLoop(GRID._asdict(), first_losses)
+
+
+WIDTHS_AND_BASES = [*((width, BASE) for width in GRID.widths), (GRID.widths[-1], GRID.widths[-1])]
+
+reproduction = Reproduction(
+    lambda quick: {},
+    SEEDS,
+    measure,
+    draw,
+    other_data=(DATA,),
+    first_steps=3 * PERIOD,  # the second outer step is the first with momentum
+    own_loops={
+        f"{method}, width {width}, base {base}": own_loop(method, width, base)
+        for method in METHODS
+        for width, base in WIDTHS_AND_BASES
+    },
+)

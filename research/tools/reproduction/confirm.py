@@ -39,6 +39,7 @@ from research.tools.reproduction.confirmation import (
 )
 from research.tools.reproduction.curves import (
     Curve,
+    OwnLoop,
     Training,
     VariantCurves,
     deciding_settings,
@@ -159,14 +160,15 @@ def check_rows(
     """Returns the check of every row that was run, by its name."""
     rows = [row for row in rows if row.was_run]
     checks = _computed_again(title, reproduction, rows)
-    variants = reproduction.variants(False)
+    variants: dict[str, Experiment | OwnLoop] = dict(reproduction.variants(False))
+    variants |= reproduction.own_loops
     by_training: dict[int, Check] = {}
     for row in (row for row in rows if row.name not in checks):
         if not variants and reproduction.without_training is not None:
             reason = "the experiment leaves them out of its check, since they depend on the machine"
             checks[row.name] = Check("not run", reason)
         elif not variants:
-            reason = "the experiment measures them in a loop of its own, which stores no curve"
+            reason = "the experiment measures them in a loop that its `own_loops` does not list"
             checks[row.name] = Check("not run", reason)
         elif (training := training_of(row, trainings)) is None:
             reason = f"no curve is stored for them, so `research reproduce {title}` must run again"
@@ -204,16 +206,15 @@ def _computed_again(
 
 
 def _trained_again(
-    reproduction: Reproduction, variants: Mapping[str, Experiment], training: Training
+    reproduction: Reproduction, variants: Mapping[str, Experiment | OwnLoop], training: Training
 ) -> Check:
     """Returns the worst check of the variants. Any result may depend on any of them."""
     has_same_stream = training.random_stream == reproduction.random_stream
     checks = {}
     for name, stored in training.variants.items():
         if name in variants:
-            experiment = variants[name]
             checks[name] = _check_variant(
-                experiment, stored, has_same_stream, reproduction.cpu_devices
+                variants[name], stored, has_same_stream, reproduction.cpu_devices
             )
         else:
             checks[name] = Check("differs", "the experiment no longer has this variant")
@@ -232,21 +233,27 @@ def _trained_again(
 
 
 def _check_variant(
-    experiment: Experiment, stored: VariantCurves, has_same_stream: bool, cpu_devices: int
+    variant: Experiment | OwnLoop, stored: VariantCurves, has_same_stream: bool, cpu_devices: int
 ) -> Check:
     # A setting that only one of the two versions has is left to the curve.
-    for name, value in deciding_settings(experiment).items():
+    for name, value in deciding_settings(variant).items():
         if stored.settings.get(name, value) != value:
             return Check("differs", f"{name} is now {value!r}, and was {stored.settings[name]!r}")
-    run = replace(experiment.run, seed=stored.seeds[0])
     try:
-        mesh = _own_mesh(experiment.mesh, cpu_devices)
-        curve = first_steps(replace(experiment, run=run, mesh=mesh), stored.steps)
+        curve = _todays_curve(variant, stored.seeds[0], stored.steps, cpu_devices)
     except (UserError, RunError) as error:
         return Check("not run", str(error))
     if has_same_stream:
         return compare_with_curve(curve, stored.curves[0])
     return compare_with_seeds(curve, stored.curves)
+
+
+def _todays_curve(variant: Experiment | OwnLoop, seed: int, steps: int, cpu_devices: int) -> Curve:
+    if isinstance(variant, OwnLoop):
+        return variant.first_steps(seed, steps)
+    run = replace(variant.run, seed=seed)
+    mesh = _own_mesh(variant.mesh, cpu_devices)
+    return first_steps(replace(variant, run=run, mesh=mesh), steps)
 
 
 def _own_mesh(mesh: MeshConfig, cpu_devices: int) -> MeshConfig:

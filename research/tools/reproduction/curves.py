@@ -6,9 +6,11 @@ the first steps show neither the length of a run nor the end of its schedule.
 """
 
 import json
+import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -64,7 +66,7 @@ def first_steps(experiment: Experiment, steps: int) -> Curve:
     simulated = experiment.replace(dict.fromkeys(secret, experiment.run.seed), evaluate_batches=1)
     stepper = Stepper(simulated)
     steps = min(steps, stepper.experiment.run.steps)
-    kept = set(np.linspace(1, steps, POINTS).round().astype(int).tolist())
+    kept = _kept_steps(steps)
     curve: Curve = {"step": []}
     with suppress(Diverged, BudgetReached):
         for step in range(1, steps + 1):
@@ -81,19 +83,44 @@ def first_steps(experiment: Experiment, steps: int) -> Curve:
     return curve
 
 
+class OwnLoop(NamedTuple):
+    """A training that an experiment's `measure` makes in a loop of its own, and not in a run."""
+
+    settings: Json
+    """Values that decide its results but do not show in its first steps, such as its length."""
+    losses: Callable[[int, int], Sequence[float]]
+    """`losses(seed, steps)` returns the training losses of so many first steps."""
+
+    def first_steps(self, seed: int, steps: int) -> Curve:
+        """Returns the curve of the first `steps`. It ends before a loss that is not finite."""
+        losses = [*takewhile(math.isfinite, self.losses(seed, steps))]
+        kept = [step for step in _kept_steps(steps) if step <= len(losses)]
+        if not kept:
+            return {"step": []}
+        return {"step": [*map(float, kept)], "loss": [_as_float32(losses[n - 1]) for n in kept]}
+
+
+def _kept_steps(steps: int) -> list[int]:
+    """Returns at most `POINTS` steps, which are spread evenly from the first to the last."""
+    return sorted(set(np.linspace(1, steps, POINTS).round().astype(int).tolist()))
+
+
 def _as_float32(value: float) -> float:
     """Returns `value` with the seven digits that the steps compute, which keeps the file short."""
     return float(f"{value:.7g}")
 
 
-def deciding_settings(experiment: Experiment) -> Json:
+def deciding_settings(variant: Experiment | OwnLoop) -> Json:
     """Returns the settings that decide a result by name, such as `optimizer.learning_rate`.
 
     The seed is not among them. Neither are the mesh and the kernels, which change only rounding.
     """
+    if isinstance(variant, OwnLoop):
+        as_stored = json.loads(json.dumps(variant.settings))  # a tuple comes back as a list
+        return dict(_flattened(as_stored, ""))
     return {
         name: value
-        for name, value in _flattened(experiment.to_json(), "")
+        for name, value in _flattened(variant.to_json(), "")
         if name in MEASURING or (name != "run.seed" and meaning_of(name).is_in_history)
     }
 

@@ -21,6 +21,7 @@ from research.run_folder.storage.metrics import Record, read
 from research.runs.plots.curves import draw_curves
 from research.runs.results.evaluate import evaluate
 from research.runs.storage.table import StoredRun
+from research.tools.reproduction.curves import OwnLoop
 from research.tools.reproduction.measurements import Measurement, Provenance
 
 if TYPE_CHECKING:
@@ -172,6 +173,9 @@ class Reproduction:
     random_stream: int = 0
     """Raise this number if Reigen deliberately gives a seed other random numbers than before.
     --confirm then compares with the spread over the stored seeds, and not with one seed's curve."""
+    own_loops: Mapping[str, OwnLoop] = field(default_factory=dict)
+    """Trainings that `measure` makes without a run, by names that no variant has. Their first
+    steps are stored and confirmed like those of the variants."""
 
 
 def computed(

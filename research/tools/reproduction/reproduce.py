@@ -49,6 +49,7 @@ from research.tools.reproduction.confirmation import CheckedResult, read_record,
 from research.tools.reproduction.cost import costs, describe_costs
 from research.tools.reproduction.curves import (
     Curve,
+    OwnLoop,
     Training,
     VariantCurves,
     deciding_settings,
@@ -78,6 +79,7 @@ from research.tools.reproduction.verdicts import judge
 
 __all__ = [
     "Measurement",
+    "OwnLoop",
     "Reproduction",
     "Results",
     "Run",
@@ -158,7 +160,7 @@ def reproduce(
             return rows
         output = prepare_output(folder, runs_folder)
         trainings = read_trainings(output / form.curves) if patterns else []
-        if training := _training(reproduction, variants, finished, rows):
+        if training := _training(reproduction, variants, finished, seeds, rows):
             trainings.append(training)
         measured = {row.name for row in rows if row.was_run}
         keeps_figure = len(variants) < len(every) and (output / form.figure).exists()
@@ -311,6 +313,7 @@ def _training(
     reproduction: Reproduction,
     variants: Mapping[str, Experiment],
     finished: Mapping[str, Sequence[Run]],
+    seeds: Sequence[int],
     rows: Sequence[Row],
 ) -> Training | None:
     """Returns the first steps of the runs that gave the `rows`, or None unless all have them."""
@@ -326,6 +329,13 @@ def _training(
             steps=reproduction.first_steps,
             seeds=[run.seed for run in finished[name]],
             curves=curves,
+        )
+    for name, loop in reproduction.own_loops.items():
+        by_variant[name] = VariantCurves(
+            settings=deciding_settings(loop),
+            steps=reproduction.first_steps,
+            seeds=list(seeds),
+            curves=[loop.first_steps(seed, reproduction.first_steps) for seed in seeds],
         )
     results = {row.name: row.ours for row in rows if row.was_run}
     return Training(results, reproduction.random_stream, by_variant) if by_variant else None

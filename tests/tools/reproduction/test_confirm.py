@@ -78,14 +78,19 @@ def edit(path, old, new):
     path.write_text(path.read_text().replace(old, new))
 
 
+def new_experiment(parent, code):
+    folder = parent / "experiments" / "tiny_2020"
+    folder.mkdir(parents=True)
+    (folder / "experiment.py").write_text(code)
+    (folder / "paper.json").write_text(json.dumps(PAPER))
+    (folder / "README.md").write_text(f"{BEGIN}\n{END}\n")
+    return folder
+
+
 @pytest.fixture(scope="module")
 def reproduced(tmp_path_factory):
     """Returns the folder of the tiny experiment with its results. No test may change it."""
-    folder = tmp_path_factory.mktemp("reproduced") / "experiments" / "tiny_2020"
-    folder.mkdir(parents=True)
-    (folder / "experiment.py").write_text(TINY)
-    (folder / "paper.json").write_text(json.dumps(PAPER))
-    (folder / "README.md").write_text(f"{BEGIN}\n{END}\n")
+    folder = new_experiment(tmp_path_factory.mktemp("reproduced"), TINY)
     assert main(command(folder)) == 0
     return folder
 
@@ -218,6 +223,52 @@ def test_other_random_numbers_are_compared_with_the_seeds(tiny, capsys):
     assert main(command(tiny, "--confirm")) == 0
     printed = capsys.readouterr().out
     assert "2 stored seeds predict" in printed and "confirmed: 1, undecided: 1\n" in printed
+
+
+IN_A_LOOP = '''"""Gradient descent on x², without a run."""
+
+from research.tools.reproduction.reproduce import Measurement, OwnLoop, Reproduction
+
+STEPS, RATE = 20, 0.25
+
+
+def losses(seed, steps):
+    return [((seed + 1) * (1 - 2 * RATE) ** step) ** 2 for step in range(steps)]
+
+
+def measure(results):
+    return [Measurement("loss", [losses(seed, STEPS)[-1] for seed in (0, 1)], "")]
+
+
+reproduction = Reproduction(
+    lambda quick: {},
+    (0, 1),
+    measure,
+    lambda axes, results: None,
+    first_steps=3,
+    own_loops={"descent": OwnLoop({"steps": STEPS, "shape": (1,)}, losses)},
+)
+'''
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ("20, 0.26", "in `descent`, loss at step 2 is now 0.2304, and was 0.25"),
+        ("30, 0.25", "in `descent`, steps is now 30, and was 20"),
+        ("20, float('inf')", "in `descent`, step has 1 values, and had 3"),
+    ],
+)
+def test_a_loop_of_the_experiment_is_confirmed_like_a_run(tmp_path, capsys, change, reason):
+    folder = new_experiment(tmp_path, IN_A_LOOP)
+    assert main(command(folder)) == 0
+    [training] = read_trainings(folder / "curves.json")
+    assert training.variants["descent"].curves[1] == {"step": [1, 2, 3], "loss": [4, 1, 0.25]}
+    assert main(command(folder, "--confirm")) == 0
+    assert "1 stored results: confirmed: 1\n" in capsys.readouterr().out
+    edit(folder / "experiment.py", "20, 0.25", change)
+    must_fail(command(folder, "--confirm"))
+    assert reason in capsys.readouterr().out
 
 
 def curve(loss, rate=0.1):
