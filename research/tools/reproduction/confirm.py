@@ -5,17 +5,24 @@ of its command still has its settings, and the first steps of one seed give the 
 That shows nothing about later steps, or about the code that measures a finished run.
 """
 
+import io
 import math
+import multiprocessing
 import statistics
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import redirect_stdout
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
-import jax
 import numpy as np
 
 from research.errors import RunError, UserError
-from research.experiment import Experiment, MeshConfig
+from research.experiment import Experiment
+from research.hosts.group import processes
+from research.hosts.system import accelerators, cpu
 from research.run_folder.storage.environment import versions
 from research.tools.reproduction.catalog import (
     DEFAULT,
@@ -72,6 +79,33 @@ COVERAGE = 0.99
 MAX_NAMED = 3
 """Number of variants whose fault a reason spells out. It only names the others."""
 
+MAX_PROCESSES = 4
+"""Largest number of papers that are checked at once. Some need several GB of memory."""
+
+
+class StoredResults(NamedTuple):
+    """The places of a paper's experiment and of its results."""
+
+    folder: Path
+    output: Path  # `folder`, unless the experiment is that of an installed package
+
+    @property
+    def forms(self) -> list[Form]:
+        """The forms that have results."""
+        return [form for form in (DEFAULT, FULL) if (self.output / form.results).exists()]
+
+    @property
+    def size(self) -> int:
+        """Bytes of the results. A paper with more of them usually takes longer to check."""
+        return sum((self.output / form.results).stat().st_size for form in self.forms)
+
+
+class Outcome(NamedTuple):
+    """The checks of one paper."""
+
+    results: list[CheckedResult]
+    failed: list[str]  # the titles of its forms in which a result differs or lost its confirmation
+
 
 def confirm(
     name: str | None = None,
@@ -82,7 +116,7 @@ def confirm(
     """Checks the stored results of the experiment `name`, or of all, and prints the verdicts.
 
     Args:
-        name: the experiment (None: all, in this one process).
+        name: the experiment (None: all, each in a process of its own).
         records: whether to write the verdicts into `confirmation.json` and the README.
         directory: folder of the results, if the experiment is that of an installed package.
         experiments: folder of the experiments (None: `experiments/`).
@@ -95,23 +129,36 @@ def confirm(
     """
     check_single_process()
     chosen = [name] if name else list(names(experiments or experiments_folder()))
-    stored: list[tuple[Path, Path, Form]] = []
+    papers = []
     for folder in (find_experiment(each, experiments) for each in chosen):
         output = output_folder(folder, directory or Path("runs/reproduce") / folder.name)
-        forms = [form for form in (DEFAULT, FULL) if (output / form.results).exists()]
-        stored += [(folder, output, form) for form in forms]
-        if not forms and not name:
+        if (paper := StoredResults(folder, output)).forms:
+            papers.append(paper)
+        elif not name:
             print(f"{folder.name} has no stored results")
-    if not stored:
+    if not papers:
         raise UserError(
             f"--confirm needs stored results, but {name or 'each experiment'} has none: make them "
             f"with `research reproduce {name or 'NAME'}`"
         )
-    reproductions = [load_reproduction(folder / form.code) for folder, _, form in stored]
-    make_devices(max(reproduction.cpu_devices for reproduction in reproductions))
-    everything: list[CheckedResult] = []
-    failed = []
-    for (folder, output, form), reproduction in zip(stored, reproductions, strict=True):
+    if len(papers) == 1:
+        outcomes = [_confirm_paper(papers[0], records)]
+    else:
+        outcomes = _side_by_side(papers, records)
+    results = [result for outcome in outcomes for result in outcome.results]
+    failed = sorted(title for outcome in outcomes for title in outcome.failed)
+    print(f"{len(results)} stored results: {count_verdicts(results)}")
+    if failed:
+        print(f"results differ, or are no longer confirmed: {', '.join(failed)}")
+    return not failed
+
+
+def _confirm_paper(stored: StoredResults, records: bool) -> Outcome:
+    folder, output = stored
+    reproductions = {form: load_reproduction(folder / form.code) for form in stored.forms}
+    make_devices(max(reproduction.cpu_devices for reproduction in reproductions.values()))
+    outcome = Outcome([], [])
+    for form, reproduction in reproductions.items():
         title = folder.name + (" --full" if form is FULL else "")
         paper = load_paper(folder / "paper.json", form is FULL)
         rows = with_numbers(read_rows(output / form.results), paper.numbers)
@@ -122,15 +169,50 @@ def confirm(
         for sentence in explanations(results):
             print(f"  {sentence}", flush=True)
         if _has_failed(results, earlier):
-            failed.append(title)
+            outcome.failed.append(title)
         if records:
             write_record(output / form.confirmation, results)
             write_table(output / "README.md", rows, form.markers, paper, results)
-        everything += results
-    print(f"{len(everything)} stored results: {count_verdicts(everything)}")
-    if failed:
-        print(f"results differ, or are no longer confirmed: {', '.join(failed)}")
-    return not failed
+        outcome.results.extend(results)
+    return outcome
+
+
+def _side_by_side(papers: Sequence[StoredResults], records: bool) -> list[Outcome]:
+    """Checks each paper in a new process, and prints its lines when it ends.
+
+    Most of the time goes into compilers that use one core. A new process also gets the paper's own
+    number of virtual devices.
+    """
+    # A process takes most of an accelerator's memory.
+    has_accelerators = accelerators.usable_gpus() or accelerators.uses_tpus()
+    count = 1 if has_accelerators else min(cpu.cores(), MAX_PROCESSES)
+    print(f"checking {len(papers)} papers, {count} at a time", flush=True)
+
+    def check(stored: StoredResults) -> Outcome:
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            task = process.submit(_confirm_in_silence, stored, records, cpu.virtual_device_count())
+            try:
+                outcome, printed = task.result()
+            except BrokenProcessPool:
+                name = stored.folder.name
+                outcome = Outcome([], [name])
+                printed = f"{name}: its process was killed, so check this paper alone\n"
+        print(printed, end="", flush=True)
+        return outcome
+
+    longest_first = sorted(papers, key=lambda stored: stored.size, reverse=True)
+    with ThreadPoolExecutor(count) as threads:
+        return list(threads.map(check, longest_first))
+
+
+def _confirm_in_silence(
+    stored: StoredResults, records: bool, cpu_devices: int
+) -> tuple[Outcome, str]:
+    """Returns `_confirm_paper` of a new process, and the text that it would have printed."""
+    processes.initialize(cpu_devices or None)
+    with redirect_stdout(io.StringIO()) as printed:
+        outcome = _confirm_paper(stored, records)
+    return outcome, printed.getvalue()
 
 
 def _updated(results: Sequence[CheckedResult], checks: Mapping[str, Check]) -> list[CheckedResult]:
@@ -213,9 +295,7 @@ def _trained_again(
     checks = {}
     for name, stored in training.variants.items():
         if name in variants:
-            checks[name] = _check_variant(
-                variants[name], stored, has_same_stream, reproduction.cpu_devices
-            )
+            checks[name] = _check_variant(variants[name], stored, has_same_stream)
         else:
             checks[name] = Check("differs", "the experiment no longer has this variant")
         print(f"  {name}: {checks[name].verdict} ({checks[name].reason})", flush=True)
@@ -233,14 +313,14 @@ def _trained_again(
 
 
 def _check_variant(
-    variant: Experiment | OwnLoop, stored: VariantCurves, has_same_stream: bool, cpu_devices: int
+    variant: Experiment | OwnLoop, stored: VariantCurves, has_same_stream: bool
 ) -> Check:
     # A setting that only one of the two versions has is left to the curve.
     for name, value in deciding_settings(variant).items():
         if stored.settings.get(name, value) != value:
             return Check("differs", f"{name} is now {value!r}, and was {stored.settings[name]!r}")
     try:
-        curve = _todays_curve(variant, stored.seeds[0], stored.steps, cpu_devices)
+        curve = _todays_curve(variant, stored.seeds[0], stored.steps)
     except (UserError, RunError) as error:
         return Check("not run", str(error))
     if has_same_stream:
@@ -248,21 +328,10 @@ def _check_variant(
     return compare_with_seeds(curve, stored.curves)
 
 
-def _todays_curve(variant: Experiment | OwnLoop, seed: int, steps: int, cpu_devices: int) -> Curve:
+def _todays_curve(variant: Experiment | OwnLoop, seed: int, steps: int) -> Curve:
     if isinstance(variant, OwnLoop):
         return variant.first_steps(seed, steps)
-    run = replace(variant.run, seed=seed)
-    mesh = _own_mesh(variant.mesh, cpu_devices)
-    return first_steps(replace(variant, run=run, mesh=mesh), steps)
-
-
-def _own_mesh(mesh: MeshConfig, cpu_devices: int) -> MeshConfig:
-    """Returns a mesh without the virtual devices that only other papers in this process need."""
-    if jax.default_backend() != "cpu" or jax.device_count() <= cpu_devices:
-        return mesh
-    if -1 not in vars(mesh).values():
-        return mesh
-    return MeshConfig(**mesh.sizes(max(cpu_devices, mesh.named_devices)))
+    return first_steps(replace(variant, run=replace(variant.run, seed=seed)), steps)
 
 
 def compare_with_curve(curve: Curve, stored: Curve) -> Check:

@@ -271,6 +271,29 @@ def test_a_loop_of_the_experiment_is_confirmed_like_a_run(tmp_path, capsys, chan
     assert reason in capsys.readouterr().out
 
 
+def test_all_papers_are_checked_also_if_one_differs_or_is_killed(tmp_path, capsys):
+    right = new_experiment(tmp_path, IN_A_LOOP)
+    assert main(command(right)) == 0
+    wrong = Path(shutil.copytree(right, right.with_name("wrong_2020")))
+    edit(wrong / "experiment.py", "20, 0.25", "20, 0.26")
+    killed = Path(shutil.copytree(right, right.with_name("killed_2020")))
+    edit(
+        killed / "experiment.py",
+        "STEPS, RATE =",
+        "import os\nos.kill(os.getpid(), 9)\nSTEPS, RATE =",
+    )
+    capsys.readouterr()
+    must_fail(["reproduce", "--experiments", str(right.parent), "--confirm", "--record"])
+    printed = capsys.readouterr().out
+    assert "killed_2020: its process was killed" in printed
+    assert "loss at step 2 is now 0.2304" in printed
+    assert printed.endswith(
+        "2 stored results: confirmed: 1, differs: 1\n"
+        "results differ, or are no longer confirmed: killed_2020, wrong_2020\n"
+    )
+    assert read_record(right / "confirmation.json")[0].verdict == "confirmed"
+
+
 def curve(loss, rate=0.1):
     return {"step": [1, 2], "loss": [loss + 0.5, loss - 0.5], "learning_rate": [rate, rate]}
 
