@@ -200,6 +200,7 @@ reproduction = Reproduction(
     measure=measure,
     draw=draw,
     for_accelerators=[name for name, way in WAYS.items() if way.hours],
+    may_diverge=True,  # at the best rate, FedSGD can diverge after it has reached the target
     client_examples={"*": 600},
     first_steps=2,
 )
