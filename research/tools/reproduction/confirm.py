@@ -253,7 +253,7 @@ def check_rows(
             reason = "the experiment measures them in a loop that its `own_loops` does not list"
             checks[row.name] = Check("not run", reason)
         elif (training := training_of(row, trainings)) is None:
-            reason = f"no curve is stored for them, so `research reproduce {title}` must run again"
+            reason = f"no curve is stored for them, so `{row.command}` must run again"
             checks[row.name] = Check("not run", reason)
         else:
             if id(training) not in by_training:
