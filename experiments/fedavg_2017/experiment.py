@@ -203,4 +203,7 @@ reproduction = Reproduction(
     may_diverge=True,  # at the best rate, FedSGD can diverge after it has reached the target
     client_examples={"*": 600},
     first_steps=2,
+    # A round of FedAvg has up to 300 local steps. With another version of XLA, two rounds differ by
+    # up to 1 %. FedSGD keeps the usual tolerance.
+    curve_tolerances={name: 0.03 for name, way in WAYS.items() if way.epochs},
 )

@@ -175,5 +175,6 @@ reproduction = Reproduction(
     draw,
     cpu_devices=8,
     first_steps=2,
+    curve_tolerances={"*bfloat16": 0.01},  # another version of XLA moves a gradient's norm by 0.3 %
     own_loops={f"plain Flax, {name}": own_loop(layout) for name, layout in IN_LIBRARY.items()},
 )

@@ -5,11 +5,12 @@ of its command still has its settings, and the first steps of one seed give the 
 That shows nothing about later steps, or about the code that measures a finished run.
 """
 
+import fnmatch
 import io
 import math
 import multiprocessing
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import redirect_stdout
@@ -295,7 +296,8 @@ def _trained_again(
     checks = {}
     for name, stored in training.variants.items():
         if name in variants:
-            checks[name] = _check_variant(variants[name], stored, has_same_stream)
+            tolerance = _tolerance_of(name, reproduction)
+            checks[name] = _check_variant(variants[name], stored, has_same_stream, tolerance)
         else:
             checks[name] = Check("differs", "the experiment no longer has this variant")
         print(f"  {name}: {checks[name].verdict} ({checks[name].reason})", flush=True)
@@ -308,12 +310,32 @@ def _trained_again(
     steps = max(stored.steps for stored in training.variants.values())
     taken = f"the first {steps} steps of one seed of each variant"
     if has_same_stream:
-        return Check("confirmed", f"{taken} equal the stored curves within {100 * TOLERANCE:g} %")
+        tolerances = _describe_tolerances(training.variants, reproduction)
+        return Check("confirmed", f"{taken} equal the stored curves within {tolerances}")
     return Check("confirmed", f"with other random numbers, {taken} lie within the seeds' spread")
 
 
+def _tolerance_of(name: str, reproduction: Reproduction) -> float:
+    for pattern, tolerance in reproduction.curve_tolerances.items():
+        if fnmatch.fnmatchcase(name, pattern):
+            return tolerance
+    return TOLERANCE
+
+
+def _describe_tolerances(variants: Iterable[str], reproduction: Reproduction) -> str:
+    """Returns a text such as "0.1 %, or 3 % for `CNN`"."""
+    by_tolerance: dict[float, list[str]] = {}
+    for name in variants:
+        by_tolerance.setdefault(_tolerance_of(name, reproduction), []).append(f"`{name}`")
+    texts = []
+    for tolerance, named in sorted(by_tolerance.items()):
+        whose = "" if tolerance == TOLERANCE else f" for {'; '.join(named)}"
+        texts.append(f"{100 * tolerance:g} %{whose}")
+    return ", or ".join(texts)
+
+
 def _check_variant(
-    variant: Experiment | OwnLoop, stored: VariantCurves, has_same_stream: bool
+    variant: Experiment | OwnLoop, stored: VariantCurves, has_same_stream: bool, tolerance: float
 ) -> Check:
     # A setting that only one of the two versions has is left to the curve.
     for name, value in deciding_settings(variant).items():
@@ -324,7 +346,7 @@ def _check_variant(
     except (UserError, RunError) as error:
         return Check("not run", str(error))
     if has_same_stream:
-        return compare_with_curve(curve, stored.curves[0])
+        return compare_with_curve(curve, stored.curves[0], tolerance)
     return compare_with_seeds(curve, stored.curves)
 
 
@@ -334,7 +356,7 @@ def _todays_curve(variant: Experiment | OwnLoop, seed: int, steps: int) -> Curve
     return first_steps(replace(variant, run=replace(variant.run, seed=seed)), steps)
 
 
-def compare_with_curve(curve: Curve, stored: Curve) -> Check:
+def compare_with_curve(curve: Curve, stored: Curve, tolerance: float = TOLERANCE) -> Check:
     """Compares today's curve with that of the same seed, value by value."""
     if not stored["step"] and not curve["step"]:
         return Check("undecided", "the run diverges in its first step, as it did before")
@@ -347,7 +369,7 @@ def compare_with_curve(curve: Curve, stored: Curve) -> Check:
         scale = max(np.abs(expected).max(), np.abs(values).max())
         if metric == "consensus_distance":  # that of equal replicas is their weights' rounding
             scale = max(scale, TOLERANCE * max(stored.get("parameter_norm", [0.0])))
-        if (worst := differences.max()) > TOLERANCE * scale:
+        if (worst := differences.max()) > tolerance * scale:
             index = int(differences.argmax())
             step = stored["step"][index - len(expected)]  # an evaluation is at the last step
             change = f"is now {values[index]:.5g}, and was {expected[index]:.5g}"

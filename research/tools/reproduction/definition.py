@@ -176,6 +176,9 @@ class Reproduction:
     own_loops: Mapping[str, OwnLoop] = field(default_factory=dict)
     """Trainings that `measure` makes without a run, by names that no variant has. Their first
     steps are stored and confirmed like those of the variants."""
+    curve_tolerances: Mapping[str, float] = field(default_factory=dict)
+    """Wider tolerances of --confirm, by a pattern of variants whose first steps amplify rounding.
+    `{"CNN*": 0.03}` allows 3 %. The first pattern that matches holds."""
 
 
 def computed(

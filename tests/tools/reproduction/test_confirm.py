@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import jax
@@ -269,6 +270,25 @@ def test_a_loop_of_the_experiment_is_confirmed_like_a_run(tmp_path, capsys, chan
     edit(folder / "experiment.py", "20, 0.25", change)
     must_fail(command(folder, "--confirm"))
     assert reason in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("tolerances", "text"),
+    [
+        # The largest difference is 0.25 - 0.2304, and the largest loss is 1.
+        ({"desc*": 0.02}, "equal the stored curves within 2 % for `descent`."),
+        ({"desc*": 0.019}, "descent: differs"),
+        ({"other": 0.02}, "descent: differs"),
+    ],
+)
+def test_a_wider_tolerance_holds_for_its_variants_and_is_stated(tmp_path, capsys, tolerances, text):
+    folder = new_experiment(tmp_path, IN_A_LOOP)
+    assert main(command(folder)) == 0
+    edit(folder / "experiment.py", "20, 0.25", "20, 0.26")
+    edit(folder / "experiment.py", "first_steps=3", f"first_steps=3, curve_tolerances={tolerances}")
+    with suppress(SystemExit):
+        main(command(folder, "--confirm"))
+    assert text in capsys.readouterr().out
 
 
 def test_all_papers_are_checked_also_if_one_differs_or_is_killed(tmp_path, capsys):
