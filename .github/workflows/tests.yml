@@ -56,7 +56,8 @@ jobs:
       matrix:
         part: [1, 2, 3, 4, 5, 6, 7, 8]
     container:
-      image: python:3.12-bookworm
+      # DiLoCo's paper trains on Python's own source, so its stored curves need this patch.
+      image: python:3.12.15-bookworm
       options: --init --privileged # several hosts are network namespaces
     steps:
       - uses: actions/checkout@v5

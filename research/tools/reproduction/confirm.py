@@ -256,11 +256,25 @@ def check_rows(
         elif (training := training_of(row, trainings)) is None:
             reason = f"no curve is stored for them, so `{row.command}` must run again"
             checks[row.name] = Check("not run", reason)
+        elif reason := _other_python(row, training):
+            checks[row.name] = Check("not run", reason)
         else:
             if id(training) not in by_training:
                 by_training[id(training)] = _trained_again(reproduction, variants, training)
             checks[row.name] = by_training[id(training)]
     return checks
+
+
+def _other_python(row: Row, training: Training) -> str | None:
+    """Returns why a training on Python's own source cannot be repeated here, if it cannot."""
+    sources = [str(variant.settings.get("data.source")) for variant in training.variants.values()]
+    if not any(source.startswith("python_stdlib") for source in sources):
+        return None
+    stored = row.versions.get("python")
+    ours = versions()["python"]
+    if stored == ours:
+        return None
+    return f"their text is the source of Python {stored}, so use that version instead of {ours}"
 
 
 def _computed_again(

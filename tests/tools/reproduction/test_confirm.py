@@ -202,6 +202,16 @@ def test_missing_data_fail_the_command_until_they_are_back(tiny, capsys, monkeyp
     assert main(command(tiny, "--confirm")) == 0
 
 
+def test_the_source_of_another_python_is_missing_data_and_no_difference(tiny, capsys):
+    edit(tiny / "curves.json", '"data.name"', '"data.source": "python_stdlib", "data.name"')
+    assert main(command(tiny, "--confirm")) == 0
+    assert "2 stored results: confirmed: 2\n" in capsys.readouterr().out
+    edit(tiny / "results.json", f'"python": "{versions()["python"]}"', '"python": "3.9.0"')
+    assert main(command(tiny, "--confirm")) == 0
+    printed = capsys.readouterr().out
+    assert "(not run), 1 of 2 results (loss): their text is the source of Python 3.9.0" in printed
+
+
 def test_a_new_result_starts_unchecked_even_with_the_old_value(reproduced, tiny):
     shutil.copytree(reproduced.parents[1] / "runs", tiny.parents[1] / "runs")
     assert main(command(tiny, "--confirm", "--record")) == 0
@@ -398,9 +408,10 @@ def test_this_version_has_checked_every_published_result(name):
 def test_todays_code_confirms_the_published_results(name, research):
     """The command fails if a result differs, or has lost its published confirmation."""
     if (EXPERIMENTS / name / "curves.json").exists() and "RESEARCH_DATA" not in os.environ:
-        variants = load_reproduction(EXPERIMENTS / name / "experiment.py").variants(False)
+        reproduction = load_reproduction(EXPERIMENTS / name / "experiment.py")
+        data = [each.data for each in reproduction.variants(False).values()]
         try:
-            load_data(next(iter(variants.values())).data)
+            load_data([*data, *reproduction.other_data][0])
         except (UserError, RunError) as error:
             pytest.skip(f"RESEARCH_DATA is not set, and the download failed: {error}")
     # The programs that XLA has optimized for GPUs are what some papers measure.
