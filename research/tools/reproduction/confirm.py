@@ -256,8 +256,8 @@ def check_rows(
         elif (training := training_of(row, trainings)) is None:
             reason = f"no curve is stored for them, so `{row.command}` must run again"
             checks[row.name] = Check("not run", reason)
-        elif reason := _other_python(row, training):
-            checks[row.name] = Check("not run", reason)
+        elif obstacle := _other_python(row, training):
+            checks[row.name] = Check("not run", obstacle)
         else:
             if id(training) not in by_training:
                 by_training[id(training)] = _trained_again(reproduction, variants, training)
