@@ -95,8 +95,7 @@ class Trained(NamedTuple):
     losses: jax.Array  # [steps]
 
 
-@cache
-def batches(steps: int, seed: int) -> Tree:
+def training_data(steps: int, seed: int) -> Tree:
     """Returns the training data of a seed, [steps, batch, context] each."""
     data = examples("train", steps * BATCH, seed)
     return jax.tree.map(lambda x: x.reshape(steps, BATCH, -1), data)
@@ -176,7 +175,7 @@ def losses(grid: Grid, method: str, width: int, base: int) -> np.ndarray:
         settings = repr((grid, method, width, base, seed, jax.__version__)).encode()
         file = cache_folder() / "mup_2022" / f"{hashlib.sha256(code + settings).hexdigest()}.json"
         if not file.exists():
-            data = batches(grid.steps, seed)
+            data = training_data(grid.steps, seed)
             arguments = jax.random.key(seed), data, examples("validation", 512, 0)
             values = [float(final_loss(2.0**n, *arguments)) for n in grid.exponents]
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -253,7 +252,7 @@ def own_loop(method: str, width: int, base: int) -> OwnLoop:
     first_steps = jax.jit(partial(train, method, width, base, GRID.steps))
 
     def first_losses(seed: int, steps: int) -> list[float]:
-        data = jax.tree.map(lambda x: x[:steps], batches(GRID.steps, seed))
+        data = jax.tree.map(lambda x: x[:steps], training_data(GRID.steps, seed))
         return first_steps(2.0**-7, jax.random.key(seed), data).losses.tolist()
 
     return OwnLoop(GRID._asdict(), first_losses)

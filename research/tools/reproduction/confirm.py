@@ -14,7 +14,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import redirect_stdout
-from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -51,7 +50,7 @@ from research.tools.reproduction.curves import (
     Training,
     VariantCurves,
     deciding_settings,
-    first_steps,
+    first_steps_of_seed,
     read_trainings,
     training_of,
 )
@@ -356,18 +355,12 @@ def _check_variant(
         if stored.settings.get(name, value) != value:
             return Check("differs", f"{name} is now {value!r}, and was {stored.settings[name]!r}")
     try:
-        curve = _todays_curve(variant, stored.seeds[0], stored.steps)
+        curve = first_steps_of_seed(variant, stored.seeds[0], stored.steps)
     except (UserError, RunError) as error:
         return Check("not run", str(error))
     if has_same_stream:
         return compare_with_curve(curve, stored.curves[0], tolerance)
     return compare_with_seeds(curve, stored.curves)
-
-
-def _todays_curve(variant: Experiment | OwnLoop, seed: int, steps: int) -> Curve:
-    if isinstance(variant, OwnLoop):
-        return variant.first_steps(seed, steps)
-    return first_steps(replace(variant, run=replace(variant.run, seed=seed)), steps)
 
 
 def compare_with_curve(curve: Curve, stored: Curve, tolerance: float = TOLERANCE) -> Check:

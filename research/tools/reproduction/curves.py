@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
@@ -98,6 +99,13 @@ class OwnLoop(NamedTuple):
         if not kept:
             return {"step": []}
         return {"step": [*map(float, kept)], "loss": [_as_float32(losses[n - 1]) for n in kept]}
+
+
+def first_steps_of_seed(variant: Experiment | OwnLoop, seed: int, steps: int) -> Curve:
+    """Returns the curve of the first `steps` of a variant with this `seed`."""
+    if isinstance(variant, OwnLoop):
+        return variant.first_steps(seed, steps)
+    return first_steps(replace(variant, run=replace(variant.run, seed=seed)), steps)
 
 
 def _kept_steps(steps: int) -> list[int]:

@@ -53,7 +53,7 @@ from research.tools.reproduction.curves import (
     Training,
     VariantCurves,
     deciding_settings,
-    first_steps,
+    first_steps_of_seed,
     read_trainings,
     write_trainings,
 )
@@ -354,7 +354,7 @@ def _curve_of(run: Run, experiment: Experiment, steps: int, code: str) -> Curve 
         warn(f"--confirm gets no curves, because other code of Reigen has trained {run.folder}")
         return None
     try:
-        curve = first_steps(replace(experiment, run=replace(experiment.run, seed=run.seed)), steps)
+        curve = first_steps_of_seed(experiment, run.seed, steps)
     except (UserError, RunError, jax.errors.JaxRuntimeError) as error:  # the results still count
         warn(f"--confirm gets no curves, because {run.folder} has none: {in_one_line(error)}")
         return None
