@@ -1,7 +1,7 @@
 """Confirms stored results with today's code, at a small part of their cost.
 
 A result that needs no training is computed again. A trained result is confirmed if every variant
-of its command still has its settings, and the first steps of one seed give the stored curve.
+of its command still has its settings and data, and the first steps of one seed give its curve.
 That shows nothing about later steps, or about the code that measures a finished run.
 """
 
@@ -50,6 +50,7 @@ from research.tools.reproduction.curves import (
     Training,
     VariantCurves,
     deciding_settings,
+    digest_of_data,
     first_steps_of_seed,
     read_trainings,
     training_of,
@@ -150,6 +151,7 @@ def confirm(
     print(f"{len(results)} stored results: {count_verdicts(results)}")
     if failed:
         print(f"results differ, or are no longer confirmed: {', '.join(failed)}")
+        print("If a change is intended, make new results with `research reproduce NAME`.")
     return not failed
 
 
@@ -242,8 +244,10 @@ def check_rows(
     """Returns the check of every row that was run, by its name."""
     rows = [row for row in rows if row.was_run]
     checks = _computed_again(title, reproduction, rows)
-    variants: dict[str, Experiment | OwnLoop] = dict(reproduction.variants(False))
-    variants |= reproduction.own_loops
+    variants = reproduction.with_own_loops(reproduction.variants(False))
+    stored = {name for training in trainings for name in training.variants}
+    if stored and (new := [name for name in variants if name not in stored]):
+        print(f"  not checked, because they have no stored curve: {'; '.join(new)}")
     by_training: dict[int, Check] = {}
     for row in (row for row in rows if row.name not in checks):
         if not variants and reproduction.without_training is not None:
@@ -320,12 +324,21 @@ def _trained_again(
             reasons = [f"in `{name}`, {checks[name].reason}" for name in faulty[:MAX_NAMED]]
             reasons += [f"also `{name}`" for name in faulty[MAX_NAMED:]]
             return Check(verdict, "; ".join(reasons))
-    steps = max(stored.steps for stored in training.variants.values())
-    taken = f"the first {steps} steps of one seed of each variant"
+    taken = f"the first {_describe_lengths(training)} steps of one seed of each variant"
     if has_same_stream:
         tolerances = _describe_tolerances(training.variants, reproduction)
         return Check("confirmed", f"{taken} equal the stored curves within {tolerances}")
     return Check("confirmed", f"with other random numbers, {taken} lie within the seeds' spread")
+
+
+def _describe_lengths(training: Training) -> str:
+    """Returns a text such as "10", or "4 to 10" if a variant has diverged after step 4."""
+    ends = [_last_step(stored.curves[0]) for stored in training.variants.values()]
+    return str(max(ends)) if min(ends) == max(ends) else f"{min(ends)} to {max(ends)}"
+
+
+def _last_step(curve: Curve) -> int:
+    return int(max(curve["step"], default=0))
 
 
 def _tolerance_of(name: str, reproduction: Reproduction) -> float:
@@ -355,6 +368,8 @@ def _check_variant(
         if stored.settings.get(name, value) != value:
             return Check("differs", f"{name} is now {value!r}, and was {stored.settings[name]!r}")
     try:
+        if stored.data_digest and digest_of_data(variant) != stored.data_digest:
+            return Check("differs", "its data have changed")
         curve = first_steps_of_seed(variant, stored.seeds[0], stored.steps)
     except (UserError, RunError) as error:
         return Check("not run", str(error))
@@ -367,6 +382,9 @@ def compare_with_curve(curve: Curve, stored: Curve, tolerance: float = TOLERANCE
     """Compares today's curve with that of the same seed, value by value."""
     if not stored["step"] and not curve["step"]:
         return Check("undecided", "the run diverges in its first step, as it did before")
+    if (end := _last_step(curve)) != _last_step(stored):
+        change = f"now end at step {end}, and ended at {_last_step(stored)}"
+        return Check("differs", f"its finite losses {change}")
     largest = 0.0
     for metric, expected in stored.items():
         values = curve.get(metric, [])
@@ -382,6 +400,8 @@ def compare_with_curve(curve: Curve, stored: Curve, tolerance: float = TOLERANCE
             change = f"is now {values[index]:.5g}, and was {expected[index]:.5g}"
             return Check("differs", f"{metric} at step {step:g} {change}")
         largest = max(largest, worst / scale if worst else 0.0)
+    if end == 1 and stored.keys() == {"step", "loss"}:
+        return Check("undecided", "its curve has only the first loss, which shows no update")
     return Check("confirmed", f"the largest relative difference from its curve is {largest:.1g}")
 
 

@@ -118,8 +118,10 @@ def explanations(results: Sequence[CheckedResult]) -> list[str]:
             sentences.append(f"Confirmed, {share}: {reason}.")
             continue
         listed = "" if is_all else f" ({'; '.join(names)})"
-        earlier = f" Reigen {last_confirmed} last confirmed them." if last_confirmed else ""
-        sentences.append(f"Not confirmed ({verdict}), {share}{listed}: {reason}.{earlier}")
+        sentence = f"Not confirmed ({verdict}), {share}{listed}: {reason}."
+        if last_confirmed:
+            sentence += f" An earlier check with Reigen {last_confirmed} had confirmed them."
+        sentences.append(sentence)
     return sentences
 
 

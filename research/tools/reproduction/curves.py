@@ -19,6 +19,7 @@ import numpy as np
 
 from research.base import formats
 from research.base.formats import Json
+from research.data import load_data
 from research.errors import BudgetReached, Diverged, UserError
 from research.experiment import Experiment
 from research.run_folder.storage.folder import read_json
@@ -93,8 +94,24 @@ class OwnLoop(NamedTuple):
     """`losses(seed, steps)` returns the training losses of so many first steps."""
 
     def first_steps(self, seed: int, steps: int) -> Curve:
-        """Returns the curve of the first `steps`. It ends before a loss that is not finite."""
-        losses = [*takewhile(math.isfinite, self.losses(seed, steps))]
+        """Returns the curve of the first `steps`. It ends before a loss that is not finite.
+
+        Raises UserError unless `losses` returns a number for each step up to there.
+        """
+        returned = self.losses(seed, steps)
+        try:
+            numbers = [float(loss) for loss in returned]
+        except (TypeError, ValueError):
+            raise UserError(
+                "the function of an OwnLoop must return a list with one number for each step: "
+                "return only the losses"
+            ) from None
+        losses = [*takewhile(math.isfinite, numbers)]
+        if losses == numbers and len(losses) < steps:
+            raise UserError(
+                f"the function of an OwnLoop returned {len(losses)} losses for {steps} steps: "
+                "return one for each step, or lower `first_steps`"
+            )
         kept = [step for step in _kept_steps(steps) if step <= len(losses)]
         if not kept:
             return {"step": []}
@@ -133,6 +150,14 @@ def deciding_settings(variant: Experiment | OwnLoop) -> Json:
     }
 
 
+def digest_of_data(variant: Experiment | OwnLoop) -> str:
+    """Returns the digest of all examples, of which the first steps read only a few.
+
+    It is empty for a loop of the experiment, whose data Reigen does not see.
+    """
+    return "" if isinstance(variant, OwnLoop) else load_data(variant.data).digest
+
+
 def _flattened(value: object, name: str) -> Iterator[tuple[str, object]]:
     """Yields the values inside of a setting. A record has its class, and a list its length.
 
@@ -160,6 +185,7 @@ class VariantCurves(NamedTuple):
     steps: int  # that were asked for; a curve may end earlier
     seeds: list[int]
     curves: list[Curve]  # one for each seed
+    data_digest: str = ""  # empty: unknown, so only the first batches are compared
 
 
 class Training(NamedTuple):
@@ -236,6 +262,7 @@ def _from_json(content: Json) -> Training:
             steps=_whole(variant.steps),
             seeds=[*map(_whole, variant.seeds)],
             curves=[*map(_checked_curve, variant.curves)],
+            data_digest=str(variant.data_digest),
         )
         if not variant.curves or len(variant.curves) != len(variant.seeds):
             raise ValueError(f"{name} needs a curve for each seed")

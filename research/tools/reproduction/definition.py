@@ -3,6 +3,8 @@
 Measurements and figure are computed from `Results`: the finished runs and their metrics.
 """
 
+import inspect
+import json
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -78,10 +80,14 @@ class Run(NamedTuple):
 class Results:
     """The finished runs of a reproduction by variant, ordered by seed."""
 
-    def __init__(self, finished: Mapping[str, Sequence[Run]], quick: bool = False):
+    def __init__(
+        self, finished: Mapping[str, Sequence[Run]], quick: bool = False, seeds: Sequence[int] = ()
+    ):
         self.runs = finished
         self.quick = quick
         """Whether this is the quick form. An experiment without runs then computes less."""
+        self.seeds = seeds
+        """The seeds of this command, with which a loop of the experiment must train too."""
 
     def last(self, variant: str, metric: str) -> np.ndarray:
         """Returns `Run.last` for every seed of a variant, [seeds]."""
@@ -169,7 +175,7 @@ class Reproduction:
     They must reach every part of the update rule, such as DiLoCo's outer step."""
     without_training: Callable[[Results], Sequence[Measurement]] | None = None
     """Returns all measurements that need no run and do not depend on the machine, as a time does.
-    --confirm computes them again."""
+    --confirm computes them again, from `Results` without runs. `measure` must return them too."""
     random_stream: int = 0
     """Raise this number if Reigen deliberately gives a seed other random numbers than before.
     --confirm then compares with the spread over the stored seeds, and not with one seed's curve."""
@@ -179,6 +185,42 @@ class Reproduction:
     curve_tolerances: Mapping[str, float] = field(default_factory=dict)
     """Wider tolerances of --confirm, by a pattern of variants whose first steps amplify rounding.
     `{"CNN*": 0.03}` allows 3 %. The first pattern that matches holds."""
+
+    def __post_init__(self) -> None:
+        """Raises UserError for mistakes that would show only after all runs, or in --confirm."""
+        is_dict = isinstance(self.own_loops, Mapping)
+        if not is_dict or not all(isinstance(loop, OwnLoop) for loop in self.own_loops.values()):
+            raise UserError("own_loops must be a dict: write {NAME: OwnLoop(settings, losses)}")
+        for name, loop in self.own_loops.items():
+            _check_loop(name, loop)
+        if self.without_training is not None and not _takes(self.without_training, 1):
+            raise UserError("without_training must take one argument: add `results`")
+
+    def with_own_loops(self, variants: Mapping[str, Experiment]) -> dict[str, Experiment | OwnLoop]:
+        """Returns everything that has a curve, by name. Raises UserError if two share a name."""
+        if shared := sorted(variants.keys() & self.own_loops.keys()):
+            raise UserError(f"{shared[0]!r} names both a variant and one of own_loops: rename one")
+        return {**variants, **self.own_loops}
+
+
+def _check_loop(name: str, loop: OwnLoop) -> None:
+    if not _takes(loop.losses, 2):
+        raise UserError(f"the function of the loop {name!r} must take two arguments: (seed, steps)")
+    try:
+        json.dumps(dict(loop.settings))
+    except (TypeError, ValueError):
+        raise UserError(
+            f"the settings of the loop {name!r} must be a dict of numbers, texts and lists: give "
+            "an optimizer's name and rate, for example, instead of the optimizer"
+        ) from None
+
+
+def _takes(function: Callable[..., object], arguments: int) -> bool:
+    try:
+        inspect.signature(function).bind(*range(arguments))
+    except TypeError:
+        return False
+    return True
 
 
 def computed(

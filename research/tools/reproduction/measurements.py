@@ -152,7 +152,10 @@ def _row(ours: Measurement, seeds: list[int], provenance: Provenance) -> Row:
     is_random = np.ndim(ours.values) > 0 and np.size(ours.values) > 0
     values = np.atleast_1d(np.asarray(ours.values, np.float64)).tolist()
     if is_random and len(values) != len(seeds):
-        raise UserError(f"{ours.name!r} has {len(values)} values for {len(seeds)} seeds")
+        raise UserError(
+            f"{ours.name!r} has {len(values)} values for {len(seeds)} seeds: measure one for each "
+            "of `results.seeds`"
+        )
     missed: list[int] = []
     if is_random:
         completed = [

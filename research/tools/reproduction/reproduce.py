@@ -53,6 +53,7 @@ from research.tools.reproduction.curves import (
     Training,
     VariantCurves,
     deciding_settings,
+    digest_of_data,
     first_steps_of_seed,
     read_trainings,
     write_trainings,
@@ -149,7 +150,7 @@ def reproduce(
         finished = _run_all(
             every, variants, seeds, runs_folder / form.runs, reproduction.may_diverge
         )
-        results = Results(finished, quick)
+        results = Results(finished, quick, seeds)
         measurements = reproduction.measure(results)
         provenance = provenance_of(results, command or f"research reproduce {name}")
         rows = compare(() if quick else paper.numbers, measurements, seeds, provenance)
@@ -204,7 +205,8 @@ def check_compiler(name: str, reproduction: Reproduction) -> None:
 def _check_inputs(
     name: str, reproduction: Reproduction, variants: Mapping[str, Experiment]
 ) -> None:
-    """Raises UserError if the compiler or any data are missing."""
+    """Raises UserError if the compiler or any data are missing, or two curves share a name."""
+    reproduction.with_own_loops(variants)
     check_compiler(name, reproduction)
     needed = [*(each.data for each in variants.values()), *reproduction.other_data]
     for data in {repr(each): each for each in needed}.values():
@@ -329,6 +331,7 @@ def _training(
             steps=reproduction.first_steps,
             seeds=[run.seed for run in finished[name]],
             curves=curves,
+            data_digest=digest_of_data(experiment),
         )
     for name, loop in reproduction.own_loops.items():
         by_variant[name] = VariantCurves(

@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import jax
@@ -142,7 +143,7 @@ def test_a_broken_update_rule_is_found_and_the_last_confirmation_stays(tiny, cap
     assert "2 stored results: confirmed: 1, differs: 1\n" in capsys.readouterr().out
     page = (tiny / "README.md").read_text()
     assert "Not confirmed (differs), 1 of 2 results (loss): in `DiLoCo`, loss at step 5" in page
-    assert "Reigen 0.2.0 last confirmed them." in page
+    assert "An earlier check with Reigen 0.2.0 had confirmed them." in page
     assert f"| {VERSION}: **1 of 2** |" in summary(tiny.parent)
 
 
@@ -202,6 +203,27 @@ def test_missing_data_fail_the_command_until_they_are_back(tiny, capsys, monkeyp
     assert main(command(tiny, "--confirm")) == 0
 
 
+def test_data_that_differ_only_outside_of_the_first_batches_are_found(tiny, capsys, monkeypatch):
+    load = ImagesConfig.load
+    monkeypatch.setattr(ImagesConfig, "load", lambda self: replace(load(self), digest="0" * 64))
+    must_fail(command(tiny, "--confirm"))
+    assert "in `DiLoCo`, its data have changed" in capsys.readouterr().out
+
+
+def test_a_variant_without_a_stored_curve_is_named(tiny, capsys):
+    edit(tiny / "experiment.py", '{"DiLoCo": e', '{"new": experiment, "DiLoCo": e')
+    assert main(command(tiny, "--confirm")) == 0
+    assert "not checked, because they have no stored curve: new\n" in capsys.readouterr().out
+
+
+def test_a_loop_cannot_hide_a_variant_of_its_name(tiny, mistake):
+    loops = "own_loops={'DiLoCo': OwnLoop({}, lambda seed, steps: [1.0] * steps)}"
+    edit(tiny / "experiment.py", "first_steps=5", f"first_steps=5, {loops}")
+    edit(tiny / "experiment.py", "import Measurement,", "import Measurement, OwnLoop,")
+    assert "'DiLoCo' names both a variant and" in mistake(*command(tiny, "--confirm"))
+    assert "'DiLoCo' names both a variant and" in mistake(*command(tiny))
+
+
 def test_the_source_of_another_python_is_missing_data_and_no_difference(tiny, capsys):
     edit(tiny / "curves.json", '"data.name"', '"data.source": "python_stdlib", "data.name"')
     assert main(command(tiny, "--confirm")) == 0
@@ -248,7 +270,7 @@ def losses(seed, steps):
 
 
 def measure(results):
-    return [Measurement("loss", [losses(seed, STEPS)[-1] for seed in (0, 1)], "")]
+    return [Measurement("loss", [losses(seed, STEPS)[-1] for seed in results.seeds], "")]
 
 
 reproduction = Reproduction(
@@ -267,7 +289,7 @@ reproduction = Reproduction(
     [
         ("20, 0.26", "in `descent`, loss at step 2 is now 0.2304, and was 0.25"),
         ("30, 0.25", "in `descent`, steps is now 30, and was 20"),
-        ("20, float('inf')", "in `descent`, step has 1 values, and had 3"),
+        ("20, float('inf')", "in `descent`, its finite losses now end at step 1, and ended at 3"),
     ],
 )
 def test_a_loop_of_the_experiment_is_confirmed_like_a_run(tmp_path, capsys, change, reason):
@@ -280,6 +302,35 @@ def test_a_loop_of_the_experiment_is_confirmed_like_a_run(tmp_path, capsys, chan
     edit(folder / "experiment.py", "20, 0.25", change)
     must_fail(command(folder, "--confirm"))
     assert reason in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "sentence"),
+    [
+        (", losses)}", ", lambda seed, steps: [1.0])}", "returned 1 losses for 3 steps"),
+        (", losses)}", ", lambda seed, steps: [])}", "returned 0 losses for 3 steps"),
+        (", losses)}", ", lambda seed, steps: 1.0)}", "must return a list with one number"),
+        (", losses)}", ", lambda seed, steps: None)}", "must return a list with one number"),
+        (", losses)}", ", lambda seed, steps: ({}, [1.0]))}", "must return a list with one number"),
+        (", losses)}", ", lambda steps: [1.0] * steps)}", "must take two arguments"),
+        ('"shape": (1,)', '"optimizer": losses', "must be a dict of numbers, texts and lists"),
+        ('OwnLoop({"steps": STEPS, "shape": (1,)}, losses)', "losses", "own_loops must be a dict"),
+        ('{"descent": OwnLoop', '{"descent", print', "own_loops must be a dict"),
+        ("first_steps=3", "without_training=lambda: []", "must take one argument"),
+    ],
+)
+def test_a_mistake_in_a_loop_gets_one_sentence(tmp_path, mistake, old, new, sentence):
+    folder = new_experiment(tmp_path, IN_A_LOOP)
+    edit(folder / "experiment.py", old, new)
+    assert sentence in mistake(*command(folder))
+
+
+def test_a_confirmation_counts_only_the_steps_before_a_loop_diverges(tmp_path, capsys):
+    folder = new_experiment(tmp_path, IN_A_LOOP)
+    edit(folder / "experiment.py", ", losses)}", ", lambda seed, steps: [2, 1, float('nan')])}")
+    assert main(command(folder, "--seeds", 4)) == 0
+    assert main(command(folder, "--confirm")) == 0
+    assert "the first 2 steps of one seed" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -320,6 +371,7 @@ def test_all_papers_are_checked_also_if_one_differs_or_is_killed(tmp_path, capsy
     assert printed.endswith(
         "2 stored results: confirmed: 1, differs: 1\n"
         "results differ, or are no longer confirmed: killed_2020, wrong_2020\n"
+        "If a change is intended, make new results with `research reproduce NAME`.\n"
     )
     assert read_record(right / "confirmation.json")[0].verdict == "confirmed"
 
@@ -354,6 +406,8 @@ def test_the_spread_of_the_seeds_confirms_only_if_it_could_have_failed(today, lo
         ({"step": [1], "loss": [2.5], "learning_rate": [0.1]}, curve(2.0), "differs"),
         (curve(2.0), {"step": []}, "differs"),
         ({"step": []}, {"step": []}, "undecided"),
+        ({"step": [1], "loss": [2.5]}, {"step": [1], "loss": [2.5]}, "undecided"),  # no update
+        ({"step": [1], "loss": [2.6]}, {"step": [1], "loss": [2.5]}, "differs"),
     ],
 )
 def test_a_curve_must_have_the_stored_values_and_diverge_where_it_did(today, stored, verdict):
