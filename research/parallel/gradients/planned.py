@@ -133,7 +133,7 @@ class PlannedLoss:
         return jax.tree.leaves(report), gradients
 
 
-def warn_of_whole_batch(finding: NoPlan, may_mix: bool = False) -> None:
+def warn_of_whole_batch(finding: NoPlan, may_mix: bool = False, has_stages: bool = False) -> None:
     """Warns that no matmul may run in parts. That costs memory, but never changes a result.
 
     If layers that `may_mix` examples can be the cause, no edit of the loss is known to help.
@@ -141,11 +141,12 @@ def warn_of_whole_batch(finding: NoPlan, may_mix: bool = False) -> None:
     fix = "compute the examples side by side, with `jax.vmap`, and take their number from the batch"
     if may_mix:
         fix = "if a layer mixes examples there, as BatchNorm does, save memory with remat instead"
+    effect = "the whole batch runs at once" + (" and without a pipeline" if has_stages else "")
     if finding.cause is not None:  # or the loss has no network at all
         warn_once(
             f"{_place(finding.cause)}: microbatches cannot divide the network from here on"
-            f"{_unknown_in(finding.cause)}, so the whole batch runs at once, with the same "
-            f"results but all its memory: {fix}"
+            f"{_unknown_in(finding.cause)}, so {effect}, with the same results but all its "
+            f"memory: {fix}"
         )
 
 

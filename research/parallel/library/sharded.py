@@ -113,6 +113,8 @@ class Sharded:
         self._batch_shapes = batch
         self._last = Attempt(settings.remat, settings.microbatches)
         """The settings of the last traced gradient, which the `limit` may have chosen."""
+        self._is_undivided = False
+        """Whether that gradient had to take the whole batch at once, without any pipeline."""
 
         # Trace the loss.
         example = shapes_of(loss.arguments(parameters, batch, others, {}))
@@ -205,7 +207,11 @@ class Sharded:
             usual_rows=settings.usual_rows or self._rows,
             # A traced loss has fixed sizes, so no microbatch can stand for the batch.
             keeps_results=settings.keeps_results or self._loss.is_traced,
+            on_whole_batch=self._note_whole_batch,
         )
+
+    def _note_whole_batch(self) -> None:
+        self._is_undivided = True
 
     def _passes_here(self) -> ShardedLoss:
         """Returns the passes for the current trace."""
@@ -231,13 +237,15 @@ class Sharded:
         }
         batch_axes = [axis for axis in LAYOUT["batch"].mesh_axes if self.mesh.shape[axis] > 1]
         lines["batch"] = f"split over {' × '.join(batch_axes)}" if batch_axes else "replicated"
-        if self._last.microbatches > 1:
+        if self._is_undivided:
+            lines["batch"] += ", all at once, since microbatches cannot divide the network"
+        elif self._last.microbatches > 1:
             lines["batch"] += f", in {self._last.microbatches} microbatches"
         if self.mesh.shape["context"] > 1:
             lines["sequences"] = "split over context"
         if layers := self._passes.layers:
             lines["blocks"] = f"{layers.count} of {in_words(layers.name)}"
-            if stages := self._passes.stages:
+            if (stages := self._passes.stages) and not self._is_undivided:
                 lines["blocks"] += f" on {settings.stages} stages, by {stages.schedule.name}"
             if self._last.remat is not None:
                 lines["blocks"] += f", with remat {self._last.remat}"
@@ -269,6 +277,8 @@ class Sharded:
             )
 
     def _estimates(self) -> dict[str, Estimate]:
+        if self._is_undivided and self._passes.stages:
+            return {}  # they are about a pipeline that does not run
         return self._blocks.estimates(self._compilation.pipeline, self._last.remat)
 
     def _warn_of_estimates(self) -> None:
@@ -380,6 +390,8 @@ class Sharded:
                     "again for another model"
                 )
             others = self._trees.with_frozen_sharded(others)
+            if backward:
+                self._is_undivided = False
             outcome = self._computed(partial(passes, backward), weights, batch, others)
             loss, aux = outcome.result
             outcome = outcome._replace(result=(leaving_loss(loss), aux))

@@ -94,6 +94,8 @@ class ShardedLoss:
     """The size of the batch for which the microbatches were stated or chosen."""
     keeps_results: bool
     """Whether a trace gets microbatches only if they have the results of the whole batch."""
+    on_whole_batch: Callable[[], None]
+    """Called by a traced gradient that drops its microbatches, and with them any pipeline."""
 
     def __call__(
         self, backward: bool, weights: list[jax.Array], batch: Tree, others: Others
@@ -162,7 +164,9 @@ class ShardedLoss:
         if isinstance(plan, Plan):
             return self._in_parts(request, plan, arguments, backward)
 
-        warn_of_whole_batch(plan, may_mix=self.keeps_results)
+        warn_of_whole_batch(plan, may_mix=self.keeps_results, has_stages=self.stages is not None)
+        if backward:
+            self.on_whole_batch()
         undivided = replace(self, stages=None, division=replace(self.division, microbatches=1))
         return undivided._at_once(arguments, backward)
 

@@ -480,3 +480,19 @@ def test_a_step_is_planned_for_absent_devices_like_its_loss():
     machine = {"hardware": "v5e", "devices": 4}
     found = research.plan(step, WEIGHTS, X, **machine)
     assert found[0].shard_arguments == research.plan(loss, WEIGHTS, X, **machine)[0].shard_arguments
+
+
+@pytest.mark.parametrize("mixes_examples", [False, True])
+def test_the_printed_plan_has_a_pipeline_only_if_one_runs(mixes_examples, capsys):
+    def loss(weights, x):
+        for layer in weights:
+            centered = x - x.mean(0) if mixes_examples else x
+            x = x + jnp.tanh(centered @ layer["up"]) @ layer["down"]
+        return (x**2).mean()
+
+    step = research.jit(lambda w, x: research.grad(loss)(w, x), mesh={"stage": 2})
+    step.lower(WEIGHTS, X)
+    assert ("on 2 stages" in repr(step)) is not mixes_examples
+    assert ("busiest of 2 stages" in repr(step)) is not mixes_examples
+    assert ("all at once" in repr(step)) is mixes_examples
+    assert ("without a pipeline" in capsys.readouterr().err) is mixes_examples
