@@ -96,7 +96,7 @@ def test_fsdp_sends_three_times_the_weights_whatever_the_devices_and_the_chunks(
 
 
 def test_the_law_notices_examples_that_leave_their_devices(monkeypatch):
-    monkeypatch.setattr(step, "with_local_examples", lambda batch, program: program)
+    monkeypatch.setattr(step, "with_local_examples", lambda batch, program, warns: program)
     assert cost_of(language_model, {"fsdp": 8}).payload > 3 * BYTES
 
 
