@@ -158,7 +158,7 @@ def _bpe_to_subword(tokenizer: Json) -> Json:
     return tokenizer
 
 
-# Formats 4, 5 and 7 to 11 only add settings and files. `with_sampler` finds one of these settings.
+# Formats 4, 5 and 7 to 12 only add settings and files. `with_sampler` finds one of these settings.
 RUN = Format(
     "run folders",
     (
@@ -166,6 +166,7 @@ RUN = Format(
         _unchanged,
         _unchanged,
         _config_of_format_5,
+        _unchanged,
         _unchanged,
         _unchanged,
         _unchanged,
