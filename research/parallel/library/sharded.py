@@ -155,9 +155,9 @@ class Sharded:
         self._warned: set[str] = set()
         self._warn_of_estimates()
         self._passes = self._passes_for(blocks.layers, weights)
-        self._fallback = (
-            None if blocks.fallback is None else self._passes_for(blocks.fallback, weights)
-        )
+        if blocks.fallback is not None:
+            fallback = self._passes_for(blocks.fallback, weights)
+            self._passes = replace(self._passes, fallback=fallback)
         if settings.kernels:
             agree_on_kernels(self._compilation, self.mesh, settings.rewrites, loss, *example)
 
@@ -215,18 +215,10 @@ class Sharded:
 
     def _passes_here(self) -> ShardedLoss:
         """Returns the passes for the current trace."""
-        passes = self._passes
-        stages = passes.stages
-        if (
-            self._fallback
-            and stages
-            and not stages.schedule_of_pieces(by_device=True, backward=True)
-        ):
-            passes = self._fallback
         budget = OUTERMOST.value.budget
         if budget is not None and budget.model is self._compilation:
-            return passes.changed(budget.attempt)
-        return passes
+            return self._passes.changed(budget.attempt)
+        return self._passes
 
     def __repr__(self) -> str:
         """Returns what each axis of the mesh splits."""

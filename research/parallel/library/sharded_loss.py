@@ -96,6 +96,8 @@ class ShardedLoss:
     """Whether a trace gets microbatches only if they have the results of the whole batch."""
     on_whole_batch: Callable[[], None]
     """Called by a traced gradient that drops its microbatches, and with them any pipeline."""
+    fallback: "ShardedLoss | None" = None
+    """The same loss cut at equal blocks, for a trace in which stages cannot run unequal pieces."""
 
     def __call__(
         self, backward: bool, weights: list[jax.Array], batch: Tree, others: Others
@@ -156,6 +158,8 @@ class ShardedLoss:
 
     def _run(self, arguments: Arguments, backward: bool) -> Outcome:
         if self.division.microbatches == 1:
+            if fallback := self._fallback_if_needed(is_separable=False):
+                return fallback(backward, *arguments)
             return self._at_once(arguments, backward)
         request = self._request(arguments)
         plan = plan_for(request)
@@ -170,11 +174,22 @@ class ShardedLoss:
         undivided = replace(self, stages=None, division=replace(self.division, microbatches=1))
         return undivided._at_once(arguments, backward)
 
+    def _fallback_if_needed(self, is_separable: bool) -> "ShardedLoss | None":
+        """Returns the `fallback` if the stages cannot run pieces in this trace. See `_sum` for
+        `is_separable`."""
+        if self.fallback is None or self.stages is None:
+            return None
+        schedule = self.stages.schedule_of_pieces(by_device=is_separable, backward=True)
+        return self.fallback if schedule is None else None
+
     def changed(self, attempt: Attempt) -> "ShardedLoss":
         """Returns the same loss with another policy of remat, and another number of parts."""
         layers = self.layers and replace(self.layers, scan=LayerScan(attempt.remat or "auto"))
         division = replace(self.division, microbatches=attempt.microbatches)
-        return replace(self, layers=layers, remat=attempt.remat, division=division)
+        fallback = self.fallback and self.fallback.changed(attempt)
+        return replace(
+            self, layers=layers, remat=attempt.remat, division=division, fallback=fallback
+        )
 
     def _at_once(self, arguments: Arguments, backward: bool) -> Outcome:
         """Runs the loss as it is written, as a sum over one part."""
@@ -240,12 +255,14 @@ class ShardedLoss:
         self, request: Request, plan: Plan, arguments: Arguments, backward: bool
     ) -> Outcome:
         """Runs the loss before, in and after the microbatches, as the `plan` divides it."""
-        if plan.alone_from is not None and not self.independent_examples:
-            warn_of_mixing(plan.alone_from)
-        frozen = self.frozen_layers(arguments.others)
         is_separable = plan.alone_from is None  # no layer mixes the examples of a microbatch
         if arguments.rows % request.devices:  # a device then has no examples of its own
             is_separable = False
+        if fallback := self._fallback_if_needed(is_separable):
+            return fallback(backward, *arguments)
+        if plan.alone_from is not None and not self.independent_examples:
+            warn_of_mixing(plan.alone_from)
+        frozen = self.frozen_layers(arguments.others)
 
         def add_up(of_part: OfPart, batch: Batch, backward: bool) -> Outcome:
             model = self._summed_function(of_part, frozen, is_separable)

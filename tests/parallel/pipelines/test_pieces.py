@@ -256,6 +256,22 @@ def test_an_unchecked_step_keeps_its_list_of_equal_blocks(capsys):
     assert "divide only 5 equal blocks" in capsys.readouterr().err
 
 
+def test_an_unchecked_step_keeps_its_pipeline_if_a_layer_mixes_examples():
+    def centered(x, w):
+        return x + jnp.tanh((x - x.mean(0)) @ w["up"]) @ w["down"], None
+
+    def loss(weights, tokens, encoder):
+        memory, _ = jax.lax.scan(centered, weights["table"][tokens], encoder)
+        y, _ = jax.lax.scan(centered, memory, weights["decoder"])
+        return jax.nn.logsumexp(y @ weights["table"].T, -1).mean()
+
+    weights, tokens, _ = CALLS[translation]
+    call = weights, tokens, stack(12, 32)
+    sharded = research.shard(loss, *call, mesh={"stage": 2, "data": 2}, independent_examples=True)
+    assert sharded.pieces()
+    assert "ppermute" in str(jax.jit(sharded.value_and_grad).trace(*call).jaxpr)
+
+
 def test_a_stated_lockstep_keeps_the_list_of_equal_blocks():
     weights, tokens, _ = CALLS[translation]
     call = partial(translation, reverse=False), weights, tokens, stack(12, 32)
