@@ -482,6 +482,11 @@ def value_if_absent(field: dataclasses.Field[Any], stored: Json) -> Any:
     if IF_ABSENT in field.metadata:
         value = field.metadata[IF_ABSENT]
         return value(stored) if callable(value) else value
+    return default_of(field)
+
+
+def default_of(field: dataclasses.Field[Any]) -> Any:
+    """Returns the default value of a `field`, as JSON."""
     factory = field.default_factory
     return to_json(field.default if factory is dataclasses.MISSING else factory())
 

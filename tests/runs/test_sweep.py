@@ -15,6 +15,7 @@ from research.algorithms import DiLoCo, LocalSGD
 from research.base.user_code.modules import load_file
 from research.errors import UserError
 from research.experiment import CSVConfig, Experiment, ImagesConfig, LinearConfig, RunConfig
+from research.optimizers.standard import LAMB
 from research.runs.results.compare_runs import compare_runs
 from research.runs.storage.table import run_table
 from research.runs.sweep import (
@@ -67,6 +68,19 @@ def test_runs_with_other_settings_are_no_part_of_a_sweep(tmp_path: Path) -> None
     record_settings(tmp_path, settings(20))
     with pytest.raises(UserError, match="another run.steps: choose another --run.directory"):
         record_settings(tmp_path, settings(30))
+
+
+def test_a_sweep_keeps_runs_that_are_older_than_one_of_its_settings(tmp_path: Path) -> None:
+    present = Experiment(optimizer=LAMB()).to_json()
+    stored = Experiment(optimizer=LAMB()).to_json()
+    del stored["optimizer"]["norms"]  # without it, a run continues with "arrays"
+    record_settings(tmp_path, {"seed-0": stored})
+    (tmp_path / "seed-0").mkdir()
+    (tmp_path / "seed-0" / "config.json").write_text("{}")
+    record_settings(tmp_path, {"seed-0": present})
+    faster = Experiment(optimizer=LAMB(learning_rate=0.5)).to_json()
+    with pytest.raises(UserError, match="another optimizer.learning_rate"):
+        record_settings(tmp_path, {"seed-0": faster})
 
 
 VARIANTS = """

@@ -18,14 +18,16 @@ import json
 import os
 from collections.abc import Callable, Iterator
 from copy import deepcopy
-from dataclasses import fields, replace
+from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from research.algorithms import FedDyn, Scaffold
 from research.base import formats
 from research.base.configuration import (
+    IF_ABSENT,
     Readers,
+    default_of,
     field_types,
     from_json,
     has_own_parts,
@@ -529,20 +531,25 @@ def with_new_settings(config: dict[str, Any]) -> dict[str, Any]:
         completed["data"].pop(name, None)  # only the run itself continues with this value
     for name, annotation in field_types(Experiment).items():
         with contextlib.suppress(UserError):  # it has a class of the user
-            current = to_json(from_json(annotation, completed[name]))
-            completed[name] = _filled(completed[name], current)
+            parsed = from_json(annotation, completed[name])
+            completed[name] = _with_defaults(completed[name], parsed)
     return completed
 
 
-def _filled(stored: Any, current: Any) -> Any:
-    if isinstance(stored, dict) and isinstance(current, dict):
-        # Old runs continue with other values.
-        defaults: dict[str, Any] = {"joins_layers": False, "joins_adapters": False}
-        defaults |= {"find_matrices": "use", "find_layers": "auto", "windows": "consecutive"}
-        defaults |= {"sends_frozen": False, "restarts_schedules": False, "verbatim": False}
-        defaults |= {"strip_cells": False}
-        current = {key: defaults.get(key, value) for key, value in current.items()}
-        return current | {key: _filled(value, current.get(key)) for key, value in stored.items()}
-    if isinstance(stored, list) and isinstance(current, list) and len(stored) == len(current):
-        return list(map(_filled, stored, current))
-    return stored
+def _with_defaults(stored: object, parsed: object) -> object:
+    """Returns the `stored` JSON of `parsed`, with the default of each field that it lacks.
+
+    A stored LAMB without `norms` gets the default "layers", although `parsed` has "arrays", with
+    which that run continues. The command that began the run now states the default too.
+    """
+    if isinstance(stored, list) and isinstance(parsed, list | tuple):
+        return list(map(_with_defaults, stored, parsed))
+    if not (isinstance(stored, dict) and is_dataclass(parsed)):
+        return stored
+    completed = to_json(parsed) | stored
+    for field in fields(parsed):
+        if field.name in stored:
+            completed[field.name] = _with_defaults(stored[field.name], getattr(parsed, field.name))
+        elif IF_ABSENT in field.metadata:
+            completed[field.name] = default_of(field)
+    return completed
