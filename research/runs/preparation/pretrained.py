@@ -64,22 +64,32 @@ def find_start(place: str) -> Start:
     a folder with one file of safetensors      that file
     a folder with an index of safetensors      all its files
     any other folder: trees, trees@500         Orbax
+
+    Raises UserError if the name ends with a step that would have no effect.
     """
     path, step = _path_and_step(place)
     if _is_checkpoint_of_run(path):
+        if step not in (None, int(path.name)):
+            raise UserError(f"{place} names two steps: write {path.parent.parent}@{step}")
         return Start("run", path.parent.parent, int(path.name))
     if is_address(place) or is_run(path) or _is_deleted_run(path, step):
         return Start("run", path, step)
     if path.is_file() or path.suffix == ".safetensors":
-        return Start("safetensors", path)
+        return _safetensors(path, step)
     if (path / "config.json").exists() or not path.exists():
         return Start("huggingface", Path(place))
     files = disk_errors.matching(path, "*.safetensors")
     if len(files) == 1:
-        return Start("safetensors", files[0])
+        return _safetensors(files[0], step)
     if index_in(path):
-        return Start("safetensors", path)
+        return _safetensors(path, step)
     return Start("orbax", path, step)
+
+
+def _safetensors(path: Path, step: Step) -> Start:
+    if step is not None:
+        raise UserError(f"{path} holds one set of weights, and has no steps: leave out @{step}")
+    return Start("safetensors", path)
 
 
 def _path_and_step(place: str) -> tuple[Path, Step]:

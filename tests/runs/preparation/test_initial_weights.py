@@ -100,6 +100,8 @@ def test_bad_weights_leave_no_run(parent, tmp_path):
         r"body.kernel is \(4, 8\) there and \(4, 2\) here.*head.kernel is \(8, 2\)": {"width": 2},
         "steps 2, 4": {"initialize_from": f"{parent}@3"},
         "has fc.weight, and the model has body.bias": {"initialize_from": "other.safetensors"},
+        "has no steps: leave out @2": {"initialize_from": "other.safetensors@2"},
+        "names two steps": {"initialize_from": f"{parent}/checkpoints/2@4"},
         "there is no folder": {"initialize_from": parent.parent / "typo"},
         "add --adapter.trained head": {"adapter": LoRA(), "classes": 3},
     }.items():
