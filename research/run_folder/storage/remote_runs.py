@@ -605,8 +605,8 @@ def is_at_address(folder: Path, step: int) -> bool:
 def is_copied(name: str) -> bool:
     """Returns whether a file of a run folder is copied, apart from checkpoints.
 
-    So are `metrics.jsonl` and `source/model.py`, but not `.lock` or a half-written `*.part`. The
-    secret key of a private run never leaves its machine.
+    For example, `metrics.jsonl` and `source/model.py` are copied, but `.lock` and a half-written
+    `*.part` are not. The secret key of a private run never leaves its machine.
     """
     left_out = (".", "checkpoints/", "wandb/", "privacy.key")
     return name == ".identity" or not (name.startswith(left_out) or name.endswith(".part"))
