@@ -284,6 +284,8 @@ class History:
     def summary(self, snapshot_every: int | None) -> str:
         """Returns one line: number of generations, repeated steps, and the longest recovery."""
         count, cost = len(self.generations), _max_lost_steps(snapshot_every)
+        if snapshot_every and any(len(g.hosts) > 1 for g in self.generations):
+            cost += ", or more if a host dies before it has sent its copy"
         if count <= 1:
             return f"1 generation, no step was lost; a failure would cost {cost}"
         lost = sum(g.lost for g in self.generations)

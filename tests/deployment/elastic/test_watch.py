@@ -141,6 +141,15 @@ def test_history_counts_repeated_steps() -> None:
     )
 
 
+def test_history_promises_no_bound_for_a_host_that_dies() -> None:
+    history = History()
+    history.start(1, 2, "fsdp 2", ["a", "b"])
+    assert history.summary(10).endswith(
+        "at most 10 steps, or more if a host dies before it has sent its copy"
+    )
+    assert history.summary(0).endswith("the steps since the last checkpoint")
+
+
 def test_the_difference_between_two_hosts_is_explained() -> None:
     first = {"jax": "0.10.2", "code": "abc", "command": "train x.py"}
     assert difference("b", first, "a", first) is None
