@@ -8,8 +8,9 @@ This file takes that name in three steps, each in its own section:
    later reads only the shards of its own devices.
 3. `with_known_base` records the digest of these files, if the run trains an adapter.
 
-`initial_weights.py` then gives the arrays to the model. A new format needs a kind of `Start`, a
-rule in `find_start`, and a reader in `weights_in_files`.
+`initial_weights.py` then gives the arrays to the model. The settings that a run takes over, such as
+a tokenizer or the size of images, come from `pretrained_inputs.py`. A new format needs a kind of
+`Start`, a rule in `find_start`, and a reader in `weights_in_files`.
 """
 
 import contextlib
