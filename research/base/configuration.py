@@ -121,12 +121,17 @@ def short_repr(value: Any) -> str:
     return f"{type(value).__name__}({', '.join(changed_fields(value))})"
 
 
+def default_of(field: dataclasses.Field[Any]) -> object:
+    """Returns the default value of a `field`, or `dataclasses.MISSING` if it has none."""
+    factory = field.default_factory
+    return field.default if factory is dataclasses.MISSING else factory()
+
+
 def changed_fields(record: Any) -> list[str]:
     """Returns `name=value` for each field of `record` that does not have its default."""
     texts = []
     for field in dataclasses.fields(record):
-        factory, value = field.default_factory, getattr(record, field.name)
-        default = field.default if factory is dataclasses.MISSING else factory()
+        value, default = getattr(record, field.name), default_of(field)
         if field.repr and repr(value) != repr(default):  # `==` of arrays is no truth value
             texts.append(f"{field.name}={short_repr(value)}")
     return texts
@@ -482,13 +487,7 @@ def value_if_absent(field: dataclasses.Field[Any], stored: Json) -> Any:
     if IF_ABSENT in field.metadata:
         value = field.metadata[IF_ABSENT]
         return value(stored) if callable(value) else value
-    return default_of(field)
-
-
-def default_of(field: dataclasses.Field[Any]) -> Any:
-    """Returns the default value of a `field`, as JSON."""
-    factory = field.default_factory
-    return to_json(field.default if factory is dataclasses.MISSING else factory())
+    return to_json(default_of(field))
 
 
 def to_json(config: Any) -> Any:

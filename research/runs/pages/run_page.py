@@ -18,6 +18,7 @@ from research.algorithms import Training
 from research.base.configuration import (
     choices_of,
     common_settings,
+    default_of,
     field_types,
     option_name,
     value_text,
@@ -72,9 +73,7 @@ def _changes(section: Any, before: Any, prefix: str) -> Iterator[ChangedOption]:
     shared, hints = common_settings(type(section), before), field_types(type(section))
     for field in fields(section):
         value, option = getattr(section, field.name), prefix + field.name.replace("_", "-")
-        default = shared.get(field.name, field.default)
-        if default is MISSING and field.default_factory is not MISSING:
-            default = field.default_factory()  # type: ignore[operator]
+        default = shared[field.name] if field.name in shared else default_of(field)
         if not is_dataclass(value):
             if value != default:
                 yield ChangedOption(option, value_text(value), _default_text(default))

@@ -551,5 +551,5 @@ def _with_defaults(stored: object, parsed: object) -> object:
         if field.name in stored:
             completed[field.name] = _with_defaults(stored[field.name], getattr(parsed, field.name))
         elif IF_ABSENT in field.metadata:
-            completed[field.name] = default_of(field)
+            completed[field.name] = to_json(default_of(field))
     return completed

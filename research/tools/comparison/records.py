@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from research.algorithms import Algorithm
-from research.base.configuration import nearest
+from research.base.configuration import default_of, nearest
 from research.base.user_code.modules import load_file
 from research.base.user_code.source import source_of
 from research.cost.goodput import Assumptions
@@ -282,10 +282,8 @@ def settings(record: Any) -> str:
         return re.sub(" at 0x[0-9a-f]+", "", repr(record))  # functions have other addresses
     parts = []
     for field in dataclasses.fields(record):
-        value, default = getattr(record, field.name), field.default
-        if field.default_factory is not dataclasses.MISSING:
-            default = field.default_factory()
-        if value != default:
+        value = getattr(record, field.name)
+        if value != default_of(field):
             parts.append(f"{field.name}={settings(value)}")
     return f"{type(record).__name__}({', '.join(parts)})"
 
