@@ -158,8 +158,6 @@ class ShardedLoss:
 
     def _run(self, arguments: Arguments, backward: bool) -> Outcome:
         if self.division.microbatches == 1:
-            if fallback := self._fallback_if_needed(is_separable=False):
-                return fallback(backward, *arguments)
             return self._at_once(arguments, backward)
         request = self._request(arguments)
         plan = plan_for(request)
@@ -173,14 +171,6 @@ class ShardedLoss:
             self.on_whole_batch()
         undivided = replace(self, stages=None, division=replace(self.division, microbatches=1))
         return undivided._at_once(arguments, backward)
-
-    def _fallback_if_needed(self, is_separable: bool) -> "ShardedLoss | None":
-        """Returns the `fallback` if the stages cannot run pieces in this trace. See `_sum` for
-        `is_separable`."""
-        if self.fallback is None or self.stages is None:
-            return None
-        schedule = self.stages.schedule_of_pieces(by_device=is_separable, backward=True)
-        return self.fallback if schedule is None else None
 
     def changed(self, attempt: Attempt) -> "ShardedLoss":
         """Returns the same loss with another policy of remat, and another number of parts."""
@@ -258,8 +248,12 @@ class ShardedLoss:
         is_separable = plan.alone_from is None  # no layer mixes the examples of a microbatch
         if arguments.rows % request.devices:  # a device then has no examples of its own
             is_separable = False
-        if fallback := self._fallback_if_needed(is_separable):
-            return fallback(backward, *arguments)
+        if (
+            self.fallback
+            and self.stages
+            and not self.stages.schedule_of_pieces(by_device=is_separable, backward=True)
+        ):
+            return self.fallback(backward, *arguments)
         if plan.alone_from is not None and not self.independent_examples:
             warn_of_mixing(plan.alone_from)
         frozen = self.frozen_layers(arguments.others)

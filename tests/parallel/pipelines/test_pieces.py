@@ -269,7 +269,13 @@ def test_an_unchecked_step_keeps_its_pipeline_if_a_layer_mixes_examples():
     call = weights, tokens, stack(12, 32)
     sharded = research.shard(loss, *call, mesh={"stage": 2, "data": 2}, independent_examples=True)
     assert sharded.pieces()
-    assert "ppermute" in str(jax.jit(sharded.value_and_grad).trace(*call).jaxpr)
+    step = jax.jit(sharded.value_and_grad)
+    assert "ppermute" in str(step.trace(*call).jaxpr)
+
+    def by_microbatch(weights, tokens, encoder):  # each has every fourth example
+        return sum(loss(weights, tokens[first::4], encoder) for first in range(4)) / 4
+
+    assert_close(step(*call), jax.jit(jax.value_and_grad(by_microbatch))(*call))
 
 
 def test_a_stated_lockstep_keeps_the_list_of_equal_blocks():
