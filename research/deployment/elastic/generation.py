@@ -283,9 +283,8 @@ class History:
 
     def summary(self, snapshot_every: int | None) -> str:
         """Returns one line: number of generations, repeated steps, and the longest recovery."""
-        count, cost = len(self.generations), _max_lost_steps(snapshot_every)
-        if snapshot_every and any(len(g.hosts) > 1 for g in self.generations):
-            cost += ", or more if a host dies before it has sent its copy"
+        has_several_hosts = any(len(g.hosts) > 1 for g in self.generations)
+        count, cost = len(self.generations), _max_lost_steps(snapshot_every, has_several_hosts)
         if count <= 1:
             return f"1 generation, no step was lost; a failure would cost {cost}"
         lost = sum(g.lost for g in self.generations)
@@ -297,9 +296,12 @@ class History:
         )
 
 
-def _max_lost_steps(snapshot_every: int | None) -> str:
+def _max_lost_steps(snapshot_every: int | None, has_several_hosts: bool) -> str:
     if snapshot_every is None:
         return "the steps since the last snapshot"
     if snapshot_every < 1:
         return "the steps since the last checkpoint"
-    return f"at most {snapshot_every} step{'s' if snapshot_every > 1 else ''}"
+    bound = f"at most {snapshot_every} step{'s' if snapshot_every > 1 else ''}"
+    if has_several_hosts:
+        return f"{bound}, or more if a host dies before it has sent its copy"
+    return bound
