@@ -131,7 +131,8 @@ def changed_fields(record: Any) -> list[str]:
     """Returns `name=value` for each field of `record` that does not have its default."""
     texts = []
     for field in dataclasses.fields(record):
-        value, default = getattr(record, field.name), default_of(field)
+        value = getattr(record, field.name)
+        default = default_of(field)
         if field.repr and repr(value) != repr(default):  # `==` of arrays is no truth value
             texts.append(f"{field.name}={short_repr(value)}")
     return texts

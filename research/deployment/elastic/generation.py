@@ -284,7 +284,8 @@ class History:
     def summary(self, snapshot_every: int | None) -> str:
         """Returns one line: number of generations, repeated steps, and the longest recovery."""
         has_several_hosts = any(len(g.hosts) > 1 for g in self.generations)
-        count, cost = len(self.generations), _max_lost_steps(snapshot_every, has_several_hosts)
+        cost = _max_lost_steps(snapshot_every, has_several_hosts)
+        count = len(self.generations)
         if count <= 1:
             return f"1 generation, no step was lost; a failure would cost {cost}"
         lost = sum(g.lost for g in self.generations)
