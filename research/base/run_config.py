@@ -7,6 +7,7 @@ from research.base.configuration import NonNegativeInt, PositiveFloat, PositiveI
 from research.base.meanings import BUDGET, COUNTER, LENGTH, OPERATION, START, declare
 from research.base.paths import FilePath, PretrainedModel
 from research.base.piecewise import Piecewise, as_texts, read_changes
+from research.base.risks import check_names
 from research.errors import UserError
 
 
@@ -167,10 +168,18 @@ class RunConfig:
     were made without the private data. The byte tokenizer, one from the Hugging Face Hub, and that
     of the initial weights need no declaration."""
 
+    accept: tuple[str, ...] = field(default=(), metadata=declare(OPERATION, since="0.13"))
+    """Names of risks with which the run continues, although its results may be wrong. A refusal
+    prints the name. The run's folder records each risk that it meets, and reports repeat it."""
+
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch_schedule", as_texts(self.batch_schedule))
         if isinstance(self.tasks, str):  # one name, not its letters
             object.__setattr__(self, "tasks", (self.tasks,))
+        if isinstance(self.accept, str):
+            object.__setattr__(self, "accept", (self.accept,))
+        if isinstance(self.accept, tuple | list):  # `check` refuses other types
+            check_names(self.accept)
 
     def batch_sizes(self, first: int) -> Piecewise[int]:
         """Returns the batch size of each step. Raises UserError for an invalid schedule."""

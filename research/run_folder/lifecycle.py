@@ -34,6 +34,7 @@ from typing import Self, TypeVar
 from research.base import Tree
 from research.base.formats import Json
 from research.base.piecewise import Piecewise
+from research.base.risks import met_risks
 from research.base.run_config import RunConfig
 from research.errors import (
     BudgetReached,
@@ -78,6 +79,7 @@ from research.run_folder.storage.kept_steps import Criterion
 from research.run_folder.storage.metrics import Medium, Record, Tracker
 from research.run_folder.storage.remote_checkpoints import copied
 from research.run_folder.storage.remote_runs import address_in, share
+from research.run_folder.storage.risk_records import record_risks
 from research.run_folder.storage.snapshots import stream_position
 from research.run_folder.storage.state_checks import (
     Arrays,
@@ -239,6 +241,7 @@ class OpenRun(Recorder):
     def taking_steps(self: Self, was_finished: bool) -> Iterator[None]:
         """Opens the logs. After the steps, completes the last checkpoint and stores the outcome."""
         self.checkpoints.segments = shared_segments(self.folder)
+        record_risks(self.folder, met_risks(), self.step)
         with _storing_outcome(self, was_finished):
             self.progress = self.new_progress()
             self.track(self.progress)
@@ -294,6 +297,9 @@ class OpenRun(Recorder):
     @no_strict_flags()
     def save(self, wait: bool = False) -> None:
         """Starts to save the current state, and can `wait` until it is on the disk."""
+        # A risk that has arisen between two checkpoints concerns the steps after the first one.
+        if met := met_risks():
+            record_risks(self.folder, met, self.checkpoints.latest() or 0)
         with self._phase("saving"), self.goodput.saving():
             self.checkpoints.save(self.step, self.state)
             if wait:

@@ -5,7 +5,7 @@ This is what users call. The lock comes from `opening`, and the run's life from 
 
 import math
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from numbers import Real
@@ -34,6 +34,7 @@ from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_plans import keep_plans, read_plans
 from research.run_folder.own_position import OwnPosition, accessors_of, is_library_loader
 from research.run_folder.storage.kept_steps import Criterion
+from research.run_folder.storage.risk_records import accepting_in
 
 State = TypeVar("State")
 
@@ -55,6 +56,7 @@ def open_run(
     wandb_project: str | None = None,
     keep_best: str | None = RunConfig.keep_best,
     flops_per_step: float | None = None,
+    accept: str | Sequence[str] = (),
 ) -> Iterator["OwnRun"]:
     """Adds checkpoints and logs to your own training loop, so that it resumes after a failure.
 
@@ -89,6 +91,8 @@ def open_run(
             `validation_loss` if there is only one process. With None, no best step is kept.
         flops_per_step: the model's FLOPs in one step, on all devices together, for the metric
             `mfu`. By default, Reigen counts the matmuls in `research.jit` and `sharded.jit`.
+        accept: the names of risks with which the run continues, although its results may be wrong.
+            A refusal prints the name. The folder records each risk that the run meets.
 
     Returns:
         A context manager that yields an `OwnRun`. It locks the folder against other runs.
@@ -145,13 +149,15 @@ def open_run(
     types = field_types(RunConfig)
     settings = {name: normalized(types[name], value) for name, value in given.items()}
     with spelled_as_arguments():
-        check(RunConfig(**settings), "open_run")
+        stated = RunConfig(**settings, accept=normalized(types["accept"], accept))
+        check(stated, "open_run")
     Criterion.of_own_loop(keep_best)
     position = None if data is None else OwnPosition(data)
     values = None if config is None else hyperparameters(config, settings["directory"])
     join_for_run()
     check_same_run(**settings, epochs=epochs)
     with opened_for_loop(settings) as opening, ExitStack() as life:
+        life.enter_context(accepting_in(opening.folder.path, stated.accept))
         prepare_own_loop()
         opening = opening._replace(
             hyperparameters=values, epochs=epochs, flops_per_step=flops_per_step

@@ -62,6 +62,7 @@ from research.run_folder.storage.remote_runs import (
     share,
     working_folder,
 )
+from research.run_folder.storage.risk_records import accepting_in
 from research.runs.branches import (
     Fork,
     adopt,
@@ -310,15 +311,18 @@ class Opening:
         return found | {"repository": record_repository(self.folder, places)}
 
 
+@contextlib.contextmanager
 def opened(
     request: New | Continued, check: Callable[[Path | None], None] = check_hosts
-) -> contextlib.AbstractContextManager[Opening]:
+) -> Iterator[Opening]:
     """Locks the folder of a run, and imports the run's own code, as long as the context lasts.
 
     A new folder is removed again if the run is refused. `check` gets the folder if all hosts have
     to share it. Nothing else here opens JAX's devices: a launcher must not hold them.
     """
-    return _new(request, check) if isinstance(request, New) else _continued(request, check)
+    locking = _new(request, check) if isinstance(request, New) else _continued(request, check)
+    with locking as opening, accepting_in(opening.folder.path, opening.given.run.accept):
+        yield opening
 
 
 # Checks -------------------------------------------------------------------------------------------

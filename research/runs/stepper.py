@@ -23,6 +23,7 @@ from research.algorithms.own_batches import OwnBatches
 from research.algorithms.own_loss import TreeLoss, Trees
 from research.base import Tree
 from research.base.paths import is_address
+from research.base.risks import accepting, met_risks
 from research.base.user_code.modules import stop_saved_script
 from research.data.streams import StreamBatches
 from research.errors import BudgetReached, Diverged, UserError
@@ -41,6 +42,7 @@ from research.run_folder.storage.folder import Outcome, RunFolder, write_atomica
 from research.run_folder.storage.metrics import JsonLines, Record, read
 from research.run_folder.storage.remote_checkpoints import copied
 from research.run_folder.storage.remote_runs import working_folder
+from research.run_folder.storage.risk_records import read_risks, record_risks
 from research.run_folder.storage.state_checks import StateGuard, Worst, examine
 from research.run_folder.storage.translation import Translation, Weights, by_path
 from research.run_folder.timing.goodput import GOODPUT, Times
@@ -189,7 +191,9 @@ class Stepper:
 
     def _start(self, experiment: Experiment) -> None:
         check_same_experiment(experiment)
-        self._given, self._setup = experiment, new_setup(experiment, prepare)
+        self._given = experiment
+        with accepting(experiment.run.accept) as self._risks:
+            self._setup = new_setup(experiment, prepare)
         if is_first():
             self._parent_record = parent_of_weights(self._setup)
             self._origins = gather_origins(experiment, self._setup)
@@ -232,6 +236,7 @@ class Stepper:
         request = Continued(run, lambda e: e.replace(**settings), fork=fork, only_reads=True)
         with opened(request) as opening:
             self._setup = setup = opening.prepare(prepare_without_secret)
+            self._risks = [record.risk for record in read_risks(opening.folder.path)] + met_risks()
         self._parent = folder = opening.folder
         checkpoints = Checkpoints(folder.checkpoints, identity=folder.known_identity())
         with contextlib.closing(checkpoints), jax.set_mesh(setup.mesh):
@@ -528,6 +533,7 @@ class Stepper:
             setup.experiment = in_directory(self.experiment, opening.given.run.directory)
             self._write_privacy(folder)
             opening.record_new(setup, self._parent_record, self._origins, self._consumed)
+            record_risks(folder, self._risks, 0)
             if is_first() and (account := self._training.account) is not None:
                 record_guarantee(account, folder, self._step, account.epsilon_after(self._state, 0))
             elif is_first():  # a student of PATE has an ε too

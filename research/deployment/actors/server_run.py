@@ -37,6 +37,7 @@ from research.run_folder.storage.metrics import (
     remove_records_after,
 )
 from research.run_folder.storage.remote_runs import read_file
+from research.run_folder.storage.risk_records import accepting_in, record_risks
 from research.runs.loop.hooks import ActiveRun
 from research.runs.loop.run_to_end import running
 from research.runs.opening import Opening
@@ -203,18 +204,22 @@ class ServerRun:
             self.loop.on_record.append(show)
             return self.loop
 
-        setup = opening.prepare(prepare_for_workers)
+        self._life = ExitStack()
+        with accepting_in(opening.folder.path, opening.given.run.accept) as met:
+            setup = opening.prepare(prepare_for_workers)
         setup.training.has_examples = False
         assert isinstance(setup.training.functions, ServerFunctions)
         self.functions = setup.training.functions
         model = self.functions.single.abstract_state
         self.message_arrays = self.functions.sent.take(model.parameters), model.buffers
         """Shapes and shardings of the arrays in a message."""
-        self.mesh, self.ended, self._life = setup.mesh, False, ExitStack()
+        self.mesh = setup.mesh
+        self.ended = False
         with jax.set_mesh(self.mesh):
             stop = _SentStop(opening.folder)
             self._steps = self._life.enter_context(running(setup, opening, stop, new_loop))
             self._first_step = self.loop.step
+            record_risks(opening.folder, met, self._first_step)
             if self.loop.step >= self.loop.end or self.loop.lacks_evaluation:
                 self.stop()
 

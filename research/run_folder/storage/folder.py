@@ -22,6 +22,7 @@ releases.json      private runs: the steps that they have released
 checkpoints/       checkpoints in Orbax's format
 evaluation.json    the results of `research evaluate`
 outcome.json       how the run has last ended: its state, its step, and any error
+risks.json         the accepted risks that the run has met
 goodput.json       the time of the kept steps, and that lost to starts, saves and repeated steps
 skipped.jsonl      the batches that were skipped, because their gradient was not finite
 consumed.json      the examples and tokens of each step, and the position in the data

@@ -38,6 +38,7 @@ from research.base.configuration import (
 )
 from research.base.paths import find_config, with_absolute_paths
 from research.base.private_folders import Trust, check_private
+from research.base.risks import EVENTS
 from research.base.user_code.copies import importable
 from research.base.user_code.modules import find
 from research.base.user_code.source import (
@@ -99,6 +100,8 @@ def saved_experiment(
         check_digests(own_parts(experiment) if checks_notebook else (), folder.source)
         if callbacks and named:
             experiment = replace(experiment, callbacks=_found_callbacks(named, folder))
+    standing = tuple(name for name in experiment.run.accept if name not in EVENTS)
+    experiment = replace(experiment, run=replace(experiment.run, accept=standing))
     algorithm = content.get("algorithm", {})
     if "private_preparation" not in (algorithm.get("privacy") or algorithm):  # versions up to 0.4
         experiment = without_private_preparation(experiment)

@@ -28,6 +28,7 @@ from research.losses import Loss
 from research.run_folder.storage.checkpoints import Step
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.metrics import MEDIA, MediaFiles
+from research.run_folder.storage.risk_records import accepting_in
 from research.runs.loop.hooks import results_of
 from research.runs.origins.gathering import complete_origins
 from research.runs.pages.run_page import write_run_page
@@ -51,6 +52,7 @@ from research.runs.preparation.saved_experiment import (
     with_lost_data,
     with_own_source,
 )
+from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import chosen_step, on_mesh
 from research.runs.results.predictions import ShortDict, batch_rows, in_batches
 from research.runs.results.trained_model import TrainedModel
@@ -104,15 +106,8 @@ def evaluate(
     if file is not None:
         model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
         return evaluate_file(model, file, reading, folder, guarantee_of(folder, loaded, step))
-    with spinner("reading data"):
-        run = prepare(with_lost_data(loaded.experiment, folder), loaded.mesh)
-    try:
-        run.data.check_unchanged(folder.read, str(folder.path))
-    except UserError as error:
-        if run.data.tokenizer is not None:
-            raise
-        raise UserError(f"{error}; `research evaluate RUN FILE` evaluates other records") from None
-    check_held_out(loaded.saved.data, run.experiment.data, run.data, folder)
+    with accepting_in(folder.path, loaded.experiment.run.accept):
+        run = _setup_with_same_data(loaded, folder)
     training, dataset, limit = run.training, run.data, run.experiment.run.evaluate_batches
     split = dataset.final_split
     schema: Any = dataset.schema
@@ -164,6 +159,20 @@ def evaluate(
                 folder.write("schema", schema.to_json())
             write_run_page(folder)
     return _shown_short(result)
+
+
+def _setup_with_same_data(loaded: LoadedRun, folder: RunFolder) -> RunSetup:
+    """Returns the setup of a loaded run. Raises UserError if its data have changed."""
+    with spinner("reading data"):
+        run = prepare(with_lost_data(loaded.experiment, folder), loaded.mesh)
+    try:
+        run.data.check_unchanged(folder.read, str(folder.path))
+    except UserError as error:
+        if run.data.tokenizer is not None:
+            raise
+        raise UserError(f"{error}; `research evaluate RUN FILE` evaluates other records") from None
+    check_held_out(loaded.saved.data, run.experiment.data, run.data, folder)
+    return run
 
 
 def _shown_short(result: dict[str, Any]) -> dict[str, Any]:

@@ -1,0 +1,52 @@
+"""`risks.json`: the accepted risks that a run has met, each with its name, step and cause."""
+
+from collections.abc import Iterable
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import NamedTuple
+
+from research.base.risks import Risk, accepting
+from research.errors import UserError
+from research.hosts.group.processes import is_first
+from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
+
+
+class RiskRecord(NamedTuple):
+    """A risk in a run's folder. It concerns the steps after `step`."""
+
+    name: str
+    step: int
+    cause: str
+
+    @property
+    def risk(self) -> Risk:
+        """The risk without its step."""
+        return Risk(self.name, self.cause)
+
+
+def read_risks(folder: Path) -> list[RiskRecord]:
+    """Returns the risks of a run or an export. Raises UserError if their file is damaged."""
+    path = folder / "risks.json"
+    try:
+        entries = read_json(path).get("risks", ())
+        return [RiskRecord(each["name"], int(each["step"]), each["cause"]) for each in entries]
+    except (TypeError, ValueError) as error:
+        raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
+
+
+def accepting_in(folder: Path, stated: Iterable[str]) -> AbstractContextManager[list[Risk]]:
+    """Returns `accepting` for the run in `folder`, with the risks that it has recorded."""
+    return accepting(stated, [record.risk for record in read_risks(folder)])
+
+
+def record_risks(folder: RunFolder, met: list[Risk], step: int) -> None:
+    """Adds the risks that the run has `met` after `step`, unless its folder has them."""
+    if not met or not is_first():
+        return
+    records = read_risks(folder.path)
+    known = {record.risk for record in records}
+    new = [
+        RiskRecord(risk.name, step, risk.cause) for risk in dict.fromkeys(met) if risk not in known
+    ]
+    if new:
+        folder.write("risks", {"risks": [record._asdict() for record in records + new]})
