@@ -10,7 +10,6 @@ import research
 from research.base.risks import NAMES, refuse_unless_accepted
 from research.errors import UserError
 from research.runs.preparation.prepare import prepare
-from research.tools.cli.main import main
 
 
 def recorded(run: Path) -> list[tuple[str, int, str]]:
@@ -61,9 +60,8 @@ def test_an_own_loop_accepts_and_records_a_risk(tmp_path: Path) -> None:
     assert recorded(tmp_path) == [("changed-examples", 0, "row 1 is new")]
 
 
-def test_an_unknown_risk_is_refused_with_all_names(capfd: pytest.CaptureFixture[str]) -> None:
-    assert main(["train", "digits", "--run.accept", "all"]) == 2
-    assert ", ".join(NAMES) in capfd.readouterr().err
+def test_an_unknown_risk_is_refused_with_all_names(mistake: Any) -> None:
+    assert ", ".join(NAMES) in mistake("train", "digits", "--run.accept", "all")
     with pytest.raises(UserError, match="the risks are"), research.open_run("x", 1, accept="all"):
         pass
 

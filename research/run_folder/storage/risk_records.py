@@ -45,8 +45,7 @@ def record_risks(folder: RunFolder, met: list[Risk], step: int) -> None:
         return
     records = read_risks(folder.path)
     known = {record.risk for record in records}
-    new = [
-        RiskRecord(risk.name, step, risk.cause) for risk in dict.fromkeys(met) if risk not in known
-    ]
+    new = [risk for risk in dict.fromkeys(met) if risk not in known]
     if new:
-        folder.write("risks", {"risks": [record._asdict() for record in records + new]})
+        records += [RiskRecord(risk.name, step, risk.cause) for risk in new]
+        folder.write("risks", {"risks": [record._asdict() for record in records]})
