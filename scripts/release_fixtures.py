@@ -3,6 +3,7 @@
     git worktree add ../release COMMIT
     PYTHONPATH=../release python scripts/release_fixtures.py tests/releases/COMMIT.tar.xz
 
+The script is written for the last release. Git has the forms that stored the earlier ones.
 Each run stops at step 2. `expected.json` has what the release computes from there: its evaluation,
 its sample, and the losses of the next steps. The archive names no machine, and has `@FOLDER@` in
 place of its own path. Its keys protect nothing, and its certificates have expired.
@@ -25,25 +26,37 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import pyarrow.csv
 import pyarrow.parquet
-from research.runs.evaluate import evaluate
-from research.training.metrics import read
 
 import research
 from research import algorithms
 from research import experiment as settings
+from research.aggregation import Clip, GaussianNoise, SecureSum
 from research.communication import Int8, PowerSGD
 from research.data import Natural, Quantity
+from research.data.corpus.tokenize import tokenize_files
+from research.data.texts.text import pretrained_tokenizer
+from research.deployment.federation.at_server.server import serve
+from research.deployment.federation.at_site.join import join
+from research.deployment.federation.final_model import load_model
+from research.deployment.federation.folders import FILES, FederationFolder, prepare
+from research.deployment.federation.members import issue
+from research.deployment.federation.receipt import verify
 from research.experiment import Experiment
+from research.run_folder.storage.metrics import read
+from research.run_folder.storage.snapshots import Snapshots
+from research.runs.results.evaluate import evaluate
+from research.runs.results.export import export
+from research.runs.results.sample import sample
+from research.runs.sweep import record_settings
 from research.runs.train import resume, train
 
 RELEASE = Path(research.__file__).parents[1]
 DIGESTS = Path(__file__).parents[1] / "research/deployment/federation/releases"
-IS_EARLY = not hasattr(settings, "LoRA")
-"""Early builds of version 0.2 have only the runs of `basic_runs`."""
 
 SITES = ("east", "north", "west")
 RUN = settings.RunConfig(
@@ -226,6 +239,94 @@ def train(directory, fails_at=None):
     return {"first_step": first_step, "history": history, "best": best.tolist()}
 """
 
+CONVERTED_MODEL = """
+from dataclasses import dataclass
+
+import torch
+
+import research
+
+
+@dataclass(frozen=True)
+class Converted:
+    def build(self, specification, rngs):
+        torch.manual_seed(0)
+        module = torch.nn.Sequential(
+            torch.nn.Linear(*specification.shape, 4, bias=False),
+            torch.nn.BatchNorm1d(4),
+            torch.nn.Tanh(),
+            torch.nn.Linear(4, specification.outputs),
+        )
+        return research.from_torch(module, torch.randn(8, *specification.shape))
+
+
+experiment = research.Experiment(model=Converted())
+"""
+
+OWN_STEPS = """
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+import research
+
+optimizer = optax.adam(0.05)
+inputs = np.sin(np.arange(480, dtype=np.float32)).reshape(5, 4, 8, 3)  # [step, client, row, 3]
+
+
+def weights():
+    return {"kernel": jnp.ones((3, 2)), "bias": jnp.zeros(2)}
+
+
+def init(parameters):
+    return parameters, optimizer.init(parameters)
+
+
+def step(state, x):
+    def loss(parameters):
+        return jnp.mean((x @ parameters["kernel"] + parameters["bias"] - x[:, :2]) ** 2)
+
+    parameters, moments = state
+    value, gradients = research.value_and_grad(loss)(parameters)
+    updates, moments = optimizer.update(gradients, moments)
+    return (optax.apply_updates(parameters, updates), moments), value
+
+
+def opened(directory, steps):
+    return research.open_run(directory, steps, log_every=1, tensorboard=False)
+
+
+def train_step(directory, steps):
+    compiled = research.jit(step)
+    with opened(directory, steps) as run:
+        state = run.restore_or(lambda: init(weights()))
+        for _ in run:
+            state, loss = compiled(state, inputs[run.step].reshape(-1, 3))
+            run.record(state, loss=loss)
+    return state[0]
+
+
+def train_replicas(directory, steps):
+    algorithm = research.algorithms.DiLoCo(replicas=4, period=2)
+    loop = research.algorithms.ReplicatedLoop(init, step, algorithm)
+    with opened(directory, steps) as run:
+        state = run.restore_or(lambda: loop.init(weights()))
+        for _ in run:
+            state, loss = loop.step(state, inputs[run.step].reshape(-1, 3))
+            run.record(state, loss=loss)
+    return loop.parameters(state)
+
+
+def train_clients(directory, steps):
+    loop = research.algorithms.FederatedLoop(init, step, server_optimizer=optax.sgd(1.0, 0.5))
+    with opened(directory, steps) as run:
+        server = run.restore_or(lambda: loop.init(weights()))
+        for _ in run:
+            server = loop.round(server, [[x] for x in inputs[run.step]])
+            run.record(server, bias=server.parameters["bias"].sum())
+    return server.parameters
+"""
+
 
 def write_data() -> None:
     """Writes random tables, and a text of random words."""
@@ -244,15 +345,15 @@ def basic_runs() -> dict[str, Experiment]:
     """Returns a run of each family of algorithms, and a language model."""
     table = Experiment(
         model=settings.MLPConfig(widths=(8,)),
-        data=DIGITS if IS_EARLY else settings.CSVConfig(path="table.csv", target="ill", batch=8),
+        data=settings.CSVConfig(path="table.csv", target="ill", batch=8),
         optimizer=ADAM,
     )
-    tokenizer: Any = {"vocabulary" if IS_EARLY else "tokenizer": "bpe", "vocabulary_size": 264}
+    text = settings.TextConfig("text.txt", context=8, batch=4, tokenizer="bpe", vocabulary_size=264)
     return {
-        "digits" if IS_EARLY else "csv": table,
+        "csv": table,
         "text": Experiment(
             model=settings.TransformerConfig(layers=1, width=8, heads=2),
-            data=settings.TextConfig(source="text.txt", context=8, batch=4, **tokenizer),
+            data=text,
             optimizer=ADAM,
         ),
         "diloco": replace(table, algorithm=algorithms.DiLoCo(replicas=2, period=2)),
@@ -265,13 +366,8 @@ def basic_runs() -> dict[str, Experiment]:
 
 def further_runs(table: Experiment, text: Experiment) -> dict[str, Experiment]:
     """Returns runs with other states and other files. The run `text` must be trained."""
-    from research.data.text import published_tokenizer
-    from research.runs.export import export
-
-    from research.data.corpus.tokenize import tokenize_files
-
     export("runs/text", "published")
-    tokenize_files(["text.txt"], Path("tokens"), published_tokenizer("published"), workers=1)
+    tokenize_files(["text.txt"], Path("tokens"), pretrained_tokenizer("published"), workers=1)
     tokens = settings.TokensConfig(("tokens",), context=8, batch=4, validation_fraction=0.1)
     Path("normalized.py").write_text(OWN_MODEL)
     powersgd = algorithms.GradientAveraging(replicas=2, exchange=PowerSGD(rank=1))
@@ -301,10 +397,6 @@ def runs_since_0_4(table: Experiment, text: Experiment) -> dict[str, Experiment]
 
 def runs_since_0_5(table: Experiment, text: Experiment) -> dict[str, Experiment]:
     """Returns runs that must keep a default, an order of examples or a split of version 0.5."""
-    from research.data.text import published_tokenizer
-
-    from research.data.corpus.tokenize import tokenize_files
-
     words, rows = Path("text.txt").read_text(), pyarrow.csv.read_csv("table.csv")
     Path("documents").mkdir()
     Path("documents/long.txt").write_text(words)
@@ -313,7 +405,7 @@ def runs_since_0_5(table: Experiment, text: Experiment) -> dict[str, Experiment]
     Path("splits").mkdir()
     pyarrow.parquet.write_table(rows[:120], "splits/train-00000-of-00001.parquet")
     pyarrow.parquet.write_table(rows[120:], "splits/test-00000-of-00001.parquet")
-    tokenize_files(["documents"], Path("short"), published_tokenizer("published"), workers=1)
+    tokenize_files(["documents"], Path("short"), pretrained_tokenizer("published"), workers=1)
     tokens = settings.TokensConfig(("short",), context=16, batch=4, validation_fraction=0.1)
     return {
         "hogwild": replace(table, algorithm=algorithms.Hogwild(), optimizer=SGD),
@@ -340,8 +432,6 @@ def runs_since_0_6(table: Experiment) -> dict[str, Experiment]:
 
 def runs_since_0_7(table: Experiment) -> dict[str, Experiment]:
     """Returns runs whose blocks are in a scan, with states and noise that the stack may change."""
-    from research.aggregation import GaussianNoise
-
     own = Experiment.load(Path("listed.py"))
     scanned = replace(table, model=own.model, compute=research.ComputeConfig(remat="full"))
     by_depth = own.optimizer.function.__globals__["by_depth"]
@@ -387,6 +477,32 @@ def runs_since_0_11(table: Experiment, text: Experiment) -> dict[str, Experiment
         "documents": replace(text, data=replace(text.data, source="documents.jsonl")),
         "private-tokenizer": private.replace({"data.tokenizer": "published"}),
     }
+
+
+def runs_since_0_12(table: Experiment, text: Experiment) -> dict[str, Experiment]:
+    """Returns a run of a PyTorch module, and one with two policies of remat."""
+    Path("converted.py").write_text(CONVERTED_MODEL)
+    two_policies = research.ComputeConfig(remat="full:1,dots")
+    return {
+        "torch": replace(table, model=Experiment.load(Path("converted.py")).model),
+        "two-policies": replace(text, model=replace(text.model, layers=2), compute=two_policies),
+    }
+
+
+def store_steps() -> dict[str, Any]:
+    """Stores step 3 of a user's step under `research.jit`, `ReplicatedLoop` and `FederatedLoop`.
+    Returns the weights of each after 3 steps, and those of a copy after 5."""
+    Path("steps.py").write_text(OWN_STEPS)
+    program = runpy.run_path("steps.py")
+    expected = {}
+    for name in ("step", "replicas", "clients"):
+        run_loop = program[f"train_{name}"]
+        stored = run_loop(f"runs/{name}", 3)
+        continued = run_loop(shutil.copytree(f"runs/{name}", "copy"), 5)
+        shutil.rmtree("copy")
+        weights = {"stored": stored, "continued": continued}
+        expected[name] = jax.tree.map(lambda array: array.tolist(), weights)
+    return expected
 
 
 def store_epochs() -> dict[str, Any]:
@@ -451,9 +567,7 @@ def store_run(name: str, experiment: Experiment) -> dict[str, Any]:
     expected: dict[str, Any] = {
         "evaluation": {key: value for key, value in metrics.items() if type(value) in (int, float)}
     }
-    if name == "text" and not IS_EARLY:
-        from research.runs.sample import sample
-
+    if name == "text":
         expected["sample"] = sample(copy, ["the"], 4)
     resume(copy, lambda saved: replace(saved, run=replace(saved.run, steps=5)))
     expected["losses"] = [record["loss"] for record in read(copy / "metrics.jsonl")]
@@ -463,15 +577,6 @@ def store_run(name: str, experiment: Experiment) -> dict[str, Any]:
 
 def store_federation(table: Experiment) -> dict[str, Any]:
     """Runs a federation with secure sums to its end. Returns its verdict, and a prediction."""
-    from research.deployment.federation.certificates import issue
-    from research.deployment.federation.join import join
-    from research.deployment.federation.server import serve
-
-    from research.aggregation import Clip, SecureSum
-    from research.deployment.federation.final_model import load_model
-    from research.deployment.federation.folders import FILES, FederationFolder, prepare
-    from research.deployment.federation.receipt import verify
-
     algorithm = algorithms.FedAvg(
         partition=Natural(),
         clients_per_round=3,
@@ -503,10 +608,6 @@ def store_federation(table: Experiment) -> dict[str, Any]:
 
 def store_records(table: Experiment) -> None:
     """Stores a snapshot, a sweep, and results of a comparison and of a reproduction."""
-    from research.training.snapshots import Snapshots
-
-    from research.runs.sweep import record_settings
-
     Snapshots(Path("snapshots"), "identity", 1).save(2, {"weights": jnp.arange(6.0)})
     record_settings(Path("runs"), {"csv": table.to_json()})
     for name, source in {
@@ -560,31 +661,27 @@ def main(archive: Path) -> None:
         write_data()
         basic = basic_runs()
         expected = {name: store_run(name, experiment) for name, experiment in basic.items()}
-        if not IS_EARLY:
-            further = further_runs(basic["csv"], basic["text"])
-            if hasattr(ADAM, "average_decay"):
-                further |= runs_since_0_4(basic["csv"], basic["text"])
-            if hasattr(basic["text"].model, "sequence_parallel"):
-                further |= runs_since_0_5(basic["csv"], basic["text"])
-            if hasattr(research, "branch"):
-                further |= runs_since_0_6(basic["csv"])
-            if hasattr(research, "ComputeConfig"):
-                further |= runs_since_0_7(basic["csv"])
-            if hasattr(getattr(research, "ComputeConfig", None), "rewrite_version"):
-                further |= runs_since_0_9(basic["csv"])
-            if hasattr(research, "open_run"):
-                further |= runs_since_0_10()
-                expected["loop"] = {"losses": store_loop()}
-            if hasattr(research, "MuP"):
-                further |= runs_since_0_11(basic["csv"], basic["text"])
-                expected["epochs"] = store_epochs()
-            store_digests(archive.name.removesuffix(".tar.xz"))
-            store_records(basic["csv"])
-            expected["federation"] = store_federation(basic["csv"])
-            expected |= {name: store_run(name, experiment) for name, experiment in further.items()}
-        if hasattr(research, "shard"):
-            with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-                expected |= process.submit(store_staged_runs).result()
+        table, text = basic["csv"], basic["text"]
+        further = {
+            **further_runs(table, text),
+            **runs_since_0_4(table, text),
+            **runs_since_0_5(table, text),
+            **runs_since_0_6(table),
+            **runs_since_0_7(table),
+            **runs_since_0_9(table),
+            **runs_since_0_10(),
+            **runs_since_0_11(table, text),
+            **runs_since_0_12(table, text),
+        }
+        expected["loop"] = {"losses": store_loop()}
+        expected["epochs"] = store_epochs()
+        expected |= store_steps()
+        store_digests(archive.name.removesuffix(".tar.xz"))
+        store_records(table)
+        expected["federation"] = store_federation(table)
+        expected |= {name: store_run(name, experiment) for name, experiment in further.items()}
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            expected |= process.submit(store_staged_runs).result()
         Path("expected.json").write_text(json.dumps(expected, indent=1))
         pack(Path.cwd(), archive)
 

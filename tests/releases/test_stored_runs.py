@@ -9,21 +9,21 @@ from pathlib import Path
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from research.cli.main import main
-from research.runs.evaluate import evaluate
-from research.runs.sample import read_tokenizer, sample
-from research.runs.saved import saved_experiment
-from research.training.folder import RunFolder
-from research.training.metrics import read
 
 import research
-from research.deployment.federation import released_code
+from research.deployment.federation import receipt as released_code
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.receipt import verify
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn_once
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.metrics import read
+from research.runs.preparation.saved_experiment import saved_experiment
+from research.runs.results.evaluate import evaluate
+from research.runs.results.sample import read_tokenizer, sample
 from research.runs.train import branch, resume
+from research.tools.cli.main import main
 from tests.releases.stored import contents, unpack, use_one_device, with_run
 
 FAMILIES = ("diloco", "async-sgd", "deep-ensemble", "fedavg", "dp-sgd")
@@ -36,15 +36,18 @@ SINCE_0_5 = ("hogwild", "short-files", "split-files")
 SINCE_0_6 = ("listed-powersgd", "listed-streaming", "stacked-int8", "initialized")
 SINCE_0_7 = ("scanned-lamb", "scanned-factors", "scanned-groups", "scanned-attack")
 SINCE_0_11 = ("mup", "mup-arrays", "outer-adam", "documents", "private-tokenizer")
+SINCE_0_12 = ("torch", "two-policies")
 STAGED = ("staged-zb-v", "staged-interleaved")
 """Runs on two stages, whose checkpoints have the layers in another order, or with padding."""
 
 EVERY = (*FAMILIES, *SYNCHRONOUS, *CORRECTED)
 OF_0_7 = (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6, *SINCE_0_7)
+OF_0_11 = (*OF_0_7, *STAGED, "hardest", "own-loss", *SINCE_0_11)
 
 # The runs of 3891d6e pass through every migration that those of later releases need.
 RUNS = [
-    *(("095557ba", name) for name in (*OF_0_7, *STAGED, "hardest", "own-loss", *SINCE_0_11)),
+    *(("9f5cc391", name) for name in (*OF_0_11, *SINCE_0_12)),
+    *(("095557ba", name) for name in OF_0_11),
     *(("363e460d", name) for name in (*OF_0_7, *STAGED, "hardest", "own-loss")),
     *(("3a5eaf52", name) for name in (*OF_0_7, *STAGED, "hardest")),
     *(("4a31950c", name) for name in (*OF_0_7, *STAGED)),
@@ -65,6 +68,8 @@ CLOSE = {"rel": 1e-4, "abs": 1e-5}  # other processors and versions of XLA round
 
 @pytest.mark.parametrize(("release", "name"), RUNS)
 def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsys):
+    if name == "torch":
+        pytest.importorskip("torch", reason="PyTorch is not installed")
     if name not in STAGED:
         use_one_device(monkeypatch)
     expected, run = unpack(release, tmp_path)[name], tmp_path / "runs" / name
@@ -74,7 +79,10 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     assert {key: results[key] for key in evaluation} == pytest.approx(evaluation, **CLOSE)
     if "sample" in expected:
         assert sample(run, ["the"], 4) == expected["sample"]
-    if name == "private-tokenizer":  # the evaluation corrects the release's verdict
+    if (release, name) == (
+        "095557ba",
+        "private-tokenizer",
+    ):  # the evaluation corrects the release's verdict
         assert json.loads(stored.pop(run / "guarantee.json"))["holds"]
         assert not RunFolder(run).read("guarantee")["holds"]
     assert stored.items() <= contents(run).items()
@@ -117,6 +125,7 @@ FORMATS = {
     "3a5eaf52": 9,
     "363e460d": 10,
     "095557ba": 11,
+    "9f5cc391": 12,
 }
 """The format of each release's runs. Format 1 has its own tests."""
 
@@ -141,7 +150,7 @@ def test_a_branch_continues_a_run_of_each_format(release, tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize(
-    "release", ["363e460d", pytest.param("095557ba", marks=pytest.mark.exhaustive)]
+    "release", ["9f5cc391", "363e460d", pytest.param("095557ba", marks=pytest.mark.exhaustive)]
 )
 def test_a_loop_continues_with_its_state_and_its_position(release, tmp_path):
     expected, run_folder = unpack(release, tmp_path)["loop"], tmp_path / "runs/loop"
@@ -157,12 +166,24 @@ def test_a_loop_continues_with_its_state_and_its_position(release, tmp_path):
     assert losses == pytest.approx(expected["losses"], **CLOSE)
 
 
-def test_a_loop_continues_within_an_epoch_with_its_objects_and_its_best_step(tmp_path):
-    expected = unpack("095557ba", tmp_path)["epochs"]
+@pytest.mark.parametrize("release", ["9f5cc391", "095557ba"])
+def test_a_loop_continues_within_an_epoch_with_its_objects_and_its_best_step(release, tmp_path):
+    expected = unpack(release, tmp_path)["epochs"]
     result = runpy.run_path(str(tmp_path / "epochs.py"))["train"](tmp_path / "runs/epochs")
     assert result["first_step"] == expected["first_step"] == 4
     assert result["history"] == pytest.approx(expected["history"], **CLOSE)
     assert result["best"] == pytest.approx(expected["best"], **CLOSE)
+
+
+@pytest.mark.parametrize("name", ["step", "replicas", "clients"])
+def test_a_step_continues_with_the_state_of_its_loop(name, tmp_path):
+    """The step ran under `research.jit`, `ReplicatedLoop` or `FederatedLoop`."""
+    expected = unpack("9f5cc391", tmp_path)[name]
+    run_loop = runpy.run_path(str(tmp_path / "steps.py"))[f"train_{name}"]
+    for steps, stage in [(3, "stored"), (5, "continued")]:
+        weights = run_loop(tmp_path / "runs" / name, steps)
+        for key, values in expected[stage].items():
+            assert weights[key] == pytest.approx(np.array(values), **CLOSE)
 
 
 @pytest.mark.parametrize("name", STAGED)
