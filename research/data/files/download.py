@@ -129,9 +129,8 @@ def _download(path: Path, file: PublishedFile) -> None:
 
     import pooch  # imports `requests`, so it is imported only for downloads
 
-    progress = _Progress(file.name) if sys.stderr.isatty() else None
     downloader = pooch.HTTPDownloader(
-        progressbar=progress or False, timeout=(CONNECT_SECONDS, READ_SECONDS)
+        progressbar=sys.stderr.isatty(), timeout=(CONNECT_SECONDS, READ_SECONDS)
     )
     retrieve = partial(
         pooch.retrieve,
@@ -149,9 +148,6 @@ def _download(path: Path, file: PublishedFile) -> None:
                 f"{file.name} is missing and could not be downloaded from {file.url} "
                 f"({_root_cause(error)}): {fix}, or use a machine that can reach this address"
             ) from error
-        finally:
-            if progress:
-                progress.close()
 
 
 def _root_cause(error: Exception) -> str:
@@ -160,39 +156,6 @@ def _root_cause(error: Exception) -> str:
     while cause.__cause__ or cause.__context__:
         cause = cause.__cause__ or cause.__context__  # type: ignore[assignment]
     return str(cause) or type(cause).__name__
-
-
-class _Progress:
-    """A progress bar with the interface that pooch expects."""
-
-    def __init__(self, description: str):
-        self._description = description
-        self._bar: Any = None
-        self.total = 0  # bytes; set by pooch
-
-    def update(self, size: int) -> None:
-        if self._bar is None:
-            from rich.console import Console
-            from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn
-
-            self._bar = Progress(
-                TextColumn("{task.description}"),
-                BarColumn(),
-                DownloadColumn(),
-                console=Console(stderr=True),
-            )
-            self._task = self._bar.add_task(self._description, total=self.total)
-            self._bar.start()
-        self._bar.update(self._task, advance=size)
-
-    def reset(self) -> None:
-        """Resets the bar. pooch calls this before it fills the bar at the end."""
-        if self._bar is not None:
-            self._bar.reset(self._task, total=self.total)
-
-    def close(self) -> None:
-        if self._bar is not None:
-            self._bar.stop()
 
 
 HUB = "hf:"
