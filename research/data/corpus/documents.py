@@ -15,9 +15,9 @@ from typing import Any
 from research.data.files.download import HUB, hub_files
 from research.data.files.file_contents import (
     COMPRESSED,
-    compression_of,
+    encoding_of,
     ending,
-    marked_encoding,
+    is_compressed,
     open_bytes,
 )
 from research.data.files.finder import OTHER_KIND, REPEATED, TEXT, Found, find_files
@@ -84,9 +84,9 @@ def _is_divisible(path: Path) -> bool:
     """Returns whether a process can begin to read a file at any line."""
     with path.open("rb") as file:
         start = file.read(100)
-    is_plain = compression_of(start) is None and marked_encoding(start) in (None, "utf-8-sig")
     is_one_value = re.match(rb"(\xef\xbb\xbf)?\s*(\[|\{\s*\n)", start) or is_columnar(path)
-    return is_plain and (ending(path) in TEXT or (ending(path) in LINES and not is_one_value))
+    has_lines = ending(path) in TEXT or (ending(path) in LINES and not is_one_value)
+    return has_lines and encoding_of(start).startswith("utf-8") and not is_compressed(path)
 
 
 def parts_of(path: Path) -> list[Part]:
@@ -153,7 +153,7 @@ def _lines(
     path: Path, file: io.BufferedReader, start: int, end: int | None
 ) -> Iterator[tuple[int, str]]:
     """Yields the lines that begin in bytes `start` to `end`, with their positions."""
-    encoding = marked_encoding(file.peek(4))
+    encoding = encoding_of(file.peek(4))
     is_wide = encoding in ("utf-16", "utf-32")
     reader: Any = io.TextIOWrapper(file, encoding, newline="") if is_wide else file
     position = 0

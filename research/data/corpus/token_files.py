@@ -24,7 +24,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from research.base import formats
-from research.data.files.file_contents import COMPRESSED, compression_of
+from research.data.files.file_contents import COMPRESSED, is_compressed
 from research.data.files.finder import Found, Named, digest_of_files, find_files, find_splits
 from research.data.privacy_units import numbered
 from research.errors import UserError
@@ -212,7 +212,7 @@ def _recognized(path: Path, vocabulary: int) -> tuple[np.ndarray, str]:
         tokens, form = _counted(path, dtype, count, 1024), "llm.c's format"
     elif path.suffix == ".bin" and path.with_suffix(".idx").is_file():
         tokens, form = _megatron_tokens(path), "Megatron's format"
-    elif path.suffix in (*COMPRESSED, ".npz") and compression_of(start):
+    elif path.suffix in (*COMPRESSED, ".npz") and is_compressed(path):
         raise UserError(f"{path} is compressed, but tokens are read in place: unpack it")
     else:
         tokens = _bare(path, _width(path, vocabulary))

@@ -1,9 +1,6 @@
 """The contents of users' files: compressed or not, in any Unicode encoding, and within limits."""
 
-import bz2
-import codecs
 import contextlib
-import gzip
 import io
 import json
 import lzma
@@ -12,27 +9,25 @@ import zipfile
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import IO, TYPE_CHECKING, Any
+
+from xopen import xopen
 
 from research.errors import UserError
 
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
 COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 MAX_LINE = 2**24
-"""Maximum number of bytes in a line of a table."""
+"""Maximum number of characters in a line of a table."""
 MAX_NESTING = 100
 """Maximum number of lists and objects inside each other in JSON."""
 DAMAGE = (EOFError, OSError, NotImplementedError, zlib.error, lzma.LZMAError, zipfile.BadZipFile)
-"""Errors with which the libraries refuse a damaged archive."""
+"""Errors with which `zipfile` refuses a damaged archive."""
 ARROW_STREAM = b"\xff\xff\xff\xff"
 """First bytes of the Arrow files that `datasets` saves."""
 
-_BYTE_ORDER_MARKS = {  # that of UTF-32 begins with that of UTF-16
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-    codecs.BOM_UTF8: "utf-8-sig",
-}
 _JSON_TEXT = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"?', re.DOTALL)
 
 
@@ -51,21 +46,11 @@ def is_hidden(path: Path, folder: Path) -> bool:
     )
 
 
-def compression_of(start: bytes) -> str | None:
-    """Returns the compression that the first ten bytes of a file show, if any."""
-    marks = {
-        "gzip": rb"\x1f\x8b",
-        "bzip2": rb"BZh\d1AY&SY",
-        "xz": rb"\xfd7zXZ\x00",
-        "zstd": rb"\x28\xb5\x2f\xfd",
-        "zip": rb"PK\x03\x04",
-    }
-    return next((name for name, mark in marks.items() if re.match(mark, start)), None)
-
-
-def marked_encoding(start: bytes) -> str | None:
-    """Returns the encoding that a byte-order mark at the start of a file shows, if any."""
-    return next((name for mark, name in _BYTE_ORDER_MARKS.items() if start.startswith(mark)), None)
+def encoding_of(start: bytes) -> str:
+    """Returns the encoding that a byte-order mark at the start of a file shows, or else UTF-8."""
+    encoding = json.detect_encoding(start)
+    # Without a mark, it guesses a byte order from NUL bytes, and would take binary files for text.
+    return "utf-8" if encoding.endswith(("-le", "-be")) else encoding
 
 
 @contextlib.contextmanager
@@ -74,44 +59,64 @@ def open_bytes(path: Path) -> Iterator[io.BufferedReader]:
 
     Raises UserError if it does not exist, or is cut off or damaged.
     """
-    compression = None
     try:
-        with contextlib.ExitStack() as stack:
-            file: Any = stack.enter_context(path.open("rb"))
-            if compression := compression_of(file.peek(10)):
-                unpacked = stack.enter_context(_decompressed(file, compression, path))
-                file = io.BufferedReader(unpacked, 2**16)
-            yield file
+        named = path.open("rb")
     except FileNotFoundError as error:
         raise UserError(f"there is no file {path}: correct the path") from error
-    except DAMAGE as error:
-        if compression is None:
-            raise
-        raise UserError(
-            f"{path} is a {compression} file that is cut off or damaged ({error}): copy or "
-            "download it again"
-        ) from error
+    # xopen gets no name, since it would trust the ending. Browsers unpack a .gz file and keep that.
+    with named, open(named.fileno(), "rb", closefd=False) as file:
+        is_zip = file.peek(4).startswith(b"PK\x03\x04")  # xopen reads no archives
+        content = _only_member(file, path) if is_zip else xopen(file, "rb", threads=0)
+        with content:
+            yield file if content is file else io.BufferedReader(_Unpacked(content, path), 2**16)
 
 
-def _decompressed(file: Any, compression: str, path: Path) -> Any:
-    if compression == "zstd":
-        import pyarrow
+def is_compressed(path: Path) -> bool:
+    """Returns whether `open_bytes` decompresses a file."""
+    with open_bytes(path) as file:
+        return isinstance(file.raw, _Unpacked)
 
-        return pyarrow.CompressedInputStream(file, "zstd")
-    if compression != "zip":
-        return {"gzip": gzip, "bzip2": bz2, "xz": lzma}[compression].open(file)
-    archive = zipfile.ZipFile(file)
-    names = [
-        member.filename
-        for member in archive.infolist()
-        if not member.is_dir() and not is_hidden(Path(member.filename.lstrip("/")), Path())
-    ]
-    if len(names) != 1:
-        raise UserError(f"{path} is an archive of {len(names)} files: unpack it, and give one")
+
+class _Unpacked(io.RawIOBase):
+    """The content of a compressed file, whose errors name the file."""
+
+    def __init__(self, content: IO[bytes], path: Path):
+        self._content = content
+        self._path = path
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: "WriteableBuffer") -> int:
+        try:
+            return self._content.readinto(buffer)  # type: ignore[attr-defined]
+        except Exception as error:  # the decompressors differ by platform, and share no base class
+            raise _damaged(self._path, error) from error
+
+
+def _damaged(path: Path, error: Exception) -> UserError:
+    return UserError(
+        f"{path} is a compressed file that is cut off or damaged ({error}): copy or download it "
+        "again"
+    )
+
+
+def _only_member(file: IO[bytes], path: Path) -> IO[bytes]:
+    """Opens the one file in a ZIP archive."""
     try:
+        archive = zipfile.ZipFile(file)
+        names = [
+            member.filename
+            for member in archive.infolist()
+            if not member.is_dir() and not is_hidden(Path(member.filename.lstrip("/")), Path())
+        ]
+        if len(names) != 1:
+            raise UserError(f"{path} is an archive of {len(names)} files: unpack it, and give one")
         return archive.open(names[0])
     except RuntimeError as error:  # a password, or an unknown method
         raise UserError(f"{path} cannot be unpacked ({error}): unpack it yourself") from error
+    except DAMAGE as error:
+        raise _damaged(path, error) from error
 
 
 def parse_json(text: str) -> Any:

@@ -32,7 +32,7 @@ from research.errors import UserError
 
 SEPARATORS = ",;\t|"
 BLOCK = 2**22
-"""Number of bytes that are parsed at once."""
+"""Number of characters that are parsed at once."""
 ARROW_BLOCK = 2**19
 """Number of bytes that Arrow converts at once, which fit the cache. Python parses longer rows."""
 EXAMINED_CHARACTERS = 2**20

@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow as pa
 
 from research.base.plain_text import printable
-from research.data.files.file_contents import MAX_LINE, marked_encoding
+from research.data.files.file_contents import MAX_LINE, encoding_of
 from research.data.readers.table import Choose, Fix, NeedsOptions, ReadOptions, parse_number
 from research.errors import UserError
 
@@ -214,17 +214,14 @@ def number_as_text(number: float) -> str:
     return str(number) if isinstance(number, int) else f"{number:.15g}"
 
 
-_CUT_CHARACTER = re.compile(r"([\xc0-\xff]|[\xe0-\xff][\x80-\xbf]|[\xf0-\xff][\x80-\xbf]{2})\Z")
-
-
 class TextFile:
     """A text whose lines all end with a line feed."""
 
     def __init__(self, file: io.BufferedReader, reading: Reading, limit: int | None = None):
-        """`limit` is the maximum number of bytes in a record of texts (None: this is a table)."""
+        """`limit` is the most characters that a record of texts may have (None: a table)."""
         self.limit, self._is_table = limit or MAX_LINE, limit is None
         start = file.peek(1000)[:1000]
-        self._encoding = reading.options.encoding or marked_encoding(start) or "utf-8"
+        self._encoding = reading.options.encoding or encoding_of(start)
         if self._encoding == "utf-8" and b"\0" in start:
             raise UserError(
                 f"{reading.name} has NUL bytes, so it is no text in UTF-8: unpack it if it is an "
@@ -234,10 +231,8 @@ class TextFile:
             )
         try:
             self._encoding = codecs.lookup(self._encoding).name
-            self._is_utf8 = self._encoding in ("utf-8", "utf-8-sig")
-            # Arrow parses the bytes of UTF-8. As Latin-1 they stay as they are, at little cost.
-            encoding = "latin-1" if self._is_utf8 else self._encoding
-            self._file = io.TextIOWrapper(file, encoding, "surrogateescape")
+            # A wrong byte becomes a surrogate, so that `_checked` can tell its line.
+            self._file = io.TextIOWrapper(file, self._encoding, "surrogateescape")
         except LookupError as error:
             raise UserError(
                 f"--data.encoding {self._encoding} is no encoding that Python knows"
@@ -248,7 +243,7 @@ class TextFile:
         reading.place = "line"
 
     def content(self, size: int) -> bytes:
-        """Returns about `size` bytes of UTF-8 and the rest of their last line; b"" at the end."""
+        """Returns `size` characters and the rest of their last line in UTF-8; b"" at the end."""
         try:
             text = self._file.read(size)
             text += self._file.readline(self.limit + 1)
@@ -274,31 +269,22 @@ class TextFile:
         return iter(lambda: self.block(0), "")
 
     def rest(self, limit: int) -> str:
-        """Returns about `limit` further bytes, however long their lines are."""
+        """Returns at most `limit` further characters, however long their lines are."""
         try:
             text = self._file.read(limit)
         except UnicodeError as error:
             raise self._refuse(None, f"the text is not {self._encoding} ({error})") from error
-        while self._is_utf8 and _CUT_CHARACTER.search(text[-3:]) and (more := self._file.read(1)):
-            text += more
-            if not "\x80" <= more <= "\xbf":
-                break
         return self._checked(text).decode()
 
     def _checked(self, text: str) -> bytes:
         """Returns what was read as UTF-8, and counts its lines. Refuses a wrong encoding."""
+        if "\ufeff" in text:  # files that were joined have a byte-order mark each
+            text = re.sub("(?m)^\ufeff+", "", text)
         try:
-            content = text.encode("latin-1" if self._is_utf8 else "utf-8")
-            if not text.isascii() and not _is_utf8(content):
-                content.decode()  # finds the place
-        except (UnicodeEncodeError, UnicodeDecodeError) as error:
+            content = text.encode()
+        except UnicodeEncodeError as error:
             cause = f"the byte 0x{ord(text[error.start]) % 256:02x} is not {self._encoding}"
             raise self._refuse(self.line + text.count("\n", 0, error.start), cause) from None
-        if not text.isascii():  # files that were joined have a byte-order mark each
-            while content.startswith(codecs.BOM_UTF8):
-                content = content.removeprefix(codecs.BOM_UTF8)
-            if codecs.BOM_UTF8[:1] in content:
-                content = re.sub(rb"\n(?:\xef\xbb\xbf)+", b"\n", content)
         # NumPy is faster than bytes.count.
         self.line += int(np.count_nonzero(np.frombuffer(content, np.uint8) == ord("\n")))
         return content
@@ -310,12 +296,3 @@ class TextFile:
         sentence = f"{cause}: {fix * self._is_table}save the file as UTF-8"
         self._reading.problem("encoding", line, sentence)
         return self._reading.error()
-
-
-def _is_utf8(content: bytes) -> bool:
-    ends = pa.py_buffer(np.array([0, len(content)], np.int64))
-    try:
-        pa.LargeStringArray.from_buffers(1, ends, pa.py_buffer(content)).validate(full=True)
-    except pa.ArrowInvalid:
-        return False
-    return True

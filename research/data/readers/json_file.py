@@ -15,9 +15,9 @@ from research.data.readers.interface import BATCH_ROWS, Batch, Reading, TextFile
 from research.errors import UserError
 
 MAX_JSON = 2**28
-"""Maximum number of bytes of a JSON file that is read as a whole."""
+"""Maximum number of characters of a JSON file that is read as a whole."""
 PART = 2**20
-"""Number of bytes that are read at once."""
+"""Number of characters that are read at once."""
 BATCH_CHARACTERS = 2**23
 NO_OBJECT = "this is no JSON object ({}): correct it"
 

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from research.data.files.download import local_data
-from research.data.files.file_contents import ending, marked_encoding, open_bytes, parse_json
+from research.data.files.file_contents import encoding_of, ending, open_bytes, parse_json
 from research.data.files.finder import Found, find_files
 from research.data.readers import read as reader
 from research.data.tokenizers.auto_tokenizer import quiet_transformers
@@ -168,7 +168,7 @@ def _stored_lines(path: Path) -> Iterator[bytes]:
     """Yields the lines of a file as the digests of runs have them."""
     with open_bytes(path) as file:
         lines: Any = file
-        if (encoding := marked_encoding(file.peek(4))) in ("utf-16", "utf-32"):
+        if (encoding := encoding_of(file.peek(4))) in ("utf-16", "utf-32"):
             lines = file.read().decode(encoding, "replace").encode().splitlines(keepends=True)
         yield from (line for line in lines if line.removeprefix(b"\xef\xbb\xbf").strip())
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from research.base.plain_text import listed
 from research.data.corpus.documents import LINES, documents_in
-from research.data.files.file_contents import ending, marked_encoding, open_bytes
+from research.data.files.file_contents import encoding_of, ending, open_bytes
 from research.data.files.finder import TEXT, Public
 from research.data.readers.read import CSV, is_columnar, is_spreadsheet
 from research.errors import UserError
@@ -111,7 +111,7 @@ def _has_json_lines(path: Path) -> bool:
         return False
     with open_bytes(path) as file:
         start = file.read(400)
-    text = start.decode(marked_encoding(start) or "utf-8", "replace")
+    text = start.decode(encoding_of(start), "replace")
     return re.match(r'[\s\[]*\{ *"[^"\n]*" *:', text) is not None
 
 
@@ -119,7 +119,7 @@ def read_text(path: Path) -> str:
     """Returns the text of a file. Raises UserError if it is not in Unicode."""
     with open_bytes(path) as file:
         content = file.read()
-    encoding = marked_encoding(content)
+    encoding = encoding_of(content)
     try:  # the mark of UTF-8 stays, so that stored runs keep the digest of their text
         return content.decode(encoding if encoding in ("utf-16", "utf-32") else "utf-8")
     except UnicodeDecodeError as error:

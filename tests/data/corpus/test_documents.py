@@ -21,10 +21,20 @@ def read(path):
     return [piece for part in find_parts([str(path)]) for piece in read_documents(part, "text")]
 
 
+def zstd_frame(content, window_bits):
+    """Returns a frame of RFC 8878 with a single raw block."""
+    header = b"\x28\xb5\x2f\xfd\0" + bytes([(window_bits - 10) << 3])
+    return header + (len(content) << 3 | 1).to_bytes(3, "little") + content
+
+
 FILES = {
     "a.json.gz": gzip.compress(LINES.encode()),
     "A.JSONL.GZ": gzip.compress(LINES.encode("utf-8-sig")),
     "a.jsonl.bz2": bz2.compress(LINES.encode()),
+    "unpacked_by_a_browser.jsonl.gz": LINES.encode(),
+    "packed_without_ending.jsonl": gzip.compress(LINES.encode()),
+    "long_window.jsonl.zst": zstd_frame(LINES.encode(), window_bits=31),  # as `zstd --long=31`
+    "widest.jsonl": LINES.encode("utf-32"),
     "marked.jsonl": LINES.encode("utf-8-sig"),
     "wide.jsonl": LINES.encode("utf-16"),
     "list.json": json.dumps(ROWS, indent=1).encode(),
@@ -42,6 +52,10 @@ def test_formats(tmp_path, name):
 def test_mistakes(tmp_path):
     for name, content, words in [
         ("cut.txt.gz", gzip.compress(LINES.encode())[:-12], "cut off"),
+        ("damaged.txt.gz", gzip.compress(b"")[:10] + b"\xff" * 50, "damaged"),
+        ("damaged.txt.zst", zstd_frame(b"text", 20) + b"no frame", "damaged"),
+        ("cut.txt.zip", b"PK\x03\x04" + bytes(50), "cut off"),
+        ("binary.txt", b"a\0\xe9\0", "is not UTF-8 text: byte 2"),  # no UTF-16 without a mark
         ("deep.jsonl", b"[" * 100_000, "more than 100 lists"),
         ("long.jsonl", b'{"id": ' + b"1" * 5000 + b"}", "digits"),
     ]:
