@@ -8,8 +8,8 @@ import errno
 import os
 import socket
 import sys
-import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TypeVar
 
 from research.errors import Preempted, RunError, UserError
@@ -56,25 +56,46 @@ def despite_outages(action: Callable[[], Result], server: str) -> Result:
 
     Raises RunError if the outage outlasts `patience()`. If that is 0, raises the action's error.
     """
-    seconds, pause = patience(), 0.0
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            return action()
-        except Exception as error:
-            if not seconds or (outage := _outage_in(error)) is None:
-                raise
-            # The text of an error may repeat a signed address.
-            problem = f"{server} does not answer ({type(outage).__name__})"
-            if time.monotonic() >= deadline:
-                raise RunError(
-                    f"{problem} after {seconds} s: check the network of this host, or raise "
-                    f"{VARIABLE}"
-                ) from error
-            if not pause:
-                print(f"warning: {problem}: waiting up to {seconds} s", file=sys.stderr, flush=True)
-        pause = min(2 * pause or 0.5, LONGEST_PAUSE)
-        time.sleep(pause)
+    import tenacity  # takes 0.1 s, which `research --help` does not need
+
+    seconds = patience()
+    if not seconds:
+        return action()
+
+    def report(attempt: tenacity.RetryCallState) -> None:
+        assert attempt.outcome is not None and attempt.seconds_since_start is not None
+        error = attempt.outcome.exception()
+        # The text of an error may repeat a signed address.
+        problem = f"{server} does not answer ({type(_outage_in(error)).__name__})"
+        if attempt.seconds_since_start >= seconds:
+            raise RunError(
+                f"{problem} after {seconds} s: check the network of this host, or raise {VARIABLE}"
+            ) from error
+        if attempt.attempt_number == 1:
+            print(f"warning: {problem}: waiting up to {seconds} s", file=sys.stderr, flush=True)
+
+    def is_outage(error: BaseException) -> bool:
+        return isinstance(error, Exception) and _outage_in(error) is not None  # and no Ctrl-C
+
+    return tenacity.Retrying(
+        retry=tenacity.retry_if_exception(is_outage),
+        wait=tenacity.wait_exponential(0.5, max=LONGEST_PAUSE),
+        before_sleep=report,
+    )(action)
+
+
+def with_three_attempts(
+    action: Callable[[], Result], is_temporary: Callable[[BaseException], bool], pause: float
+) -> Result:
+    """Returns `action()`. The pauses after temporary errors are `pause` and 5 × `pause` s."""
+    import tenacity
+
+    return tenacity.Retrying(
+        retry=tenacity.retry_if_exception_type() & tenacity.retry_if_exception(is_temporary),
+        wait=tenacity.wait_exponential(pause, exp_base=5),
+        stop=tenacity.stop_after_attempt(3),
+        reraise=True,
+    )(action)
 
 
 def may_pass(error: BaseException) -> bool:
@@ -93,15 +114,18 @@ def status_of(error: BaseException) -> int:
 
 
 def retried(read: Callable[[], Result]) -> Result:
-    """Returns `read()`, with three attempts if its error may pass. A job then waits on."""
-    for pause in (0.1, 0.5):
-        try:
-            return read()
-        except Exception as error:
-            if isinstance(error, RunError) or not may_pass(error):
-                raise
-        time.sleep(pause)
-    return despite_outages(read, "the source of the data")
+    """Returns `read()`, with three more attempts if its error may pass. A job then waits on."""
+
+    def is_temporary(error: BaseException) -> bool:
+        return may_pass(error) and not isinstance(error, RunError)
+
+    try:
+        return read()  # tenacity would add 20 µs to every example
+    except Exception as error:
+        if not is_temporary(error):
+            raise
+    attempts = partial(with_three_attempts, read, is_temporary, pause=0.1)
+    return despite_outages(attempts, "the source of the data")
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -113,7 +137,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
-def _outage_in(error: BaseException) -> BaseException | None:
+def _outage_in(error: BaseException | None) -> BaseException | None:
     """Returns the cause of an error that shows an outage, or None for causes such as HTTP 404."""
     listed = tuple(getattr(sys.modules.get(module), name, ()) for module, name in LISTS.items())
     for cause in _causes(error):

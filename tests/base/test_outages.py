@@ -113,6 +113,26 @@ def test_a_job_waits_for_the_name_service(monkeypatch):
     assert outages.despite_outages(look_up, "host") == "address"
 
 
+@pytest.mark.parametrize(
+    "repeat",
+    [
+        lambda action: outages.despite_outages(action, "host"),
+        lambda action: outages.with_three_attempts(action, may_pass, pause=0),
+    ],
+    ids=["outage", "three attempts"],
+)
+def test_ctrl_c_during_an_outage_ends_the_waiting(repeat, monkeypatch):
+    monkeypatch.setenv(outages.VARIABLE, "60")
+    errors = [ConnectionResetError()]
+
+    def connect():
+        if errors:
+            raise KeyboardInterrupt from errors.pop()
+
+    with pytest.raises(KeyboardInterrupt):
+        repeat(connect)
+
+
 class CuttingServer(BaseHTTPRequestHandler):
     """Hangs up without an answer, or in the middle of a file."""
 

@@ -40,7 +40,7 @@ NO_MORE_COMMANDS = 99
 
 IMPORTS = (
     *("research.tools.cli.main", "research.runs.sweep", "research.runs.results.export"),
-    *("grain", "pandas", "tensorboardX.summary", "rich.console", "s3fs"),
+    *("grain", "pandas", "tensorboardX.summary", "rich.console", "s3fs", "tenacity"),
     *("tyro._backends._tyro_backend", "tyro.constructors", "typeguard"),
 )
 

@@ -8,30 +8,23 @@ import os
 import re
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-Result = TypeVar("Result")
+from research.base.outages import with_three_attempts
 
-PAUSES = 0.05, 0.25
-"""Seconds before each further attempt to read a file."""
+Result = TypeVar("Result")
 
 PROBE_BYTES = 4096
 
 
 def repeated(read: Callable[[], Result], *others: type[Exception]) -> Result:
     """Returns `read()`, and tries again after a failure of the disk or one of the `others`."""
-    for pause in PAUSES:
-        try:
-            return read()
-        except Exception as error:
-            if not (is_failed_read(error) or isinstance(error, others)):
-                raise
-        time.sleep(pause)
-    return read()
+    return with_three_attempts(
+        read, lambda error: is_failed_read(error) or isinstance(error, others), pause=0.05
+    )
 
 
 def names_in(folder: Path) -> list[str]:
