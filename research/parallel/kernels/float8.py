@@ -22,7 +22,8 @@ from research.parallel.spmd.mesh import platform
 
 SMALLEST = 128
 """Smallest side of a matrix that gets float8."""
-Dot = Callable[[jax.Array, jax.Array], jax.Array]
+Dot = Callable[..., jax.Array]
+"""A product of two arrays that takes the keyword `precision`."""
 EXPONENT_BITS = 0x7F800000
 """The bits of a float32 that hold its exponent."""
 
@@ -60,7 +61,10 @@ def _forward(dot: Dot, *factors: jax.Array) -> tuple[jax.Array, list[Scaled]]:
 
 
 def _backward(dot: Dot, rounded: list[Scaled], gradient: jax.Array) -> tuple[jax.Array, jax.Array]:
-    _, pullback = jax.vjp(dot, *map(_restored, rounded))
+    # With the default precision, cuBLASLt accumulates with fewer bits. That is safe only in the
+    # forward pass: the gradient of a weight sums over all tokens.
+    precise_dot = partial(dot, precision=(jax.lax.Precision.HIGHEST, jax.lax.Precision.HIGHEST))
+    _, pullback = jax.vjp(precise_dot, *map(_restored, rounded))
     return pullback(_restored(_rounded(gradient, jnp.float8_e5m2)))
 
 

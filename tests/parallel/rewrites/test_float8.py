@@ -44,6 +44,15 @@ def test_a_matmul_and_its_gradients_have_the_roundings_of_numpy(size):
     assert not with_gradients(0 * x, w, 0 * g).any()
 
 
+def test_only_the_forward_pass_accumulates_fast():
+    x = jnp.ones((16, 16), jnp.bfloat16)
+    program = make_jaxpr(jax.grad(lambda x, w: in_8_bits(jnp.matmul, x, w).sum(), (0, 1)))(x, x)
+    matmuls = [each for each in program.eqns if each.primitive.name == "dot_general"]
+    highest = (jax.lax.Precision.HIGHEST,) * 2
+    assert matmuls[0].params["precision"] is None
+    assert [each.params["precision"] for each in matmuls[-2:]] == [highest, highest]
+
+
 def test_only_large_weights_before_the_last_matmul_get_float8():
     def function(w, x):
         x = jnp.einsum("io,bi->bo", w["square"], x) @ w["fused"][0]
