@@ -81,6 +81,8 @@ def scale_by_shampoo(
         left, right = (jnp.zeros_like(product) for product in outer_products(w))
         return ShampooState(jnp.zeros_like(w), jnp.zeros_like(w), left, right, left, right)
 
+    # The roots magnify the smallest eigenvalues, which a TPU's matmuls in bfloat16 would lose.
+    @jax.default_matmul_precision("highest")
     def update(
         g: jax.Array, state: ShampooState, step: jax.Array
     ) -> tuple[jax.Array, ShampooState]:

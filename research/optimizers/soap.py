@@ -84,6 +84,8 @@ def scale_by_soap(
         left, right = (jnp.zeros_like(product) for product in outer_products(w))
         return SOAPState(jnp.zeros_like(w), jnp.zeros_like(w), left, right, left, right)
 
+    # The bases must stay orthogonal, which a TPU's matmuls in bfloat16 would not keep them.
+    @jax.default_matmul_precision("highest")
     def update(g: jax.Array, state: SOAPState, step: jax.Array) -> tuple[jax.Array, SOAPState]:
         is_first = step == 1
         left_basis, right_basis = state.left_basis, state.right_basis
