@@ -1,20 +1,18 @@
 """A pretrained model as the `model` of an experiment, from this machine or the Hugging Face Hub."""
 
-import contextlib
 import re
 import sys
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from research.base.outages import despite_outages
 from research.errors import RunError, UserError
-from research.models.classifiers import ClassifierConfig
+from research.models.classifiers import ClassifierConfig, ImageClassifierConfig
 from research.models.decoder.transformer import TransformerConfig
 from research.models.huggingface.classifiers import read_classifier
 from research.models.huggingface.families import read_config
-from research.models.huggingface.tensors import INDEX, read_json
+from research.models.huggingface.tensors import read_json
 
 if TYPE_CHECKING:
     from flax import nnx
@@ -44,16 +42,18 @@ def find_model(place: str, weights: bool = True) -> Path:
             f"there is no folder {place}: give the folder of a Hugging Face model, or a name on "
             "the Hub such as openai-community/gpt2"
         )
-    from huggingface_hub import snapshot_download
+    from huggingface_hub import snapshot_download, try_to_load_from_cache
     from huggingface_hub.utils import disable_progress_bars
 
     name, revision = name_and_revision(place)
     patterns = [*TEXT_FILES, *(WEIGHTS if weights else ())]
-    download = partial(snapshot_download, name, revision=revision, allow_patterns=patterns)
-    with contextlib.suppress(OSError, ValueError):  # the first time
-        folder = Path(download(local_files_only=True))
-        if _is_complete(folder, weights):
-            return folder
+
+    def download() -> str:
+        # A cached model keeps its commit. Other programs may have fetched only some of its files.
+        cached = try_to_load_from_cache(name, "config.json", revision=revision)
+        commit = Path(cached).parent.name if isinstance(cached, str) else revision
+        return snapshot_download(name, revision=commit, allow_patterns=patterns)
+
     if not (weights and sys.stderr.isatty()):
         disable_progress_bars()
     try:
@@ -77,14 +77,21 @@ def with_revision(place: str) -> str:
     return f"{name_and_revision(place)[0]}@{find_model(place).name}"
 
 
-def _is_complete(folder: Path, weights: bool) -> bool:
-    """Returns whether an earlier download has what is needed. It may have been interrupted."""
-    names = {"config.json"}
-    if weights and (folder / INDEX).exists():
-        names |= {*read_json(folder / INDEX).get("weight_map", {}).values()}
-    elif weights:
-        names.add("model.safetensors")
-    return all((folder / name).exists() for name in names)
+def _check_preprocessing(place: str) -> None:
+    """Raises UserError if the cache lacks a model's preprocessing, and the Hub cannot be asked."""
+    from huggingface_hub import hf_hub_download
+    from huggingface_hub.errors import LocalEntryNotFoundError, RemoteEntryNotFoundError
+
+    if Path(place).is_dir():
+        return
+    name, commit = name_and_revision(place)[0], find_model(place, weights=False).name
+    try:
+        hf_hub_download(name, "preprocessor_config.json", revision=commit)
+    except RemoteEntryNotFoundError:
+        pass  # the model has none
+    except LocalEntryNotFoundError as error:
+        problem = f"the cache lacks the preprocessor_config.json of {place}"
+        raise UserError(f"{problem}, and {_explained(error, name)}") from error
 
 
 def _explained(error: BaseException, name: str) -> str:
@@ -138,6 +145,8 @@ class HuggingFace:
         """Returns the form of the model. Raises UserError if there is no such model."""
         folder = find_model(self.place, weights=False)
         if (classifier := read_classifier(folder)) is not None:
+            if isinstance(classifier.config, ImageClassifierConfig) and classifier.architecture:
+                _check_preprocessing(self.place)
             return classifier.config
         path = folder / "config.json"
         return read_config(read_json(path), path)[1]

@@ -134,6 +134,14 @@ def test_the_steps_of_a_pretrained_model_reuse_their_memory(tmp_path):
     assert int(done.stdout.splitlines()[-1]) < 1000
 
 
+def use_server(server, monkeypatch):
+    """Sends all requests for the Hub to a local `server`: those for listings and for files."""
+    address = f"http://127.0.0.1:{server.server_port}"
+    template = address + "/{repo_id}/resolve/{revision}/{filename}"
+    monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", address)
+    monkeypatch.setattr("huggingface_hub.constants.HUGGINGFACE_CO_URL_TEMPLATE", template)
+
+
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
     """Returns a local server in place of the Hub, which refuses every model."""
@@ -149,7 +157,7 @@ def hub(tmp_path, monkeypatch):
 
     server = HTTPServer(("127.0.0.1", 0), Refusing)
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    monkeypatch.setattr(constants, "ENDPOINT", f"http://127.0.0.1:{server.server_port}")
+    use_server(server, monkeypatch)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
     yield constants
     server.shutdown()
@@ -178,3 +186,48 @@ def test_a_revision_outlasts_a_newer_download(hub, tmp_path):
     place = with_revision("some/model")
     (cached / "refs" / "main").write_text(new)
     assert (find_model(place).name, find_model("some/model").name) == (old, new)
+
+
+@pytest.fixture
+def partly_cached(hub, tmp_path):
+    """Returns the snapshot of an image classifier, as `AutoModel.from_pretrained` leaves it."""
+    cached = tmp_path / "models--some--model"
+    (snapshot := cached / "snapshots" / ("a" * 40)).mkdir(parents=True)
+    (snapshot / "config.json").write_text('{"model_type": "resnet", "id2label": {"0": "cat"}}')
+    (snapshot / "model.safetensors").touch()
+    (cached / "refs").mkdir()
+    (cached / "refs" / "main").write_text(snapshot.name)
+    return snapshot
+
+
+def test_a_partly_cached_model_gets_its_other_files(hub, partly_cached, monkeypatch):
+    content = json.dumps({"image_mean": [0.1, 0.2, 0.3]}).encode()
+    files = [{"type": "file", "path": "preprocessor_config.json", "size": len(content), "oid": "1"}]
+
+    class Serving(BaseHTTPRequestHandler):
+        def do_GET(self):
+            body = json.dumps(files).encode() if "/tree/" in self.path else content
+            self.send_response(200)
+            self.send_header("Content-Length", len(body))
+            self.send_header("X-Repo-Commit", partly_cached.name)
+            self.send_header("ETag", "1")
+            self.end_headers()
+            if self.command == "GET":
+                self.wfile.write(body)
+
+        def do_HEAD(self):
+            self.do_GET()
+
+    with HTTPServer(("127.0.0.1", 0), Serving) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        use_server(server, monkeypatch)
+        try:
+            assert HuggingFace("some/model").config().mean == (0.1, 0.2, 0.3)
+        finally:
+            server.shutdown()
+
+
+def test_a_partly_cached_model_is_refused_without_the_hub(hub, partly_cached, monkeypatch):
+    monkeypatch.setattr(hub, "HF_HUB_OFFLINE", True)
+    with pytest.raises(UserError, match="lacks the preprocessor_config.json .* cannot be reached"):
+        HuggingFace("some/model").config()
