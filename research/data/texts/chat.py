@@ -126,7 +126,7 @@ class ChatConfig:
     field)."""
     pack: bool = field(default=True, metadata=declare(TRAINING))
     """Whether a sequence holds several conversations, which do not attend to each other. Those of
-    different units of privacy never share one."""
+    different units of privacy never share one. A model that reads no `documents` turns it off."""
     person: str | None = field(default=None, kw_only=True)
     """Field of each line that names its person. All conversations of a person are in one split, and
     are the unit of privacy (None: no field)."""

@@ -30,7 +30,12 @@ from research.privacy.keys import KEY_BYTES
 from research.run_folder.storage.checkpoints import AUTO, PREFIX, Criterion
 from research.runs.preparation.initial_weights import check_form, without_adapters
 from research.runs.preparation.pretrained_inputs import check_tokenizer
-from research.runs.preparation.setup import RunSetup, check_trainable, tune_process
+from research.runs.preparation.setup import (
+    RunSetup,
+    check_trainable,
+    mixes_conversations,
+    tune_process,
+)
 
 
 def setup_of_server(
@@ -76,6 +81,11 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
         _check_base(base, training.functions.single)
     with jax.set_mesh(setup.mesh):
         check_trainable(training)
+        if mixes_conversations(training.functions.single):
+            raise UserError(
+                "the model reads no `documents`, so packed conversations would see each other: "
+                "use --data.pack False"
+            )
         results_of_site(training)
         if experiment.run.keep_best not in (None, AUTO):
             _check_criterion(training, str(experiment.run.keep_best))

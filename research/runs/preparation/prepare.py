@@ -20,7 +20,7 @@ from research.data.schema.stated import without_schema_file
 from research.data.streams import Stream
 from research.errors import UserError
 from research.experiment import ChatConfig, Experiment
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import log, warn_once
 from research.hosts.group.processes import barrier, count
 from research.hosts.launcher.supervision import report_phase
 from research.losses import CrossEntropy
@@ -35,7 +35,7 @@ from research.runs.preparation.pretrained import with_known_base
 from research.runs.preparation.pretrained_inputs import with_data_for_model, with_model_for_data
 from research.runs.preparation.private_schema import warn_about_choices, with_private_schema
 from research.runs.preparation.restore import given_weights
-from research.runs.preparation.setup import RunSetup, tune_process
+from research.runs.preparation.setup import RunSetup, mixes_conversations, tune_process
 
 
 def prepare(
@@ -67,6 +67,7 @@ def prepare(
         >>> research.prepare(experiment).data.specification.outputs
         10
     """
+    requested = experiment
     experiment.check()
     _check_pairs(experiment)
     experiment = without_separator(with_absolute_paths(experiment))
@@ -89,6 +90,9 @@ def prepare(
         run_setup = setup_with_chosen_plan(experiment, prepared, jax.devices(), build)
     else:
         run_setup = setup_within_budget(experiment, partial(build, mesh=mesh))
+    if isinstance(given, ChatConfig) and mixes_conversations(run_setup.training.functions.single):
+        log("each conversation gets its own sequence, because the model reads no `documents`")
+        return prepare(requested.replace({"data.pack": False}), mesh, secret)
     loss = run_setup.training.setup.loss
     keeps_order = run_setup.training.functions.takes_any_batch and prepared.train is loaded.train
     if isinstance(given, TokensConfig) and given.weight_schedule and not keeps_order:

@@ -273,6 +273,14 @@ def _by_microbatch(loss: Loss, microbatches: int) -> Loss:
     return replace(loss, is_unproven=False) if isinstance(loss, FunctionLoss) else loss
 
 
+def mixes_conversations(learner: Learner) -> bool:
+    """Returns whether sequences hold several conversations, and the model does not ask where."""
+    is_packed = "documents" in learner.specification.batch(2)
+    if not is_packed or getattr(learner.shapes, "reads_packed_tokens", False):
+        return False
+    return not learner.analysis.trace(True).used().batch["documents"]
+
+
 def check_trainable(training: Training) -> None:
     """Raises UserError for a model that would train wrongly without a sign of it. A stored run with
     such a model still opens."""

@@ -1,14 +1,15 @@
 """Conversations: only answers count, nothing is lost in packing, and mistakes are named."""
 
 import json
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from flax import nnx
 
-from research import SGD, TransformerConfig, load
+from research import SGD, TransformerConfig, load, prepare
 from research.algorithms import FedAvg
 from research.base.configuration import from_json, to_json
 from research.data import load_data
@@ -239,3 +240,39 @@ def test_a_run_that_was_stored_without_a_limit_keeps_its_long_conversations(conf
     stored = {name: value for name, value in to_json(limited).items() if name != "max_bytes"}
     assert from_json(ChatConfig, stored).max_bytes is None
     assert from_json(ChatConfig, stored).load().digest == config.load().digest
+
+
+class Cumulative(nnx.Module):
+    """A model whose tokens see all earlier ones of their sequence."""
+
+    def __init__(self, vocabulary, rngs):
+        self.embed = nnx.Embed(vocabulary, vocabulary, rngs=rngs)
+
+    def __call__(self, tokens):
+        return self.embed(tokens).cumsum(axis=1)
+
+
+class IgnoresDocuments(Cumulative):
+    def __call__(self, tokens, documents=None):
+        return super().__call__(tokens)
+
+
+class ReadsDocuments(Cumulative):
+    def __call__(self, tokens, documents):
+        is_seen = np.tri(tokens.shape[1]) * (documents[:, :, None] == documents[:, None])
+        return is_seen @ self.embed(tokens)
+
+
+@dataclass(frozen=True)
+class Own:
+    name: str
+
+    def build(self, specification, rngs):
+        return globals()[self.name](specification.outputs, rngs)
+
+
+@pytest.mark.parametrize("name", ["Cumulative", "IgnoresDocuments", "ReadsDocuments"])
+def test_only_a_model_that_reads_documents_gets_packed_conversations(config, name):
+    setup = prepare(Experiment(model=Own(name), data=replace(config, batch=8)))
+    is_packed = bool(setup.data.train.documents.max() > 1)  # padding is a further document
+    assert is_packed == setup.experiment.data.pack == (name == "ReadsDocuments")
