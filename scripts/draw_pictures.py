@@ -230,7 +230,7 @@ def draw_diagrams(folder: Path) -> None:
     """Writes all pictures. The process must have 8 devices."""
     with matplotlib.rc_context(STYLE):
         for draw in (plan, mesh, zero, schedules, life_of_a_run, diloco, federation):
-            draw().save(folder / f"{draw.__name__}.svg")
+            draw().overwrite(folder / f"{draw.__name__}.svg")
 
 
 def main() -> None:

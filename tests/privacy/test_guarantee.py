@@ -227,7 +227,7 @@ def as_of_version_0_5(path):
 
 
 def exported(path, step=None):
-    return verdict(export(path, path.with_name("model"), step=step))
+    return verdict(export(path, path.with_name(f"model-{step}"), step=step))
 
 
 @pytest.mark.parametrize(

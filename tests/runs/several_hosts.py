@@ -20,8 +20,8 @@ TOKENS = np.arange(24, dtype=np.int32).reshape(3, 8)
 def language_models(root):
     text, lora = root / "runs/text", root / "runs/lora"
     export(text, root / "exported")
-    with pytest.raises(UserError, match="already contains a model"):
-        export(text, root / "exported")
+    with pytest.raises(UserError, match="config.json exists, and was not written by"):
+        export(lora, root / "exported")
     export(lora, root / "merged")
     export(lora, root / "adapter", only_adapter=True)
     run = research.load(text)

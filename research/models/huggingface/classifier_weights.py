@@ -13,7 +13,6 @@ from research.errors import UserError
 from research.models.classifiers import ImageClassifierConfig
 from research.models.huggingface.classifiers import Classifier, read_classifier
 from research.models.huggingface.tensors import SHARD_BYTES, WeightFiles, read_json, write_files
-from research.models.huggingface.transformer_weights import create_folder
 
 EPSILON = 1e-5
 """Constant that PyTorch's BatchNorm adds to the variance."""
@@ -77,7 +76,7 @@ def export_classifier(
 ) -> None:
     """Writes a fine-tuned classifier in the format of the pretrained model in `source`.
 
-    `labels` are the names of its outputs. Raises UserError if `folder` already contains a model.
+    `labels` are the names of its outputs.
     """
     classifier = _classifier_in(source)
     tensors: dict[str, np.ndarray] = {}
@@ -104,7 +103,6 @@ def export_classifier(
             "label2id": {label: number for number, label in enumerate(labels)},
             "dtype": "float32",
         }
-    create_folder(folder)
     write_files(folder / "model.safetensors", tensors, iter(tensors.values()), SHARD_BYTES, False)
     if classifier.has_tokenizer:  # its class decides which inputs `transformers` makes
         for pattern in ("token*.json", "special_tokens_map.json", "vocab.*", "merges.txt"):

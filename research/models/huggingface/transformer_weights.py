@@ -178,8 +178,7 @@ def export(
     than `shard_bytes` are split over several files with an index. `config.json` is written last, so
     a folder without it is incomplete.
 
-    Raises UserError if no family supports the config, if the parameters do not fit it, or if the
-    folder already contains a model.
+    Raises UserError if no family supports the config, or if the parameters do not fit it.
     """
     config = config.complete(specification)
     config.check(specification)
@@ -191,20 +190,10 @@ def export(
     leaves = [Layers.of(leaf).stack for leaf in leaves]
     is_shared = not all(getattr(leaf, "is_fully_addressable", True) for leaf in leaves)
     once: Callable[..., Any] = on_process_0 if is_shared else lambda action: action()
-    once(lambda: create_folder(folder))
     types = {tensor.name: jax.ShapeDtypeStruct(tensor.shape, np.float32) for tensor in tensors}
     contents = (tensor.from_parameters(parameters) for tensor in tensors)
     write_files(folder / "model.safetensors", types, contents, shard_bytes, is_shared)
     once(lambda: (folder / "config.json").write_text(json.dumps(description, indent=2) + "\n"))
-
-
-def create_folder(folder: Path) -> None:
-    """Creates the folder for an export. Raises UserError if it already contains a model."""
-    folder.mkdir(parents=True, exist_ok=True)
-    if existing := sorted([*folder.glob("config.json"), *folder.glob("model*.safetensors*")]):
-        raise UserError(
-            f"{folder} already contains a model ({existing[0].name}): export to another folder"
-        )
 
 
 def load(folder: Path) -> tuple[TransformerConfig, dict[str, Any]]:
@@ -268,10 +257,7 @@ def export_adapter(
     published: str,
     folder: Path,
 ) -> None:
-    """Writes the adapter of `module`, which was added to the model `published`.
-
-    Raises UserError if the folder already contains an adapter.
-    """
+    """Writes the adapter of `module`, which was added to the model `published`."""
     from safetensors.numpy import save_file
 
     config = config.complete(specification)
@@ -291,8 +277,6 @@ def export_adapter(
             contents[f"base_model.model.{name}.lora_B.weight"] = up
             # Without the prefix "model.layers.0." the name means this layer in all blocks.
             ranks[name.split(".", 3)[-1]] = len(down)
-    if (folder / CONFIG).exists():
-        raise UserError(f"{folder} already contains an adapter: export to another folder")
     folder.mkdir(parents=True, exist_ok=True)
     save_file(contents, folder / "adapter_model.safetensors", metadata={"format": "pt"})
     base, revision = name_and_revision(published)

@@ -50,6 +50,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar, overload
 
 from research.base import formats
+from research.base.destinations import check_destination
 from research.base.durable_files import sync
 from research.base.durable_files import write_atomically as write_atomically
 from research.base.formats import Json
@@ -75,6 +76,29 @@ BRANCHING = ".branching.json"
 
 OWN_LOOP = "OwnLoop"
 """The `type` in the config.json of a user's own loop, with the sections `run` and `config`."""
+
+COMMON_NAMES = (
+    "consumed.json",
+    "data.json",
+    "environment.json",
+    "evaluation.json",
+    "goodput.json",
+    "history.json",
+    "identity.json",
+    "index.html",
+    "metrics.jsonl",
+    "outcome.json",
+    "placement.png",
+    "plans.json",
+    "sample.txt",
+    "schema.json",
+    "step.json",
+    "tasks.json",
+    "timeline.png",
+    "tokenizer.json",
+    "uncommitted.patch",
+)
+"""Files of a run whose names a user's own files may have too."""
 
 NUMBERED = {
     "data": formats.DATA,
@@ -314,13 +338,20 @@ class RunFolder:
             )
 
     def create(self) -> None:
-        """Creates the folder. Raises UserError if it holds a run already or cannot be created."""
+        """Creates the folder. Raises UserError if it holds a run or other files with a run's
+        names, or cannot be created."""
         if (self.path / "config.json").exists():
             raise HoldsRun(
                 f"{self.path} already holds a run: continue it with `research resume "
                 f"{self.place}`, or choose another --run.directory"
             )
         _create(self.path, exist_ok=True)
+        try:
+            check_destination(self.path, "a run", COMMON_NAMES)
+        except UserError:
+            # A start that has failed, or that comes at the same time, has locked the folder first.
+            if not (self.path / ".lock").exists():
+                raise
 
     @contextlib.contextmanager
     def locked(self, patience: float = 0.0, is_new: bool = False) -> Iterator[None]:
@@ -546,6 +577,8 @@ class RunFolder:
         """Removes the folder and its lock file, unless it holds other files."""
         with contextlib.suppress(OSError, RunError):
             self.check_owned()
+            if any((self.path / name).exists() for name in COMMON_NAMES):
+                return  # the lock file tells the next start that it may replace them
             remove_lock(self.path / ".lock")
             self.path.rmdir()
 

@@ -17,6 +17,7 @@ from matplotlib.rcsetup import cycler
 from matplotlib.ticker import LogFormatterSciNotation
 from PIL import Image
 
+from research.base.destinations import writing
 from research.base.plain_text import figure_text
 
 TEXT_COLOR, MUTED_COLOR, GRID_COLOR = "#24292f", "#6e7781", "#d8dee4"
@@ -67,8 +68,15 @@ class Picture(Figure):
             super().savefig(fname, **options)
 
     def save(self, path: Path | str) -> None:
-        """Writes the figure in the format of the suffix of `path` (.svg, .png, .pdf)."""
-        path = Path(path)
+        """Writes the figure in the format of the suffix of `path` (.svg, .png, .pdf).
+
+        Raises UserError if `path` is another file than a picture that was saved in this way.
+        """
+        with writing(Path(path), "a plot of Reigen"):
+            self.overwrite(Path(path))
+
+    def overwrite(self, path: Path) -> None:
+        """Writes the figure as `save` does, in place of any file."""
         path.parent.mkdir(parents=True, exist_ok=True)
         date_field = {".svg": "Date", ".pdf": "CreationDate"}.get(path.suffix)
         with matplotlib.rc_context(STYLE):

@@ -25,6 +25,7 @@ from rich.console import Console
 from rich.table import Table
 
 from research.base.configuration import nearest
+from research.base.destinations import writing
 from research.base.paths import expand_home, shown_path
 from research.base.plain_text import clock, csv_cell, printable
 from research.errors import UserError
@@ -719,7 +720,8 @@ def _latex_number(text: str) -> str:
 def _written(text: str, path: Place | None) -> str:
     if path is not None:
         (file := Path(expand_home(os.fspath(path)))).parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(text, encoding="utf-8", errors="backslashreplace")
+        with writing(file, "a table of runs"):
+            file.write_text(text, encoding="utf-8", errors="backslashreplace")
     return text
 
 

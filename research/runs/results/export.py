@@ -21,7 +21,7 @@ import contextlib
 import inspect
 import json
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -32,6 +32,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from research.base.configuration import nearest, to_json
+from research.base.destinations import writing
 from research.base.user_code.modules import find
 from research.data.federated.one_site import Texts, site_tokenizer
 from research.data.schema import TokenInputs
@@ -71,8 +72,8 @@ from research.run_folder.storage.translation import as_key, is_key
 from research.runs.origins.arrays import Program, origins_in_programs
 from research.runs.origins.gathering import examined_if_private
 from research.runs.origins.inheritance import origins_of_model
-from research.runs.origins.settings import content_of_file, undeclared_exports
-from research.runs.preparation.pretrained import is_hugging_face, is_run
+from research.runs.origins.settings import EXPORTED_FILES, content_of_file, undeclared_exports
+from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.privacy_guarantee import guarantee_of, print_guarantee
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.preparation.saved_experiment import SCHEMA, stored_schema, with_own_source
@@ -80,8 +81,7 @@ from research.runs.results.load import ChosenMesh, chosen_step, on_mesh
 from research.runs.results.sample import has_tokenizer, read_tokenizer
 from research.runs.results.trained_model import TrainedModel
 from research.runs.storage.guarantee import GUARANTEE, protected_data
-from research.runs.storage.origin_list import ORIGINS, remove_origins, write_origins
-from research.runs.storage.parent import Parent
+from research.runs.storage.origin_list import ORIGINS, write_origins
 
 Format = Literal["auto", "huggingface", "jax"]
 Function = Callable[[Any, Any], Any]
@@ -105,7 +105,7 @@ def export(
 
     Args:
         path: a `Run`, or its folder.
-        destination: a new or empty folder.
+        destination: a folder without another model. Only an export of the same step is replaced.
         only_adapter: whether to leave out the pretrained weights. `peft` reads the LoRA adapter
             of a language model, and any other adapter becomes `adapter.safetensors`.
         format: huggingface is a folder for `transformers`, and jax has safetensors and a serialized
@@ -139,7 +139,6 @@ def export(
     _check_options(is_named, only_adapter, format)
     destination, step = Path(destination), chosen_step(path, step)
     folder = RunFolder.existing(path)
-    _check_folder(destination)
     loaded = LoadedRun(folder, on_mesh(path, mesh), step, only_weights=True)
     origins = examined_if_private(folder)
     guarantee = guarantee_of(folder, loaded, step, origins)
@@ -147,30 +146,31 @@ def export(
     is_free = format == "auto" and not is_named
     experiment = loaded.experiment
     model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
-    if (
-        only_adapter
-        or format == "huggingface"
-        or (is_free and _fits_hugging_face(model, experiment))
-    ):
-        tokenizer = read_tokenizer(folder) if has_tokenizer(folder) else None
-        if only_adapter:
-            _export_adapter(model, experiment, tokenizer, destination, format)
+    with _exporting(destination, folder, f"step {loaded.step}"):
+        if (
+            only_adapter
+            or format == "huggingface"
+            or (is_free and _fits_hugging_face(model, experiment))
+        ):
+            tokenizer = read_tokenizer(folder) if has_tokenizer(folder) else None
+            if only_adapter:
+                _export_adapter(model, experiment, tokenizer, destination, format)
+            else:
+                _export_for_hugging_face(model, experiment, tokenizer, destination)
+            if (folder.path / SCHEMA).exists():
+                on_process_0(lambda: stored_schema(folder, loaded.step).write(destination / SCHEMA))
         else:
-            _export_for_hugging_face(model, experiment, tokenizer, destination)
-        if (folder.path / SCHEMA).exists():
-            on_process_0(lambda: stored_schema(folder, loaded.step).write(destination / SCHEMA))
-    else:
-        problem = export_function(model, destination, function, inputs)
-        if isinstance(model.schema.inputs, TokenInputs):
-            on_process_0(lambda: write_tokenizer(read_tokenizer(folder), destination))
-    if guarantee is not None:
-        added = undeclared_exports(_files_in(destination) - earlier_files)
-        added += _origins_of_function(model, experiment, function, inputs, problem)
-        if added:
-            origins = with_declarations([*origins, *added], declarations_in(origins))
-            guarantee = guarantee_of(folder, loaded, step, origins)
-    on_process_0(lambda: _write_guarantee(guarantee, destination))
-    if not is_run(destination):  # so that a private run from these weights can be judged
+            problem = export_function(model, destination, function, inputs)
+            if isinstance(model.schema.inputs, TokenInputs):
+                on_process_0(lambda: write_tokenizer(read_tokenizer(folder), destination))
+        if guarantee is not None:
+            added = undeclared_exports(_files_in(destination) - earlier_files)
+            added += _origins_of_function(model, experiment, function, inputs, problem)
+            if added:
+                origins = with_declarations([*origins, *added], declarations_in(origins))
+                guarantee = guarantee_of(folder, loaded, step, origins)
+        on_process_0(lambda: _write_guarantee(guarantee, destination))
+        # A private run from these weights is judged by their origins.
         origins = origins_of_model(folder, origins, loaded.step, step == "best")
         if guarantee is not None:
             origins = without_digests(origins, protected_data(folder))
@@ -215,14 +215,9 @@ def _report(problem: str | None, is_named: bool) -> None:
 
 
 def _write_guarantee(guarantee: dict[str, Any] | None, destination: Path) -> None:
-    """Writes the guarantee of a private model, and removes that of an earlier export."""
-    file = destination / f"{GUARANTEE}.json"
-    if (destination / "releases.json").exists():  # a private run's folder keeps its own record
-        return
-    if guarantee is None:
-        file.unlink(missing_ok=True)
-    else:
-        write_atomically(file, json.dumps(guarantee, indent=2, ensure_ascii=False) + "\n")
+    if guarantee is not None:
+        text = json.dumps(guarantee, indent=2, ensure_ascii=False) + "\n"
+        write_atomically(destination / f"{GUARANTEE}.json", text)
 
 
 def _files_in(destination: Path) -> set[str]:
@@ -233,7 +228,6 @@ def _files_in(destination: Path) -> set[str]:
 
 def _publish_origins(origins: list[Origin], destination: Path) -> None:
     contents = {name: content_of_file(name) for name in sorted(_files_in(destination))}
-    Parent.remove(destination)
     write_origins(destination, origins, {name: holds for name, holds in contents.items() if holds})
 
 
@@ -258,6 +252,8 @@ def _origins_of_function(
 
 
 def export_site_model(
+    site: RunFolder,
+    is_personal: bool,
     model: TrainedModel,
     experiment: Experiment,
     destination: Path,
@@ -270,36 +266,39 @@ def export_site_model(
     """Writes the final or personal model of a site with its `guarantee`, as `export` does."""
     is_named, problem = function is not None or inputs is not None, None
     _check_options(is_named, only_adapter, format)
-    _check_folder(destination)
     earlier_files = _files_in(destination)
     is_free = format == "auto" and not is_named
     tokenizer = site_tokenizer(experiment.data) if isinstance(experiment.data, Texts) else None
-    if only_adapter:
-        _export_adapter(model, experiment, tokenizer, destination, format)
-    elif format == "huggingface" or (is_free and _fits_hugging_face(model, experiment)):
-        _export_for_hugging_face(model, experiment, tokenizer, destination)
-    else:
-        problem = export_function(model, destination, function, inputs)
-        if tokenizer is not None:
-            write_tokenizer(tokenizer, destination)
-    if guarantee is not None:
-        added = undeclared_exports(_files_in(destination) - earlier_files)
-        added += _origins_of_function(model, experiment, function, inputs, problem)
-        reasons = violations_of(replace(origin, declaration="") for origin in added)
-        violations = [*guarantee["violations"], *reasons]
-        guarantee = guarantee | {"holds": not violations, "violations": violations}
-    _write_guarantee(guarantee, destination)
-    if not is_run(destination):  # the records of an earlier export
-        Parent.remove(destination)
-        remove_origins(destination)
+    kind = "personal" if is_personal else "shared"
+    with _exporting(destination, site, f"the {kind} model of step {model.step}"):
+        if only_adapter:
+            _export_adapter(model, experiment, tokenizer, destination, format)
+        elif format == "huggingface" or (is_free and _fits_hugging_face(model, experiment)):
+            _export_for_hugging_face(model, experiment, tokenizer, destination)
+        else:
+            problem = export_function(model, destination, function, inputs)
+            if tokenizer is not None:
+                write_tokenizer(tokenizer, destination)
+        if guarantee is not None:
+            added = undeclared_exports(_files_in(destination) - earlier_files)
+            added += _origins_of_function(model, experiment, function, inputs, problem)
+            reasons = violations_of(replace(origin, declaration="") for origin in added)
+            violations = [*guarantee["violations"], *reasons]
+            guarantee = guarantee | {"holds": not violations, "violations": violations}
+        _write_guarantee(guarantee, destination)
     log(f"exported the site's model of step {model.step} to {destination}")
     print_guarantee(guarantee)
     _report(problem, is_named)
 
 
-def _check_folder(destination: Path) -> None:
-    if destination.exists() and not destination.is_dir():
-        raise UserError(f"--to {destination} is a file: give a folder")
+@contextlib.contextmanager
+def _exporting(destination: Path, run: RunFolder, model: str) -> Iterator[None]:
+    """Raises UserError if `destination` has files of any model but this `model` of the `run`."""
+    writer = f"an export of {model} of the run {run.known_identity() or run.path.resolve()}"
+    patterns = [*EXPORTED_FILES, f"{GUARANTEE}.json", f"{ORIGINS}.json", "parent.json"]
+    with contextlib.ExitStack() as stack:
+        on_process_0(lambda: stack.enter_context(writing(destination, writer, patterns)))
+        yield
 
 
 def _export_for_hugging_face(

@@ -64,11 +64,6 @@ def write_origins(
     RunFolder(folder).write(ORIGINS, content)
 
 
-def remove_origins(folder: Path) -> None:
-    """Deletes any list, so that the things in `folder` count as unknown."""
-    (folder / f"{ORIGINS}.json").unlink(missing_ok=True)
-
-
 def _from_json(entry: Json) -> Origin:
     data = entry.get("data", [])
     origin = replace(Origin(**entry), data=tuple(data))

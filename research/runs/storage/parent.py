@@ -66,8 +66,3 @@ class Parent:
         """Stores the parent, if there is one."""
         if self:
             RunFolder(folder).write("parent", asdict(self))
-
-    @staticmethod
-    def remove(folder: Path) -> None:
-        """Deletes any stored parent, which would describe the earlier weights in `folder`."""
-        (folder / "parent.json").unlink(missing_ok=True)

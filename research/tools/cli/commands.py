@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from research.base.configuration import NonNegativeFloat, PositiveInt, PositiveShare, Range, Seed
+from research.base.destinations import writing
 from research.base.paths import expand_home, is_address, shipped_configs
 from research.errors import UserError
 from research.hosts.group.log import spinner
@@ -198,6 +199,7 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
         parser.add_argument(f"--mesh.{axis}", type=int, metavar="N", help="devices (the run's)")
     add_step(parser)
     target, options, fields = connected_target(command, parser, rest)
+    from research.run_folder.storage.folder import RunFolder
     from research.runs.results.export import export, export_site_model
 
     if fields:
@@ -214,7 +216,8 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
 
             agreed = FederationFolder.read(target, connects=False).experiment()
             guarantee = site_guarantee(target, model, options)
-            export_site_model(model, agreed, *form, guarantee, options.function, options.inputs)
+            site, call = RunFolder(target), (options.function, options.inputs)
+            export_site_model(site, options.personal, model, agreed, *form, guarantee, *call)
     return 0
 
 
@@ -425,7 +428,12 @@ def predict(command: str, parser: Parser, rest: list[str]) -> int:
         raise UserError(f"give the new records after the run: research predict {target} FILE")
     if options.to is not None and options.to.resolve() == options.file.resolve():
         raise UserError(f"--to {options.to} is the file of the records: choose another one")
-    _predict(target, options)
+    from research.hosts.group.processes import on_process_0
+
+    with contextlib.ExitStack() as stack:
+        if options.to is not None:
+            on_process_0(lambda: stack.enter_context(writing(options.to, "`research predict`")))
+        _predict(target, options)
     return 0
 
 

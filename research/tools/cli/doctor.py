@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from research.base.configuration import PositiveFloat, Range
+from research.base.destinations import check_destination, record_destination
 from research.base.object_store import Store
 from research.base.paths import is_address
 from research.errors import INTERRUPTED, RunError, UserError
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 SECONDS = number(Annotated[PositiveFloat, Range("at most 86,400 (seconds)", lambda x: x <= 86400)])
 
 STANDARD_OUTPUT = Path("-")
+WRITER = "`research doctor`"
 
 
 def doctor(command: str, parser: Parser, rest: list[str]) -> int:
@@ -55,6 +57,8 @@ def _examine(options: argparse.Namespace) -> "Group":
 
     place, secret = detect_placement(), read_secret(options.secret_file)
     host = (place and place.host) or host_name()
+    if options.json not in (None, STANDARD_OUTPUT) and not (place and place.process):
+        check_destination(options.json, WRITER)
     report = Report(sys.stderr if options.json == STANDARD_OUTPUT else sys.stdout)
     if options.laws is not None:
         from research.tools.doctor.laws import select  # imports JAX, but starts no device
@@ -87,6 +91,7 @@ def _save(group: "Group", options: argparse.Namespace) -> None:
     def write() -> None:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(report.to_json())
+        record_destination(file, WRITER)
 
     try:
         within(DISK_SECONDS, write)

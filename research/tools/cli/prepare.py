@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from research.base.configuration import PositiveInt
+from research.base.destinations import writing
 from research.base.paths import expand_home, find_config
 from research.errors import UserError
 from research.tools.cli.commands import read_target
@@ -172,7 +173,8 @@ def _agreed(files: list[Path]) -> Any:
 
 def _write(schema: Any, file: Path) -> None:
     try:
-        schema.write(file)
+        with writing(file, "`research data`"):
+            schema.write(file)
     except OSError as error:
         raise UserError(f"--to {file} cannot be written ({error.strerror})") from None
     print(f"wrote the schema to {file}: --data.schema {file} uses it")

@@ -20,7 +20,7 @@ from research.hosts.launcher.program import module_command
 from research.parallel.spmd.compilation import optimizations
 from research.runs.clean import TEMPORARY_PREFIX
 from research.runs.plots.console import report_console
-from research.tools.comparison.page import claims_table, read_results, table, write_page
+from research.tools.comparison.page import check_page, claims_table, read_results, table, write_page
 from research.tools.comparison.records import Comparison, Method, Size
 from research.tools.comparison.runs import Finished, best_value, plan, train_missing, train_run
 from research.tools.comparison.summary import effects, rows_of
@@ -43,6 +43,7 @@ def compare(
     """
     _check_single_process()
     part = replace(comparison, methods=methods)
+    check_page(page)
     finished = train_missing(part, sizes, directory, read_results(page), _say, command)
     for method in entries:
         check_repetition(comparison, method, sizes[0], finished, directory)

@@ -14,6 +14,7 @@ import matplotlib
 import numpy as np
 from matplotlib.ticker import EngFormatter, NullFormatter
 
+from research.base.destinations import check_destination
 from research.base.plain_text import figure_text
 from research.run_folder.storage.folder import read_json, write_atomically
 from research.runs.plots.curves import half_interval
@@ -53,6 +54,13 @@ def read_results(folder: Path) -> dict[str, RunResult]:
     return {run.name: run for run in runs}
 
 
+def check_page(folder: Path) -> None:
+    """Raises UserError if the page would replace files that are no page of a comparison."""
+    if not (folder / RESULTS).exists():
+        names = PAGE, "bytes.svg", "figure.svg", "curves.svg", "scaling.svg"
+        check_destination(folder, "`research compare`", names)
+
+
 def write_page(comparison: Comparison, finished: Finished, folder: Path) -> None:
     """Writes the results, the figure and the page of all sizes with finished methods."""
     folder.mkdir(parents=True, exist_ok=True)
@@ -64,11 +72,11 @@ def write_page(comparison: Comparison, finished: Finished, folder: Path) -> None
     write_atomically(folder / RESULTS, "[\n" + ",\n".join(lines) + "\n]\n")
     laws = power_laws(comparison, [row for rows in by_size for row in rows])
     if by_size:
-        draw_tradeoff(most_complete(by_size)).save(folder / "bytes.svg")
-        draw_results(most_complete(by_size), comparison.networks).save(folder / "figure.svg")
-        draw_curves(most_complete(by_size), comparison.networks).save(folder / "curves.svg")
+        draw_tradeoff(most_complete(by_size)).overwrite(folder / "bytes.svg")
+        draw_results(most_complete(by_size), comparison.networks).overwrite(folder / "figure.svg")
+        draw_curves(most_complete(by_size), comparison.networks).overwrite(folder / "curves.svg")
     if laws:
-        draw_scaling(laws).save(folder / "scaling.svg")
+        draw_scaling(laws).overwrite(folder / "scaling.svg")
     write_atomically(folder / PAGE, page(comparison, by_size, laws, runs))
 
 

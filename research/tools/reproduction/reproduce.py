@@ -377,6 +377,7 @@ def _draw(reproduction: Reproduction, results: Results, path: Path | None) -> No
     """Draws the figure, and writes it to `path`, if given."""
     from research.runs.plots.picture import draw_picture
 
-    draw_picture(
-        5.6, 3.4, lambda axes: reproduction.draw(axes, results), path
-    ).draw_without_rendering()
+    picture = draw_picture(5.6, 3.4, lambda axes: reproduction.draw(axes, results))
+    if path is not None:
+        picture.overwrite(path)
+    picture.draw_without_rendering()

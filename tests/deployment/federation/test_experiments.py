@@ -223,9 +223,7 @@ def test_verify_counts_the_ledger_of_a_policy_elsewhere(finished, tmp_path, caps
 def test_verify_gives_the_verdict_of_an_export(finished, tmp_path):
     federation, _ = finished
     east, server = federation.folder("east"), federation.folder("server")
-    (tmp_path / "parent.json").write_text('{"ancestors": [{"is_public": true}]}')
     assert main(["export", str(east.path), "--to", str(tmp_path)]) == 0
-    assert not (tmp_path / "parent.json").exists()  # it was about other weights
     epsilon = json.loads((tmp_path / "guarantee.json").read_text())["epsilon"]
     said = f"The model has ε = {epsilon:.3f} at δ = 0.0001 per example. This ε holds."
     assert said in verify(east, east.experiment())

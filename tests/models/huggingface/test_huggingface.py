@@ -301,14 +301,6 @@ def test_export_rejects_parameters_of_another_config(tmp_path):
         export(GPT2, replace(TEXT, outputs=70), parameters_of(GPT2), tmp_path)
 
 
-def test_export_overwrites_nothing(tmp_path):
-    export(GPT2, TEXT, parameters_of(GPT2), tmp_path)
-    with pytest.raises(
-        UserError, match="already contains a model .config.json.: export to another"
-    ):
-        export(LLAMA, TEXT, parameters_of(LLAMA), tmp_path)
-
-
 @pytest.mark.parametrize(
     ("config", "values", "message"),
     [

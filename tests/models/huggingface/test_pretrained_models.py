@@ -124,10 +124,10 @@ def test_peft_reads_an_adapter(family: str, tmp_path: Path) -> None:
         result = peft.PeftModel.from_pretrained(read(published), adapter)(tokens).logits
     assert (wanted - before).abs().max() > 0.01
     np.testing.assert_allclose(result, wanted, atol=1e-5)
-    with pytest.raises(UserError, match="already contains an adapter"):
-        export(tmp_path / "run", adapter, only_adapter=True)
+    with pytest.raises(UserError, match="adapter_config.json exists, and was not written by"):
+        export(tmp_path / "first", adapter)
     with pytest.raises(UserError, match="trained a whole model.*leave --only-adapter out"):
-        export(tmp_path / "first", adapter, only_adapter=True)
+        export(tmp_path / "first", tmp_path / "whole", only_adapter=True)
 
 
 def test_an_adapter_refuses_other_base_weights(exported, tmp_path: Path) -> None:

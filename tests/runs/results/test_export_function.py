@@ -57,7 +57,7 @@ def outputs(folder, inputs):
 
 @pytest.mark.parametrize("is_named", [False, True])
 def test_the_weights_are_written_without_a_function(run, is_named, tmp_path, capsys):
-    (tmp_path / "function.jax").write_text("of an earlier export")
+    research.export(run, tmp_path, function="encode")
     if is_named:
         with pytest.raises(UserError, match=r"no function.jax \(.*py:\d+: TypeError: .*level"):
             research.export(run, tmp_path, function=lambda module, inputs: module(inputs))
