@@ -105,6 +105,16 @@ def test_a_fault_of_the_cache_costs_one_warning(fault, cache, capsys):
         assert programs[0].stat().st_size > 100 and programs[1].stat().st_size > 100
 
 
+def test_a_step_for_absent_gpus_leaves_the_cached_programs(cache, capsys):
+    pytest.importorskip("jax_plugins")
+    new_step(mesh={})(X.T, X)
+    [program] = cache.glob("jit_descend-*")
+    for _ in range(2):  # JAX stores a program for absent GPUs, and then fails to load it
+        research.inspect(new_step(mesh={}), X.T, X, topology="h100:1")
+    assert program.exists()
+    assert "a compiled program in" not in capsys.readouterr().err
+
+
 def test_a_start_deletes_the_programs_that_were_used_longest_ago(cache, monkeypatch):
     monkeypatch.setattr(cache_upkeep, "MAX_BYTES", 2 * cache_upkeep.LEAST_BYTES)
     cache.mkdir(parents=True)

@@ -23,6 +23,8 @@ LEAST_BYTES = 2**16
 _SUFFIX = "-cache"
 _FAULT = r"Error (reading|writing) persistent compilation cache entry for '(.*?)': (.*)"
 """JAX's warning, with the name of the program and the cause."""
+_FOR_ABSENT_DEVICES = "constructed with a Client|UNIMPLEMENTED"
+"""The causes with which a compiler without devices refuses to load a sound program."""
 
 
 def remove_old_programs(folder: Path) -> None:
@@ -67,6 +69,8 @@ class _FaultReporter:
             self._show_others(message, category, filename, lineno, file, line)
             return
         action, program, cause = fault.groups()
+        if re.search(_FOR_ABSENT_DEVICES, cause):
+            return
         if action == "reading":
             self._remove(program)
         if not self._has_warned:

@@ -88,7 +88,7 @@ def _topology_for(mesh: Mesh | AbstractMesh, topology: str) -> str:
             f"the step has the mesh {describe(mesh)}, but topology={topology!r} has "
             f"{count} devices: name at least {mesh.size}"
         )
-    return f"{name}:{mesh.size}" if name in GPUS else topology
+    return f"{name}:{max(mesh.size, 1)}" if name in GPUS else topology
 
 
 @contextmanager
