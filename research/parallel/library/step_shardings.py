@@ -5,7 +5,7 @@ other carried arrays, such as a key      by rows if they have one for each examp
 all others, such as a batch              where they are, or where XLA wants them
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import NamedTuple
 
@@ -45,16 +45,18 @@ class StepShardings:
         losses: Sequence[TreeShardings],
         rows: int | None,
         carried: set[Form] | None = None,
+        matrices: Mapping[tuple[int, ...], NamedSharding] | None = None,
     ):
         """`carried` has the forms that are among both the arguments and the results, without weak
-        types. It is None if the step has not been traced yet."""
+        types. It is None if the step has not been traced yet. A step without `losses` may give
+        the shardings of its carried `matrices` by their shapes."""
         self.mesh = mesh
         self.losses = losses
         self.unknown = NamedSharding(mesh, jax.P())
         """The replicated sharding of an array that belongs to no weight. Test for it with `is`."""
         self._rows = rows
         self._carried = carried
-        self._matrices = {
+        self._matrices = matrices or {
             shard.shape: shard.sharding
             for loss in reversed(losses)
             for shard in reversed(loss.shards)

@@ -6,5 +6,6 @@ modules.py      NNX modules that change in place, and the settings in Equinox mo
 survey.py       a first trace with shapes: the losses, and where their inputs come from
 lifting.py      a closure as `loss(weights, batch, *others)`
 examples.py     the inputs of a program that hold its examples
+as_written.py   mixed precision and sharded weights for a loss that cannot be rewritten
 planner.py      one plan for all losses of a step, on the mesh of its arrays
 """

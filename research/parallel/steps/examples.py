@@ -9,13 +9,14 @@ The answer only decides about constraints, and about which proof is tried. A wro
 and changes no result.
 """
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jax.extend.core import Jaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
-from research.parallel.dimensions.propagation import Places, Propagation, splits_of
+from research.parallel.dimensions.propagation import Places, Propagation, Splits, splits_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import variables
@@ -57,6 +58,33 @@ class _Trial(NamedTuple):
         return shape(self.array)[self.axis]
 
 
+class _Guess(Propagation):
+    """Also follows the rows past a `shard_map`, such as the lookup of our own transformer."""
+
+    def results(self, equation: JaxprEqn, operands: Splits) -> Splits:
+        if equation.primitive.name != "shard_map":
+            return super().results(equation, operands)
+        pairs = zip(equation.invars, operands, strict=True)
+        operand, split = next((operand, split) for operand, split in pairs if split)
+        leading = shape(operand)[: split.axis + 1]
+        return [
+            split if shape(result)[: split.axis + 1] == leading else None
+            for result in equation.outvars
+        ]
+
+
+def _work(equation: JaxprEqn) -> int:
+    """Returns the work of matmuls and of lookups. A recommender may have only the latter."""
+    return work_of(equation) + _looked_up(equation)
+
+
+def _looked_up(equation: JaxprEqn) -> int:
+    if equation.primitive.name == "gather":
+        return math.prod(shape(equation.outvars[0]))
+    inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
+    return equation.params.get("length", 1) * sum(map(_looked_up, inner))
+
+
 def find_examples(
     program: Jaxpr, inputs: Sequence[Var], computed: Sequence[Var] = ()
 ) -> Examples | None:
@@ -64,7 +92,7 @@ def find_examples(
 
     One array of the batch may also be among the `computed` ones, such as the noise of a GAN.
     """
-    total = sum(map(work_of, program.eqns))
+    total = sum(map(_work, program.eqns))
     if total == 0:
         return None
     candidates = {*inputs}
@@ -97,7 +125,7 @@ def _best_trial(program: Jaxpr, arrays: Sequence[Var], axis: int, total: int) ->
         if len(sizes) <= axis or sizes[axis] < 2:
             continue
         for array in alike[:TRIALS_OF_A_FORM]:
-            propagation = Propagation(sizes[axis])
+            propagation = _Guess(sizes[axis])
             places = propagation.through(program, {array: Split(axis)})
             trial = _Trial(array, axis, places, _divided(propagation, program, places))
             if trial.work > (best.work if best else 0):
@@ -140,7 +168,7 @@ def _reach(program: Jaxpr, arrays: Sequence[Var]) -> _Reach:
         if not dependent.isdisjoint(variables(equation.invars)):
             dependent.update(equation.outvars)
             equations.append(equation)
-    return _Reach(sum(map(work_of, equations)), len(equations))
+    return _Reach(sum(map(_work, equations)), len(equations))
 
 
 def _by_form(arrays: Sequence[Var]) -> list[list[Var]]:
@@ -163,7 +191,7 @@ def _divided(propagation: Propagation, program: Jaxpr, places: Places) -> Counte
             for matmul, work in _divided(propagation, body, inner).items():
                 matmuls[matmul] += equation.params.get("length", 1) * work
         if not bodies and any(result in places for result in equation.outvars):
-            matmuls[equation] += work_of(equation)
+            matmuls[equation] += _work(equation)
     return +matmuls  # without all other operations, whose work is 0
 
 
@@ -177,7 +205,7 @@ def _with_companions(program: Jaxpr, first: _Trial, inputs: Sequence[Var]) -> Ex
     axes = {first.array: first.axis}
     places = first.places
     matmuls = first.matmuls
-    propagation = Propagation(first.rows)
+    propagation = _Guess(first.rows)
     groups: list[list[Var]] = []
     for alike in _by_form([array for array in inputs if array is not first.array]):
         groups += [alike] if len(alike) > TRIALS_OF_A_FORM else [[array] for array in alike]

@@ -193,7 +193,7 @@ def _with_modules(request: _Request, call: Call) -> Tree:
 
     with modules_of(call) as pure_call:
         (loss, returned), gradients = _differentiated(request, with_modules_in_aux, pure_call)
-        return (loss, after_update(returned)), gradients
+        return (loss, after_update(pure_call, returned)), gradients
 
 
 def _differentiated(request: _Request, function: Function, call: Call) -> Tree:

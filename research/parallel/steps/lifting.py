@@ -187,7 +187,9 @@ class TracedLoss:
         trees: list[Tree] = []
         for argument, leaves in sorted(by_argument.items()):
             structure = closure.structures[argument]
-            trees.append(structure.unflatten(map(leaves.get, range(structure.num_leaves))))
+            tree = structure.unflatten(map(leaves.get, range(structure.num_leaves)))
+            # The program has its static values already. The loss would get them back as leaves.
+            trees.append(restore_static(tree, as_none=True))
         trees.append({f"value {number}": variable for number, variable in enumerate(unnamed)})
         inputs = [*self.jaxpr.invars, *self.examples.axes, *jax.tree.leaves(trees)]
         jaxpr = self.jaxpr.replace(

@@ -5,7 +5,7 @@ result, from which Flax updates the caller's object:
 
     with modules_of(call) as pure_call:                 outside
         returned = jax.jit(returning_modules(function))(*pure_call)
-        result = after_update(returned)
+        result = after_update(pure_call, returned)
 
 Neither library is imported here. A user who has such a module has imported it.
 """
@@ -18,7 +18,7 @@ from itertools import starmap
 from typing import NamedTuple
 
 import jax
-from jax.tree_util import DictKey
+from jax.tree_util import DictKey, KeyPath
 
 from research.base import Tree
 from research.parallel.library.trees import ARRAYS, EVERYWHERE, abstract_value, hide_static
@@ -65,6 +65,14 @@ def _is_module(node: object) -> bool:
     return isinstance(node, _nnx().Pytree)
 
 
+def _is_variable(node: object) -> bool:
+    return isinstance(node, _nnx().Variable)
+
+
+def _changes_in_place(node: object) -> bool:
+    return isinstance(node, (_nnx().Pytree, _nnx().Variable))
+
+
 def has_modules(tree: Tree) -> bool:
     """Returns whether `tree` holds an NNX module, optimizer, metric or `Rngs`."""
     if _nnx() is None:
@@ -75,7 +83,8 @@ def has_modules(tree: Tree) -> bool:
 
 
 def split_modules(tree: Tree, tag: str | None = None) -> Tree:
-    """Returns `tree` with a `SplitModule` for each NNX module."""
+    """Returns `tree` with a `SplitModule` for each NNX module. Other variables stay the same
+    objects."""
     if _nnx() is None:
         return tree
     with _nnx().split_context(tag) as context:
@@ -83,7 +92,7 @@ def split_modules(tree: Tree, tag: str | None = None) -> Tree:
         def split(node: Tree) -> Tree:
             return SplitModule(*context.split(node)) if _is_module(node) else node
 
-        return jax.tree.map(split, tree, is_leaf=_is_module)
+        return jax.tree.map(split, tree, is_leaf=_changes_in_place)
 
 
 def merge_modules(tree: Tree, tag: str | None = None, is_inner: bool | None = None) -> Tree:
@@ -106,25 +115,50 @@ def modules_of(call: Tree) -> Iterator[Tree]:
 
 
 def returning_modules(function: Callable[..., Tree]) -> Callable[..., Tree]:
-    """Returns `function` for split modules. It returns their new states, and its own result."""
+    """Returns `function` for split modules. It returns their new states with any other
+    variables that it has changed, and its own result."""
 
     @wraps(function)
     def pure(*arguments: Tree, **named: Tree) -> Tree:
         arguments, named = merge_modules((arguments, named), _TAG, is_inner=True)
         # The modules keep their paths, from which their shardings follow.
-        modules = jax.tree.map(
-            lambda node: node if _is_module(node) else None, (arguments, named), is_leaf=_is_module
-        )
-        return split_modules((modules, function(*arguments, **named)), _TAG)
+        nodes, structure = jax.tree.flatten((arguments, named), is_leaf=_changes_in_place)
+        before = {id(node): jax.tree.leaves(node) for node in filter(_is_variable, nodes)}
+        result = function(*arguments, **named)
+
+        def if_changed(node: Tree) -> Tree:
+            if _is_variable(node):
+                is_same = [*map(id, jax.tree.leaves(node))] == [*map(id, before[id(node)])]
+                return None if is_same else node
+            return node if _is_module(node) else None
+
+        return split_modules((jax.tree.unflatten(structure, map(if_changed, nodes)), result), _TAG)
 
     return pure
 
 
-def after_update(returned: Tree) -> Tree:
-    """Updates the caller's modules from what such a function has `returned`, and gives its own
-    result."""
+def after_update(given: Tree, returned: Tree) -> Tree:
+    """Updates the caller's objects from what such a function has `returned` for the `given` call
+    with split modules. Returns the function's own result."""
+    modules, _ = returned
+    _update_variables(given, modules)
     _, result = merge_modules(returned, _TAG, is_inner=False)
     return result
+
+
+def _update_variables(given: Tree, changed: Tree) -> None:
+    """Updates the `given` variables that lie in no module."""
+    variables = _variables_in(changed)
+    if variables:
+        originals = _variables_in(given)
+        for path, variable in variables.items():
+            originals[path].update_from_state(variable)
+
+
+def _variables_in(tree: Tree) -> dict[KeyPath, Tree]:
+    kinds = SplitModule, _nnx().Variable
+    nodes = jax.tree.leaves_with_path(tree, is_leaf=lambda node: isinstance(node, kinds))
+    return {path: node for path, node in nodes if _is_variable(node)}
 
 
 def returning_variables(function: Callable[..., Tree]) -> Callable[..., Tree]:
@@ -134,16 +168,16 @@ def returning_variables(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """
     pure = returning_modules(function)
 
+    def without_graph(node: Tree) -> Tree:
+        return SplitModule(None, node.state) if is_split_module(node) else node
+
     @wraps(function)
     def without_graphs(*arguments: Tree, **named: Tree) -> Tree:
         modules, result = pure(*arguments, **named)
         pairs = zip(_split_modules_in((arguments, named)), _split_modules_in(modules), strict=True)
         if _split_modules_in(result) or not all(starmap(_keeps_its_graph, pairs)):
             return modules, result
-        bare = jax.tree.map(
-            lambda new: SplitModule(None, new.state), modules, is_leaf=is_split_module
-        )
-        return bare, result
+        return jax.tree.map(without_graph, modules, is_leaf=is_split_module), result
 
     return without_graphs
 
@@ -153,7 +187,8 @@ def after_update_of(given: Tree, returned: Tree) -> Tree:
     modules, result = returned
     changed = _split_modules_in(modules)
     if any(module.graph is not None for module in changed):
-        return after_update(returned)
+        return after_update(given, returned)
+    _update_variables(given, modules)
     for old, new in zip(_split_modules_in(given), changed, strict=True):
         for variable, update in zip(_entries_of(old), _entries_of(new), strict=True):
             variable.update_from_state(update)

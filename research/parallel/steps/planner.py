@@ -18,14 +18,13 @@ from jax.sharding import Mesh, NamedSharding
 
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
-from research.errors import UserError
+from research.errors import UserError, place_of_caller
 from research.hosts.group.log import warn_once
-from research.hosts.system import jax_internals
 from research.parallel.compiling.checked_programs import Compilation, is_traced
 from research.parallel.compiling.phases import phase
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import MATMULS
-from research.parallel.jaxprs.rewriting import equations_of, place_of
+from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.library.choice.choosing import ADAM_STATE
 from research.parallel.library.choice.plans import MODEL_AXES
 from research.parallel.library.comparison import Call, tolerance_of
@@ -37,8 +36,14 @@ from research.parallel.library.step_shardings import Form, StepShardings
 from research.parallel.library.trees import ARRAYS, abstract_value, names_of
 from research.parallel.spmd.layout import constrain_only, path_text
 from research.parallel.spmd.mesh import AXES
-from research.parallel.steps.examples import find_examples
-from research.parallel.steps.gradient import DIFFERENTIATE, Objective, by_jax
+from research.parallel.steps.as_written import (
+    backward_equations,
+    examples_of_step,
+    in_stated_dtype,
+    shards_by_shape,
+    trained_shapes,
+)
+from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
 from research.parallel.steps.lifting import Closure, TracedLoss, lifted_loss
 from research.parallel.steps.survey import Loss, Survey, key_of, obstacle_of, survey
 from research.parallel.weight_rules.sharding_rules import matches
@@ -58,6 +63,8 @@ class Planned(NamedTuple):
     """The loss with the most work, if the step has one that can be sharded."""
     example: Example | None
     """The same loss in the form of `research.shard`."""
+    shards_weights: bool = True
+    """Whether the plan decides where the weights lie. Otherwise it follows their mesh."""
 
 
 class Planner:
@@ -80,10 +87,10 @@ class Planner:
             if planned is None:
                 with phase("planning"), spelled_as_arguments():
                     planned = self._new(step, call, shared)
-                if planned.main is None:
-                    self._without_loss[call.signature, shared] = planned
-                else:
+                if planned.shards_weights:
                     self._with_loss[call.signature] = planned
+                else:
+                    self._without_loss[call.signature, shared] = planned
         self.last = planned
         return planned
 
@@ -112,15 +119,14 @@ class Planner:
             for loss in losses:
                 loss.obstacle = f"it shares the mesh of another step, on which {error}"
         if planned is None:
-            all_devices = as_mesh({"data": -1}, self._devices)
-            planned = self._as_written(found, call, known or with_axes(all_devices, [UNPLANNED]))
+            planned = self._as_written(found, call, known)
         for loss in found.losses.values():
             if loss.obstacle is not None and loss.work:
-                warn_once(f"{loss.place}: this loss {_cost(planned)}, because {loss.obstacle}")
+                _warn_of_obstacle(loss.place, loss.obstacle)
         if not found.losses and (place := _plain_gradient(found.program)):
             warn_once(
-                f"{place}: a gradient from JAX {_cost(planned)}: use `research.value_and_grad` or "
-                "`research.grad` in the step"
+                f"{place}: a gradient from JAX gets no kernels, microbatches, remat, dtype or "
+                "stages: use `research.value_and_grad` or `research.grad` in the step"
             )
         return planned
 
@@ -150,7 +156,8 @@ class Planner:
         trees = [site.sharded._trees for site in sites.values()]
         shardings = StepShardings(main.mesh, trees, main._rows, _carried(found, call, main.mesh))
         unsharded = found.losses.keys() - sites.keys()
-        on_mesh = _OnMesh(sites, unsharded, partial(self._beside, main))
+        as_written = partial(in_stated_dtype, main._settings)
+        on_mesh = _OnMesh(sites, unsharded, partial(self._beside, main), as_written)
         plan = replace(main._step_plan(), shardings=shardings, trace=on_mesh.trace)
         return Planned(plan, main, examples[main_key])
 
@@ -189,25 +196,34 @@ class Planner:
 
     # Steps without a loss -----------------------------------------------------------------------
 
-    def _as_written(self, found: Survey, call: Flat, mesh: Mesh) -> Planned:
-        """Returns the plan that splits the batch, and leaves all else to XLA."""
+    def _as_written(self, found: Survey, call: Flat, mesh: Mesh | None) -> Planned:
+        """Returns the plan that splits the batch and any trained matrices, and leaves all else to
+        XLA."""
         inputs = found.program.invars
-        examples = find_examples(found.program, inputs)
+        examples = examples_of_step(found)
         axes = [examples.axes.get(variable) if examples else None for variable in inputs]
+        trained = trained_shapes(found, examples)
+        if mesh is None and trained:
+            mesh = as_mesh({"fsdp": -1}, self._devices)
+        elif mesh is None:
+            mesh = with_axes(as_mesh({"data": -1}, self._devices), [UNPLANNED])
+        settings = self._options.settings_on(mesh)
+        differentiate = partial(in_stated_dtype, settings) if settings.dtype else None
 
         def trace(step: Step, call: Call) -> Tree:
             leaves, structure = jax.tree.flatten(call)
-            with DIFFERENTIATE(None):
+            with DIFFERENTIATE(differentiate):
                 return step(jax.tree.unflatten(structure, map(_split_along, leaves, axes)))
 
         rows = examples.rows if examples else None
+        matrices = shards_by_shape(trained, found.program, call, mesh)
         plan = StepPlan(
-            shardings=StepShardings(mesh, [], rows, _carried(found, call, mesh)),
+            shardings=StepShardings(mesh, [], rows, _carried(found, call, mesh), matrices),
             compilation=Compilation(),
-            tolerance=tolerance_of(found.program, self._options.settings_on(mesh)),
+            tolerance=tolerance_of(found.program, settings),
             trace=trace,
         )
-        return Planned(plan, main=None, example=None)
+        return Planned(plan, main=None, example=None, shards_weights=bool(trained))
 
 
 class _Site(NamedTuple):
@@ -225,11 +241,13 @@ class _OnMesh:
         sites: dict[Hashable, _Site],
         unsharded: set[Hashable],
         shard: Callable[[Example], Sharded],
+        as_written: Differentiate,
     ):
         """`shard` serves a loss that the survey has not seen, because it depends on the mesh."""
         self._sites = sites
         self._unsharded = unsharded
         self._shard = shard
+        self._as_written = as_written
 
     def trace(self, step: Step, call: Call) -> Tree:
         with DIFFERENTIATE(self):
@@ -238,8 +256,11 @@ class _OnMesh:
     def __call__(self, objective: Objective, weights: Tree) -> Tree:
         loss = TracedLoss(objective, weights)
         key = key_of(loss)
-        if key in self._unsharded or obstacle_of(loss) is not None:
-            return by_jax(objective, weights)
+        if key in self._unsharded:
+            return self._as_written(objective, weights)
+        if obstacle := obstacle_of(loss):  # the survey had another mesh, and did not see it
+            _warn_of_obstacle(place_of_caller() or "an unknown line", obstacle)
+            return self._as_written(objective, weights)
         site = self._sites.get(key)
         batch = loss.batch()
         others = loss.others(site.closure if site else Closure())
@@ -324,14 +345,13 @@ def _split_along(array: jax.Array, axis: int | None) -> jax.Array:
 
 def _plain_gradient(step: Jaxpr) -> str | None:
     """Returns the line of the largest matmul in a backward pass of JAX's own."""
-    matmuls = (each for each in equations_of(step) if each.primitive.name in MATMULS)
-    backward = [each for each in matmuls if "transpose(" in jax_internals.scopes_of(each)]
+    backward = [each for each in backward_equations(step) if each.primitive.name in MATMULS]
     if not backward:
         return None
     return place_of(max(backward, key=work_of)) or "an unknown line"
 
 
-def _cost(planned: Planned) -> str:
-    """Returns what a loss misses that runs as it is written."""
-    text = "gets no kernels, microbatches, remat, dtype or stages"
-    return text if planned.main else f"{text}, and no sharded weights"
+def _warn_of_obstacle(place: str, obstacle: str) -> None:
+    warn_once(
+        f"{place}: this loss gets no kernels, microbatches, remat or stages, because {obstacle}"
+    )

@@ -80,7 +80,10 @@ def obstacle_of(loss: TracedLoss) -> str | None:
     if loss.has_rule_with_closure():
         return "a custom derivative closes over a traced array: pass that array as an argument"
     if loss.examples is None:
-        return "few of its matmuls have an axis of examples: give it a whole batch"
+        return (
+            "few of its matmuls have an axis of examples, so devices may also repeat each other's "
+            "work: give it a whole batch at once, and save memory with `microbatches`"
+        )
     return None
 
 

@@ -6,6 +6,7 @@ Each step here is written once, for a namespace that has `jit`, `value_and_grad`
 import re
 from functools import partial
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -18,6 +19,7 @@ from flax.training import train_state
 import research
 from research.errors import RunError, UserError
 from research.hosts.group.log import warn_once
+from research.models import Specification
 from research.parallel.library.sharded_loss import ShardedLoss
 
 RANDOM = np.random.default_rng(0)
@@ -173,6 +175,46 @@ def test_nnx_objects_change_in_place_also_after_an_evaluation(options, caplog):
     assert compilations(caplog, "train") == 1
 
 
+def test_nnx_variables_outside_of_modules_change_in_place():
+    def results(lib):
+        def counted(model, num_losses):
+            num_losses[...] += 1
+            return (model(X) ** 2).mean()
+
+        @lib.jit
+        def step(model, optimizer, average, counts):
+            optimizer.update(model, lib.grad(counted)(model, counts["losses"]))
+            average["kernel"][...] = (average["kernel"][...] + model.kernel[...]) / 2
+            counts["steps"][...] += 2
+
+        model = nnx.Linear(8, 4, rngs=nnx.Rngs(0))
+        optimizer = nnx.Optimizer(model, optax.sgd(0.5), wrt=nnx.Param)
+        average = jax.tree.map(jnp.copy, nnx.state(model))
+        counts = {name: nnx.Variable(jnp.zeros((), int)) for name in ("losses", "steps", "unused")}
+        for _ in range(4):  # the last calls take the shortcut
+            step(model, optimizer, average, counts=counts)
+        return nnx.state(model), average, counts
+
+    assert_close(results(research), results(nnx))
+
+
+def test_our_transformer_is_sharded_like_any_module(capsys):
+    config = research.TransformerConfig(layers=1, width=16, heads=2)
+    model = config.build(Specification((4,), outputs=32), nnx.Rngs(0))
+    tokens = RANDOM.integers(32, size=(8, 4))
+
+    def gradients(lib, model, tokens):
+        return lib.grad(lambda model: (model(tokens) ** 2).mean())(model)
+
+    step = research.jit(partial(gradients, research), mesh={"fsdp": 4})
+    found = step(model, tokens)
+    assert_close(found, nnx.jit(partial(gradients, nnx))(model, tokens))
+    assert model.embedding[...].addressable_shards[0].data.size == 32 * 16 / 4
+    mixed = research.jit(partial(gradients, research), mesh={"fsdp": 4}, dtype="bfloat16")
+    assert "bf16" in mixed.lower(model, tokens).as_text()
+    assert not capsys.readouterr().err
+
+
 def test_a_filter_of_nnx_selects_the_gradients():
     model, _ = model_and_optimizer()
     model.eval()
@@ -222,6 +264,23 @@ def test_a_teacher_keeps_its_paths_for_rules():
     (_, frozen, _), _ = step.lower(WEIGHTS, {"teacher": TEACHER}, X).compile().input_shardings
     assert frozen["teacher"][1]["a"].spec == jax.P(None, "fsdp")
     assert frozen["teacher"][1]["b"].is_fully_replicated
+
+
+def with_equinox_teacher(grad, student, teacher, x):
+    return grad(lambda model: ((jax.vmap(model)(x) - jax.vmap(teacher)(x)) ** 2).mean())(student)
+
+
+def with_frozen_equinox_layer(grad, student, teacher, x):
+    trained, frozen = eqx.partition(student, lambda leaf: leaf is student.layers[-1].weight)
+    return grad(lambda part: (jax.vmap(eqx.combine(part, frozen))(x) ** 2).mean())(trained)
+
+
+@pytest.mark.parametrize("function", [with_equinox_teacher, with_frozen_equinox_layer])
+def test_a_loss_reads_arrays_from_an_argument_with_static_leaves(function):
+    networks = [eqx.nn.MLP(8, 4, 16, 1, key=key) for key in jax.random.split(KEY)]
+    step = research.jit(partial(function, research.grad), mesh={"fsdp": 2})
+    expected = eqx.filter_jit(partial(function, eqx.filter_grad))(*networks, X)
+    assert_close(step(*networks, X), expected)
 
 
 def from_a_data_set(lib, weights, key):
@@ -397,6 +456,72 @@ def with_gradient_reversal(lib, weights, x):
     return lib.grad(lambda w: loss(w, reverse(network(w, x))))(weights)
 
 
+def in_chunks(lib, weights, x):
+    return lib.grad(lambda w: jax.lax.map(partial(loss, w), x, batch_size=4).mean())(weights)
+
+
+def with_curvature(lib, weights, x):
+    return jax.jvp(lambda w: lib.grad(loss)(w, x), [weights], [weights])
+
+
+@pytest.mark.parametrize("function", [by_example, with_collective, in_chunks, with_curvature])
+def test_a_loss_that_runs_as_it_is_written_gets_its_dtype(function):
+    step = research.jit(partial(function, research), dtype="bfloat16")
+    matmuls = re.findall("dot_general.*", step.lower(WEIGHTS, X).as_text())
+    assert any("bf16" in matmul for matmul in matmuls)
+
+
+def test_a_loss_that_only_the_chosen_mesh_keeps_from_being_rewritten_gets_a_warning(capsys):
+    def step(weights, x):
+        def by_mesh(weights):
+            if jax.sharding.get_abstract_mesh().size == 1:
+                return loss(weights, x)
+            return jax.lax.map(partial(loss, weights), x).mean()
+
+        return research.grad(by_mesh)(weights)
+
+    research.jit(step).lower(WEIGHTS, X)
+    assert re.search(r"test_jit.py:\d+: this loss gets no kernels", capsys.readouterr().err)
+
+
+@pytest.mark.parametrize("function", [with_jax_grad, in_chunks, with_curvature])
+@pytest.mark.parametrize("options", [{}, {"mesh": {"fsdp": 4}}], ids=str)
+def test_a_step_that_runs_as_it_is_written_shards_its_state(function, options, caplog):
+    def train(lib, weights, momentum, x):
+        gradients = jax.tree.leaves(function(lib, weights, x))[:4]
+        momentum = [old / 2 + gradient for old, gradient in zip(momentum, gradients, strict=True)]
+        return descend(weights, jax.tree.structure(weights).unflatten(momentum)), momentum
+
+    weights = jax.tree.map(lambda weight: np.tile(weight, (2, 2)) / 2, WEIGHTS)
+    found = expected = weights, jax.tree.leaves(weights)
+    x = np.tile(X, (2, 2))
+    step = research.jit(lambda *arguments: train(research, *arguments), **options)
+    for _ in range(2):
+        expected = jax.jit(partial(train, jax))(*expected, x)
+    with jax.log_compiles():
+        for _ in range(2):
+            found = step(*found, x)
+    assert_close(found, expected)
+    assert compilations(caplog, "<lambda>") == 1
+    for array in jax.tree.leaves(found):
+        assert array.addressable_shards[0].data.size * array.sharding.num_devices == array.size
+
+
+def test_a_recommender_without_a_matmul_is_sharded(capsys):
+    def recommend(lib, tables, pairs):
+        def loss(tables):
+            users, items = tables
+            return jax.nn.softplus((users[pairs[:, 0]] * items[pairs[:, 1]]).sum(1)).mean()
+
+        return descend(tables, lib.grad(loss)(tables))
+
+    arguments = [new(64, 8), new(32, 8)], RANDOM.integers(32, size=(16, 2))
+    step = compared(recommend, *arguments, mesh={"fsdp": 4})
+    assert not any(table.sharding.is_fully_replicated for table in step(*arguments))
+    assert "batch: split over fsdp" in repr(step)
+    assert not capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("function", "cause"),
     [
@@ -411,7 +536,7 @@ def test_what_cannot_be_sharded_is_right_and_gets_one_warning(function, cause, c
     step = compared(function, WEIGHTS, X)
     step(WEIGHTS, X)
     [warning] = capsys.readouterr().err.splitlines()
-    assert re.match(r"warning: .*test_jit.py:\d+: .*no sharded weights", warning)
+    assert re.match(r"warning: .*test_jit.py:\d+: .*gets no kernels", warning)
     assert cause in warning
 
 
