@@ -14,7 +14,7 @@ from pathlib import Path
 
 
 class Trust:
-    """The option `--trust`, which covers every run that a command opens.
+    """The option `--trust`, which approves the code of every run that a command opens.
 
     It is a setting of the process, because no argument reaches `research.load` in a user's config.
     """

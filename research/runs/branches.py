@@ -61,7 +61,7 @@ from research.runs.preparation.privacy_releases import (
     with_releases_of,
 )
 from research.runs.preparation.restore import LoadedRun, loaded_beside, stored_modules
-from research.runs.preparation.saved_experiment import CONFIG_FILE, save_experiment, take_over
+from research.runs.preparation.saved_experiment import save_experiment, take_over
 from research.runs.preparation.setup import RunSetup, check_trainable
 from research.runs.storage.guarantee import (
     compare_units,
@@ -70,6 +70,7 @@ from research.runs.storage.guarantee import (
 from research.runs.storage.origin_list import ORIGINS, origins_of, write_origins
 from research.runs.storage.parent import Parent
 from research.runs.storage.provenance import identity_of_run
+from research.runs.storage.trust import APPROVED, CONFIG_FILE, approve_code
 
 NO_FIXED_ORDER = (
     "--skip-batches needs batches in a fixed order, but this algorithm samples them anew in every "
@@ -122,6 +123,7 @@ NOT_INHERITED = (
     *(".*", "*.part", "privacy.key", "wandb*", "stacks", "index.html", "*.svg", "sample.txt"),
     *("evaluation*.json", "tasks.json", "result.json", "not_finite.json", "parent.json"),
     f"{ORIGINS}.json",
+    APPROVED,
     OUTCOME,
     GOODPUT,
 )
@@ -170,6 +172,7 @@ def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fo
         branch.record_first_checkpoint(first)
         record.write(branch.path)
         write_origins(branch.path, origins)
+        approve_code(branch, parent.read("config"))  # opening the parent has checked it
         copy_synced(parent.path / "config.json", branch.path / "config.json")  # makes it a run
         if fork.step is not None:
             remove_records_after(branch.metrics, first)

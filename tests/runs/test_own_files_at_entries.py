@@ -14,7 +14,8 @@ from research.base.private_folders import Trust
 from research.base.user_code.modules import load_file
 from research.errors import UserError
 from research.run_folder.storage.folder import Outcome, RunFolder
-from research.runs.preparation.saved_experiment import SentExperiment, check_trust
+from research.runs.preparation.saved_experiment import SentExperiment
+from research.runs.storage.trust import check_trust
 from research.tools.cli.main import main
 from tests.laws.entries import EXPERIMENT, X, by_hand, with_ray
 

@@ -28,9 +28,10 @@ from research.deployment.federation.submissions import CANCELLED, Submission, ex
 from research.errors import UserError
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.saved_experiment import own_source, saved_experiment
+from research.runs.storage.trust import APPROVED, approve_code
 
 AUTHORITY, SITES, AUTHORITY_KEY = "authority", "sites", "authority.key"
-AGREED = ("config.json", "format.json", "source", START, "authority.pem")
+AGREED = ("config.json", "format.json", "source", APPROVED, START, "authority.pem")
 """Files that are the same in all folders of a federation."""
 
 
@@ -95,6 +96,7 @@ class Coordinator:
         for path in experiments_in(self.path).values():
             at_server = self.folder_of(SERVER) / path.relative_to(self.path)
             if not any((at_server / end).exists() for end in (MODEL, CANCELLED)):
+                approve_code(RunFolder(path))  # the coordinator has written it
                 with own_source(RunFolder(path)):
                     experiment = with_own_base(saved_experiment(RunFolder(path)), path)
                     check_can_grow(experiment, (*self.members.sites,), name)

@@ -84,6 +84,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import log
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.saved_experiment import own_source, save_experiment, saved_experiment
+from research.runs.storage.trust import approve_code
 
 FILES = {"key": KEY, "certificate": "certificate.pem", "authority": "authority.pem"}
 MIN_SITES = 2
@@ -317,6 +318,7 @@ def _omit_later_settings(experiment: Experiment, folder: RunFolder, sees_whole_b
     _omit_unused(experiment, config)
     if not (config["mup"]["base"] or config["mup"]["base_model"]):  # a whole part that is later
         del config["mup"]
+    approve_code(folder, config)
     folder.write("config", config)
 
 
@@ -414,6 +416,7 @@ def _continued(experiment: Experiment, parent: RunFolder, place: Path) -> Experi
     if has_base(experiment):
         return experiment
     run = replace(experiment.run, initialize_from=str(place / MODEL))
+    approve_code(parent)  # the coordinator has written it
     with own_source(parent):
         old: Any = with_agreed_schema(saved_experiment(parent), place).data
     new: Any = experiment.data

@@ -13,6 +13,7 @@ data.json          name and digest of the data
 schema.json        how raw records become inputs, and what the outputs mean
 tokenizer.json     the tokenizer, if the data are text
 source/            the user's own Python files, if the run needs any
+approved.json      the digests of the code that this user has written or approved
 step.json          what a training step sends, and its number of tokens or examples
 *.png              a sharded run: the placement of its parameters, and the timeline of its stages
 metrics.jsonl      one object per logged step

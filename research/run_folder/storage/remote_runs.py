@@ -152,6 +152,14 @@ def is_fetched(folder: Path) -> bool:
     return (folder / ADDRESS).exists() and not (folder / WRITER).exists()
 
 
+def is_own_working_folder(folder: Path) -> bool:
+    """Returns whether this user's processes have filled a folder in the cache: they have trained
+    there, or have mirrored process 0. A received folder can have the same files, but elsewhere."""
+    address = address_in(folder) or ""
+    is_in_cache = is_address(address) and working_folder(address).resolve() == folder.resolve()
+    return is_in_cache and not is_fetched(folder)
+
+
 def is_mirror(folder: Path) -> bool:
     """Returns whether a working folder has its files from process 0 on another host."""
     return read_file(folder / WRITER) == b""

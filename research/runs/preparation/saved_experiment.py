@@ -1,7 +1,7 @@
 """Reads the experiment of a run folder, with the user's own classes and functions.
 
 They come from `source/`, the copy of the user's files that the run has kept. So Python runs code
-from the folder. Folders that other users can change are refused, unless the user gives `--trust`.
+from the folder. `runs/storage/trust.py` decides whether it may.
 
 Data that a run folder cannot keep, such as a data source, come from the run's config again.
 `source/config_file.json` has the path of this config. It is trusted like the code beside it. Every
@@ -12,7 +12,6 @@ The schema of a run is its schema.json, or for a run of an earlier version, that
 """
 
 import contextlib
-import errno
 import functools
 import json
 import os
@@ -37,7 +36,7 @@ from research.base.configuration import (
     to_json,
 )
 from research.base.paths import find_config, with_absolute_paths
-from research.base.private_folders import Trust, check_private
+from research.base.private_folders import Trust
 from research.base.risks import EVENTS
 from research.base.user_code.copies import importable
 from research.base.user_code.modules import find
@@ -62,7 +61,6 @@ from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, log, warn, warn_once
 from research.hosts.system.cpu import create_virtual_devices
 from research.models.specification import Specification
-from research.run_folder.storage.disk_errors import repeated
 from research.run_folder.storage.folder import (
     RunFolder,
     complete_steps,
@@ -70,14 +68,18 @@ from research.run_folder.storage.folder import (
     write_atomically,
 )
 from research.run_folder.storage.metrics import keep_name_as_id
-from research.run_folder.storage.remote_runs import is_fetched, working_folder
+from research.run_folder.storage.remote_runs import working_folder
 from research.runs.preparation.private_schema import without_private_preparation
 from research.runs.storage.parent import Parent
 from research.runs.storage.provenance import Identity, record_identity
 from research.runs.storage.setting_changes import with_past_settings
-
-CONFIG_FILE = "config_file.json"
-"""File in `source/` with the path of the config, if the data come from there again."""
+from research.runs.storage.trust import (
+    CONFIG_FILE,
+    approve_code,
+    check_trust,
+    code_of,
+    protect_code,
+)
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
@@ -89,7 +91,7 @@ def saved_experiment(
     """Returns the experiment of a run, or that with which it has trained the checkpoint of `step`.
 
     Leaves out `callbacks` that cannot be imported, with a warning. Raises UserError if the rest
-    cannot be restored, or if it needs code that other users can change. If it `checks_notebook`,
+    cannot be restored, or if it needs code that is not trusted. If it `checks_notebook`,
     it also refuses a notebook's definitions that have changed since the training.
     """
     folder.check_experiment()
@@ -165,12 +167,13 @@ def _found_callbacks(named: Any, folder: RunFolder) -> tuple[Any, ...]:
 def own_source(folder: RunFolder, for_training: bool = False) -> Iterator[None]:
     """Imports the user's own modules from the copy in a run folder, as long as the context lasts.
 
-    Raises UserError if other users can change the folder. Callbacks count only `for_training`.
+    Raises UserError if that code is not trusted. Callbacks count only `for_training`.
     """
     configs = [folder.read("config"), *(entry["config"] for entry in folder.earlier_configs())]
     is_needed = for_training or has_own_parts([config | {"callbacks": []} for config in configs])
     files: tuple[SourceFile, ...] = ()
-    if has_own_parts(configs):
+    # Training signs all code of the folder, also what it does not import.
+    if has_own_parts(configs) or (for_training and code_of(folder)):
         with contextlib.nullcontext() if is_needed else contextlib.suppress(UserError):
             check_trust(folder)
             files = read_source(folder.source)
@@ -281,9 +284,10 @@ def save_experiment(
     write_digests(own_parts(replace(experiment, callbacks=())), folder.source)
     config, as_given = experiment.to_json(), given and with_absolute_paths(given).to_json()
     record_identity(folder, _code_of(experiment), config, as_given)
+    approve_code(folder, config)
     folder.write("config", config)
-    if files or has_config:
-        _make_private(folder)
+    if code_of(folder):
+        protect_code(folder)
 
 
 def complete_source(folder: RunFolder) -> None:
@@ -292,13 +296,8 @@ def complete_source(folder: RunFolder) -> None:
     with errors_as_warnings(f"{folder.source} may lack a module"):
         if len(files := with_loaded(kept := read_source(folder.source))) > len(kept):
             write_source(files, folder.source)
-            _make_private(folder)
-
-
-def _make_private(folder: RunFolder) -> None:
-    for path in _files_to_trust(folder):
-        with contextlib.suppress(OSError):  # it belongs to another user
-            path.chmod(path.stat().st_mode & ~0o022)
+            approve_code(folder)
+            protect_code(folder)
 
 
 def save_changes(saved: Experiment, experiment: Experiment, folder: RunFolder, step: int) -> None:
@@ -376,42 +375,6 @@ def needs_trust(experiment: Experiment) -> bool:
     return has_own_parts(experiment.to_json()) or bool(lost_fields(experiment))
 
 
-def check_trust(folder: RunFolder) -> None:
-    """Raises UserError if other users can change the code that a run folder names."""
-    if Trust.is_given:
-        return
-    if is_fetched(folder.path):
-        raise UserError(
-            f"{folder.path} comes from an address that other users may be able to change, and this "
-            f"command would run the Python files in {folder.source}: read them, and add --trust if "
-            "you trust them"
-        )
-    try:
-        for path in _files_to_trust(folder):
-            check_private(path)
-    except PermissionError as error:
-        problem = (
-            "cannot be listed" if error.strerror == os.strerror(errno.EACCES) else error.strerror
-        )
-        raise UserError(
-            f"{error.filename} {problem}, and this command would run the Python files in "
-            f"{folder.source}: read them, and add --trust if you trust them"
-        ) from None
-
-
-def _files_to_trust(folder: RunFolder) -> list[Path]:
-    """Returns the files and folders that decide which code the commands for a run execute."""
-    paths = [folder.path, folder.path / "config.json"]
-    paths += filter(Path.exists, [folder.path / "history.json"])
-    pending = [folder.source] if folder.source.exists() else []
-    while pending:
-        paths.append(path := pending.pop())
-        if path.is_dir() and (path == folder.source or not path.is_symlink()):
-            # Code can be read from a folder that cannot be listed, so that raises PermissionError.
-            pending += [path / name for name in repeated(functools.partial(os.listdir, path))]
-    return paths
-
-
 def _save_weights(experiment: Experiment, folder: RunFolder) -> None:
     """Writes the arrays that `from_loss` got for the model, and for the base model of its μP."""
     for model in (experiment.model, experiment.mup.base_model):
@@ -449,7 +412,7 @@ def with_data_of(experiment: Experiment, config: Path) -> Experiment:
 def with_lost_data(experiment: Experiment, folder: RunFolder) -> Experiment:
     """Returns a run's `experiment` with the data that are neither in its folder nor in memory.
 
-    Raises UserError if their config is gone, or if other users can change which file that is.
+    Raises UserError if their config is gone, or if its path is not trusted.
     """
     record = folder.source / CONFIG_FILE
     if not record.exists() or all(map(_is_in_memory, lost_fields(experiment).values())):
@@ -459,7 +422,7 @@ def with_lost_data(experiment: Experiment, folder: RunFolder) -> Experiment:
     if not config.is_file():
         raise UserError(
             f"the data of this run come from {config}, which is missing: bring it back, or write "
-            f"its new path into {record}"
+            f"its new path into {record} and add --trust"
         )
     return with_data_of(experiment, config)
 

@@ -327,7 +327,7 @@ def read_target(
         parser.add_argument(
             "--trust",
             action="store_true",
-            help="run the Python files in the run folder, even if other users can change them",
+            help="approve and run the Python files in the run folder, whoever has written them",
         )
     if not rest or rest[0].startswith("-"):
         if rest[:1] in (["-h"], ["--help"]):

@@ -339,7 +339,10 @@ def add_days(parser: Parser) -> None:
 
 
 def add_policy(parser: Parser) -> None:
-    """Adds the option for the demands of a site."""
+    """Adds the options for the demands of a site, and for its approval of code."""
+    parser.add_argument(
+        "--trust", action="store_true", help="approve the code that `research federate show` lists"
+    )
     parser.add_argument(
         "--policy", type=path, metavar="FILE", help="this site's demands (FOLDER/policy.toml)"
     )

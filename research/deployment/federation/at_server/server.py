@@ -66,6 +66,7 @@ from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.evaluate import metrics_text
+from research.runs.storage.trust import approve_code
 from research.runs.train import resume, train
 
 FINGERPRINTS = "fingerprints.json"
@@ -108,6 +109,7 @@ def serve(
             for each in queue[:1]:
                 (each.path / FAILED).unlink(missing_ok=True)
                 try:
+                    approve_code(each.run)  # the server works for the coordinator
                     with own_source(each.run):
                         if not _serve(each.reread(), listen, round_seconds, absent_seconds):
                             return

@@ -46,6 +46,7 @@ from research.privacy import Budget, Event
 from research.privacy.accounting import COARSE, Spent, does_not_hold, epsilon_of
 from research.run_folder.storage.folder import read_json
 from research.runs.preparation.saved_experiment import SCHEMA
+from research.runs.storage.trust import approve_code, is_approved
 
 TOLERANCE = 1.001
 """Factor by which two computations of the same ε may differ."""
@@ -178,7 +179,8 @@ class Policy:
     min_sites: int = 0
     """Smallest number of sites in the federation, in a round's cohort, and in each secure sum."""
     approved_code: list[str] | None = None
-    """SHA-256 of each file with the coordinator's code that may run (None: any)."""
+    """SHA-256 of each file with the coordinator's code that may run (None: what the owner has
+    approved with `--trust`, or as a later experiment)."""
     approved_sites: list[str] | None = None
     """Fingerprints of the keys of the other sites (None: those that the authority signs)."""
     example_privacy: bool = False
@@ -268,15 +270,21 @@ class Policy:
             files = {item for item in code_in(folder).items() if item[0] != "config.json"}
             return files | set(named_code(folder))
 
-        known = [code(each) for each in folder.experiments().values() if decision(each)]
+        agreed = filter(decision, folder.experiments().values())
+        # The first experiment has no decision, so its code counts once the owner has trusted it.
+        known = [code(each) for each in agreed if each.submission or is_approved(each.run)]
         return any(code(folder) <= each for each in known)
 
     def check_accepted(self, folder: FederationFolder) -> None:
-        """Raises UserError unless the owner or the policy accepts an experiment. Runs no code."""
+        """Raises UserError unless the owner or the policy accepts an experiment. Runs no code,
+        but records what they have approved, so that `verify` and `predict` may run it."""
         check_not_declined(folder)
         self.check_code(folder)
         if not decision(folder) and not self.accept_experiments:
             raise _needs_approval(folder, "is new")
+        # Without a list or a decision, the code of the first experiment needs `--trust`.
+        if self.approved_code is not None or folder.submission is not None:
+            approve_code(folder.run)
 
     def check_terms(self, folder: FederationFolder, experiment: Experiment) -> None:
         """Raises UserError unless the site takes part in an experiment. It reads no data."""
