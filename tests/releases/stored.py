@@ -5,6 +5,9 @@ import tarfile
 from dataclasses import replace
 from pathlib import Path
 
+from research.run_folder.storage.folder import RunFolder
+from research.runs.storage.trust import approve_code
+
 
 def unpack(release, folder):
     """Unpacks the files of a release, and returns what the release computed from them."""
@@ -15,6 +18,8 @@ def unpack(release, folder):
                 (folder / parent).mkdir(0o700, exist_ok=True)
             path.write_bytes(archive.extractfile(member).read().replace(b"@FOLDER@", bytes(folder)))
             path.chmod(member.mode)
+    for source in folder.rglob("originals.json"):  # the upgrade step `--trust`
+        approve_code(RunFolder(source.parents[1]))
     return json.loads((folder / "expected.json").read_text())
 
 

@@ -197,6 +197,9 @@ def test_code_does_not_run_before_it_is_approved(tables, tmp_path, mistake, monk
     capfd.readouterr()
     command("show", site)
     assert f"{digests[0]}  source/own_rounds.py" in capfd.readouterr().out
+    monkeypatch.setenv("HOME", str(tmp_path / "owner"))  # who is not the coordinator
+    assert "add --trust" in mistake("federate", "join", site, "--data", tables.files[0])
+    assert "add --trust" in mistake("federate", "verify", site)
     for approved, missing in (([], 0), (digests[:1], 1)):
         (site / "policy.toml").write_text(f"approved_code = {approved}")
         assert digests[missing] in mistake("federate", "join", site, "--data", tables.files[0])
@@ -205,6 +208,9 @@ def test_code_does_not_run_before_it_is_approved(tables, tmp_path, mistake, monk
     (site / "policy.toml").write_text(f"approved_code = {digests}")
     assert "does not exist" in mistake("federate", "join", site, "--data", tmp_path / "none.csv")
     assert trace.exists()
+    without_policy = "federate", "join", tmp_path / "f/sites/b", "--data", tmp_path / "none.csv"
+    assert "does not exist" in mistake(*without_policy, "--trust")
+    assert "does not exist" in mistake(*without_policy)
 
 
 def test_a_list_of_members_cannot_be_forged_or_rolled_back(tables, tmp_path):
