@@ -1,6 +1,7 @@
 """Keeps the position of a user's own iterator as JSON, for each process. Nothing is pickled."""
 
 import json
+import os
 import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -84,6 +85,7 @@ class OwnPosition:
             )
         self._data = data
         self._accessors = accessors
+        self._stream_starts: list[_StreamStart] = []  # in the restored position
         self._counters: list[dict[str, int]] = []  # at the start, and after each of the first steps
         if _has_shuffle_buffer(data):
             warn(
@@ -112,7 +114,18 @@ class OwnPosition:
                 f"continue: let it accept plain tuples and dicts, or {SKIP_INSTEAD}"
             ) from error
 
+    def begin_steps(self) -> None:
+        """Tells that the script has reached its loop."""
+        for start in self._stream_starts:
+            start.is_in_loop = True
+
     def follow_step(self) -> None:
+        """Tells that the loop has taken a step."""
+        for start in self._stream_starts:
+            start.expire_if_used()
+        self._warn_of_prefetching()
+
+    def _warn_of_prefetching(self) -> None:
         """Warns if the first steps of a new run show that something reads ahead of the loop.
 
         With a prefetcher, a counter in the position goes 0, 3, 4, 5 where it should go 0, 1, 2, 3.
@@ -143,7 +156,7 @@ class OwnPosition:
         """Moves the data to a `saved` position. Raises UserError if it does not fit them."""
         position = of_this_process(positions, "position in `data`")
         try:
-            self._accessors.set(decoded(position))
+            self._accessors.set(self._for_one_pass(decoded(position)))
         except Exception as error:  # of the user's code
             if may_pass(error):
                 raise
@@ -151,6 +164,48 @@ class OwnPosition:
                 f"`data` refuses its saved position ({in_one_line(error)}): give the data with "
                 "which the run began, or choose another directory"
             ) from error
+
+    def _for_one_pass(self, position: Tree) -> Tree:
+        """Returns `position` with a `_StreamStart` for each Hugging Face stream in it."""
+        if type(position) is dict and position.keys() == {_StreamStart.EXAMPLES, "epoch"}:
+            self._stream_starts.append(_StreamStart(position))
+            return self._stream_starts[-1]
+        if type(position) is dict:
+            return {key: self._for_one_pass(part) for key, part in position.items()}
+        if type(position) in (list, tuple):
+            return type(position)(map(self._for_one_pass, position))
+        return position
+
+
+class _StreamStart(dict[str, Tree]):
+    """The position of a Hugging Face stream, which becomes empty after one pass has begun there.
+
+    A stream keeps the dict that it has loaded, and begins every pass there unless it is empty. The
+    loop may begin its second pass within its first step, so the dict has to empty itself. A pass
+    before the loop may only look at a batch, and does not count.
+    """
+
+    EXAMPLES = "examples_iterable"
+
+    def __init__(self, position: dict[str, Tree]):
+        super().__init__(position)
+        self.is_in_loop = False
+        self._is_used = False
+        self._process = os.getpid()
+
+    def __getitem__(self, key: str) -> Tree:
+        value = super().__getitem__(key)
+        # The worker of a DataLoader has a copy, which it reads twice for a pass.
+        if key == self.EXAMPLES and os.getpid() == self._process:
+            self._is_used = True
+            if self.is_in_loop:
+                self.clear()
+        return value
+
+    def expire_if_used(self) -> None:
+        """Empties the position if a pass has begun there, also one from before the loop."""
+        if self._is_used:
+            self.clear()
 
 
 def is_library_loader(value: object) -> bool:
