@@ -7,14 +7,15 @@ from pathlib import Path
 
 import pytest
 
+from research.base.user_code.modules import forget_modules
 from research.deployment.elastic import standby
 from research.deployment.elastic.channel import read_secret
 from research.deployment.elastic.messages import Requirements
 from research.deployment.elastic.options import Options
 from research.deployment.elastic.run import Run, has_finished, mark_finished
 from research.errors import RunError, UserError
-from research.experiment import CSVConfig, Experiment
 from research.hosts.group.locks import try_lock
+from research.hosts.launcher.supervision import BEGUN_VARIABLE
 from research.hosts.launcher.watchdog import LOADING, START_SECONDS, Watchdog
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy.keys import RunSecret
@@ -22,7 +23,6 @@ from research.run_folder.storage.folder import RunFolder
 from research.runs import opening
 from research.runs.preparation.privacy_releases import load_secret, write_secret
 from research.tools.cli.main import main
-from research.tools.cli.train import changes
 
 CONFIG = """
 import numpy as np
@@ -55,18 +55,70 @@ def test_one_command_starts_and_continues_a_run(tmp_path, research, losses, capf
     words = ["train", str(config), f"--run.directory={run}", "--resume", "--data.batch", "16"]
     assert main(words) == 0
     assert "without a time limit: True" in capfd.readouterr().out
-    result = research(*words, "--run.steps", 4, "--model.widths", 9)
+    result = research(*words, "--run.steps", 4)
     assert "the config has no time limit: True" in result.stdout
     assert "restored step 2" in result.stdout and len(losses(run)) == 4
-    assert "warning: --model.widths 9 is ignored" in result.stderr
 
 
-def test_a_relative_path_does_not_contradict_the_stored_one(tmp_path, monkeypatch, capfd):
+OWN_MODEL = """
+from dataclasses import dataclass
+from flax import nnx
+import research
+
+class Line(nnx.Module):
+    def __init__(self, rngs):
+        self.layer = nnx.Linear(2, 2, rngs=rngs)
+
+    def __call__(self, inputs):
+        return 1.0 * self.layer(inputs)
+
+@dataclass(frozen=True)
+class Model:
+    def build(self, specification, rngs):
+        return Line(rngs)
+
+experiment = research.Experiment(
+    model=Model(),
+    data=research.CSVConfig("pumps.csv", "broken", batch=8),
+    optimizer=research.SGD(learning_rate=0.1, schedule="constant"),
+    run=research.RunConfig(steps=1, evaluate_batches=1, tensorboard=False),
+)
+"""
+
+
+def test_a_repeated_command_applies_a_change_or_refuses_it(tmp_path, monkeypatch, mistake):
     monkeypatch.chdir(tmp_path)
-    stored = CSVConfig(str(tmp_path / "pumps.csv"), "broken")
-    for name, is_ignored in (("pumps.csv", False), ("valves.csv", True)):
-        changes("train", Path("config.py"), ["--data.path", name])(Experiment(data=stored))
-        assert ("is ignored" in capfd.readouterr().err) == is_ignored
+    rows = "".join(f"{number},{number % 3},{number % 2}\n" for number in range(40))
+    Path("pumps.csv").write_text("age,load,broken\n" + rows)
+    config, run = Path("pumps.py"), RunFolder(Path("run"))
+    words = ["train", "pumps.py", "--run.directory", "run", "--resume"]
+
+    def edit(old, new):
+        forget_modules()
+        config.write_text(OWN_MODEL.replace(old, new))
+
+    edit("", "")
+    assert main(words) == 0
+    before = run.read("config")
+    assert "algorithm=" in mistake(*words, "--algorithm", "dp-sgd", "--algorithm.epsilon", "3")
+    assert "run.seed=0 instead of 1" in mistake(*words, "--run.seed", "1")
+    edit("learning_rate=0.1", "learning_rate=0.25")
+    assert "learning_rate=0.1 instead of 0.25" in mistake(*words)
+    edit("1.0 *", "20.0 *")
+    assert "other code" in mistake(*words)
+    assert run.read("config") == before
+
+    monkeypatch.setenv(BEGUN_VARIABLE, "1")  # a later generation of an elastic launch
+    assert main(words) == 0
+    monkeypatch.delenv(BEGUN_VARIABLE)
+    edit("steps=1,", "steps=2,  # a comment\n")
+    assert main([*words, "--data.path", str(tmp_path / "pumps.csv")]) == 0
+    assert run.read("config")["run"]["steps"] == 2
+    assert main(["resume", "run", "--run.steps", "3", "--optimizer.learning-rate", "0.5"]) == 0
+    edit("tensorboard=False", "tensorboard=False, log_every=7")
+    assert main([*words, "--run.steps", "4"]) == 0
+    assert run.read("config")["optimizer"]["learning_rate"] == 0.5
+    assert run.read("config")["run"]["log_every"] == 7
 
 
 def test_resume_needs_a_folder(mistake):

@@ -30,6 +30,7 @@ from research.deployment.elastic.messages import Requirements, RunLocation, Star
 from research.deployment.elastic.options import Options
 from research.errors import RunError, UserError
 from research.hosts.launcher.launch import SCRIPT, resumed_folder
+from research.hosts.launcher.supervision import BEGUN_VARIABLE
 from research.run_folder.storage.folder import BRANCHING, LAUNCH_FINISHED, write_atomically
 from research.run_folder.storage.remote_runs import read_file
 
@@ -192,6 +193,7 @@ def generation_environment(order: Start, host: str) -> dict[str, str]:
         "RESEARCH_GENERATION": str(order.generation),
         "RESEARCH_HOST": host,
         "RESEARCH_SERVICE": "apart",
+        BEGUN_VARIABLE: "1" if order.has_config else "",
         # Without this, gRPC would connect through an HTTP proxy if there is one.
         "no_grpc_proxy": order.coordinator.rpartition(":")[0],
     } | ({"RESEARCH_ADDRESS": order.address} if order.multi_host else {})

@@ -45,6 +45,10 @@ LEAVE = "leave"
 EXPLAIN = "explain"
 """Order: report what a step may be waiting for."""
 
+BEGUN_VARIABLE = "RESEARCH_HAS_BEGUN"
+"""Set for a worker whose launch has opened its run before. That launch has compared the config with
+the run, so a later edit of the file must not end it."""
+
 GROWTH = "more processes"
 """Reason to stop: the run continues with more processes, from the state in memory."""
 

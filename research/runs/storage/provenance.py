@@ -77,8 +77,13 @@ def _by_name(value: Any, name: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict):
         for key, item in value.items():
             yield from _by_name(item, name if key in ("type", IMPORT) else f"{name}.{key}")
-    elif not (isinstance(value, str) and re.fullmatch("object-[0-9a-f]{32}", value)):  # random
+    elif not is_random_name(value):
         yield name[1:], value
+
+
+def is_random_name(value: object) -> bool:
+    """Returns whether `value` stands for an object in memory. Each process names it anew."""
+    return isinstance(value, str) and bool(re.fullmatch("object-[0-9a-f]{32}", value))
 
 
 def identity_of_run(path: Path | str, as_given: bool = False) -> Identity:

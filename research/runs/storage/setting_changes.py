@@ -12,7 +12,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from typing import NamedTuple
 
-from research.base.configuration import Json, choices_of, field_types, is_in_package, members_of
+from research.base.configuration import (
+    Json,
+    choices_of,
+    default_of,
+    field_types,
+    is_in_package,
+    members_of,
+    to_json,
+)
 from research.base.meanings import MEANING, TRAINING, Kind, Meaning, Repeat
 from research.base.run_config import RunConfig
 
@@ -121,6 +129,14 @@ def is_applied_again(path: str) -> bool:
     # The parser explains a misspelled option.
     is_misspelled = path.startswith("run.") and declared_meaning(path) is None
     return is_misspelled or meaning_of(path).at_repeat is Repeat.APPLIES
+
+
+def is_default(path: str, value: object) -> bool:
+    """Returns whether `value`, as JSON, is the default of a setting at `path`."""
+    records = [setting.record for setting in all_settings() if setting.path == path]
+    name = path.rpartition(".")[2]
+    declared = [field for record in records for field in fields(record) if field.name == name]
+    return not declared or any(to_json(default_of(field)) == value for field in declared)
 
 
 def learning_settings(run: Json) -> Json:

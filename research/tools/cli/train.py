@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from research.base.configuration import NonNegativeInt
-from research.base.paths import is_address, with_absolute_paths
+from research.base.paths import find_config, is_address
 from research.errors import HoldsRun, UserError
 from research.hosts.group import processes
-from research.hosts.group.log import log, spinner, warn
+from research.hosts.group.log import spinner
 from research.hosts.launcher.launch import SCRIPT, resumed_folder
-from research.hosts.launcher.supervision import report_phase
+from research.hosts.launcher.supervision import BEGUN_VARIABLE, report_phase
 from research.hosts.launcher.watchdog import LOADING
 from research.runs.storage.setting_changes import is_applied_again
 from research.tools.cli.commands import DEVICES, add_cpu_devices, add_step, read_target
@@ -124,7 +124,7 @@ def stand_by(parser: Parser, words: list[str]) -> list[str]:
         _restore_devices(folder, devices)
         run, step = RunFolder.existing(folder), vars(options).get("step")
         saved = saved_experiment(run, step + 1 if isinstance(step, int) else None)
-        applied = _divide(fields)[0] if command == "train" else fields
+        applied = _applied_again(fields) if command == "train" else fields
         return override(saved, applied, f"research {command} {target}")
 
     def trusted_experiment() -> Experiment:
@@ -170,24 +170,33 @@ def started(command: str, folder: Path | None, start: Callable[[], object]) -> b
 
 
 def changes(command: str, target: Path, fields: list[str]) -> "Callable[[Experiment], Experiment]":
-    """Returns a function that applies a command to the experiment of the run it continues."""
+    """Returns a function that applies a command to the experiment of the run it continues.
+
+    For `train`, that function raises UserError if the config or an option describes another run.
+    """
     prog = f"research {command} {target}"
     if command != "train":
         return change(fields, prog)
-    applied, others = _divide(fields)
+    from research.run_folder.storage.folder import RunFolder
+    from research.runs.if_exists import Definitions, as_repeated, with_resumed_operation
+    from research.runs.preparation.prepare import prepare
+    from research.runs.preparation.saved_experiment import experiment_in, with_data_of
+
+    def unchecked(saved: "Experiment") -> "Experiment":
+        with_data = saved if target.suffix == ".json" else with_data_of(saved, target)
+        return override(with_data, _applied_again(fields), prog)
+
+    if os.environ.get(BEGUN_VARIABLE):
+        return unchecked
+    with experiment_in(target) as loaded:
+        definitions = Definitions.of(loaded, find_config(target))
 
     def continued(saved: "Experiment") -> "Experiment":
-        from research.runs.preparation.saved_experiment import with_data_of
-
-        log(f"this run has begun: it continues with its own settings, not with those in {target}")
-        if ignored := _contradictions(saved, others, prog):
-            warn(
-                f"{' '.join(ignored)} is ignored, because the run has stored other settings: "
-                "choose another --run.directory for a new run"
-            )
-        return override(
-            saved if target.suffix == ".json" else with_data_of(saved, target), applied, prog
-        )
+        given = override(with_resumed_operation(loaded, saved), fields, prog)
+        fix = "change that run with `research resume`, or choose another --run.directory"
+        repeated = as_repeated(given, prepare, saved, fix)
+        definitions.check_unchanged(RunFolder(Path(str(saved.run.directory))))
+        return repeated
 
     return continued
 
@@ -229,29 +238,11 @@ def _holds_run(folder: Path) -> bool:
     return has_begun(folder)
 
 
-def _divide(fields: list[str]) -> tuple[list[str], list[list[str]]]:
-    """Returns the words that apply to a run that has begun, and the other options."""
-    applied, others = [], []
+def _applied_again(fields: list[str]) -> list[str]:
+    """Returns the words of the options that apply to a run that has begun."""
+    applied = []
     for option in split_options(fields):
-        flag = option[0].replace("_", "-")
-        if not (is_applied_again(flag[2:].replace("-", "_")) or flag.startswith(("--help", "-h"))):
-            others.append(option)
-        elif flag != "--run.directory":
+        path = option[0].removeprefix("--").replace("-", "_")
+        if path != "run.directory" and is_applied_again(path):
             applied += option
-    return applied, others
-
-
-def _contradictions(saved: "Experiment", options: list[list[str]], prog: str) -> list[str]:
-    """Returns the words of the options that would change the experiment of a run."""
-
-    def differs(words: list[str]) -> bool:
-        with contextlib.suppress(UserError):
-            changed = with_absolute_paths(override(saved, words, prog))
-            return changed.to_json() != with_absolute_paths(saved).to_json()
-        return True
-
-    # The run has stored what these values meant.
-    definite = [option for option in options if option[1:] not in (["auto"], ["None"])]
-    if not differs([word for option in definite for word in option]):
-        return []
-    return [word for option in definite if differs(option) for word in option]
+    return applied
