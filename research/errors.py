@@ -173,7 +173,7 @@ class Preempted(_Explained):
     """A run that received a signal to stop, and has saved its state. It can be resumed.
 
     Like KeyboardInterrupt it is no Exception, so it ends a loop over trials that catches those.
-    The `research` command exits with status `STATUS` if `RESEARCH_REQUEUE` is set, else with 0.
+    The `research` command, and a script with `open_run`, exit with the status `STATUS`.
     """
 
     STATUS = 75
@@ -189,14 +189,15 @@ class Preempted(_Explained):
         """The `Run` that was stopped."""
         return self._run() if callable(self._run) else self._run
 
-    @staticmethod
-    def is_enabled() -> bool:
-        """Returns whether the scheduler needs a separate exit status to restart the run."""
-        return bool(os.environ.get("RESEARCH_REQUEUE"))
-
 
 class Interrupted(Preempted, KeyboardInterrupt):
     """A run that Ctrl-C or the stop button of a notebook has stopped. Its state is saved."""
+
+    STATUS = INTERRUPTED
+
+
+STOP_STATUSES = (Preempted.STATUS, Interrupted.STATUS)
+"""Exit statuses of a process whose run a signal has stopped."""
 
 
 class Diverged(RunError):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TypeVar
 
-from research.errors import Preempted, RunError, UserError
+from research.errors import RunError, UserError
 
 Result = TypeVar("Result")
 
@@ -45,7 +45,8 @@ S3_CODES = {"RequestTimeout", "RequestTimeoutException", "PriorRequestNotComplet
 
 def patience() -> int:
     """Returns the seconds for which this process waits for the network, or for a lock."""
-    text = os.environ.get(VARIABLE) or str(JOB_SECONDS if Preempted.is_enabled() else 0)
+    is_job = bool(os.environ.get("RESEARCH_REQUEUE"))
+    text = os.environ.get(VARIABLE) or str(JOB_SECONDS if is_job else 0)
     if not text.isdecimal():
         raise UserError(f"{VARIABLE} must be a whole number of seconds, but is {text}: change it")
     return int(text)

@@ -57,6 +57,7 @@ from research.hosts.group.stopping import BY_BREAK, StopRequest
 from research.hosts.launcher.supervision import (
     GROWTH,
     dump_stacks_to,
+    is_elastic,
     on_stop_request,
     report_phase,
     send_report,
@@ -486,7 +487,8 @@ def _report_end(run: OpenRun, is_stopped: bool, lacks_upload: bool) -> None:
         command = run.resume_command()
         if lacks_upload:
             log(
-                f"{reason}: {position} is not uploaded; continue on the same hosts with `{command}`"
+                f"error: after {reason}, {position} is not uploaded; continue on the same hosts "
+                f"with `{command}`"
             )
         elif reason == BY_BREAK:
             log(f"{reason}: saved at {position}")
@@ -498,7 +500,16 @@ def _report_end(run: OpenRun, is_stopped: bool, lacks_upload: bool) -> None:
     if is_stopped:
         advice = f"continue it with {run.resume_call()}"
         kind = Interrupted if reason == "SIGINT" else Preempted
+        if lacks_upload and is_first() and not is_elastic():  # whose supervisor has the report
+            kind = NotUploaded
         raise kind(f"{reason} stopped this run at {position}: {advice}", run.result())
+
+
+class NotUploaded(Preempted):
+    """A stop whose checkpoint has not reached the run's address. A job that starts on other hosts
+    would lose these steps, so its scheduler has to see a failure."""
+
+    STATUS = 1
 
 
 class LateSignal(Preempted):

@@ -8,7 +8,6 @@ import gc
 import json
 import operator
 import shlex
-import signal
 import sys
 import threading
 import time
@@ -137,13 +136,9 @@ def _first_values(traced: TracedState, tree: OwnTree, names: Sequence[str]) -> d
 
 def _exit_for(stopped: Preempted, path: Path) -> SystemExit:
     """Returns the error that ends a script, with the status of the `research` command."""
-    ending: SystemExit
-    if isinstance(stopped, Interrupted):
-        ending = _InterruptedExit(str(stopped), partial(load_run, path))
-        ending.code = 128 + signal.SIGINT
-    else:
-        ending = _Exit(str(stopped), partial(load_run, path))
-        ending.code = Preempted.STATUS if Preempted.is_enabled() else 0
+    kind = _InterruptedExit if isinstance(stopped, Interrupted) else _Exit
+    ending = kind(str(stopped), partial(load_run, path))
+    ending.code = stopped.STATUS
     return ending
 
 
@@ -324,6 +319,8 @@ class OwnLoop(OpenRun):
         """Tells that the script has reached its loop."""
         self.has_begun = True
         self._objects.begin_steps()
+        if self._position:
+            self._position.begin_steps()
 
     def turns(self) -> Iterator[int]:
         """Yields the numbers of the remaining steps."""

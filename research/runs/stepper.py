@@ -569,7 +569,7 @@ class Stepper:
                 record_step(folder, self._training, self._setup.mesh, self._parent_record.fork or 0)
         times = Times(step=self._step, useful_steps=self._step, useful_seconds=self._seconds)
         write_atomically(folder.path / GOODPUT, times.to_text())
-        state = "finished" if self._step >= steps else "stopped"
+        state = "finished" if self._step >= steps else "ended"
         Outcome(state, self._step, steps).write(folder.path)
         RunPage(folder, records, self.experiment, self._training).close()
 

@@ -42,7 +42,16 @@ from research.base import formats
 from research.base.configuration import check_storable
 from research.base.meanings import KERNEL
 from research.base.paths import expand_home, is_address, with_absolute_paths
-from research.errors import Diverged, Preempted, RunError, UserError, in_one_line
+from research.errors import (
+    INTERRUPTED,
+    STOP_STATUSES,
+    Diverged,
+    Interrupted,
+    Preempted,
+    RunError,
+    UserError,
+    in_one_line,
+)
 from research.experiment import Experiment
 from research.hosts.group.locks import Lock, try_lock
 from research.hosts.group.log import warn_once
@@ -283,8 +292,8 @@ def finish(experiment: Experiment, path: Path, may_diverge: bool) -> bool:
         if state != "finished":
             train_or_resume(experiment, path)
     except Preempted:
-        if Preempted.is_enabled():
-            raise
+        print("to continue, repeat the command", flush=True)
+        raise
     except Diverged as error:
         if not may_diverge:
             raise
@@ -476,7 +485,7 @@ def _in_processes(
 ) -> None:
     """Trains the runs in other processes. A process ends with a run that fails."""
     free = job_environments(processes, devices)
-    # The first gives a signal an exit status of its own. With the second, a process asks for more.
+    # With the first, a process outlasts an outage. With the second, it asks for more runs.
     own = {"RESEARCH_REQUEUE": "1", "RESEARCH_SWEEP": "1"}
     if "SLURM_STEP_NUM_TASKS" in os.environ:  # the tasks of `srun` are copies, not one run
         own |= {"SLURM_STEP_NUM_TASKS": "1", "SLURM_PROCID": "0"}
@@ -550,8 +559,8 @@ def _in_processes(
                 free.append(environment)
             elif kind == "ended":
                 job, lock, environment = active.pop(child)
-                if child.status == Preempted.STATUS or (stops and child.status):
-                    stops.append(signal.SIGTERM)
+                if child.status in STOP_STATUSES or (stops and child.status):
+                    stops.append(signal.SIGINT if child.status == INTERRUPTED else signal.SIGTERM)
                     _say(f"{job.name}: stopped")
                 elif child.status:
                     write_atomically(folder / job.name / "output.txt", "\n".join(child.tail()))
@@ -562,7 +571,8 @@ def _in_processes(
                 lock.close()
                 free.append(environment)
     if stops:
-        raise Preempted("a signal has stopped this sweep: to continue, repeat the command")
+        kind = Interrupted if signal.SIGINT in stops else Preempted
+        raise kind("a signal has stopped this sweep: to continue, repeat the command")
 
 
 def record_settings(folder: Path, settings: dict[str, dict[str, Any]]) -> None:

@@ -1,5 +1,6 @@
 # A run on a TPU slice on GKE. Its hosts find each other with TPU_WORKER_HOSTNAMES, which GKE sets. If
 # a host fails, the whole slice is replaced. So this is no elastic launch: the run restarts and resumes.
+# So it does after SIGTERM, when the pods save and exit with status 75.
 # The hosts share no disk: write your bucket into RUN, and let the pods' service account write to it.
 # If the config has your own classes or functions, add --trust, so that new pods may run them from there.
 apiVersion: jobset.x-k8s.io/v1alpha2
@@ -47,7 +48,7 @@ spec:
                     # In place of CONFIG: a script and its arguments. It gives RUN to research.open_run.
                     - {name: SCRIPT, value: ""}
                     - {name: RUN, value: "gs://BUCKET/runs/research-tpu"}
-                    - {name: RESEARCH_REQUEUE, value: "1"}
+                    - {name: RESEARCH_WAIT_SECONDS, value: "300"} # to outlast an outage
                     - {name: JAX_PLATFORMS, value: "tpu,cpu"} # callbacks need the CPU
                   resources:
                     limits: {google.com/tpu: 4}

@@ -454,7 +454,7 @@ def test_a_signal_to_one_host_ends_the_replay_of_both(tmp_path, research, losses
     two = "launch", "--processes", 2, "--"
     run = tmp_path / "run"
     research(*two, "train", config, "--run.directory", run, "--run.steps", 6)
-    stopped = research(*two, "resume", run, "--run.steps", 8, SLOW_REPLAY="1")
+    stopped = research(*two, "resume", run, "--run.steps", 8, status=75, SLOW_REPLAY="1")
     assert "SIGTERM: saved at step 6 of 8" in stopped.stdout
     assert "the replay goes on" not in stopped.stdout + stopped.stderr
     research(*two, "resume", run)

@@ -2,7 +2,6 @@
 
 import errno
 import itertools
-import os
 import random
 import re
 import signal
@@ -67,13 +66,12 @@ def by_hand(start, **settings):
 
 
 def by_command(place, steps):
-    with patch.dict(os.environ, RESEARCH_REQUEUE="1"):
-        try:
-            if main(["resume", place, "--run.steps", str(steps)]) == 75:
-                raise Preempted
-        except SystemExit as end:
-            assert end.code == 1
-            raise RunError from None
+    try:
+        if main(["resume", place, "--run.steps", str(steps)]) in (75, 130):
+            raise Preempted
+    except SystemExit as end:
+        assert end.code == 1
+        raise RunError from None
 
 
 ENTRIES = {

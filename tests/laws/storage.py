@@ -116,7 +116,7 @@ SCENARIOS = {
         STOPPED,
         takes_snapshots=True,
     ),
-    "export": Scenario("export {disk}/run --to {disk}/export", ("export",), STOPPED),
+    "export": Scenario("export {disk}/run --step 3 --to {disk}/export", ("export",), STOPPED),
     "sweep": Scenario("sweep {config} {disk}/sweep", ("sweep/run,seed-0", "sweep/run,seed-1")),
     "bucket": Scenario(UPLOADED[0], (ADDRESS,), is_warned=True),
     "bucket-resume": Scenario(UPLOADED[0], (ADDRESS,), UPLOADED),
@@ -297,6 +297,11 @@ def result_in(folder: Path) -> Any:
     return losses, checkpoints_in(folder).get(LAST_STEP)
 
 
+def usual_status(is_warned: bool) -> int:
+    """Returns the exit status of a command that meets no fault."""
+    return 75 if is_warned else 0
+
+
 class Trials:
     """The trials of one scenario. Its reference has met no fault."""
 
@@ -359,14 +364,17 @@ class Trials:
 
         require(status is not None, "it hangs")
         require("Traceback" not in output, "it prints a traceback")
-        allowed = (0,) if not is_met else (-signal.SIGKILL,) if fault.kind == "kill" else (0, 1)
+        usual = usual_status(scenario.is_warned)
+        allowed = (usual,)
+        if is_met:
+            allowed = (-signal.SIGKILL,) if fault.kind == "kill" else (usual, 1)
         require(status in allowed, f"its status is {status}")
         require(status != 1 or re.search("^error: ", output, re.M), "it fails without a sentence")
         # No snapshot may get ahead of the metrics.
         needs_log = scenario.takes_snapshots and fault.operation.endswith("metrics.jsonl")
         may_end = needs_log or "cannot copy" in output
         if fault.kind == "error" and LOGS.match(fault.operation) and not may_end:
-            require(status == 0, "a log has ended the run")
+            require(status == usual, "a log has ended the run")
         claims = re.findall(r"(?:saved at|last complete one is) step (\d+)", output)
         for result, had, saved in zip(scenario.results, self._had, self._saved, strict=True):
             found = checkpoints_in(lab.folder(result))
@@ -377,7 +385,7 @@ class Trials:
                 require({*map(int, claims)} <= intact, "it has not saved what it says")
             if had and not scenario.then:
                 require(max(intact, default=0) >= max(had), "it has lost saved steps")
-            if status == 0 and saved and "is not uploaded" not in output:
+            if status == usual and saved:
                 require(max(saved) in intact, "it succeeds without its last checkpoint")
         if result == ADDRESS and fault.number % 2 == len(fault.operation) % 2:
             lab.change_machine()
@@ -412,7 +420,7 @@ class Trials:
 
     def _succeed(self, command: str, is_warned: bool = False, is_worker: bool = False) -> Ending:
         ending = self.lab.run(command, is_warned=is_warned, is_worker=is_worker)
-        assert ending.status == 0, ending.output
+        assert ending.status == usual_status(is_warned), ending.output
         return ending
 
     def reset(self) -> None:

@@ -118,5 +118,5 @@ def test_a_signal_to_the_process_group_spares_the_data_workers(research, until, 
     process = research.start("train", "digits", *words, prefix=("setsid",))
     until(lambda: (file := tmp_path / "metrics.jsonl").exists() and file.read_text(), process)
     os.killpg(process.pid, signal.SIGUSR1)
-    done = research.end(process)
+    done = research.end(process, status=75)
     assert "SIGUSR1: saved" in done.stdout and "Traceback" not in done.stderr

@@ -260,7 +260,7 @@ def test_a_termination_saves_and_says_how_to_go_on(
     process = research.start("train", config, *RUN, *words)
     until(lambda: metrics(folder), process)
     process.send_signal(signal.SIGTERM)
-    done = research.end(process, status=0)
+    done = research.end(process, status=75)
     assert "SIGTERM: stopping after this step" in done.stderr
     [step] = complete(folder)
     assert step < STEPS
@@ -282,7 +282,7 @@ def test_a_signal_to_several_processes_saves_at_one_step(
     process = research.start(*launch, "train", config, *mesh, "--run.directory", folder)
     until(lambda: metrics(folder), process)
     process.send_signal(signal.SIGTERM)
-    done = research.end(process, status=0)
+    done = research.end(process, status=75)
     step = complete(folder)[-1]
     assert f"saved at step {step} of 400; continue with `research resume {folder}`" in done.stdout
     end = step + 4

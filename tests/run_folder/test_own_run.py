@@ -1,6 +1,7 @@
 """`open_run`: any state and any position come back, and a mistake leaves the folder whole."""
 
 import contextlib
+import itertools
 import os
 import signal
 import weakref
@@ -135,8 +136,7 @@ def test_a_position_keeps_its_types():
         OwnPosition(restored).restore([1, 2])
 
 
-def test_a_signal_saves_the_position_of_grain_and_ends_the_script(tmp_path, monkeypatch):
-    monkeypatch.setenv("RESEARCH_REQUEUE", "1")
+def test_a_signal_saves_the_position_of_grain_and_ends_the_script(tmp_path):
     batches, seen = iter(grain.MapDataset.range(9)), []
 
     def step(state):
@@ -567,6 +567,26 @@ def prefetch_to_host(batches, ahead):
         queue.append(batch)
         if len(queue) > ahead:
             yield queue.pop(0)
+
+
+@pytest.mark.parametrize("first_steps", [2, 3])  # within a pass, and at its end
+@pytest.mark.parametrize("before_loop", ["nothing", "peeks", "prefetches"])
+def test_later_passes_of_a_resumed_stream_begin_at_its_start(tmp_path, first_steps, before_loop):
+    datasets = pytest.importorskip("datasets")
+    seen = []
+    for steps in (first_steps, 9):
+        stream = datasets.Dataset.from_dict({"x": range(3)}).to_iterable_dataset()
+        examples = (example["x"] for _ in range(9) for example in stream)
+        with research.open_run(tmp_path, steps, stream, tensorboard=False) as run:
+            run.restore_or(lambda: 0)
+            if before_loop == "peeks":
+                next(iter(stream), None)
+            if before_loop == "prefetches" and run.step == 2:
+                examples = itertools.chain([next(examples)], examples)
+            for _ in run:
+                seen.append(next(examples))
+                run.record(0)
+    assert seen == [0, 1, 2] * 3
 
 
 def test_a_shuffled_stream_of_hugging_face_is_reported(capsys):

@@ -220,7 +220,7 @@ def test_a_closed_terminal_saves_the_run(tmp_path):
         while not ((file := tmp_path / "run/metrics.jsonl").exists() and file.stat().st_size):
             os.read(terminal, 4096)
         os.close(terminal)
-        assert process.wait(120) == 0
+        assert process.wait(120) == 75
     finally:
         process.kill()
     assert complete_steps(tmp_path / "run/checkpoints")

@@ -35,6 +35,7 @@ from research.run_folder.storage.metrics import read
 from research.runs.loop import loop
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.restore import LoadedRun
+from research.runs.results.export import export
 from research.tools.cli.main import main
 from tests.releases.stored import with_run
 
@@ -298,9 +299,12 @@ def terminate(record):
         os.kill(os.getpid(), signal.SIGTERM)
 
 
-def test_train_raises_after_a_signal(experiment):
+def test_train_raises_after_a_signal(experiment, tmp_path):
     with pytest.raises(Preempted, match=r"SIGTERM stopped this run at step \d of 10: continue"):
         train(replace(experiment, callbacks=(terminate,)))
+    with pytest.raises(UserError, match=r"is not finished, .* with --step \d"):
+        export(experiment.run.directory, tmp_path / "model")
+    assert not (tmp_path / "model").exists()
     assert load(resume(experiment.run.directory)).model.step == 10
 
 

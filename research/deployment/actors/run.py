@@ -19,7 +19,7 @@ from research.data.arrays import refuse_stream
 from research.deployment.actors.programs import ServerProcess, WorkerProcess
 from research.deployment.actors.ray_engine import Engine, Options, import_ray
 from research.deployment.actors.server_run import STOP_FILE, SentOpening
-from research.errors import Preempted, RunError, UserError
+from research.errors import Interrupted, Preempted, RunError, UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.hosts.group.stopping import StopRequest
@@ -137,7 +137,8 @@ def _run(opening: Opening, options: Options, devices: int | None) -> None:
         if "step" in status:
             display.line(_summary(status, engine, display.restarts))
     if status.get("is_stopped"):
-        raise Preempted(f"this run was stopped at step {status['step']} of {steps}: resume it")
+        kind = Interrupted if stop.signal_name == "SIGINT" else Preempted
+        raise kind(f"this run was stopped at step {status['step']} of {steps}: resume it")
 
 
 def _summary(status: dict[str, Any], engine: Engine, restarts: int) -> str:

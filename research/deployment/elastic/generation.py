@@ -19,7 +19,7 @@ from research.base.paths import is_address
 from research.deployment.elastic.layout import Layout
 from research.deployment.elastic.messages import WorkerEnded, WorkerState
 from research.deployment.elastic.run import StoreQueue
-from research.errors import Preempted
+from research.errors import STOP_STATUSES
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.launcher.launch import last_error
 from research.hosts.launcher.watchdog import Watchdog
@@ -112,7 +112,7 @@ class Generation:
         """Records that a worker on `host` has ended."""
         self.add_stopped(worker.stopped)
         is_saved = worker.state.phase in ("finished", "stopped")
-        if worker.status in (0, Preempted.STATUS) and is_saved:
+        if worker.status in (0, *STOP_STATUSES) and is_saved:
             self.outcomes[worker.rank] = worker.state
         elif not self.killed:
             self._failures.append(

@@ -326,7 +326,7 @@ class Lifecycle:
             is_local = any(each.lacks_upload for each in current.outcomes.values())
             result = ", but not uploaded; on the same hosts," if is_local else " and saved;"
             text = f"elastic: stopped by {reason}{result} {self._run.resume_hint()}"
-            self.end_run(Preempted.STATUS, text, clean=True)
+            self.end_run(1 if is_local else Preempted.STATUS, text, clean=True)
             return
         self._set_state("gathering")
         self._end_run_if_all_leave()

@@ -204,7 +204,7 @@ class _Run:
                     return 1
             elif event[0] == "ended":
                 status = event[1].status
-                succeeded = status in (0, Preempted.STATUS)
+                succeeded = _has_ended_in_order(event[1])
                 if not succeeded and not _ended_by_signals(status, received):
                     return self._stop_others()
                 if not succeeded:  # it ended without saving, and the others cannot continue
@@ -363,6 +363,13 @@ class _Run:
             return
         reason = "its error is above" if failed.index == 0 else last_error(failed.tail())
         _print_error(f"error: {name} ended with status {status}: {reason}")
+
+
+def _has_ended_in_order(child: _Process) -> bool:
+    """Returns whether a process has finished, or has saved after a signal."""
+    if child.status == INTERRUPTED:  # a second Ctrl-C gives the same status, without a save
+        return child.reports.get("phase") in SAVED_PHASES
+    return child.status in (0, Preempted.STATUS)
 
 
 def _ended_by_signals(status: int, received: list[int]) -> bool:

@@ -656,7 +656,8 @@ class Outcome(NamedTuple):
     """How a run has last ended. A run that was killed, or is of an earlier version, has none."""
 
     state: str = ""
-    """Finished, ended (by a callback), stopped (by a signal or its budget), diverged or failed."""
+    """Finished, ended (by the user's code), stopped (by a signal or its budget), diverged or
+    failed."""
     step: int = 0
     steps: int = 0
     """The planned length. A run that has finished with its stream is shorter."""

@@ -67,7 +67,7 @@ from research.privacy.origins import (
 )
 from research.run_folder.storage.checkpoints import Step
 from research.run_folder.storage.disk_errors import matching
-from research.run_folder.storage.folder import RunFolder, write_atomically
+from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
 from research.run_folder.storage.translation import as_key, is_key
 from research.runs.origins.arrays import Program, origins_in_programs
 from research.runs.origins.gathering import examined_if_private
@@ -110,7 +110,7 @@ def export(
             of a language model, and any other adapter becomes `adapter.safetensors`.
         format: huggingface is a folder for `transformers`, and jax has safetensors and a serialized
             function. auto chooses the first one for transformers and pretrained models.
-        step: the step of a checkpoint, or "best" (None: the newest).
+        step: the step of a checkpoint, or "best" (None: the last step of a finished run).
         function: what the format jax serializes: the name of a method, or `function(module,
             inputs)` or its place `FILE.py:NAME` (None: the module's call).
         inputs: examples [batch, ...] of that function's inputs: an array, a tuple, a dict, or their
@@ -121,8 +121,9 @@ def export(
         The folder `destination`.
 
     Raises:
-        UserError: if the folder or the format does not fit. Also if the function fails and you gave
-            `function` or `inputs`; without them, that is a warning. The weights are still written.
+        UserError: if the folder or the format does not fit, or the run is unfinished and you gave
+            no `step`. Also if the function fails and you gave `function` or `inputs`; without
+            them, that is a warning. The weights are still written.
 
     Example:
         >>> import research
@@ -140,6 +141,8 @@ def export(
     destination, step = Path(destination), chosen_step(path, step)
     folder = RunFolder.existing(path)
     loaded = LoadedRun(folder, on_mesh(path, mesh), step, only_weights=True)
+    if step is None:
+        _check_finished(folder, loaded.step)
     origins = examined_if_private(folder)
     guarantee = guarantee_of(folder, loaded, step, origins)
     earlier_files = _files_in(destination)
@@ -179,6 +182,19 @@ def export(
     print_guarantee(guarantee)
     _report(problem, is_named)
     return destination
+
+
+def _check_finished(folder: RunFolder, step: int) -> None:
+    """Raises UserError unless `step` is the end of the run. A callback or a `Stepper` can choose
+    that end too."""
+    steps = folder.read("config")["run"]["steps"]
+    outcome = Outcome.read(folder.path)
+    has_ended = outcome.state in ("finished", "ended") and outcome.step == step
+    if step < steps and not has_ended:
+        raise UserError(
+            f"{folder.place} is not finished, and its last checkpoint has step {step} of {steps}: "
+            f"continue the run first, or export that checkpoint with --step {step}"
+        )
 
 
 def _check_options(is_named: bool, only_adapter: bool, format: Format) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 from research.base.configuration import PositiveInt, Seed
 from research.base.paths import PACKAGE, expand_home, find_config, own_or_shipped
 from research.base.user_code.modules import load_file
-from research.errors import INTERRUPTED, Preempted, UserError
+from research.errors import Preempted, UserError
 from research.tools.cli.commands import DEVICES, add_cpu_devices
 from research.tools.cli.options import Parser, number, override, path, split_options
 
@@ -84,8 +84,8 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
     print(f"{len(jobs)} runs in {folder}; their curves: {pages}", flush=True)
     try:
         status = min(sweeps.train_sweep(folder, jobs, options.jobs, devices), 1)
-    except Preempted:
-        status = Preempted.STATUS if Preempted.is_enabled() else INTERRUPTED
+    except Preempted as stopped:
+        status = stopped.STATUS
     if any(run_folders(folder)):
         write_pages(root)
         print_runs(compare_runs(folder))

@@ -47,8 +47,8 @@ STAND_BY = "stand-by"
 def main(arguments: list[str] | None = None) -> int:
     """Runs the command and returns its exit status.
 
-    0 is success, 2 a mistake in the command or config, 130 an interrupt by Ctrl-C, and 1 any other
-    failure.
+    0 is success, 2 a mistake in the command or config, 75 a run that a signal has stopped, 130 an
+    interrupt by Ctrl-C, and 1 any other failure.
     """
     arguments = sys.argv[1:] if arguments is None else arguments
     try:
@@ -62,9 +62,9 @@ def main(arguments: list[str] | None = None) -> int:
         status = _failed(str(error), status_of(error), command=_with_options(arguments, error))
     except RunError as error:
         status = _failed(str(error), 1)
-    except Preempted:
+    except Preempted as stopped:
         # A normal exit, because all processes stop together.
-        return Preempted.STATUS if Preempted.is_enabled() else 0
+        return stopped.STATUS
     except KeyboardInterrupt:
         _failed(
             "interrupted: continue from the last checkpoint with `research resume RUN`", INTERRUPTED
@@ -190,8 +190,8 @@ def _help() -> str:
         "  research train configs/python_stdlib.py --cpu-devices 8",
         "  research train configs/digits.py --algorithm diloco --algorithm.replicas 4",
         "",
-        "Exit status: 0 success, 2 a mistake in the command or config, 130 Ctrl-C,",
-        "1 any other failure.",
+        "Exit status: 0 success, 2 a mistake in the command or config, 75 stopped by a",
+        "signal and saved, 130 Ctrl-C, 1 any other failure.",
         "",
     ]
     return "\n".join(lines)

@@ -202,7 +202,7 @@ def test_a_killed_server_is_restored_and_nothing_counts_twice(
     os.kill(server, signal.SIGKILL)
     until(lambda: pushes(folder)[-1]["epoch"] == 2, run)
     run.send_signal(signal.SIGTERM)  # asks the run to save and stop
-    done = research.end(run)
+    done = research.end(run, status=75)
     assert "SIGTERM: saved at step" in done.stdout
     assert "the server died, and continues from step" in done.stdout
     assert "the server died 1 time" in done.stdout
@@ -277,7 +277,7 @@ def test_a_signal_reaches_a_server_that_evaluates(small, tmp_path, research, unt
     folder = tmp_path / "run"
     small.write_text(CONFIG + ENDLESS_EVALUATION.format(marker=str(marker)))
     words = "launch", "--engine", "ray", "--", "train", small, "--run.directory", folder
-    launcher = research.start(*words, RESEARCH_REQUEUE="1")
+    launcher = research.start(*words)
     until(marker.exists, launcher)
     launcher.terminate()
     assert "SIGTERM: saved at step 5 of 600" in research.end(launcher, status=75).stdout

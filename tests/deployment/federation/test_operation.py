@@ -19,7 +19,7 @@ from research.deployment.federation.authority import coordinator
 from research.deployment.federation.keys import read_request
 from research.deployment.federation.members import days_left, load_key
 from research.deployment.federation.messages import read_file
-from research.errors import UserError
+from research.errors import Preempted, UserError
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.restore import LoadedRun
 from research.runs.train import train
@@ -171,7 +171,8 @@ def test_sites_are_added_revoked_and_renewed_within_a_run(tables, tmp_path, caps
     federation.start("east", at("train", 1, renew_add_and_stop))
     federation.start("north")
     federation.start("south")
-    federation.serve()
+    with pytest.raises(Preempted):
+        federation.serve()
     assert days_left(federation.folder("north").identity.certificate) > 399
     command("accept", tmp_path / "west", office / "sites/west")
     revocations = [lambda: change("revoke", "--site", "south")]
@@ -266,7 +267,8 @@ def test_a_signal_does_not_wait_for_the_evaluation_of_a_site(tables, tmp_path, m
 
     federation.start("east", evaluate_slowly)
     federation.start("north")
-    federation.serve()
+    with pytest.raises(Preempted):
+        federation.serve()
     has_stopped.set()
     assert metrics(federation.places["server"] / "run") == []
     federation.serve(absent_seconds=30)

@@ -417,11 +417,12 @@ def test_a_stopped_run_uploads_and_reports_before_other_handlers(is_down, capsys
         events.append((number, steps_at(RUN), "saved at" in capsys.readouterr().out))
 
     events, GATEWAY.refuses = [], in_upload
-    with contextlib.ExitStack() as stack, pytest.raises(Preempted):
+    with contextlib.ExitStack() as stack, pytest.raises(Preempted) as stopped:
         for number in (signal.SIGUSR2, signal.SIGTERM):
             stack.callback(signal.signal, number, signal.signal(number, handle))
         train(experiment_in(RUN, steps=9), callbacks=[warn], optimizer="sgd")
     assert events == [(signal.SIGUSR2, set() if is_down else {4}, not is_down)]
+    assert (1 if is_down else 75) == stopped.value.STATUS
 
 
 @pytest.mark.exhaustive

@@ -24,10 +24,9 @@ def experiment(folder: Path, *callbacks: Any) -> Experiment:
 
 
 def test_callbacks_get_records_and_checkpoints_and_stop_the_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, metrics: Any, capfd: Any
+    tmp_path: Path, metrics: Any, capfd: Any
 ) -> None:
     """The run is over: no scheduler starts it again."""
-    monkeypatch.setenv("RESEARCH_REQUEUE", "1")
     records, checkpoints = [], {}
 
     def collect(record: dict[str, Any]) -> None:

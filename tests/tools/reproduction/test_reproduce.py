@@ -301,10 +301,10 @@ def test_an_interrupted_run_is_resumed(tiny: Path, research: Any, until: Any, me
     # Only the names of finished checkpoints are numbers.
     until(lambda: any(p.name.isdigit() for p in second.glob("checkpoints/*")), process)
     process.terminate()
-    error = research.end(process, status=1).stderr
+    stopped = research.end(process, status=75)
     saved = max(int(path.name) for path in second.glob("checkpoints/*") if path.name.isdigit())
-    assert f"stopped at step {saved} of 60: run the same command again" in error
-    assert "Traceback" not in error
+    assert f"saved at step {saved} of 60" in stopped.stdout
+    assert "repeat the command" in stopped.stdout and "Traceback" not in stopped.stderr
     assert not (tiny / "results.json").exists()
     done = research(*command)
     assert "restored step" in done.stdout

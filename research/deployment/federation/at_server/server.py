@@ -262,9 +262,8 @@ def _train(
         if complete_steps(run.checkpoints)[-1:] != [experiment.run.steps]:
             return False
     except Preempted:
-        if Preempted.is_enabled():
-            raise
-        return False
+        log(f"continue with `research federate server {folder.home}`")
+        raise
     except (BudgetReached, BudgetSpent) as end:
         if not complete_steps(run.checkpoints):
             raise
