@@ -13,7 +13,6 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from research.base.garbage import collecting_rarely as _collecting_rarely
-from research.compatibility import imports as _old_names
 
 if TYPE_CHECKING:
     from research import aggregation as aggregation
@@ -246,7 +245,6 @@ _MODULES = {
 }
 """Modules of the names that are not in `research.experiment`."""
 
-_old_names.install()  # first, because it adds old names to modules as they are loaded
 importlib.import_module("research.base.user_code.modules").watch_imports()
 
 
@@ -256,7 +254,7 @@ def _import(name: str) -> Any:
     if name in _PUBLIC_MODULES:
         return _import_module(f"research.{name}", name)
     if name not in __all__:
-        return _old_names.old_attribute("", name)
+        raise AttributeError(f"module 'research' has no attribute {name!r}")
     value = getattr(_import_module(_MODULES.get(name, "research.experiment"), name), name)
     globals()[name] = value
     return value

@@ -1,6 +1,4 @@
-"""The public name of `research.tools.checks`.
-
-Python imports that package itself under this name. Editors and type checkers read this file.
-"""
+"""The public name of `research.tools.checks`."""
 
 from research.tools.checks import *  # noqa: F403
+from research.tools.checks import __all__ as __all__

@@ -1,6 +1,4 @@
-"""The public name of `research.tools.comparison`.
-
-Python imports that package itself under this name. Editors and type checkers read this file.
-"""
+"""The public name of `research.tools.comparison`."""
 
 from research.tools.comparison import *  # noqa: F403
+from research.tools.comparison import __all__ as __all__

@@ -521,10 +521,6 @@ class Experiment:
         `find` imports the user's own classes and functions (None: there are none). Raises UserError
         for an unknown field or a wrong type.
         """
-        if "exchange" in content:  # of version 0.1
-            from research.compatibility.run_files import translate_config
-
-            content = translate_config(content)
         return from_json(cls, content, "experiment", find)
 
     @classmethod

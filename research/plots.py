@@ -1,6 +1,4 @@
-"""The public name of `research.runs.plots`.
-
-Python imports that package itself under this name. Editors and type checkers read this file.
-"""
+"""The public name of `research.runs.plots`."""
 
 from research.runs.plots import *  # noqa: F403
+from research.runs.plots import __all__ as __all__

@@ -1,6 +1,4 @@
-"""The public name of `research.aggregation.secure`.
-
-Python imports that package itself under this name. Editors and type checkers read this file.
-"""
+"""The public name of `research.aggregation.secure`."""
 
 from research.aggregation.secure import *  # noqa: F403
+from research.aggregation.secure import __all__ as __all__

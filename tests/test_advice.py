@@ -27,7 +27,7 @@ def test_every_option_that_a_message_names_exists():
     sections = "|".join(name for name in known if name and "." not in name)
     option = re.compile(rf"(?<![\w-])--((?:{sections})(?:\.[a-z][a-z0-9-]*)+)")
     unknown, count = [], 0
-    for file in (file for file in source_files() if "compatibility" not in file.parts):
+    for file in source_files():
         text = file.read_text()
         for node in ast.walk(ast.parse(text)) if option.search(text) else ():
             if isinstance(node, ast.Constant) and isinstance(node.value, str):

@@ -34,9 +34,10 @@ from research.models import TransformerConfig
 from research.models.huggingface.families import write_config
 from research.optimizers import OPTIMIZERS
 from research.runs.results.compare_runs import RunGroups
-from research.tools.cli.main import COMMANDS, main
+from research.tools.cli.main import main
 from research.tools.cli.options import change
 from research.tools.doctor.report import Report
+from tests.releases.listing import code_blocks, commands, released_examples
 
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
@@ -49,21 +50,18 @@ PAGES = [
 DIGITS = ROOT / "configs" / "digits.py"
 
 
-def code_blocks(page: Path, *languages: str) -> list[str]:
-    """Returns the fenced blocks of a page in these languages."""
-    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL)
-    return [text for language, text in blocks if language in languages]
-
-
-def commands(page: Path) -> list[str]:
-    """Returns the `research` commands of a page with an argument, in blocks and sentences."""
-    blocks = "\n".join(code_blocks(page, "", "bash")).replace("\\\n", " ")
-    lines = [*blocks.splitlines(), *re.findall(r"`(research [^`]+)`", page.read_text())]
-    known = [line for line in lines if re.match(rf"research ({'|'.join(COMMANDS)}) +[^ #]", line)]
-    return [shlex.join(shlex.split(line, comments=True)) for line in known]
-
-
 COMMANDS_OF_PAGES = sorted({(page.name, line) for page in PAGES for line in commands(page)})
+PROGRAMS = {page.stem: blocks for page in PAGES if (blocks := code_blocks(page, "python"))}
+
+# The examples of the last release must keep working, also after the manual has changed them.
+RELEASED = released_examples()
+RELEASED_COMMANDS = {*RELEASED["commands"]} - {line for _, line in COMMANDS_OF_PAGES}
+COMMANDS_OF_PAGES += [("released", line) for line in sorted(RELEASED_COMMANDS)]
+PROGRAMS |= {
+    f"released_{name}": blocks
+    for name, blocks in RELEASED["programs"].items()
+    if blocks != PROGRAMS.get(name)
+}
 
 
 # Commands -----------------------------------------------------------------------------------------
@@ -157,8 +155,8 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         "research.runs.clean.clean": stubs.clean,
         "research.runs.planning.inspect.inspect_experiment": stubs.train,
         "research.runs.planning.plan.plan_experiment": stubs.train,
-        "research.checks.check_experiment": stubs.look,
-        "research.checks.check_topology": stubs.look,
+        "research.tools.checks.check_experiment": stubs.look,
+        "research.tools.checks.check_topology": stubs.look,
         "research.tools.cli.doctor._examine": stubs.examine,
         "research.runs.sweep.train_sweep": lambda *_: 0,
         "research.runs.results.compare_runs.compare_runs": lambda *_: stubs.look() or RunGroups(),
@@ -195,8 +193,8 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         changes = {"add": lambda *_: Path(), "revoke": stubs.look, "renew": stubs.look}
         authority = contextlib.nullcontext(SimpleNamespace(path=Path(), **changes))
         functions |= {
-            f"{place}.accept.accept": lambda *_: stubs.look() or folder,
-            f"{place}.status.print_agreement": stubs.look,
+            f"{place}.folders.accept": lambda *_: stubs.look() or folder,
+            f"{place}.at_server.status.print_agreement": stubs.look,
             f"{place}.keys.read_request": lambda *_: request,
             f"{place}.keys.write_request": lambda *_: stubs.look() or request,
             f"{place}.authority.coordinator": lambda *_: stubs.look() or authority,
@@ -206,9 +204,9 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
             f"{place}.at_site.policy.decide": stubs.look,
             f"{place}.at_site.join.stay": stubs.look,
             f"{place}.at_server.server.cancel": stubs.look,
-            f"{place}.server.serve": stubs.look,
-            f"{place}.status.print_status": stubs.look,
-            f"{place}.join.join": stubs.look,
+            f"{place}.at_server.server.serve": stubs.look,
+            f"{place}.at_server.status.print_status": stubs.look,
+            f"{place}.at_site.join.join": stubs.look,
             f"{place}.receipt.print_receipt": stubs.look,
         }
     if "reproduce" in words:
@@ -251,9 +249,7 @@ def test_a_command_is_valid(
     store = "research.base.object_store.Store.__init__"
     monkeypatch.setattr(store, lambda _, place: pytest.fail(f"the test would connect to {place}"))
     folder = published / "timm" if "hf:timm/" in line else published
-    for module in ("published", "hub"):
-        place = f"research.models.huggingface.{module}.find_model"
-        monkeypatch.setattr(place, lambda *_, **__: folder)
+    monkeypatch.setattr("research.models.huggingface.hub.find_model", lambda *_, **__: folder)
     try:
         assert main(words) == 0
     except SystemExit as end:
@@ -309,21 +305,26 @@ def test_a_training_command_of_the_readme_trains(
     assert '"step": 2' in (tmp_path / "run" / "metrics.jsonl").read_text()
 
 
-@pytest.mark.parametrize(
-    "page", [page for page in PAGES if code_blocks(page, "python")], ids=lambda page: page.stem
-)
+@pytest.mark.parametrize("page", PROGRAMS)
 def test_python_runs(
-    page: Path, on_devices: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    page: str, on_devices: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The blocks of a page run one after another, in a folder with the README."""
-    on_devices(8 if "create_virtual_devices(8)" in "".join(code_blocks(page, "python")) else 1)
+    on_devices(8 if "create_virtual_devices(8)" in "".join(PROGRAMS[page]) else 1)
     shutil.copy(README, tmp_path)
     monkeypatch.chdir(tmp_path)
-    names: dict[str, Any] = {"__name__": page.stem}
-    for block in code_blocks(page, "python"):
+    names: dict[str, Any] = {"__name__": page}
+    for block in PROGRAMS[page]:
         if "import torch" in block:
             pytest.importorskip("torch", reason="PyTorch is not installed")
-        exec(compile(block, str(page), "exec"), names)
+        exec(compile(block, f"{page}.md", "exec"), names)
+
+
+@pytest.mark.parametrize("name", RELEASED["configs"])
+def test_a_config_of_the_last_release_loads(name: str, tmp_path: Path) -> None:
+    for file, text in RELEASED["configs"].items():  # some import their neighbors
+        (tmp_path / file).write_text(text)
+    Experiment.load(tmp_path / name).check()
 
 
 def test_the_readme_shows_the_plan_that_its_example_prints(on_devices, capsys):

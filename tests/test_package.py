@@ -109,7 +109,6 @@ from research.tools.reproduction.paper import read_paper
 from research.tools.reproduction.catalog import experiments_folder
 from research.base.user_code.modules import load_file
 
-Experiment.load(Path("old.py")).check()
 for name in shipped_configs():
     Experiment.load(Path(f"configs/{name}.py")).check()
 for path in experiments_folder().glob("*/experiment.py"):
@@ -118,18 +117,8 @@ for path in experiments_folder().glob("*/experiment.py"):
     print(path.parent)
 """
 
-OLD_CONFIG = """
-from research import Experiment, ImagesConfig
-
-# A deep path of version 0.5, on purpose: the wheel must have the table of old paths.
-from research.models.mlp import MLPConfig
-
-experiment = Experiment(model=MLPConfig(), data=ImagesConfig(name="digits"))
-"""
-
 
 def test_all_installed_configs_and_papers_load(installed, tmp_path):
-    (tmp_path / "old.py").write_text(OLD_CONFIG)
     papers = [path.parent.relative_to(ROOT) for path in ROOT.glob("experiments/*/experiment.py")]
     loaded = python(installed, tmp_path, "-c", LOAD_ALL).splitlines()
     assert sorted(map(Path, loaded)) == sorted(installed / "research" / path for path in papers)
@@ -175,9 +164,9 @@ def test_the_version_is_the_same_everywhere() -> None:
 
 
 def test_no_files_import_each_other_in_a_circle() -> None:
-    """Imports inside functions and for types count too. Only `compatibility` imports upwards."""
+    """Imports inside functions and for types count too."""
     graph = grimp.build_graph("research", cache_dir=None)
-    modules = {name for name in graph.modules if not name.startswith("research.compatibility")}
+    modules = graph.modules
     assert len(modules) > 400
     imports = {name: graph.find_modules_directly_imported_by(name) & modules for name in modules}
     TopologicalSorter(imports).prepare()  # raises CycleError, which names the files

@@ -119,7 +119,6 @@ class Setup(NamedTuple):
         schedule: optax.Schedule | None = None,
         rate: optax.Schedule | None = None,
         outside: tuple[str, ...] = ("replica",),
-        kind: type[Learner] = Learner,
         any_order: bool = False,
     ) -> Learner:
         """Returns the learner of one model. The algorithm uses the mesh axes `outside` itself.
@@ -141,7 +140,7 @@ class Setup(NamedTuple):
             update = shared(lambda own: extended(own.build(self.steps, rate or schedule)).update)
             optimizer = optax.GradientTransformationExtraArgs(optimizer.init, update)
             logged = schedule or shared(lambda own: own.known_learning_rate(self.steps))
-        learner = kind(
+        learner = Learner(
             self.model,
             replace(specification, example=specification.example_of(self.data.unit)),
             optimizer,
@@ -170,21 +169,6 @@ class Setup(NamedTuple):
                 "algorithm does not know them: use --algorithm synchronous, or another optimizer"
             )
         return learner
-
-    def model_functions(
-        self, schedule: optax.Schedule | None = None, rate: optax.Schedule | None = None
-    ) -> Any:
-        """Returns `learner(schedule, rate)`, which is also the `Functions` of its synchronous
-        training."""
-        from research.compatibility.model_functions import ModelFunctions
-
-        return self.learner(schedule, rate, kind=ModelFunctions)
-
-    def whole_mesh(self) -> Any:
-        """Returns `model_functions()` for a model that uses all axes of the mesh."""
-        from research.compatibility.model_functions import ModelFunctions
-
-        return self.learner(outside=(), kind=ModelFunctions)
 
 
 State = Any

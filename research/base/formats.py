@@ -20,7 +20,7 @@ Json = dict[str, Any]
 KEY = "format"
 
 UNNUMBERED = 2
-"""Format of content without a number. `research.compatibility` translates format 1 into it."""
+"""Format of content without a number. `research.migrations` converts format 1 into it."""
 
 
 def _unchanged(content: Json) -> Json:

@@ -13,7 +13,7 @@ ever complete, so a run lists its inputs instead, and each one needs a source th
 `violations_of` gives this verdict for runs, exports and federations.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
@@ -26,6 +26,9 @@ Source = Literal["seed", "setting", "public", "counted", "uncounted", "unknown"]
 PUBLIC_WEIGHTS = "--run.public-weights"
 PUBLIC_TOKENIZER = "--run.public-tokenizer"
 """The settings with which a user declares things public."""
+
+DECLARATIONS = {"public_weights": PUBLIC_WEIGHTS, "public_tokenizer": PUBLIC_TOKENIZER}
+"""The declarations, by their field in `RunConfig`."""
 
 MOST_NAMES = 20
 """Number of unknown things that one sentence names. `origins.json` has all of them."""
@@ -136,6 +139,11 @@ def awaits_declaration(reason: str) -> bool:
 def declarations_in(origins: Iterable[Origin]) -> set[str]:
     """Returns the declarations that the user has made for a run with these `origins`."""
     return {origin.declaration for origin in origins if origin.kind == "declaration"}
+
+
+def declarations_of(run: Mapping[str, object]) -> set[str]:
+    """Returns the declarations among the settings of a `run`."""
+    return {declaration for field, declaration in DECLARATIONS.items() if run.get(field) is True}
 
 
 def with_declarations(origins: Iterable[Origin], declarations: Collection[str]) -> list[Origin]:

@@ -48,8 +48,9 @@ from research.run_folder.storage.translation import (
     shapes_of,
 )
 from research.run_folder.timing.goodput import GOODPUT
+from research.runs.migrations.data_digest import read_with_digest
 from research.runs.origins.gathering import origins_of_branch
-from research.runs.origins.inheritance import has_records, origins_of_unit
+from research.runs.origins.inheritance import origins_of_unit
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_weights import misfit_shapes
 from research.runs.preparation.pretrained import chosen_checkpoint, find_start, orbax_weights
@@ -63,12 +64,9 @@ from research.runs.preparation.privacy_releases import (
 from research.runs.preparation.restore import LoadedRun, loaded_beside, stored_modules
 from research.runs.preparation.saved_experiment import save_experiment, take_over
 from research.runs.preparation.setup import RunSetup, check_trainable
-from research.runs.storage.guarantee import (
-    compare_units,
-    is_private,
-)
-from research.runs.storage.origin_list import ORIGINS, origins_of, write_origins
+from research.runs.storage.origin_list import ORIGINS, has_records, origins_of, write_origins
 from research.runs.storage.parent import Parent
+from research.runs.storage.privacy_records import compare_units, is_private
 from research.runs.storage.provenance import identity_of_run
 from research.runs.storage.trust import APPROVED, CONFIG_FILE, approve_code
 
@@ -240,7 +238,8 @@ def with_parents_encoding(
 
 
 def _digest_of_data(folder: RunFolder) -> str:
-    return str((data := folder.read("data")).get("loaded_digest", data["digest"]))
+    data = read_with_digest(folder, "data")
+    return str(data.get("loaded_digest", data["digest"]))
 
 
 def with_privacy_of_branch(
@@ -309,7 +308,8 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     has_same_clients = saved.algorithm == experiment.algorithm or _has_clients_of(folder, data)
     barrier("consumed")  # all have read the files
     on_process_0(lambda: consumed.skipping(step, parent.skip_batches).write(folder))
-    if state is None and has_same_clients and folder.read("data")["digest"] in known[1:]:
+    stored_digest = read_with_digest(folder, "data")["digest"]
+    if state is None and has_same_clients and stored_digest in known[1:]:
         return saved
 
     def remove() -> None:

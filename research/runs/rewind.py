@@ -22,7 +22,7 @@ from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.pretrained import chosen_checkpoint
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.load import Run, chosen_step, forget, run_at
-from research.runs.storage.guarantee import is_private
+from research.runs.storage.privacy_records import is_private
 
 ENDINGS = (
     OUTCOME,

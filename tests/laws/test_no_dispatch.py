@@ -25,7 +25,7 @@ ALLOWED = {
     "algorithms/__init__.py": "the table of algorithms",
     "algorithms/own_clients.py": "puts clients around any training loop",
     "algorithms/own_replicas.py": "puts replicas around any training loop",
-    "compatibility/": "translates the algorithms of version 0.1",
+    "runs/migrations/": "converts the runs of version 0.1",
     "cost/goodput.py": "simulates failures of three ways to train, and no algorithm",
     "tools/doctor/laws.py": "a table of test cases, with one algorithm of each family",
     "deployment/actors/": "real workers and a real server, for asynchronous algorithms only",

@@ -46,9 +46,9 @@ from research.run_folder.storage.folder import RunFolder
 from research.runs.pages.index_page import read_run
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import warn_about_votes
-from research.runs.results.compare_runs import plot_runs
 from research.runs.results.evaluate import evaluate
 from research.runs.results.export import export
+from research.runs.results.figures import plot_runs
 from research.runs.storage.guarantee import judge
 from research.runs.train import resume, train
 

@@ -31,8 +31,9 @@ from research.run_folder.pages.html_page import content_of
 from research.run_folder.storage.folder import RunFolder
 from research.runs.origins.inheritance import training_of
 from research.runs.storage.data_names import private_data_of
-from research.runs.storage.guarantee import compare_units, judge
+from research.runs.storage.guarantee import judge
 from research.runs.storage.origin_list import origins_of
+from research.runs.storage.privacy_records import compare_units
 from tests.laws import test_sensitivity_from_files as files
 
 X = np.random.default_rng(0).normal(size=(200, 2)).astype(np.float32)

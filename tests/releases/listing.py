@@ -1,14 +1,13 @@
-"""Lists the interface of a release: exported names with their parameters, and all options.
+"""Records what the manual of a release shows: its public names, its options and its examples.
 
-    cd RELEASE && PYTHONPATH=. python PATH/tests/releases/listing.py > interface.txt
+    cd RELEASE && PYTHONPATH=. python PATH/tests/releases/listing.py
 
-Use the oldest Python: with later ones, `Run` has a hook of pathlib that the oldest lacks.
-A name is exported if a module has it in `__all__`, or if the README, the docs, a notebook, a config
-or an experiment imports it. The listing has one kind of line for each part:
+This replaces `last/examples.json` and `last/interface.txt`. Use the oldest Python: with later ones,
+`Run` has a hook of pathlib that the oldest lacks. The interface has one kind of line for each part:
 
-    name research.runs.train:train (experiment, name='run', prepare=...)
-    name research.experiment:Experiment.check (self)
-    name research:train = research.runs.train:train
+    name research:train (experiment, name='run', prepare=...)
+    name research:Experiment.check (self)
+    name research:AdamW = research.optimizers:AdamW
     choice algorithm diloco DiLoCo
     values AdamW.schedule constant cosine linear
     command sample: --prompt --tokens
@@ -23,32 +22,54 @@ import importlib
 import inspect
 import json
 import re
+import shlex
 import typing
 from pathlib import Path
 from unittest import mock
 
-IMPORT = re.compile(r"^\s*from (research[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE)
-EXAMPLES = "*.md", "docs/**/*.md", "notebooks/*.ipynb", "configs/**/*.py", "experiments/**/*.py"
+import research
+from research.base.configuration import choices_of
+from research.tools.cli import federate
+from research.tools.cli.main import COMMANDS, main
+
+LAST = Path(__file__).with_name("last")
 
 
-def exported(root):
-    """Returns module and name of everything that the release in `root` exports."""
-    names = set()
-    for file in root.glob("research/**/*.py"):
-        if re.search(r"^__all__", file.read_text(), re.MULTILINE):
-            module = ".".join(file.relative_to(root).with_suffix("").parts)
-            module = module.removesuffix(".__init__")
-            names |= {(module, name) for name in importlib.import_module(module).__all__}
-    for file in (file for pattern in EXAMPLES for file in root.glob(pattern)):
-        if file.name == "compiler.md":  # shows internals, which no release promises
-            continue
-        text = file.read_text()
-        if file.suffix == ".ipynb":
-            text = "\n".join("".join(cell["source"]) for cell in json.loads(text)["cells"])
-        for module, imported in IMPORT.findall(text):
-            parts = [part.split() for part in imported.strip("()").split(",")]
-            names |= {(module, part[0]) for part in parts if part}
-    return names
+def code_blocks(page: Path, *languages: str) -> list[str]:
+    """Returns the fenced blocks of a page in these languages."""
+    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL)
+    return [text for language, text in blocks if language in languages]
+
+
+def commands(page: Path) -> list[str]:
+    """Returns the `research` commands of a page with an argument, in blocks and sentences."""
+    blocks = "\n".join(code_blocks(page, "", "bash")).replace("\\\n", " ")
+    lines = [*blocks.splitlines(), *re.findall(r"`(research [^`]+)`", page.read_text())]
+    known = [line for line in lines if re.match(rf"research ({'|'.join(COMMANDS)}) +[^ #]", line)]
+    return [shlex.join(shlex.split(line, comments=True)) for line in known]
+
+
+def examples(root):
+    """Returns the commands, the Python programs and the configs of the manual in `root`."""
+    pages = [root / "README.md", *sorted(root.glob("docs/*.md"))]
+    # These pages show internals or upgrade steps, which no release promises.
+    pages = [page for page in pages if page.stem not in ("compiler", "add_rewrite", "upgrading")]
+    return {
+        "commands": sorted({line for page in pages for line in commands(page)}),
+        "programs": {page.stem: code for page in pages if (code := code_blocks(page, "python"))},
+        "configs": {file.name: file.read_text() for file in sorted(root.glob("configs/*.py"))},
+    }
+
+
+def released_examples():
+    """Returns the `examples` of the last release."""
+    return json.loads((LAST / "examples.json").read_text())
+
+
+def exported():
+    """Returns module and name of everything that is public."""
+    modules = ["research", *(f"research.{name}" for name in research._PUBLIC_MODULES)]
+    return {(each, name) for each in modules for name in importlib.import_module(each).__all__}
 
 
 def find(place):
@@ -115,11 +136,7 @@ def literals(annotation):
 
 def settings():
     """Returns all records that an experiment can hold, and the lines of their choices."""
-    from research import configuration
-    from research.experiment import Experiment
-
-    choices_of = getattr(configuration, "choices_of", lambda annotation: {})
-    records, lines = [Experiment], set()
+    records, lines = [research.Experiment], set()
     for record in records:
         hints = typing.get_type_hints(record)
         for field in dataclasses.fields(record):
@@ -133,7 +150,7 @@ def settings():
     return records, lines
 
 
-def command_options(main, command):
+def command_options(command):
     """Returns the options of a command, which ends as soon as it begins to read them."""
     options = []
 
@@ -149,18 +166,15 @@ def command_options(main, command):
     return sorted(options)
 
 
-def command_lines(root):
-    is_package = not (root / "research" / "cli.py").exists()
-    cli = importlib.import_module("research.cli.main" if is_package else "research.cli")
-    for command in cli.COMMANDS:
-        words = find("research.cli.federate:WORDS") if command == "federate" else [""]
+def command_lines():
+    for command in COMMANDS:
+        words = federate.WORDS if command == "federate" else [""]
         for whole in (f"{command} {word}".strip() for word in words):
-            yield f"command {whole}: {' '.join(command_options(cli.main, whole))}"
+            yield f"command {whole}: {' '.join(command_options(whole))}"
 
 
 if __name__ == "__main__":
-    names, (records, lines) = exported(Path.cwd()), settings()
-    values = [find(":".join(name)) for name in names]
-    others = [record for record in records if not any(record is value for value in values)]
-    names |= {(record.__module__, record.__name__) for record in others}
-    print(*sorted({*name_lines(names), *lines, *command_lines(Path.cwd())}), sep="\n")
+    lines = sorted({*name_lines(exported()), *settings()[1], *command_lines()})
+    (LAST / "interface.txt").write_text("\n".join(lines) + "\n")
+    content = json.dumps(examples(Path.cwd()), indent=1, ensure_ascii=False)
+    (LAST / "examples.json").write_text(content + "\n")

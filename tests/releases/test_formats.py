@@ -8,24 +8,24 @@ from contextlib import closing
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from research.comparison.page import read_results
-from research.data.tokenizer import ByteTokenizer
-from research.plots.ledger_files import read_rows, write_rows
-from research.reproduction.reproduce import finish
-from research.runs.saved import saved_experiment
-from research.runs.stored_schema import stored_schema
-from research.training import digests, snapshots
-from research.training.checkpoints import Checkpoints
-from research.training.folder import RunFolder
 
-from research import formats
+from research.base import formats
 from research.data.corpus.token_files import read_tokens
 from research.data.corpus.tokenize import tokenize_documents
+from research.data.tokenizers.tokenizer import ByteTokenizer
 from research.deployment.federation.folders import FederationFolder, prepare
 from research.deployment.federation.receipt import make_receipt, verify, write_receipt
 from research.errors import UserError
+from research.run_folder.storage import digests
+from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.folder import RunFolder
+from research.runs.loop import snapshots
+from research.runs.preparation.saved_experiment import saved_experiment, stored_schema
 from research.runs.sweep import record_settings
 from research.secure_aggregation import FileRecord
+from research.tools.comparison.page import read_results
+from research.tools.reproduction.measurements import read_rows, write_rows
+from research.tools.reproduction.reproduce import finish
 from tests.releases.stored import contents, edit, unpack, use_one_device, with_run
 
 # Each function gets the files of the release. It returns a reader, and a writer of what that read.
@@ -60,7 +60,7 @@ def snapshot(root):
 
 
 def tokens(root):
-    from research.data.text import published_tokenizer
+    from research.data.texts.text import pretrained_tokenizer as published_tokenizer
 
     def write(_):
         shutil.rmtree(root / "tokens")

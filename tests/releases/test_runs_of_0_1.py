@@ -3,22 +3,23 @@
 import json
 import shutil
 import tarfile
-from dataclasses import replace
+from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 
 import numpy as np
 import pytest
-from research.cli.main import main
-from research.cli.options import change
-from research.models.generation import Sampling
-from research.runs.restore import LoadedRun
-from research.runs.sample import sample
-from research.training.folder import RunFolder
-from research.training.metrics import read
 
 import research
-from research.compatibility import upgrade
+from research.base.configuration import default_of
 from research.errors import UserError
+from research.models.sampling.generation import Sampling
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.metrics import read
+from research.runs.migrations import upgrade
+from research.runs.preparation.restore import LoadedRun
+from research.runs.results.sample import sample
+from research.tools.cli.main import main
+from research.tools.cli.options import change
 
 RELEASE = Path(__file__).parent / "bfaad10"
 NAMES = [line.split()[0] for line in (RELEASE / "commands.txt").read_text().splitlines()]
@@ -99,6 +100,28 @@ def test_a_branch_repeats_the_steps_of_a_run(copy_of, name, tmp_path):
     for actual, expected in zip(read(new.path / "metrics.jsonl"), logged, strict=True):
         assert_same(actual, expected)
     assert contents(run) == before
+
+
+def test_a_config_is_that_which_the_first_converter_made(unpacked):
+    """`converted.json` has what version 0.12 read from each run, without the default values."""
+    expected = json.loads((RELEASE / "converted.json").read_text())
+    assert sorted(expected) == sorted(NAMES)
+    for name, parts in expected.items():
+        experiment = research.Experiment.from_json(RunFolder(unpacked / name).read("config"))
+        assert {part: stated(getattr(experiment, part)) for part in parts} == parts, name
+
+
+def stated(value):
+    """Returns a record as JSON, without the fields that have their default."""
+    if isinstance(value, tuple):
+        return [stated(item) for item in value]
+    if not is_dataclass(value):
+        return value
+    content = {"type": type(value).__name__}
+    for field in fields(value):
+        if getattr(value, field.name) != default_of(field):
+            content[field.name] = stated(getattr(value, field.name))
+    return content
 
 
 def test_dirichlet_clients_stay_those_of_the_numpy_that_drew_them(copy_of):

@@ -188,8 +188,7 @@ class Listener:
             gate.note(name, decode(answer).metadata)
             return
         process, fingerprint = str(metadata.get("process"))[:64], str(metadata.get("data", ""))[:64]
-        keeps_frozen = metadata.get("keeps_frozen") is True
-        connection = sites.join(name, process, self._check(metadata), fingerprint, keeps_frozen)
+        connection = sites.join(name, process, self._check(metadata), fingerprint)
         if not context.add_callback(lambda: sites.leave(connection)):
             sites.leave(connection)  # it has left already
         if gate is not None and isinstance(metadata.get("versions"), dict):

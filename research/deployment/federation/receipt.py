@@ -77,7 +77,8 @@ from research.runs.origins.inheritance import FEDERATED_WEIGHTS, origins_of_unit
 from research.runs.origins.settings import has_own_code
 from research.runs.preparation.saved_experiment import SCHEMA, own_source, saved_experiment
 from research.runs.preparation.setup import digest_of_code
-from research.runs.storage.guarantee import as_json, judge, settings_of_unit, warning_for
+from research.runs.storage.guarantee import as_json, judge, warning_for
+from research.runs.storage.privacy_records import settings_of_unit
 
 RECEIPT = "receipt.json"
 

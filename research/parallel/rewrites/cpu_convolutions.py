@@ -23,7 +23,6 @@ after every `vmap` and derivative. On accelerators, they become JAX's own operat
 only by the order of sums.
 """
 
-import contextlib
 import itertools
 import math
 from collections.abc import Callable, Sequence
@@ -470,8 +469,3 @@ def _has_split_pixels() -> bool:
 
 mlir.register_lowering(_CONVOLUTION, _lower_convolution, "cpu")
 mlir.register_lowering(_POOLING_GRADIENT, _lower_pooling_gradient, "cpu")
-
-# Earlier releases chose the form with these names.
-convolve = lax.conv_general_dilated
-convolutions_as_matmuls = contextlib.nullcontext
-own_forms = contextlib.nullcontext

@@ -40,6 +40,7 @@ from research.errors import Diverged, RunError, UserError, in_one_line
 from research.hosts.group import failures, processes
 from research.hosts.group.log import warn
 from research.hosts.group.processes import broadcast_from_process_0, is_first
+from research.migrations.state_of_format_1 import as_stored, as_wanted
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.run_folder.storage import digests, disk_errors
 from research.run_folder.storage.folder import Line, RunFolder, Segment, complete_steps
@@ -538,11 +539,11 @@ class Checkpoints:
             abstract = {
                 name: as_host_template(array) for name, array in by_path(stored.tree).items()
             }
-        rename = None
+        today = abstract
+        renamed = None
         if digests.origin(self.folder / str(step)).step is None:  # format 1 has no origin
-            from research.compatibility.upgrade import as_stored
-
-            abstract, rename = as_stored(abstract, stored.tree, report)
+            renamed = as_stored(by_path(today), by_path(stored.tree), report)
+            abstract = renamed or today
 
         def read(wanted: dict[str, Abstract]) -> dict[str, jax.Array]:
             if self._address:
@@ -576,7 +577,10 @@ class Checkpoints:
                 f"names say: {len(translation.regrouped) - len(new)} arrays of its state are left "
                 f"out, and {len(new)} start from 0"
             )
-        return rename(translation.read()) if rename else translation.read(needed, new)
+        if renamed:
+            leaves = as_wanted(by_path(today), translation.read())
+            return jax.tree.unflatten(jax.tree.structure(today), leaves)
+        return translation.read(needed, new)
 
     def _write_digests(self) -> None:
         """Writes the digests of a new checkpoint. Orbax calls this on process 0, after all files

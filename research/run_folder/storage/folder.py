@@ -59,8 +59,9 @@ from research.base.outages import may_pass
 from research.base.paths import is_address
 from research.errors import HoldsRun, RunError, UserError
 from research.hosts.group.locks import is_locked, is_replaced, remove_lock, wait_for_lock
-from research.hosts.group.log import log
+from research.hosts.group.log import log, warn_once
 from research.hosts.group.processes import is_first
+from research.migrations.config_of_format_1 import convert_config, is_of_format_1, without_secrets
 from research.run_folder.storage import digests, disk_errors
 from research.run_folder.storage.remote_runs import address_in, fetch_run, read_file, working_folder
 
@@ -320,7 +321,7 @@ class RunFolder:
         if (self.path / "format.json").exists():
             return formats.RUN.check(self.read_as_stored("format")[formats.KEY], self.path)
         with contextlib.suppress(UserError):
-            if "exchange" in self.read_as_stored("config"):
+            if is_of_format_1(self.read_as_stored("config")):
                 return 1
         return formats.UNNUMBERED
 
@@ -593,10 +594,10 @@ class RunFolder:
         if missing_ok and not (self.path / f"{file}.json").exists():
             return {}
         content = self.read_as_stored(file)
-        if number == 1:
-            from research.compatibility.run_files import translate
-
-            content = translate(self, name, content)
+        if number == 1 and name == "config":
+            content = convert_config(content, warn_once)
+        if number == 1 and name == "environment":
+            content = without_secrets(content)
         if name in NUMBERED:
             return NUMBERED[name].read(content, self.path / f"{file}.json")
         return self._migrated(content, number) if name == "config" else content

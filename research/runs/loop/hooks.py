@@ -53,6 +53,7 @@ from research.run_folder.storage.metrics import (
 )
 from research.run_folder.timing.pace import NOTABLE
 from research.runs.loop.loop import SKIPPED, Loop, SkippedBatches, log_layers, name_diverged_layer
+from research.runs.migrations.upgrade import prepare_to_continue
 from research.runs.pages.run_page import RunPage
 from research.runs.planning.inspect import Tracer, log_utilization
 from research.runs.plots.run_pictures import draw_data
@@ -163,10 +164,7 @@ def attach_features(run: ActiveRun) -> None:
 
 
 def _continue_format_1(run: ActiveRun) -> None:
-    if run.folder.format == 1 or (run.folder.path / "draws.npz").exists():  # begun by version 0.1
-        from research.compatibility.upgrade import prepare_to_continue
-
-        prepare_to_continue(run.setup, run.folder)
+    prepare_to_continue(run.setup, run.folder)
 
 
 # Privacy ------------------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from research.privacy.origins import (
     PUBLIC_WEIGHTS,
     Origin,
     declarations_in,
+    declarations_of,
     passed_on,
     with_declarations,
 )
@@ -28,7 +29,6 @@ from research.run_folder.storage.remote_runs import working_folder
 from research.runs.origins.arrays import origins_of_code
 from research.runs.origins.inheritance import (
     FEDERATED_WEIGHTS,
-    has_records,
     origins_of_model,
     origins_of_teacher,
     unrecorded_weights,
@@ -40,14 +40,9 @@ from research.runs.preparation.restore import setup_of_stored
 from research.runs.preparation.saved_experiment import own_source
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.data_names import data_of, data_settings
-from research.runs.storage.guarantee import START, has_noise
-from research.runs.storage.origin_list import (
-    ORIGINS,
-    declarations_of,
-    origins_of,
-    write_origins,
-)
+from research.runs.storage.origin_list import ORIGINS, has_records, origins_of, write_origins
 from research.runs.storage.parent import Parent
+from research.runs.storage.privacy_records import START, has_noise
 
 SCHEMA_PARTS = {"scales": SCALING, "categories": CATEGORIES, "classes": CLASSES}
 """The statistics in a schema, and the coupling that each one is if it has no noise."""
@@ -153,7 +148,7 @@ def _tokenizer(setup: RunSetup, known: list[Origin]) -> list[Origin]:
     start = setup.experiment.run.initialize_from
     if start is not None and not is_hugging_face(start):
         start = str(find_start(start).path)
-    return [origin_of_part(part, files["data"], settings, start) for part in parts]
+    return [origin_of_part(part, files["data"], settings, start, origins_of) for part in parts]
 
 
 def _schema(setup: RunSetup) -> list[Origin]:
@@ -211,4 +206,4 @@ def _template_of_stored(folder: RunFolder) -> list[Origin]:
     parts = parts_in({"tokenizer": folder.read("tokenizer")})
     start = folder.read("config")["run"].get("initialize_from")
     templates = [part for part in parts if part.kind == "template"]
-    return [origin_of_part(part, *data_of(folder), start) for part in templates]
+    return [origin_of_part(part, *data_of(folder), start, origins_of) for part in templates]

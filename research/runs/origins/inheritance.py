@@ -3,17 +3,10 @@
 from research.privacy.origins import PUBLIC_WEIGHTS, Origin, passed_on
 from research.run_folder.storage.folder import RunFolder
 from research.runs.storage.data_names import data_of, learned_from
-from research.runs.storage.guarantee import chosen_steps, has_noise, is_of_server, is_private
-from research.runs.storage.origin_list import ORIGINS
+from research.runs.storage.privacy_records import chosen_steps, has_noise, is_of_server
 
 FEDERATED_WEIGHTS = Origin("weights", "the model of a federation", "unknown")
 CHOSEN_STEP = Origin("checkpoint", "the choice of the checkpoint", "uncounted")
-
-
-def has_records(folder: RunFolder) -> bool:
-    """Returns whether this package has written a folder. Other programs write config.json too."""
-    names = ("environment", "parent", ORIGINS)
-    return is_private(folder.path) or any((folder.path / f"{n}.json").exists() for n in names)
 
 
 def training_of(folder: RunFolder, step: int | None = None, is_best: bool = False) -> list[Origin]:

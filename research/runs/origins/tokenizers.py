@@ -7,7 +7,7 @@ digest. So it passes from folder to folder, and ends when somebody edits the tok
 
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
@@ -27,11 +27,13 @@ from research.errors import UserError
 from research.privacy.origins import PUBLIC_TOKENIZER, PUBLIC_WEIGHTS, Origin, passed_on
 from research.run_folder.storage.folder import RunFolder
 from research.runs.storage.data_names import learned_from
-from research.runs.storage.origin_list import origins_of
 from research.runs.storage.parent import is_declared_public
 
 NAMES = {"tokenizer": "the tokenizer", "template": "the chat template"}
 """The parts of a tokenizer, by their kind."""
+
+OriginsOf = Callable[[RunFolder], list[Origin]]
+"""A function that returns the origins in a folder, such as `origin_list.origins_of`."""
 
 
 def parts_in(files: Mapping[str, Json]) -> tuple[Origin, ...]:
@@ -47,7 +49,7 @@ def origin_of_part(
     description: Json,
     settings: Json,
     start: str | None,
-    visited: tuple[Path, ...] = (),
+    origins_of: OriginsOf,
 ) -> Origin:
     """Returns the origin of a `part` of a run's tokenizer.
 
@@ -64,17 +66,18 @@ def origin_of_part(
     candidates = [
         origin
         for place, declaration in places
-        if place and (origin := _origin_at(place, part, declaration, visited))
+        if place and (origin := _origin_at(place, part, declaration, origins_of))
     ]
     public = [origin for origin in candidates if origin.source == "public"]
     learned = [origin for origin in candidates if origin.data]
     return next(iter([*learned, *public, *candidates]), part)
 
 
-def origins_of_pretrained(place: str, tokenizer: Tokenizer) -> list[Origin]:
+def origins_of_pretrained(place: str, tokenizer: Tokenizer, origins_of: OriginsOf) -> list[Origin]:
     """Returns the origins of a `tokenizer` that was read from a folder, or from the Hub."""
     settings = {"tokenizer": str(Path(place).absolute()) if Path(place).is_dir() else place}
-    return [origin_of_part(part, {}, settings, None) for part in _parts_of(tokenizer.to_json())]
+    parts = _parts_of(tokenizer.to_json())
+    return [origin_of_part(part, {}, settings, None, origins_of) for part in parts]
 
 
 def recorded_origin(part: Origin, origins: Sequence[Origin]) -> Origin | None:
@@ -83,16 +86,14 @@ def recorded_origin(part: Origin, origins: Sequence[Origin]) -> Origin | None:
     return next(same, None)
 
 
-def _origin_at(
-    place: str, part: Origin, declaration: str, visited: tuple[Path, ...]
-) -> Origin | None:
+def _origin_at(place: str, part: Origin, declaration: str, origins_of: OriginsOf) -> Origin | None:
     """Returns the origin of a `part` that a folder or a model on the Hub has, or else None."""
     with suppress(UserError, OSError):  # a place that cannot be read proves nothing
         if _is_on_hub(place):
             is_there = _has(place, part)
             return replace(part, source="public", declaration="") if is_there else None
         folder = RunFolder(Path(place).parent if Path(place).is_file() else Path(place))
-        if origin := recorded_origin(part, origins_of(folder, visited)):
+        if origin := recorded_origin(part, origins_of(folder)):
             return passed_on([origin], declaration)[0]
         if not _has(str(folder.path), part):
             return None

@@ -13,7 +13,6 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
-from typing import Literal
 
 import jax
 
@@ -55,7 +54,6 @@ NO_FLASH = "attention falls back to XLA's slower kernel; `research inspect --top
 UNKNOWN_BASE = "the frozen weights are float32; --adapter.base-dtype bfloat16 halves them"
 ROUNDING = "these options select bfloat16, which changes the numbers: compare a short run's loss"
 MORE_MEMORY = f"you set XLA_PYTHON_CLIENT_MEM_FRACTION={RAISED_SHARE}: JAX's default is too small"
-LIKE_MEGATRON = "--program megatron is Reigen's own step with --pipeline.schedule interleaved"
 
 
 def plan_experiment(
@@ -65,7 +63,6 @@ def plan_experiment(
     hours_between_failures: float,
     budget: Budget | None = None,
     with_replicas: bool = False,
-    program: Literal["research", "megatron"] = "research",
     num_compiled: int | None = None,
     bar: ProgressBar | None = None,
 ) -> Planning:
@@ -88,11 +85,6 @@ def plan_experiment(
             "research plan searches for synchronous training: use --algorithm synchronous; "
             "--network also plans DiLoCo"
         )
-    assumptions = hardware.assumptions
-    if program == "megatron":
-        experiment = experiment.replace({"pipeline.schedule": "interleaved"})
-        assumptions += (LIKE_MEGATRON,)
-        num_compiled = 0
 
     data = data_for_shapes(experiment)
     shortlist = _shortlist(experiment, data, hardware, devices, num_compiled, bar or ProgressBar())
@@ -120,7 +112,7 @@ def plan_experiment(
         length=length if budget else replace(length, steps=experiment.run.steps),
         seconds=time.perf_counter() - began,
         is_compiled=bool(shortlist.inspections),
-        assumptions=(*assumptions, *_assumptions(experiment, choice, best)),
+        assumptions=(*hardware.assumptions, *_assumptions(experiment, choice, best)),
         schedules=_schedules(experiment, shortlist, staged[0]) if staged else {},
         left_out=shortlist.left_out,
         warnings=warnings,

@@ -46,18 +46,16 @@ from research.runs.preparation.private_schema import has_private_preparation
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import SCHEMA, saved_experiment, stored_schema
 from research.runs.storage.guarantee import (
-    GUARANTEE,
     NEVER_CHECKED,
     as_clause,
     as_json,
-    chosen_steps,
     judge,
     judge_student,
-    recorded_guarantee,
     violations_of_settings,
     violations_of_teacher,
     warning_for,
 )
+from research.runs.storage.privacy_records import GUARANTEE, chosen_steps, recorded_guarantee
 
 RECORDS = {
     "table": "a row",

@@ -33,7 +33,7 @@ from research.run_folder.storage.disk_errors import names_in
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.metrics import Record, read
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.guarantee import SECRET
+from research.runs.storage.privacy_records import SECRET
 
 RELEASES = "releases"
 EXAMINED = "is_examined"

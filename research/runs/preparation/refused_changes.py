@@ -6,6 +6,7 @@ The reader of checkpoints finds other shapes, and this file names the setting th
 import contextlib
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
+from functools import partial
 from pathlib import Path
 
 import jax
@@ -22,6 +23,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import warn
 from research.run_folder.storage.checkpoints import OtherState
 from research.run_folder.storage.folder import RunFolder
+from research.runs.migrations.data_digest import read_with_digest
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.saved_experiment import lost_fields
 from research.runs.preparation.setup import RunSetup
@@ -71,9 +73,9 @@ def check_same_examples(
     """Raises UserError unless `data` are those of a `run`, which the user knows as `shown`. The
     sentence names the changed setting that can be the cause, if there is one."""
     try:
-        data.check_unchanged(run.read, str(shown))
+        data.check_unchanged(partial(read_with_digest, run), str(shown))
     except UserError:
-        if run.read("data")["digest"] in (data.digest, data.earlier_digest):
+        if read_with_digest(run, "data")["digest"] in (data.digest, data.earlier_digest):
             raise  # about the tokenizer
         for option, value, before in changed_options(changed, saved):
             meaning = meaning_of(option[2:].replace("-", "_"), type(changed.data).__name__)

@@ -69,6 +69,7 @@ from research.run_folder.storage.folder import (
 )
 from research.run_folder.storage.metrics import keep_name_as_id
 from research.run_folder.storage.remote_runs import working_folder
+from research.runs.migrations.data_digest import read_with_digest
 from research.runs.preparation.private_schema import without_private_preparation
 from research.runs.storage.parent import Parent
 from research.runs.storage.provenance import Identity, record_identity
@@ -459,7 +460,7 @@ def stored_schema(folder: RunFolder, step: int | None = None) -> Schema:
             data = experiment.algorithm.prepare_data(
                 load_data(experiment.data), experiment.run.seed
             )
-            data.check_unchanged(folder.read, str(folder.path))
+            data.check_unchanged(functools.partial(read_with_digest, folder), str(folder.path))
         except (UserError, OSError) as error:
             raise UserError(
                 f"{folder.path} has no {SCHEMA}, because an earlier version began it, and its "

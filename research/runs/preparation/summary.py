@@ -33,7 +33,8 @@ from research.run_folder.storage.logged_run import evaluation_at
 from research.run_folder.storage.metrics import Curves, read
 from research.runs.preparation.mup import describe_mup
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.guarantee import as_clause, privacy_warning, recorded_guarantee
+from research.runs.storage.guarantee import as_clause, privacy_warning
+from research.runs.storage.privacy_records import recorded_guarantee
 
 
 def describe_model(experiment: Experiment, parameters: int, trained: int = 0) -> str:

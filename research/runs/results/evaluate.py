@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.metrics import MEDIA, MediaFiles
 from research.run_folder.storage.risk_records import accepting_in
 from research.runs.loop.hooks import results_of
+from research.runs.migrations.data_digest import read_with_digest
 from research.runs.origins.gathering import complete_origins
 from research.runs.pages.run_page import write_run_page
 from research.runs.plots.run_pictures import draw_evaluation
@@ -166,7 +168,7 @@ def _setup_with_same_data(loaded: LoadedRun, folder: RunFolder) -> RunSetup:
     with spinner("reading data"):
         run = prepare(with_lost_data(loaded.experiment, folder), loaded.mesh)
     try:
-        run.data.check_unchanged(folder.read, str(folder.path))
+        run.data.check_unchanged(partial(read_with_digest, folder), str(folder.path))
     except UserError as error:
         if run.data.tokenizer is not None:
             raise

@@ -80,8 +80,9 @@ from research.runs.preparation.saved_experiment import SCHEMA, stored_schema, wi
 from research.runs.results.load import ChosenMesh, chosen_step, on_mesh
 from research.runs.results.sample import has_tokenizer, read_tokenizer
 from research.runs.results.trained_model import TrainedModel
-from research.runs.storage.guarantee import GUARANTEE, protected_data
+from research.runs.storage.guarantee import protected_data
 from research.runs.storage.origin_list import ORIGINS, write_origins
+from research.runs.storage.privacy_records import GUARANTEE
 
 Format = Literal["auto", "huggingface", "jax"]
 Function = Callable[[Any, Any], Any]

@@ -19,14 +19,12 @@ from pathlib import Path
 from typing import Any
 
 from research.base.formats import has_unchecked_groups
-from research.data.dataset import OF_SITES
 from research.data.privacy_units import MEMBERS, OTHER_SPLIT
 from research.data.schema import Schema
 from research.errors import UserError
 from research.privacy.accounting import (
     BEST_STEP,
     CANARIES,
-    MAYBE_STOPPED_EARLY,
     OF_STEPS,
     ONLY_SITES_KNOW,
     PUBLIC_SEED,
@@ -38,20 +36,22 @@ from research.privacy.accounting import (
 )
 from research.privacy.origins import Origin, PrivateData, awaits_declaration, violations_of
 from research.privacy.votes import events_of_labels
-from research.run_folder.storage.folder import RunFolder, complete_steps, read_json
+from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.runs.storage.data_names import private_data_of
 from research.runs.storage.origin_list import origins_of
 from research.runs.storage.parent import Parent
-
-GUARANTEE = "guarantee"
-"""Name of the JSON file that says whether the ε of a run or an export holds."""
-SECRET = "privacy.key"
+from research.runs.storage.privacy_records import (
+    SECRET,
+    chosen_steps,
+    distillations_of,
+    is_of_server,
+    is_private,
+    recorded_guarantee,
+    recorded_violations,
+)
 
 NEVER_CHECKED = "the preprocessing of this run's data was never checked"
 UNCHECKED = f"ε may not hold, because {NEVER_CHECKED}: `research evaluate` checks it"
-
-START = "start.safetensors"
-"""File with the initial weights of a federation. The server has it beside its run folder."""
 
 
 def judge(
@@ -101,70 +101,15 @@ def violations_of_settings(config: Mapping[str, Any]) -> list[str]:
     return [reason for reason in applies if applies[reason]]
 
 
-def is_private(path: Path) -> bool:
-    """Returns whether a run or an export has a private model."""
-    return (path / f"{GUARANTEE}.json").exists() or (path / "releases.json").exists()
-
-
-def has_noise(folder: RunFolder) -> bool:
-    """Returns whether a run or an export is private, or a student of PATE without a record yet."""
-    if is_private(folder.path):
-        return True
-    is_run = (folder.path / "data.json").exists()
-    return is_run and any("noise" in distillation for distillation in _distillations(folder))
-
-
-def is_of_server(folder: RunFolder) -> bool:
-    """Returns whether a run is that of a federation's server, which has no data of its own."""
-    return bool(read_json(folder.path / "data.json").get("name") == OF_SITES)
-
-
-def configs_of(folder: RunFolder) -> list[dict[str, Any]]:
-    """Returns each config with which a run has trained."""
-    return [*(each["config"] for each in folder.earlier_configs()), folder.read("config", True)]
-
-
-def _distillations(folder: RunFolder) -> list[dict[str, Any]]:
-    """Returns the distillation, or {}, of each config with which a run has trained."""
-    return [each.get("distillation") or {} for each in configs_of(folder)]
-
-
 def _voting_teachers(folder: RunFolder) -> list[RunFolder]:
     """Returns the teachers of PATE whose folders exist. The ε of their student is about their
     data."""
     teachers = []
-    for distillation in _distillations(folder):
+    for distillation in distillations_of(folder):
         if "noise" in distillation:
             with contextlib.suppress(UserError):
                 teachers.append(RunFolder.existing(Path(distillation["teacher"])))
     return teachers
-
-
-def compare_units(
-    parent: RunFolder, config: Mapping[str, Any], unit: str | None, digest: str
-) -> str:
-    """Returns whether a branch protects the `same` unit as its `parent`, an `other` one, or whether
-    that is `unknown`. The branch has this `config`, name of its `unit` and `digest` of its data."""
-    old_unit = recorded_guarantee(parent.path).get("unit", unit)
-    if settings_of_unit(parent.read("config"), old_unit) != settings_of_unit(config, unit):
-        return "other"
-    data = config["data"]  # arrays and a user's code do not say what their persons or clients mean
-    is_unnamed = ":" in data["type"] or data.get("persons") or data.get("clients")
-    is_new = digest != parent.read("data")["digest"]
-    return "unknown" if is_new and is_unnamed and unit != "example" else "same"
-
-
-def settings_of_unit(config: Mapping[str, Any], unit: str | None) -> list[Any]:
-    """Returns the name of a `unit`, and the settings that decide which records belong to one."""
-    names = {
-        "person": ["person"],
-        "block": ["context"],
-        "client": ["client", "files_are_clients", "folders_are_clients"],
-    }
-    settings = [unit, *(config["data"].get(name) or None for name in names.get(unit or "", ()))]
-    if unit == "client" and (partition := config["algorithm"]["partition"])["type"] != "Natural":
-        settings += [partition, config["run"]["seed"]]
-    return settings
 
 
 def violations_of_teacher(config: Any, data: Any, name: str, labels: int) -> list[str]:
@@ -185,7 +130,7 @@ def judge_student(folder: RunFolder, continued: Any = None) -> dict[str, Any]:
     with a config that has another teacher or noise, or without its key, its labels count again."""
     record = recorded_guarantee(folder.path)
     votes = dict(record.get("votes", {}))
-    starts = [] if votes else _distillations(folder)
+    starts = [] if votes else distillations_of(folder)
     starts += [continued.get("distillation") or {}] if continued else []
     if not (noisy := [each for each in starts if "noise" in each]) and not votes:
         return {}
@@ -227,34 +172,6 @@ def as_json(budget: Budget, step: int, epsilon: float, violations: Sequence[str]
     """Returns the guarantee of a model that has spent `epsilon` of a `budget`."""
     spent = {"epsilon": epsilon, "delta": budget.delta, "unit": budget.unit}
     return spent | {"step": step, "holds": not violations, "violations": list(violations)}
-
-
-def chosen_steps(folder: RunFolder) -> dict[str, str]:
-    """Returns the steps that private metrics have chosen as the run's end, each with its reason."""
-    if isinstance(chosen := recorded_guarantee(folder.path).get("chosen_steps"), dict):
-        return dict(chosen)
-    # Versions up to 0.5 did not record why a run ended early.
-    config, steps = folder.read("config", missing_ok=True), complete_steps(folder.checkpoints)
-    if config.get("callbacks") and steps and steps[-1] < config["run"]["steps"]:
-        return {str(steps[-1]): MAYBE_STOPPED_EARLY}
-    return {}
-
-
-def recorded_guarantee(path: Path) -> dict[str, Any]:
-    """Returns the content of `guarantee.json`, or {} without one. Raises UserError if it is
-    damaged."""
-    if not (file := path / f"{GUARANTEE}.json").exists():
-        return {}
-    content = RunFolder(path).read_as_stored(GUARANTEE)
-    if not isinstance(content["violations"], list):
-        raise UserError(f"{file} has no list of `violations`: restore it from a copy")
-    return dict(content)
-
-
-def recorded_violations(path: Path) -> list[str] | None:
-    """Returns why the ε of the run in `path` does not hold, or None if the run has no record."""
-    content = recorded_guarantee(path)
-    return [str(reason) for reason in content["violations"]] if content else None
 
 
 def _has_checked_data(

@@ -2,36 +2,35 @@
 
 A run lists what it has read. An export adds the training of its model, and says for each of its
 files what it holds. A folder of `research tokenize` lists its tokenizer. Folders of earlier
-versions have no list, so `research.compatibility.origins` makes one from their other records.
+versions have no list, so `runs/migrations/origins.py` makes one from their other records.
 """
 
 import typing
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 
 from research.base.formats import Json
 from research.errors import UserError
 from research.privacy.origins import (
+    DECLARATIONS,
     KINDS,
-    PUBLIC_TOKENIZER,
-    PUBLIC_WEIGHTS,
     Origin,
     Source,
     with_declarations,
 )
 from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
 from research.runs.storage.parent import is_declared_public
+from research.runs.storage.privacy_records import is_private
 
 ORIGINS = "origins"
 
-DECLARATIONS = {"public_weights": PUBLIC_WEIGHTS, "public_tokenizer": PUBLIC_TOKENIZER}
-"""The declarations, by their field in `RunConfig`."""
 
-
-def declarations_of(run: Mapping[str, object]) -> set[str]:
-    """Returns the declarations among the settings of a `run`."""
-    return {declaration for field, declaration in DECLARATIONS.items() if run.get(field) is True}
+def has_records(folder: RunFolder) -> bool:
+    """Returns whether this package has written a folder. Other programs write config.json too."""
+    names = ("environment", "parent", ORIGINS)
+    return is_private(folder.path) or any((folder.path / f"{n}.json").exists() for n in names)
 
 
 def origins_of(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Origin]:
@@ -41,9 +40,11 @@ def origins_of(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Origin
     """
     path = folder.path / f"{ORIGINS}.json"
     if not path.exists():
-        from research.compatibility.origins import origins_of_stored
+        from research.runs.migrations.origins import UNKNOWN_WEIGHTS, origins_of_stored
 
-        return origins_of_stored(folder, visited)
+        if folder.path in visited:
+            return [UNKNOWN_WEIGHTS]
+        return origins_of_stored(folder, partial(origins_of, visited=(*visited, folder.path)))
     try:
         origins = [_from_json(entry) for entry in read_json(path)[ORIGINS]]
     except (TypeError, ValueError, AttributeError):

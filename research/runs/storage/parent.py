@@ -38,7 +38,7 @@ class Parent:
     ancestors: tuple[dict[str, Any], ...] = ()
     """The facts about earlier runs for the verdict on privacy, in versions up to 0.11."""
     is_complete: bool = False
-    """Whether `ancestors` lacks nothing (see `research.compatibility.origins`)."""
+    """Whether `ancestors` lacks nothing (see `runs/migrations/origins.py`)."""
 
     def __bool__(self) -> bool:
         return self != Parent()

@@ -36,13 +36,6 @@ if TYPE_CHECKING:
     from research.experiment import Experiment
 
 
-MAY_BE_OLD = re.compile(
-    r"--(exchange|asynchronous|federated|ensemble|partition|attack|privacy)\."
-    r"|--data\.vocabulary$|--optimizer\.(name|beta|weight|arguments)"
-)
-"""The options of version 0.1 that have another name or meaning today."""
-
-
 class Parser(argparse.ArgumentParser):
     """A parser that reports a mistake as UserError, instead of printing its usage."""
 
@@ -100,12 +93,7 @@ def override(experiment: "Experiment", words: list[str], prog: str) -> "Experime
     """Returns `experiment` with the options of the command line. Raises UserError for a mistake."""
     if not words:
         return experiment
-    chose_optimizer = any(flag == "--optimizer" for flag, *_ in split_options(words))
     experiment, words = choose(experiment, ["--help" if word == "-h" else word for word in words])
-    if any(map(MAY_BE_OLD.match, words)):
-        from research.compatibility.flags import translate
-
-        experiment, words = translate(experiment, words, prog, chose_optimizer)
     known = [*flags(experiment), "--help"]
     for word in words:
         flag = word.replace("_", "-")

@@ -95,12 +95,6 @@ def plan(command: str, parser: Parser, rest: list[str]) -> int:
         help="mean time between the failures of one GPU (50,677, as for Llama 3 405B)",
     )
     parser.add_argument(
-        "--program",
-        choices=("research", "megatron"),
-        default="research",
-        help="megatron is another name of --pipeline.schedule interleaved --compile 0 (research)",
-    )
-    parser.add_argument(
         "--top", type=number(PositiveInt), default=10, help="number of plans to print (10)"
     )
     parser.add_argument(
@@ -112,10 +106,10 @@ def plan(command: str, parser: Parser, rest: list[str]) -> int:
     )
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
     target, options, fields = read_target(command, parser, rest)
-    if options.compile and (options.network or options.power or options.program != "research"):
+    if options.compile and (options.network or options.power):
         raise UserError(
-            f"--compile {options.compile} reads this project's programs on the usual hardware: "
-            "leave out --power, --network and --program"
+            f"--compile {options.compile} reads programs for the usual hardware: "
+            "leave out --power and --network"
         )
     if options.compile and options.hardware not in GPUS:
         raise UserError(
@@ -135,7 +129,6 @@ def plan(command: str, parser: Parser, rest: list[str]) -> int:
         options.failures,
         options.budget,
         with_replicas=options.network is not None,
-        program=options.program,
         num_compiled=options.compile,
     )
     if options.json:

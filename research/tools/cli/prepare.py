@@ -107,7 +107,7 @@ def tokenize(command: str, parser: Parser, rest: list[str]) -> int:
     from research.data.texts.text import pretrained_tokenizer
     from research.data.tokenizers.tokenizer import ByteTokenizer, Tokenizer
     from research.runs.origins.tokenizers import origins_of_pretrained
-    from research.runs.storage.origin_list import write_origins
+    from research.runs.storage.origin_list import origins_of, write_origins
 
     if options.tokenizer in ("character", "bpe"):
         raise UserError(
@@ -130,7 +130,8 @@ def tokenize(command: str, parser: Parser, rest: list[str]) -> int:
         count = tokenize_files(
             sources, options.to, tokenizer, options.column, options.workers, report
         )
-    write_origins(options.to, origins_of_pretrained(expand_home(options.tokenizer), tokenizer))
+    origins = origins_of_pretrained(expand_home(options.tokenizer), tokenizer, origins_of)
+    write_origins(options.to, origins)
     print(f"{count:,} tokens in {options.to}, written in {time.monotonic() - start:.0f} s")
     print(f"next: research train CONFIG --data tokens --data.sources {options.to}")
     return 0

@@ -18,6 +18,7 @@ from research.algorithms import (
     LogNormalDurations,
     Setup,
     StalenessAwareSGD,
+    Synchronous,
     UniformDurations,
 )
 from research.algorithms.asynchronous.engine.base import AsynchronousAlgorithm
@@ -64,7 +65,7 @@ def train(
     mesh = MeshConfig(data=1) if mesh is None else mesh
     built = mesh.build(jax.devices()[: mesh.replica * mesh.data])
     here = setup(built, optimizer)
-    functions: Any = here.model_functions() if algorithm is None else algorithm.functions(here)
+    functions: Any = (algorithm or Synchronous()).functions(here)
     metrics = []
     with jax.set_mesh(built):
         state = functions.init()
@@ -229,7 +230,7 @@ def final_loss(
     mesh = MeshConfig(data=1).build(jax.devices()[:1])
     optimizer = SGD(rate, schedule="constant", clip=None)
     here = Setup(MLPConfig(widths=(64,)), data, optimizer, mesh, steps, len(rows), seed)
-    functions: Any = here.model_functions() if algorithm is None else algorithm.functions(here)
+    functions: Any = (algorithm or Synchronous()).functions(here)
     feed = Batches(data.train, len(rows), seed)
     with jax.set_mesh(mesh):
         state = functions.init()

@@ -8,8 +8,8 @@ import jax
 import numpy as np
 import pytest
 
-from research.algorithms import DeepEnsemble, Setup
-from research.compatibility.model_functions import ModelFunctions
+from research.algorithms import DeepEnsemble, Setup, Synchronous
+from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.data import shapes_only
 from research.errors import UserError
 from research.learner.evaluation.combination import CombinationName, combination
@@ -34,8 +34,8 @@ def setup(model: Any = MODEL, optimizer: Optimizer = ADAM, mesh: MeshConfig | No
 
 
 @cache
-def single(model: Any = MODEL, optimizer: Optimizer = ADAM) -> ModelFunctions:
-    return setup(model, optimizer).model_functions()
+def single(model: Any = MODEL, optimizer: Optimizer = ADAM) -> SynchronousFunctions:
+    return Synchronous().functions(setup(model, optimizer))
 
 
 @cache
@@ -74,14 +74,14 @@ def member_of(state: Any, number: int) -> Any:
 
 
 def train_alone(
-    start: Any, member: int, functions: ModelFunctions | None = None
+    start: Any, member: int, functions: SynchronousFunctions | None = None
 ) -> tuple[Any, list[float]]:
     """Trains a single model from the parameters `start` on the batches of `member`. Returns its
     parameters and losses."""
     functions = functions or single()
     losses = []
     with jax.set_mesh(functions.mesh):
-        optimizer = functions.optimizer.init(start)
+        optimizer = functions.single.optimizer.init(start)
         state = functions.init()._replace(parameters=start, optimizer=optimizer)
         for batch in batches():
             state, metrics = functions.step(state, {n: leaf[member] for n, leaf in batch.items()})
@@ -195,7 +195,7 @@ def test_members_can_have_different_weight_decays_with_any_optax_optimizer() -> 
     functions = algorithm.build(setup(MODEL, optimizer)).functions
     state, _ = train(functions, batches())
     decaying = replace(optimizer, arguments={"weight_decay": 0.3})
-    alone = setup(MODEL, decaying).model_functions()
+    alone = Synchronous().functions(setup(MODEL, decaying))
     expected, _ = train_alone(start_of(functions, 2), 2, alone)
     assert_same(member_of(state, 2).parameters, expected)
 

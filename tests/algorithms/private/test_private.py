@@ -16,10 +16,10 @@ from research.algorithms.private.engine.base import (
     PrivateAlgorithm,
     PrivateFunctions,
 )
-from research.compatibility.model_functions import ModelFunctions
 from research.data import CyclicBatches, DistillationData, ImagesConfig, PoissonBatches
 from research.errors import UserError
 from research.experiment import Experiment
+from research.learner import Learner
 from research.models import (
     CNNConfig,
     LinearConfig,
@@ -42,11 +42,11 @@ LINEAR, ONE = LinearConfig(), MeshConfig(data=1)
 
 
 @cache
-def single_model(model: Any, specification: Specification, mesh: MeshConfig) -> ModelFunctions:
+def single_model(model: Any, specification: Specification, mesh: MeshConfig) -> Learner:
     optimizer = SGD(learning_rate=RATE, schedule="constant", clip=None)
     built_mesh = mesh.build(jax.devices("cpu")[: mesh.named_devices])
     schedule = optimizer.learning_rate_schedule(10)
-    return ModelFunctions(model, specification, optimizer.build(10), schedule, built_mesh, seed=3)
+    return Learner(model, specification, optimizer.build(10), schedule, built_mesh, seed=3)
 
 
 def private(

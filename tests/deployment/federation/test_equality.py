@@ -80,7 +80,6 @@ class SitesInThisProcess:
         self.names = self.connected = names
         self.revoked: frozenset[int] = frozenset()
         self._sites, self._absent, self._questions = sites, absent, 0
-        self.keeps_frozen = dict.fromkeys(range(len(sites)), True)
         self.has_frozen: set[int] = set()
         self.sent: list[SiteMessage] = []
         self.received: list[SiteMessage] = []
@@ -177,18 +176,13 @@ def test_sites_give_the_bits_of_the_simulation(name: str, tables: Any, tmp_path:
 
 
 @pytest.mark.usefixtures("optimized")
-@pytest.mark.parametrize(
-    ("name", "is_mixed"),
-    [("secure-sum", False), ("secure-sum", True), ("scaffold", True), ("secure-dp-sgd", False)],
-)
-def test_frozen_parameters_arrive_once_and_never_leave(name, is_mixed, tables, tmp_path):
-    """If the sites are mixed, the server takes the first one for that of an earlier release."""
+@pytest.mark.parametrize("name", ["secure-sum", "scaffold", "secure-dp-sgd"])
+def test_frozen_parameters_arrive_once_and_never_leave(name, tables, tmp_path):
     experiment = Experiment.load(tables.config).replace(
         algorithm=ALGORITHMS[name], optimizer={"rate_factors": {"hidden": 0}}
     )
     simulated = prepare(experiment, experiment.mesh.build(jax.devices()[:1]))
     training, sites, mesh = deploy(experiment, tables, simulated.data.clients.names, tmp_path)
-    sites.keeps_frozen[0] = not is_mixed
     found, expected = run(training, mesh)[0], run(simulated.training, simulated.mesh)[0]
     jax.tree.map(np.testing.assert_array_equal, found.parameters, expected.parameters)
 
@@ -196,9 +190,8 @@ def test_frozen_parameters_arrive_once_and_never_leave(name, is_mixed, tables, t
         return sum(any("hidden" in name for name in message.arrays) for message in messages)
 
     if name == "scaffold":
-        rounds = sum(0 in training.batches.sampled_clients(step) for step in range(ROUNDS))
-        assert with_frozen(sites.received) == rounds > 0
-    elif not is_mixed:
+        assert with_frozen(sites.received) == 0 < len(sites.received)
+    else:
         assert with_frozen(sites.sent) == 4
 
 

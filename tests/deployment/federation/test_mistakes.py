@@ -1,7 +1,6 @@
 """Mistakes in the commands of a federation end in one sentence, before anything is sent."""
 
 import json
-import re
 from pathlib import Path
 from typing import Any
 
@@ -100,17 +99,3 @@ def test_a_folder_has_no_path_and_no_key_of_others(federation: Path, tables: Any
     secrets = [(folder / file) for folder in others for file in ("key.pem", "signing.key")]
     contents = b"".join(path.read_bytes() for path in site.rglob("*") if path.is_file())
     assert not any(secret.read_bytes() in contents for secret in secrets)
-
-
-def test_a_site_of_the_last_release_knows_every_setting_for_tables(federation: Path) -> None:
-    """The field of a new setting needs a `since`, because that site refuses unknown ones."""
-    listing = (Path(__file__).parents[2] / "releases/3a5eaf52/interface.txt").read_text()
-
-    def check(record: dict[str, Any]) -> None:
-        if "type" in record:
-            signature = re.findall(rf":{record['type']} \((.*)", listing)[0]
-            assert not record.keys() - {"type", *re.findall(r"\w+", signature)}
-
-    config = json.loads((federation / "sites/north/config.json").read_text())
-    json.loads(json.dumps(config), object_hook=check)
-    assert config["compute"]["rewrite_version"] <= 2

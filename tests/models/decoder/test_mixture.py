@@ -11,7 +11,8 @@ import optax
 import pytest
 from flax import nnx
 
-from research.compatibility.model_functions import ModelFunctions, TrainState
+from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.learner import Learner, TrainState
 from research.models import Specification, TransformerConfig
 from research.models.decoder.mixture import Mixture
 from research.parallel.spmd.layout import batch_sharding, place_batch
@@ -189,14 +190,15 @@ def tokens(seed: int = 0, length: int = LENGTH) -> np.ndarray:
 
 def model_functions(
     config: TransformerConfig, mesh: MeshConfig, rate: float = 1e-2
-) -> ModelFunctions:
+) -> SynchronousFunctions:
     size = int(np.prod([mesh.data, mesh.fsdp, mesh.expert, mesh.tensor]))
     built = mesh.build(jax.devices("cpu")[:size])
     optimizer, schedule = optax.adam(rate), optax.constant_schedule(rate)
-    return ModelFunctions(config, SPECIFICATION, optimizer, schedule, built)
+    learner = Learner(config, SPECIFICATION, optimizer, schedule, built)
+    return SynchronousFunctions(learner)
 
 
-def steps(functions: ModelFunctions, count: int) -> tuple[TrainState, list[dict[str, float]]]:
+def steps(functions: SynchronousFunctions, count: int) -> tuple[TrainState, list[dict[str, float]]]:
     """Returns the initial state, and the metrics of `count` steps on one batch."""
     rows = tokens(length=LENGTH + 1)
     with jax.set_mesh(functions.mesh):
@@ -243,7 +245,7 @@ def test_a_step_reports_the_router_and_learns_its_losses(
     initial, (reported,) = steps(functions, 1)
 
     def objective(parameters: Any) -> Any:
-        model = functions.structure.merge(parameters, initial.buffers)
+        model = functions.single.structure.merge(parameters, initial.buffers)
         return by_definition(config, model, tokens(length=LENGTH + 1))
 
     gradients, metrics = jax.jit(jax.grad(objective, has_aux=True))(initial.parameters)

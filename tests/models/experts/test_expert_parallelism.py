@@ -13,7 +13,8 @@ import jax.numpy as jnp
 import optax
 import pytest
 
-from research.compatibility.model_functions import ModelFunctions
+from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.learner import Learner
 from research.models import Specification, TransformerConfig
 from research.models.experts.routing import capacity_of
 from research.parallel.spmd.layout import batch_sharding
@@ -32,12 +33,11 @@ CONFIG = TransformerConfig(
 )
 
 
-def model_functions(config: TransformerConfig, mesh: MeshConfig) -> ModelFunctions:
+def model_functions(config: TransformerConfig, mesh: MeshConfig) -> SynchronousFunctions:
     rate = optax.constant_schedule(0.1)
     specification = Specification((LENGTH,), 50)
-    return ModelFunctions(
-        config, specification, optax.adam(rate), rate, mesh.build(jax.devices("cpu"))
-    )
+    learner = Learner(config, specification, optax.adam(rate), rate, mesh.build(jax.devices("cpu")))
+    return SynchronousFunctions(learner)
 
 
 @cache

@@ -1,24 +1,24 @@
-"""The training loop logs, saves and prints at the right steps.
+"""The training loop logs, saves and prints at the right steps."""
 
-The tests drive it by the released function `train`, which takes plain functions for its parts.
-"""
-
-import importlib
 import json
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
 
 from research.base.run_config import RunConfig
-from research.compatibility.adapters import train_in_loop as train
 from research.errors import RunError
 from research.hosts.group.stopping import StopRequest
 from research.hosts.launcher.supervision import GROWTH
+from research.run_folder.hooks import plan_snapshot
 from research.run_folder.progress import ProgressReport
 from research.run_folder.recorder import FINITE_METRICS, MetricsLogger
+from research.run_folder.storage.folder import RunFolder
+from research.runs.loop.loop import Loop
 
 Metrics = dict[str, float]
 
@@ -86,7 +86,9 @@ def run(tmp_path: Path, saved: Saved, lines: list[str]) -> Run:
         bad: dict[int, Metrics] | None = None,
         stop_at: int = 0,
         reason: str = "a test",
-        **hooks: Any,
+        extra_metrics=lambda step, state: {},
+        stop_reason=lambda values: None,
+        snapshots=None,
     ) -> Ran:
         records = Records()
         progress = Lines(start, config.steps, "examples", quiet=True)
@@ -101,22 +103,26 @@ def run(tmp_path: Path, saved: Saved, lines: list[str]) -> Run:
             def feed() -> Iterator[int]:
                 yield from range(start, 1000)
 
-            state, last = train(
-                step,
-                start,
-                feed(),
-                config,
-                start=start,
-                logger=MetricsLogger([records], "examples", 4, start, 10.0),
-                evaluate=lambda state: {"loss": float(state)},
-                checkpoints=saved,  # type: ignore[arg-type]
-                progress=progress,
-                stop=stop,
-                indexes=lambda step: np.arange(10) + 100 * step,
-                folder=tmp_path,
-                **hooks,
+            training = SimpleNamespace(
+                evaluate=lambda state, split, limit: {"loss": float(state)},
+                extra_metrics=extra_metrics,
+                warnings=(),
+                functions=SimpleNamespace(
+                    metrics_before=lambda step, state: {},
+                    step_warning=lambda values: None,
+                    stop_reason=stop_reason,
+                ),
+                batches=SimpleNamespace(indexes=lambda step: np.arange(10) + 100 * step),
             )
-        return Ran(state, last, records.records, saved.steps)
+            logger = MetricsLogger([records], "examples", 4, start, 10.0)
+            loop = Loop(training, config, RunFolder(tmp_path), saved, stop)
+            loop.state = loop.step = start
+            loop.progress = progress
+            loop.on_record.append(logger.write)
+            if snapshots is not None:
+                loop.on_step.append(partial(plan_snapshot, loop, snapshots))
+            loop.train(step, feed(), logger, None)
+        return Ran(loop.state, loop.step, records.records, saved.steps)
 
     return go
 
@@ -206,8 +212,3 @@ def test_a_state_that_is_not_finite_gets_no_snapshot(run: Run) -> None:
     with pytest.raises(RunError):
         run(RunConfig(steps=20), bad={8: metrics(float("nan"))}, snapshots=snapshots)
     assert snapshots.steps == [4]
-
-
-@pytest.mark.filterwarnings("ignore::research.compatibility.moved.DeprecatedName")
-def test_the_released_name_of_the_loop_stays() -> None:
-    assert importlib.import_module("research.training.loop").train is train

@@ -22,7 +22,8 @@ from research.run_folder.storage.metrics import Curves
 from research.runs.pages.index_page import write_index
 from research.runs.pages.run_page import RunPage, write_run_page
 from research.runs.pages.server import open_server, write_pages
-from research.runs.results.compare_runs import compare_runs, plot_runs
+from research.runs.results.compare_runs import compare_runs
+from research.runs.results.figures import plot_runs
 
 ATTACK = "</script><script>document.title = 'attacked'</script><img src=x onerror=alert(1)>"
 SECRET = "3f9a" * 16

@@ -16,13 +16,8 @@ from rich.console import Console
 from research import TokensConfig, scaling_laws
 from research.errors import UserError
 from research.experiment import SGD, Experiment, ImagesConfig, RunConfig
-from research.runs.results.compare_runs import (
-    compare_runs,
-    describe,
-    differences,
-    plot_runs,
-    print_runs,
-)
+from research.runs.results.compare_runs import compare_runs, describe, differences, print_runs
+from research.runs.results.figures import plot_runs
 from research.tools.cli.main import main
 
 

@@ -90,13 +90,14 @@ def test_recomputation_decides_which_schedule_idles_least(remat, first, capsys):
     assert f"--pipeline.schedule {first}" in best["options"]
 
 
-def test_the_program_megatron_interleaves_its_stages(capsys):
+def test_interleaved_stages_are_idle_for_less_time(capsys):
     words = "llama3_8b --devices 4 --data.batch 8 --mesh.fsdp 1 --mesh.stage 4"
     words += " --optimizer.microbatches 8"
     ours = plan_in_json(capsys, words)["configured"]["time"]
-    megatron = plan_in_json(capsys, f"{words} --program megatron")["configured"]["time"]
+    words += " --pipeline.schedule interleaved --compile 0"
+    interleaved = plan_in_json(capsys, words)["configured"]["time"]
     assert ours["idle"] / ours["total"] == pytest.approx(3 / 11, rel=0.05)  # the sums are outside
-    assert megatron["idle"] / megatron["total"] == pytest.approx(3 / 19, rel=0.05)
+    assert interleaved["idle"] / interleaved["total"] == pytest.approx(3 / 19, rel=0.05)
 
 
 def test_a_short_run_takes_seconds(capsys):
@@ -206,7 +207,7 @@ def test_a_compiled_plan_has_the_memory_of_its_program(capsys: pytest.CaptureFix
         ("llama3_8b --model.products float32", "needs --model.dtype float32"),
         ("llama3_8b --budget 0h", "must be hours of device time such as 5000h, or tokens"),
         ("llama3_8b --algorithm fedavg", "use --algorithm synchronous"),
-        ("llama3_8b --compile 3 --network 10", "leave out --power, --network and --program"),
+        ("llama3_8b --compile 3 --network 10", "leave out --power and --network"),
         ("", "give the CONFIG right after `research plan`"),
     ],
 )

@@ -228,5 +228,4 @@ def introduction(folder: FederationFolder, examples: dict[str, int]) -> dict[str
         "versions": {name: installed.get(name) for name in VERSIONS},
         "examples": examples,
         "members": folder.version,
-        "keeps_frozen": True,
     }

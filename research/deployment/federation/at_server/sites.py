@@ -102,8 +102,6 @@ class Sites:
         self._progress = dict(self._left)  # when bytes last went to or came from each site
         self.in_transfer: set[int] = set()
         """Sites that have a part of their last question."""
-        self.keeps_frozen: dict[int, bool] = {}
-        """Whether each site can omit frozen parameters. Those of earlier releases cannot."""
         self.has_frozen: set[int] = set()
         """Sites that have confirmed a whole model since they last connected."""
         self.is_over = False
@@ -253,12 +251,7 @@ class Sites:
     # The sites' side ------------------------------------------------------------------------------
 
     def join(
-        self,
-        name: str,
-        process: str,
-        examples: dict[str, int],
-        fingerprint: str = "",
-        keeps_frozen: bool = False,
+        self, name: str, process: str, examples: dict[str, int], fingerprint: str = ""
     ) -> Connection:
         """Returns a new connection, which replaces the old one of this process. `process` is a
         random text that names it, and `examples` are the site's numbers of examples by split. The
@@ -278,7 +271,6 @@ class Sites:
                 raise NameInUse(f"another process takes part as {name}: stop it")
             if not self.is_over:
                 self._check_data(site, examples, fingerprint)
-            self.keeps_frozen[site] = keeps_frozen
             self.has_frozen.discard(site)  # it may have a new copy of its folder
             if site not in self._connections:
                 self.log(f"{name} is connected, with {examples['train']} training examples")

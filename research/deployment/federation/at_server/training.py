@@ -8,8 +8,7 @@ simulation, so that the result has the same bits.
 Every answer is checked before it is added. An update waits in its file until it is added. So a mean
 needs the memory of one update and of the sum, for any number of sites.
 
-A site gets frozen parameters until it has answered once, and sends none. Sites of earlier releases
-get and send them in every round, and so do all that share a secure sum with one.
+A site gets frozen parameters until it has answered once, and sends none.
 """
 
 from collections import ChainMap
@@ -200,7 +199,7 @@ class DeployedTraining(FederatedTraining):
         self._secure, self._secure_stage = secure, secure_stage(simulated.algorithm)
         self._rounds: Rounds | None = None
         self._sent = self.functions.round.sent
-        self._omitting: set[int] = set()  # sites whose updates of this round lack frozen arrays
+
         self.empty_scores: dict[str, np.ndarray] = {}
         """The `score_sums` of no example, with the shapes that sites may send ({}: none count)."""
         self.evaluated: dict[int, dict[str, np.ndarray]] = {}
@@ -279,19 +278,11 @@ class DeployedTraining(FederatedTraining):
             metadata["release"] = list(self.account.event)
         # With Poisson sampling, a round has room for more clients.
         questions = self._questions("train", metadata, state, clients[clients != EMPTY])
-        self._omitting = set(filter(self._keeps_frozen, questions))
-        if self._secure_stage is not None and len(self._omitting) < len(questions):
-            self._omitting = set()  # the terms of a secure sum have one length
-        for site in self._omitting:
-            questions[site].metadata["only_trained"] = True
         return self._sites.ask(questions, self._read_update, needed, self._round_seconds)
 
-    def _keeps_frozen(self, site: int) -> bool:
-        return bool(self._sent.frozen) and self._sites.keeps_frozen.get(site, False)
-
     def _read_update(self, site: int, answer: SiteMessage) -> SiteMessage:
-        """Is `read_update`, with zeros for the frozen arrays that the site was told to omit."""
-        if site not in self._omitting:
+        """Is `read_update`, with zeros for the frozen arrays, which a site omits."""
+        if not self._sent.frozen:
             return read_update(self._results, site, answer)
         read_update(self._sent.take(self._results), site, answer)
         self._sites.has_frozen.add(site)
@@ -318,7 +309,7 @@ class DeployedTraining(FederatedTraining):
             site: SiteMessage(
                 kind,
                 metadata | {"state": rounds.last(site), "oldest": rounds.oldest_needed(site)},
-                arrays(self._keeps_frozen(site) and site in self._sites.has_frozen),
+                arrays(site in self._sites.has_frozen),
             )
             for site in map(int, sites)
         }
@@ -408,7 +399,7 @@ class DeployedTraining(FederatedTraining):
         totals: dict[int, np.ndarray] = {}
         summed: dict[int, SiteMessage] = {}
         leaves = jax.tree.leaves_with_path(self._update)
-        is_sent = [self._sent.has(path) or not self._omitting for path, _ in leaves]
+        is_sent = [self._sent.has(path) for path, _ in leaves]
         is_in_sum = np.repeat(is_sent, [leaf.size for _, leaf in leaves])
         for group in range(stage.groups):
             members = [site for site in map(int, clients[groups == group]) if site in answers]

@@ -159,8 +159,7 @@ class SiteModel:
         with jax.set_mesh(self.mesh):
             results, client_state = self._local_steps(state, info, batches)
         self._keep(step, client_state, int(question.metadata["oldest"]))
-        if question.metadata.get("only_trained"):
-            results = self._functions.round.sent.take(results)
+        results = self._functions.round.sent.take(results)
         if self._secure is not None:
             self._keep_for_sum(step, to_integers(self._secure.codec, results.separate.updates))
         return to_arrays(sent_results(self._training.algorithm, results))

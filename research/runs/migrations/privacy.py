@@ -13,7 +13,6 @@ import jax
 import numpy as np
 
 from research.base.configuration import Json
-from research.compatibility.run_files import sections_of
 from research.data import CyclicBatches, load_data
 from research.data.distillation import PATE
 from research.data.sampling.poisson import GROUPS
@@ -43,28 +42,30 @@ def releases_of(folder: RunFolder) -> Json:
 def _event(folder: RunFolder) -> Event | None:
     """Returns what each of the last steps of a run of format 1 has released."""
     config, data = folder.read_as_stored("config"), folder.read_as_stored("data")
-    sections = sections_of(config)
-    privacy = sections.privacy
-    if privacy.unit == "none":
+    privacy = config["privacy"]
+    if privacy["unit"] == "none":
         return None
     units, expected = data["examples"]["train"], config["data"]["batch"]
-    if privacy.unit == "client":
-        units, expected = data["clients"], sections.federated.cohort
-    budget = Budget(privacy.epsilon, privacy.delta, privacy.unit)
-    is_cyclic = privacy.mechanism == "dp_ftrl"
-    return budget.plan(units, expected, 0, privacy.noise_multiplier, is_cyclic).event
+    if privacy["unit"] == "client":
+        units, expected = data["clients"], config["federated"]["cohort"]
+    budget = Budget(privacy["epsilon"], privacy["delta"], privacy["unit"])
+    is_cyclic = privacy["mechanism"] == "dp_ftrl"
+    return budget.plan(units, expected, 0, privacy["noise_multiplier"], is_cyclic).event
 
 
 def draws_of(folder: RunFolder, run_setup: RunSetup) -> bytes:
     """Returns the content of DRAWS for a run of format 1. It is empty if the run needs none."""
-    sections, event = sections_of(folder.read_as_stored("config")), _event(folder)
-    votes, file = sections.ensemble, io.BytesIO()
+    config = folder.read_as_stored("config")
+    event = _event(folder)
+    vote_noise = config["ensemble"]["vote_noise"]
+    file = io.BytesIO()
     if event is not None and event.groups:
-        random = RandomStreams(sections.privacy.seed or 0).at(GROUPS, 0)
+        random = RandomStreams(config["privacy"]["seed"] or 0).at(GROUPS, 0)
         np.savez(file, groups=random.integers(event.groups, size=len(run_setup.data.train)))
-    elif votes.vote_noise and isinstance(run_setup.experiment.distillation, PATE):
-        labels = _noisy_labels(run_setup.experiment, votes.vote_noise, votes.vote_seed or 0)
-        np.savez(file, labels=labels, noise=votes.vote_noise)
+    elif vote_noise and isinstance(run_setup.experiment.distillation, PATE):
+        seed = config["ensemble"]["vote_seed"] or 0
+        labels = _noisy_labels(run_setup.experiment, vote_noise, seed)
+        np.savez(file, labels=labels, noise=vote_noise)
     return file.getvalue()
 
 

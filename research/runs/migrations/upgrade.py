@@ -1,34 +1,26 @@
 """Rewrites a run folder of format 1 in format 2, before the run continues.
 
 The original is copied first, and the copy is verified. Every later step can be repeated after a
-crash, and config.json comes last. Checkpoints stay as they are: `as_stored` restores those in which
-some arrays have other names.
+crash, and config.json comes last. Checkpoints stay as they are.
 """
 
 import filecmp
 import itertools
 import json
 import os
-import re
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
-import jax
-import numpy as np
-from jax.sharding import NamedSharding, PartitionSpec
-
-from research.base import Tree
 from research.base.configuration import Json
 from research.base.private_folders import sync, write_private
-from research.compatibility import privacy
-from research.compatibility.run_files import translate_config
 from research.errors import UserError
-from research.hosts.group.log import log
+from research.hosts.group.log import log, warn_once
 from research.hosts.group.processes import barrier, on_process_0
+from research.migrations.config_of_format_1 import convert_config
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, write_atomically
-from research.run_folder.storage.translation import by_path
+from research.runs.migrations import privacy
+from research.runs.migrations.data_digest import read_with_digest
 from research.runs.preparation.setup import RunSetup
 
 ORIGINAL = ".format-1"
@@ -50,8 +42,9 @@ def prepare_to_continue(run_setup: RunSetup, folder: RunFolder) -> None:
 
 def upgrade(folder: RunFolder, draws: bytes = b"") -> None:
     """Upgrades a locked folder of format 1. Raises UserError if it cannot be copied."""
-    path, config = folder.path, translate_config(folder.read_as_stored("config"))
-    files = {name: folder.read(name) for name in ("data", "environment")}
+    path = folder.path
+    config = convert_config(folder.read_as_stored("config"), warn_once)
+    files = {name: read_with_digest(folder, name) for name in ("data", "environment")}
     if (path / "vocabulary.json").exists():
         files["tokenizer"] = folder.read("tokenizer")
     if releases := privacy.releases_of(folder):
@@ -116,60 +109,3 @@ def _rename_keys(path: Path, names: dict[str, str]) -> None:
 def _write_config(run: Path, config: Json) -> None:
     """Writes config.json without a number, so that the migrations from format 2 still apply."""
     write_atomically(run / "config.json", json.dumps(config, indent=2, ensure_ascii=False) + "\n")
-
-
-RENAMED = {
-    r"^shared\b": "server",
-    r"^past\b": "past_noise",
-    r"^members\.frozen$": "members.frozen_at",
-    r"^stages\.centered_clipping\b": "stages.centered-clipping",
-    r"\.own\.": ".member_vectors.",
-}
-"""Patterns in old names, and what has replaced them."""
-
-ADDED = ("ledger.history", "stages.noise.history")
-"""Arrays that format 1 lacks. They begin as zeros, as in a new run."""
-
-UNUSED = ".trace."
-"""Part of the names of arrays that SGD stored even with a momentum of 0."""
-
-
-def as_stored(
-    abstract: Tree, stored: Tree, report: Callable[[str], None]
-) -> tuple[Tree, Callable[[Tree], Tree]]:
-    """Returns the arrays of `abstract` in the tree that is `stored`, and the inverse function.
-
-    If the checkpoint is of another model, returns `abstract`, so that restoring reports it.
-    """
-    wanted = by_path(abstract)
-    today = {name: name if name in wanted else _renamed(name) for name in by_path(stored)}
-    unused = {name for name in today if today[name] not in wanted and UNUSED in name}
-    if wanted.keys() - {*ADDED} != {today[name] for name in today.keys() - unused} - {*ADDED}:
-        return abstract, lambda state: state
-    if unused:
-        report(f"SGD without momentum needs no trace: leaving out {len(unused)} arrays")
-    whole = NamedSharding(wanted["step"].sharding.mesh, PartitionSpec()) if unused else None
-
-    def translate(state: Tree) -> Tree:
-        arrays = {today[name]: array for name, array in by_path(state).items()}
-        leaves = [arrays[name] if name in arrays else _zeros(like) for name, like in wanted.items()]
-        return jax.tree.unflatten(jax.tree.structure(abstract), leaves)
-
-    leaves = [
-        jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=whole)
-        if name in unused
-        else wanted[today[name]]
-        for name, leaf in by_path(stored).items()
-    ]
-    return jax.tree.unflatten(jax.tree.structure(stored), leaves), translate
-
-
-def _renamed(name: str) -> str:
-    for pattern, replacement in RENAMED.items():
-        name = re.sub(pattern, replacement, name)
-    return name
-
-
-def _zeros(like: jax.ShapeDtypeStruct) -> jax.Array:
-    zeros = np.zeros(like.shape, like.dtype)
-    return jax.make_array_from_callback(like.shape, like.sharding, zeros.__getitem__)

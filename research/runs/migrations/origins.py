@@ -27,6 +27,7 @@ from research.privacy.origins import (
     PUBLIC_TOKENIZER,
     PUBLIC_WEIGHTS,
     Origin,
+    declarations_of,
     with_declarations,
 )
 from research.run_folder.storage.folder import RunFolder, read_json
@@ -38,9 +39,10 @@ from research.runs.origins.inheritance import (
     training_of,
 )
 from research.runs.origins.settings import UNEXAMINED_CODE, given_arrays, has_own_code
-from research.runs.origins.tokenizers import origin_of_part, parts_in
+from research.runs.origins.tokenizers import OriginsOf, origin_of_part, parts_in
 from research.runs.storage.data_names import data_of
-from research.runs.storage.guarantee import (
+from research.runs.storage.parent import Parent, is_of_run
+from research.runs.storage.privacy_records import (
     START,
     compare_units,
     configs_of,
@@ -48,8 +50,6 @@ from research.runs.storage.guarantee import (
     is_private,
     recorded_guarantee,
 )
-from research.runs.storage.origin_list import declarations_of, origins_of
-from research.runs.storage.parent import Parent, is_of_run
 
 WEIGHTS = "the initial weights"
 UNKNOWN_WEIGHTS = Origin("weights", WEIGHTS, "unknown")
@@ -67,11 +67,8 @@ UNEXAMINED_TEMPLATE = Origin(
 )
 
 
-def origins_of_stored(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Origin]:
-    """Returns the origins of a run or an export without a list. See `origins_of`."""
-    if folder.path in visited:
-        return [UNKNOWN_WEIGHTS]
-    visited = (*visited, folder.path)
+def origins_of_stored(folder: RunFolder, origins_of: OriginsOf) -> list[Origin]:
+    """Returns the origins of a run or an export without a list. `origins_of` reads others."""
     origins = _earlier_runs(folder)
     run = read_json(folder.path / "config.json").get("run")
     if not isinstance(run, dict):  # an export
@@ -82,8 +79,8 @@ def origins_of_stored(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list
     brought = folder.read("brought_weights", missing_ok=True)
     if is_of_run(folder):
         origins += _code(folder, brought)
-        origins += _tokenizer(folder, start, visited)
-        origins += _teachers(folder, visited)
+        origins += _tokenizer(folder, start, origins_of)
+        origins += _teachers(folder, origins_of)
     if "are_public" in brought:  # a declaration after the training
         run = run | {"public_weights": brought["are_public"]}
     return with_declarations(origins, declarations_of(run))
@@ -98,7 +95,7 @@ def _code(folder: RunFolder, brought: Json) -> list[Origin]:
     return [UNEXAMINED_CODE] if any(map(has_own_code, configs)) else []
 
 
-def _tokenizer(folder: RunFolder, start: str | None, visited: tuple[Path, ...]) -> list[Origin]:
+def _tokenizer(folder: RunFolder, start: str | None, origins_of: OriginsOf) -> list[Origin]:
     files = {
         "tokenizer": folder.read("tokenizer", missing_ok=True),
         "schema": read_json(folder.path / "schema.json"),
@@ -110,18 +107,16 @@ def _tokenizer(folder: RunFolder, start: str | None, visited: tuple[Path, ...]) 
         if part.kind == "template" and "template" in settings:  # this may need a download
             origins.append(UNEXAMINED_TEMPLATE)
         else:
-            origins.append(origin_of_part(part, description, settings, start, visited))
+            origins.append(origin_of_part(part, description, settings, start, origins_of))
     return origins
 
 
-def _teachers(folder: RunFolder, visited: tuple[Path, ...]) -> list[Origin]:
+def _teachers(folder: RunFolder, origins_of: OriginsOf) -> list[Origin]:
     origins = []
     for distillation in filter(None, (config.get("distillation") for config in configs_of(folder))):
         try:
             teacher = RunFolder.existing(Path(distillation["teacher"]))
-            found = origins_of_teacher(
-                teacher, origins_of(teacher, visited), "noise" in distillation
-            )
+            found = origins_of_teacher(teacher, origins_of(teacher), "noise" in distillation)
         except UserError:
             found = [UNKNOWN_TEACHER]
         origins += found
