@@ -8,6 +8,10 @@ Leases need only the exclusive creation of a file. A lease is a folder of number
 with the highest number names the holder, who keeps touching it. The lease is free if the holder has
 released it, has ended, or is silent for too long. Whoever creates the next number then has it, so
 two processes never take it over together.
+
+The package filelock does not serve. Its `FileLock` fails on disks that refuse `flock` with ENOLCK,
+EOPNOTSUPP or 524. Its `SoftFileLease` expires only while a contender waits for it, so a list of
+runs could not tell that a holder on another host is dead.
 """
 
 import contextlib
