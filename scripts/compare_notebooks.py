@@ -42,7 +42,7 @@ MAX_MOVED_SHARE = 0.1
 """The share of a curve that may be elsewhere, such as its sample in a legend."""
 
 NUMBER = re.compile(r"(?<![\w.])-?\d+(?:,\d{3})*(?:\.\d+)?(?:e[+-]?\d+)?")
-BYTES = re.compile(r"\b[KMGT]?B\b")
+BYTES = re.compile(r"\b(?:[kKMGT]?B|Bytes?)\b")
 NOT_RESULTS = re.compile(
     r"""
     \x1b\[[\d;]*m               # a color of the terminal

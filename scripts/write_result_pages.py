@@ -10,13 +10,14 @@ import re
 from pathlib import Path
 
 from research.algorithms import ALGORITHMS
+from research.base.plain_text import markdown_table
 from research.tools.comparison.page import read_results, write_page
 from research.tools.comparison.records import load_comparison
 from research.tools.reproduction.catalog import DEFAULT, FULL, with_summary
 from research.tools.reproduction.confirmation import read_record
 from research.tools.reproduction.measurements import read_rows, with_numbers, write_rows
 from research.tools.reproduction.paper import load_paper, read_programs
-from research.tools.reproduction.report import HEADINGS, markdown_table, write_table
+from research.tools.reproduction.report import HEADINGS, write_table
 from research.tools.reproduction.verdicts import PROGRAM, judge_program
 
 ROOT = Path(__file__).resolve().parents[1]

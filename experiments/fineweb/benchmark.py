@@ -27,6 +27,7 @@ from research import Experiment, resume, train
 from research.algorithms import ReplicatedAlgorithm
 from research.base.configuration import Seed
 from research.base.paths import is_address
+from research.base.plain_text import markdown_table
 from research.cost.topology import compiling_for
 from research.errors import Diverged, RunError, UserError
 from research.hosts.group import processes
@@ -40,7 +41,6 @@ from research.runs.sweep import check_same, state_at
 from research.tools.cli.commands import DEVICES
 from research.tools.cli.options import Parser, number, override, path, split_options
 from research.tools.reproduction.cost import duration
-from research.tools.reproduction.report import markdown_table
 
 PROGRAM = "research reproduce fineweb"
 GB = 1e9

@@ -18,13 +18,14 @@ from fineweb_recipes import QUICK, RECIPES
 
 from research.algorithms import ALGORITHMS, ReplicatedAlgorithm, Synchronous
 from research.base.configuration import IMPORT
+from research.base.plain_text import markdown_table
 from research.errors import UserError
 from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
 from research.run_folder.storage.metrics import read
 from research.runs.storage.provenance import Identity, identity_of_run
 from research.runs.sweep import state_at
 from research.tools.reproduction.catalog import prepare_output
-from research.tools.reproduction.report import BEGIN, END, markdown_table
+from research.tools.reproduction.report import BEGIN, END
 
 TARGET, MARGIN = 3.28, 0.004
 ENDED = ("finished", "diverged")

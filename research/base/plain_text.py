@@ -5,7 +5,7 @@
 
 import re
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
 # Control characters, halves of surrogate pairs, and the marks that reverse the direction of text.
@@ -40,6 +40,16 @@ def clock(seconds: float) -> str:
     minutes, seconds = divmod(round(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{seconds:02}" if hours else f"{minutes}:{seconds:02}"
+
+
+def markdown_table(
+    headings: Sequence[str], rows: Iterable[Sequence[str]], right: Container[str] = ()
+) -> str:
+    """Returns a table in Markdown. The columns with the headings `right` are aligned right."""
+    # tabulate, and with it pandas, leaves a bar in a cell as it is, which splits the cell.
+    rule = ["---:" if heading in right else "---" for heading in headings]
+    lines = [[cell.replace("|", "\\|") for cell in line] for line in (headings, rule, *rows)]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def figure_text(text: str) -> str:

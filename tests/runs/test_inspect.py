@@ -34,7 +34,6 @@ from research.experiment import (
     TransformerConfig,
 )
 from research.runs.planning.inspect import inspect_experiment
-from research.runs.plots.console import size_text
 from tests.own_models import gpt, gru
 
 ROOT = Path(__file__).parents[2]
@@ -348,11 +347,6 @@ def test_a_model_with_random_state_compiles_for_absent_gpus() -> None:
     if find_spec("jax_plugins") is None:
         pytest.skip("compiles for GPUs with jax[cuda13], which is not installed")
     assert inspect(gru.experiment, topology="h100:1").platform == "gpu"
-
-
-def test_sizes_have_units() -> None:
-    texts = [size_text(size) for size in (0, 999, 1000, 2.5e6, 3.14e9, 5e12, 7e15)]
-    assert texts == ["0 B", "999 B", "1.0 KB", "2.5 MB", "3.1 GB", "5.0 TB", "7000.0 TB"]
 
 
 def test_two_processes_can_compile_for_tpus_at_the_same_time():

@@ -15,6 +15,7 @@ from research.run_folder.pages.live_report import (
 from research.run_folder.storage.folder import RunFolder, complete_steps, read_json, state_of
 from research.run_folder.storage.metrics import Record, read
 from research.runs.pages.run_page import options_of
+from research.runs.plots.console import Answer, as_html
 from research.runs.storage.guarantee import as_clause, privacy_warning, spent_on_votes
 
 
@@ -28,12 +29,6 @@ def run_card(folder: RunFolder, chosen: int | str | None = None) -> dict[str, st
     found = _facts(folder, records, steps) | {"loaded": "" if chosen is None else f"step {chosen}"}
     facts = {name: printable(text) for name, text in found.items() if text}
     title = printable(f"Run {folder.path.absolute().name}")
-    style = "text-align: left; vertical-align: top; padding: 2px 12px 2px 0; max-width: 420px"
-    rows = "".join(
-        f'<tr style="background: none"><th style="{style}">{escape(name)}</th>'
-        f'<td style="{style}">{escape(text)}</td></tr>'
-        for name, text in facts.items()
-    )
     picture = ""
     if elements := [*Losses(records).chart(steps, top=4)]:
         encoded = base64.b64encode(svg(elements, 4 + CHART_HEIGHT).encode()).decode()
@@ -43,7 +38,8 @@ def run_card(folder: RunFolder, chosen: int | str | None = None) -> dict[str, st
             [title, *(f"  {name:<10}  {text}" for name, text in facts.items())]
         ),
         "text/html": f'<b>{escape(title)}</b><div style="display: flex; flex-wrap: wrap; '
-        f'align-items: flex-start"><table style="margin: 4px 0">{rows}</table>{picture}</div>',
+        f'align-items: flex-start"><div style="flex: 0 1 36em">{as_html(Answer(facts))}</div>'
+        f"{picture}</div>",
     }
 
 

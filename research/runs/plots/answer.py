@@ -5,6 +5,8 @@ import re
 from collections.abc import Mapping
 from typing import Literal
 
+from humanize import naturalsize
+
 from research.base.spelling import setting
 from research.cost.advice import SMALLEST_GAIN, best_change, limit_of, parts_of_time
 from research.cost.inspect_program import Inspection
@@ -12,7 +14,7 @@ from research.cost.step_time import KernelTime
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.hosts.system.hardware import GPUS, Hardware, hardware_of
 from research.parallel.rewrites.attention import WITHOUT_KERNEL
-from research.runs.plots.console import Answer, size_text, time_text
+from research.runs.plots.console import Answer, time_text
 from research.runs.plots.placement import mesh_text
 
 FrontEnd = Literal["command", "python", "shard"]
@@ -44,7 +46,8 @@ def _without_rates(inspection: Inspection, front_end: FrontEnd) -> Answer:
         devices = -(-devices // per_host) * per_host
     topology = f"h100:{devices}"
     option = f"--topology {topology}" if front_end == "command" else f'topology="{topology}"'
-    needed = f"a device of {mesh_text(inspection.mesh)} needs {size_text(inspection.memory.total)}"
+    size = naturalsize(inspection.memory.total)
+    needed = f"a device of {mesh_text(inspection.mesh)} needs {size}"
     # The compiler for TPUs refuses a program that is too large.
     verdict = "yes" if inspection.platform == "tpu" else "unknown"
     return Answer(
@@ -58,14 +61,14 @@ def _without_rates(inspection: Inspection, front_end: FrontEnd) -> Answer:
 
 def _fit(inspection: Inspection, gpu: Hardware) -> str:
     memory = inspection.memory
-    needed = size_text(memory.total)
-    usable = size_text(gpu.usable_memory)
+    needed = naturalsize(memory.total)
+    usable = naturalsize(gpu.usable_memory)
     if memory.total > gpu.usable_memory:
         state = memory.parameters + memory.gradients + memory.optimizer
         return (
             f"no: each {gpu.name} needs {needed}, but {usable} are usable (activations: "
-            f"{size_text(memory.activations)}; weights, gradients and optimizer: "
-            f"{size_text(state)})"
+            f"{naturalsize(memory.activations)}; weights, gradients and optimizer: "
+            f"{naturalsize(state)})"
         )
     text = f"yes: each {gpu.name} needs {needed} of {usable}"
     if memory.total > JAX_MEMORY_SHARE * gpu.memory:
@@ -115,7 +118,7 @@ def _suggestion(inspection: Inspection, gpu: Hardware, front_end: FrontEnd) -> s
     if needed <= gpu.usable_memory:
         effect = f"{time_text(change.seconds)} ({change.seconds / total:.0%}) faster"
     else:
-        effect = f"{size_text(change.bytes)} less"
+        effect = f"{naturalsize(change.bytes)} less"
         if needed - change.bytes > gpu.usable_memory:
             effect += ", which is not yet enough"
     reason = change.reason[0].upper() + change.reason[1:]

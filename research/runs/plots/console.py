@@ -38,15 +38,6 @@ def report_console(file: IO[str] | None = None) -> Console:
     return console if console.is_terminal else PlainConsole(width=WIDTH)
 
 
-def size_text(size: float) -> str:
-    """Returns a number of bytes with a unit: 512 B, 1.5 KB, 3.2 GB (powers of 1000)."""
-    for unit in ("B", "KB", "MB", "GB"):
-        if abs(size) < 1000:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1000
-    return f"{size:.1f} TB"
-
-
 def time_text(seconds: float) -> str:
     """Returns a duration with its unit: 40 µs, 0.3 ms, 685 ms, 1.55 s."""
     if 0 < seconds < 1e-4:
@@ -115,6 +106,7 @@ def as_html(part: Any) -> str:
 
 def _table_as_html(table: Table) -> str:
     """Returns a table that scrolls in a narrow window, where its words would stand one by one."""
+    # rich exports text of a fixed width. pandas needs a `<style>`, which untrusted notebooks lose.
     aligned = [f"padding:2px 8px; text-align:{column.justify}" for column in table.columns]
     headers = zip(table.columns, aligned, strict=True)
     rows = ["".join(_tag("th", column.header, style) for column, style in headers)]

@@ -3,9 +3,10 @@
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from humanize import naturalsize
+
 from research.base.plain_text import figure_text
 from research.errors import UserError
-from research.runs.plots.console import size_text
 
 if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
     from matplotlib.axes import Axes
@@ -55,7 +56,7 @@ def pieces(sharded: "Sharded", path: Path | None = None) -> "Picture":
         name = piece.first_weight or "no weight"
         if len(name) > MAX_NAME:
             name = f"{name[: MAX_NAME // 2]}…{name[-MAX_NAME // 2 :]}"
-        sent = f", sends {size_text(piece.sent_bytes)}" if piece.sent_bytes else ""
+        sent = f", sends {naturalsize(piece.sent_bytes)}" if piece.sent_bytes else ""
         labels.append(f"from {figure_text(name)}\nstage {piece.stage}{sent}")
 
     def draw(axes: "Axes") -> None:

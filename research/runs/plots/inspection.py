@@ -4,6 +4,7 @@ import math
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from humanize import naturalsize
 from rich import box
 from rich.console import Console, Group, RenderableType
 from rich.table import Table
@@ -22,7 +23,7 @@ from research.runs.plots.answer import (
     spelled,
     without_cell_files,
 )
-from research.runs.plots.console import WIDTH, Fold, as_html, report_console, size_text, time_text
+from research.runs.plots.console import WIDTH, Fold, as_html, report_console, time_text
 from research.runs.plots.placement import alike, mesh_text, model_placement, sharding_text
 from research.runs.plots.timeline import timeline
 
@@ -78,8 +79,8 @@ class InspectionView(Inspection):
         return model_placement([(self.mesh, self.placed)])
 
     def __repr__(self) -> str:
-        memory = size_text(self.memory.total)
-        sent = size_text(_sent(self))
+        memory = naturalsize(self.memory.total)
+        sent = naturalsize(_sent(self))
         return f"<Inspection of {mesh_text(self.mesh)}: a device holds {memory} and sends {sent}>"
 
     def __str__(self) -> str:
@@ -114,8 +115,8 @@ def report(
     inspection: Inspection, front_end: FrontEnd, width: int = WIDTH, has_pictures: bool = False
 ) -> Group:
     """Returns the report for rich with `width` characters, or with pictures for `as_html`."""
-    memory = size_text(inspection.memory.total)
-    sent = size_text(_sent(inspection))
+    memory = naturalsize(inspection.memory.total)
+    sent = naturalsize(_sent(inspection))
     folds: dict[str, list[object]] = {
         "Model and settings": [_heading(inspection)],
         "Time, by your lines": [inspection.time and _time(inspection)],
@@ -197,13 +198,13 @@ def _time(inspection: Inspection) -> Table:
         ("waiting for collectives", time.communication),
     ):
         table.add_row(name, time_text(seconds), "", "")
-    table.add_row("total", time_text(time.total), size_text(time.bytes), "")
+    table.add_row("total", time_text(time.total), naturalsize(time.bytes), "")
     table.add_row("at best", time_text(time.lower_bound), "", "", end_section=True)
     for kernel in time.kernels:
         table.add_row(
             f"{kernel.calls:,} × {kernel.operation}",
             time_text(kernel.seconds),
-            size_text(kernel.bytes),
+            naturalsize(kernel.bytes),
             kernel.limit.replace("products", "matmuls"),
             kernel_place(kernel) or "-",
         )
@@ -249,7 +250,7 @@ def _memory(inspection: Inspection) -> Table:
         ("activations", memory.activations, "the other temporaries"),
         ("total", memory.total, "arguments, temporaries, and results that do not reuse memory"),
     ):
-        table.add_row(kind, size_text(size), text)
+        table.add_row(kind, naturalsize(size), text)
     if inspection.platform == "cpu":
         table.caption = "in a program for CPUs, whose attention needs more memory than on GPUs"
         table.caption_justify = "left"
@@ -269,10 +270,10 @@ def _saved(inspection: Inspection, front_end: FrontEnd) -> Table:
         shape = ", ".join(map(str, each.shape))
         table.add_row(
             f"{each.count} × {each.dtype}[{shape}]",
-            size_text(each.bytes),
+            naturalsize(each.bytes),
             ", ".join(each.operations),
         )
-    table.caption = f"{size_text(total)} in all; {_full_remat(inspection, front_end)} saves least"
+    table.caption = f"{naturalsize(total)} in all; {_full_remat(inspection, front_end)} saves least"
     table.caption_justify = "left"
     return table
 
@@ -284,12 +285,12 @@ def _lines(inspection: Inspection) -> Table:
         table.add_row(
             f"{row['collective']} over {row['axes']}",
             f"{row['calls']:,}",
-            size_text(row["sent"]),
+            naturalsize(row["sent"]),
             _array_text(row),
             line_text(row["line"], row["code"]) or "-",
         )
     if rest := [row["sent"] for row in inspection.messages[MAX_ROWS:]]:
-        table.add_row(f"{len(rest)} more", "", size_text(sum(rest)))
+        table.add_row(f"{len(rest)} more", "", naturalsize(sum(rest)))
     return table
 
 
@@ -320,9 +321,9 @@ def _messages(inspection: Inspection, with_theory: bool) -> Table:
         table.add_row(
             f"{row.kind} over {' × '.join(row.axes)}",
             f"{row.calls:,}",
-            size_text(row.payload),
-            size_text(row.wire),
-            "-" if row.expected is None else size_text(row.expected),
+            naturalsize(row.payload),
+            naturalsize(row.wire),
+            "-" if row.expected is None else naturalsize(row.expected),
             _ratio(row.ratio),
             *([theory] if with_theory else []),
         )
@@ -368,5 +369,5 @@ def _pipeline(inspection: Inspection, front_end: FrontEnd, with_timeline: bool) 
 def _shardings(inspection: Inspection) -> Table:
     table = _table("parameters", "name", "per device", "shape / mesh axes", numbers=1)
     for name, (each, *_) in alike(inspection.placed).items():
-        table.add_row(name, size_text(each.bytes), sharding_text(each.shape, each.split))
+        table.add_row(name, naturalsize(each.bytes), sharding_text(each.shape, each.split))
     return table

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from humanize import naturalsize
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
@@ -13,7 +14,7 @@ from research.cost.advice import limit_of, parts_of_time
 from research.cost.inspect_program import Inspection
 from research.errors import UserError
 from research.hosts.system.hardware import hardware_of
-from research.runs.plots.console import Answer, Fold, as_html, size_text, time_text
+from research.runs.plots.console import Answer, Fold, as_html, time_text
 from research.runs.plots.placement import PlacedModel, model_placement
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ class MeshComparison:
                 sentences["fastest"] += f", which is {gain:.0%} less than with {first}"
         if inspections:
             smallest = min(inspections, key=lambda name: inspections[name].memory.total)
-            size = size_text(inspections[smallest].memory.total)
+            size = naturalsize(inspections[smallest].memory.total)
             sentences["smallest"] = f"{smallest}: {size} on a device"
         return Answer(sentences)
 
@@ -151,7 +152,7 @@ def _lack(inspection: Inspection) -> str:
     """Returns why a step does not fit, or an empty text."""
     gpu = hardware_of(inspection.device)
     if gpu and inspection.memory.total > gpu.usable_memory:
-        return f"does not fit: {size_text(gpu.usable_memory)} of a device are usable"
+        return f"does not fit: {naturalsize(gpu.usable_memory)} of a device are usable"
     return ""
 
 
@@ -173,4 +174,4 @@ def _cells(inspection: Inspection) -> dict[str, str]:
         cells["estimated step"] = time_text(inspection.time.total)
         cells["limited by"] = limit_of(parts_of_time(inspection)).name
     figures = _figures(inspection)
-    return cells | {name: size_text(figures[name]) for name in SIZES}
+    return cells | {name: naturalsize(figures[name]) for name in SIZES}

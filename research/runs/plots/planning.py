@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from string import ascii_lowercase
 from typing import Any
 
+from humanize import naturalsize
 from rich import box
 from rich.console import Console, Group, RenderableType
 from rich.table import Table
@@ -13,7 +14,7 @@ from rich.text import Text
 from research.cost.advice import limit_of
 from research.cost.plans import Length, Plan, Planning
 from research.parallel.layer_stacks.remat import ByLayer
-from research.runs.plots.console import Answer, Fold, report_console, size_text, time_text
+from research.runs.plots.console import Answer, Fold, report_console, time_text
 from research.runs.plots.placement import mesh_text
 
 RECOMPUTED = {"none": "nothing", "full": "all"}
@@ -74,7 +75,7 @@ def _answer(planning: Planning, in_notebook: bool) -> Answer:
     sentences = {
         "search": f"{_count(planning.parameters)} parameters on {planning.devices:,} "
         f"{planning.hardware}: {meshes}, found in {planning.seconds:.1f} s",
-        "best": f"{_label(best)}, with {size_text(best.memory.total)} on a device",
+        "best": f"{_label(best)}, with {naturalsize(best.memory.total)} on a device",
         "step": f"about {time_text(best.time.total)}, by an estimate",
         "limited by": f"{limit.name}, {limit.seconds / best.time.total:.0%} of the step",
     }
@@ -101,7 +102,7 @@ def time_over_memory(planning: Planning, top: int) -> Any:
             axes.scatter(plan.memory.total, plan.time.total, s=24, label=label, **style)
         beside = {"transform": axes.transAxes, "clip_on": False, "color": MUTED_COLOR}
         for number, (mark, plan) in enumerate(too_large.items()):
-            label = f"{mark}: {_label(plan)} (does not fit: {size_text(plan.memory.total)})"
+            label = f"{mark}: {_label(plan)} (does not fit: {naturalsize(plan.memory.total)})"
             height = 0.75 - 0.1 * number
             axes.scatter(1.06, height, s=24, marker="x", label=label, **beside)
             axes.text(1.09, height, mark, size=8, va="center", **beside)
@@ -114,7 +115,7 @@ def time_over_memory(planning: Planning, top: int) -> Any:
             axes.axvline(planning.usable_memory, **line)
         axes.set(xlim=_around(sizes), ylim=_around([plan.time.total for plan in shown.values()]))
         _number_points(axes, shown)
-        axes.xaxis.set_major_formatter(lambda size, _: size_text(size))
+        axes.xaxis.set_major_formatter(lambda size, _: naturalsize(size))
         axes.yaxis.set_major_formatter(lambda seconds, _: f"{1e3 * seconds:,g} ms")
         axes.locator_params(nbins=5)
         axes.set(xlabel="memory of a device", ylabel="estimated step")
@@ -209,7 +210,7 @@ def _cells(plan: Plan) -> tuple[str, ...]:
     return (
         f"{plan.division.microbatches:,}",
         _recomputed(plan.remat),
-        size_text(plan.memory.total),
+        naturalsize(plan.memory.total),
         time_text(plan.time.total),
         time_text(plan.lower_bound),
         f"{plan.tokens_per_second:,.0f}",

@@ -27,7 +27,7 @@ from rich.table import Table
 from research.base.configuration import nearest
 from research.base.destinations import writing
 from research.base.paths import expand_home, shown_path
-from research.base.plain_text import clock, csv_cell, printable
+from research.base.plain_text import clock, csv_cell, markdown_table, printable
 from research.errors import UserError
 from research.hosts.group.log import warn
 from research.run_folder.storage.kept_steps import TRAINING_LOSS, VALIDATION_LOSS, Criterion
@@ -522,6 +522,7 @@ def _until(run: StoredRun, metric: str, value: float, sign: int) -> dict[str, fl
     }
 
 
+# The escapes of pandas and tabulate leave out `|`, `[`, `*` and Greek letters.
 LATEX = str.maketrans(
     {character: f"\\{character}" for character in "&%$#_{}"}
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
@@ -586,13 +587,12 @@ class RunGroups(list[RunGroup]):
     def to_markdown(self, path: Place | None = None) -> str:
         """Returns a table in Markdown."""
         columns = self._cells()
-        rule = ["---:" if name in self._headings() else "---" for name in columns]
         head, *rows = [
-            [re.sub(r"([\\`*_\[\]<>|$&~])", r"\\\1", cell) for cell in row]
+            [re.sub(r"([\\`*_\[\]<>$&~])", r"\\\1", cell) for cell in row]
             for row in [columns, *zip(*columns.values(), strict=True)]
         ]
-        text = "".join(f"| {' | '.join(row)} |\n" for row in [head, rule, *rows])
-        return _written(text + f"\n{self._caption}\n", path)
+        right = [cell for cell, name in zip(head, columns, strict=True) if name in self._headings()]
+        return _written(f"{markdown_table(head, rows, right)}\n\n{self._caption}\n", path)
 
     def to_latex(
         self, path: Place | None = None, columns: Sequence[str] | Mapping[str, str] | None = None
@@ -603,6 +603,8 @@ class RunGroups(list[RunGroup]):
         and a dict gives them headings. By default, they are the tuned settings, those that tell
         rows of one name apart, and the table's metrics. Raises UserError for an unknown column.
         """
+        import pandas
+
         alone = method_names([[group] for group in self])
         names = [group.method or name for group, name in zip(self, alone, strict=True)]
         cells = [("Method", [_latex_text(name) for name in names])]
@@ -617,14 +619,13 @@ class RunGroups(list[RunGroup]):
             cells.append((chosen[column] if isinstance(chosen, Mapping) else heading, texts))
             sides += "r"
 
-        head = " & ".join(_latex_text(heading) for heading, _ in cells)
-        rows = [" & ".join(row) for row in zip(*(texts for _, texts in cells), strict=True)]
+        rows = zip(*(texts for _, texts in cells), strict=True)
+        table = pandas.DataFrame(rows, columns=[_latex_text(heading) for heading, _ in cells])
+        tabular = table.style.hide().to_latex(column_format=sides, hrules=True)
         counts = " or ".join(map(str, sorted({len(group.runs) for group in self})))
         seeds = f" Each row has {counts} seeds." if self._has_intervals() else ""
-        lines = [rf"% Needs \usepackage{{booktabs}}. {self._caption}{seeds}"]
-        lines += [rf"\begin{{tabular}}{{{sides}}}", r"\toprule", rf"{head} \\", r"\midrule"]
-        lines += [rf"{row} \\" for row in rows]
-        return _written("\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""]), path)
+        comment = rf"% Needs \usepackage{{booktabs}}. {self._caption}{seeds}"
+        return _written(f"{comment}\n{tabular}", path)
 
     def _paper_columns(self, names: Sequence[str]) -> list[str]:
         """Returns the default columns of `to_latex`, for rows with these `names`."""
@@ -654,11 +655,9 @@ class RunGroups(list[RunGroup]):
         return re.sub("[_.]", " ", name).capitalize(), [*map(_latex_number, texts)]
 
     def _repr_html_(self) -> str:
-        head = self._cells()
-        rows = zip(*head.values(), strict=True)
-        lines = ["".join(f"<th>{html.escape(cell)}</th>" for cell in head)]
-        lines += ["".join(f"<td>{html.escape(cell)}</td>" for cell in row) for row in rows]
-        table = f"<table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>"
+        import pandas
+
+        table = pandas.DataFrame(self._cells()).to_html(index=False, border=0)
         return table + f"<p>{html.escape(self._caption)}</p>"
 
     def __repr__(self) -> str:

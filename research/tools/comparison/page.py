@@ -12,10 +12,11 @@ from typing import Any
 
 import matplotlib
 import numpy as np
+from humanize import naturalsize
 from matplotlib.ticker import EngFormatter, NullFormatter
 
 from research.base.destinations import check_destination
-from research.base.plain_text import figure_text
+from research.base.plain_text import figure_text, markdown_table
 from research.run_folder.storage.folder import read_json, write_atomically
 from research.runs.plots.curves import half_interval
 from research.runs.plots.picture import SERIES, STYLE, Picture
@@ -267,10 +268,7 @@ def loss_text(row: Row) -> str:
 
 def bytes_text(size: float) -> str:
     """Returns a number of bytes with its unit."""
-    if math.isnan(size):
-        return "–"
-    power = min(int(math.log10(max(size, 1)) / 3), 3)
-    return f"{size / 1000**power:.3g} {('bytes', 'kB', 'MB', 'GB')[power]}"
+    return "–" if math.isnan(size) else naturalsize(size, format="%.3g")
 
 
 def number(value: float) -> str:
@@ -280,8 +278,7 @@ def number(value: float) -> str:
 
 def markdown(cells: Table) -> str:
     """Returns a table in Markdown. The first row has the headings."""
-    lines = [cells[0], ["---"] * len(cells[0]), *cells[1:]]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return markdown_table(cells[0], cells[1:])
 
 
 MARKERS = "os^Dx+v"

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from research.base.configuration import nearest
+from research.base.plain_text import markdown_table
 from research.errors import UserError
 from research.tools.reproduction.confirmation import (
     CheckedResult,
@@ -21,7 +22,7 @@ from research.tools.reproduction.confirmation import (
 )
 from research.tools.reproduction.measurements import Row, read_rows, with_numbers
 from research.tools.reproduction.paper import is_same_setting, load_paper, read_programs
-from research.tools.reproduction.report import BEGIN, END, markdown_table
+from research.tools.reproduction.report import BEGIN, END
 from research.tools.reproduction.verdicts import (
     CLAIM,
     NUMBERS,

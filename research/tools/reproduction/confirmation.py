@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Literal, NamedTuple, get_args
 
 from research.base import formats
+from research.base.durable_files import write_atomically
 from research.errors import UserError
 from research.run_folder.storage.folder import read_json
-from research.tools.reproduction.measurements import Row, replace_text
+from research.tools.reproduction.measurements import Row
 
 Verdict = Literal["confirmed", "differs", "undecided", "not run"]
 
@@ -53,7 +54,7 @@ def write_record(path: Path, record: Sequence[CheckedResult]) -> None:
     """Writes `confirmation.json`, with a line for each result."""
     entries = [formats.REPRODUCTION.numbered(entry._asdict()) for entry in record]
     lines = ",\n".join(json.dumps(entry, ensure_ascii=False) for entry in entries)
-    replace_text(path, f"[\n{lines}\n]\n")
+    write_atomically(path, f"[\n{lines}\n]\n")
 
 
 def read_record(path: Path) -> list[CheckedResult]:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from research.base import formats
+from research.base.durable_files import write_atomically
 from research.base.formats import Json
 from research.data import load_data
 from research.errors import BudgetReached, Diverged, UserError
@@ -25,7 +26,7 @@ from research.experiment import Experiment
 from research.run_folder.storage.folder import read_json
 from research.runs.stepper import Stepper
 from research.runs.storage.setting_changes import meaning_of
-from research.tools.reproduction.measurements import Row, replace_text
+from research.tools.reproduction.measurements import Row
 
 Curve = dict[str, list[float]]
 """Values of some metrics at the steps under `step`. An evaluation has only the last value."""
@@ -217,7 +218,7 @@ def write_trainings(path: Path, trainings: Sequence[Training], rows: Sequence[Ro
     content = formats.REPRODUCTION.numbered({"trainings": [*map(_as_json, used)]})
     text = json.dumps(content, indent=1, ensure_ascii=False)
     numbers = r"\[\n[-+.,\de\s]*\]"  # a list of numbers gets one line
-    replace_text(path, re.sub(numbers, lambda found: "".join(found[0].split()), text) + "\n")
+    write_atomically(path, re.sub(numbers, lambda found: "".join(found[0].split()), text) + "\n")
     return True
 
 

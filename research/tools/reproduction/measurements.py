@@ -5,7 +5,6 @@
 
 import json
 import math
-import os
 import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -16,6 +15,7 @@ import numpy as np
 
 from research.base import formats
 from research.base.configuration import nearest
+from research.base.durable_files import write_atomically
 from research.errors import UserError
 from research.run_folder.storage.folder import read_json
 from research.tools.reproduction.paper import Holds, Number
@@ -189,7 +189,7 @@ def _row(ours: Measurement, seeds: list[int], provenance: Provenance) -> Row:
 def write_rows(path: Path, rows: Iterable[Row]) -> None:
     """Writes `results.json` atomically."""
     contents = [formats.REPRODUCTION.numbered(asdict(row)) for row in rows]
-    replace_text(path, json.dumps(contents, indent=1, ensure_ascii=False) + "\n")
+    write_atomically(path, json.dumps(contents, indent=1, ensure_ascii=False) + "\n")
 
 
 def read_rows(path: Path) -> list[Row]:
@@ -199,10 +199,3 @@ def read_rows(path: Path) -> list[Row]:
         return [Row(**formats.REPRODUCTION.read(content, path)) for content in contents]
     except (ValueError, TypeError) as error:
         raise UserError(f"{path} is damaged ({error}): remove it, or restore a copy") from None
-
-
-def replace_text(path: Path, text: str) -> None:
-    """Writes a file atomically."""
-    part = path.with_name(f".{path.name}.part")
-    part.write_text(text, encoding="utf-8")
-    os.replace(part, path)

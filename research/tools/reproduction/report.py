@@ -8,9 +8,11 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from research.base.durable_files import write_atomically
+from research.base.plain_text import markdown_table
 from research.runs.plots.console import report_console
 from research.tools.reproduction.confirmation import CheckedResult, about_versions
-from research.tools.reproduction.measurements import Row, replace_text
+from research.tools.reproduction.measurements import Row
 from research.tools.reproduction.paper import Paper
 from research.tools.reproduction.verdicts import CLAIM, NUMBERS, PROGRAM, Finding, judge, mean_text
 
@@ -180,13 +182,6 @@ def _section(kind: str, findings: Sequence[Finding]) -> list[str]:
     return paragraphs
 
 
-def markdown_table(headings: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
-    """Returns a table in Markdown."""
-    texts = [[cell.replace("|", "\\|") for cell in line] for line in lines]
-    rule = ["---"] * len(headings)
-    return "\n".join(f"| {' | '.join(line)} |" for line in (headings, rule, *texts))
-
-
 BEGIN = "<!-- results -->"
 END = "<!-- end of results -->"
 """Comments around the table in a README."""
@@ -204,5 +199,5 @@ def write_table(
     before, begin, rest = text.partition(markers[0])
     _, end, after = rest.partition(markers[1])
     if begin and end:
-        replace_text(readme, f"{before}{begin}\n{markdown(rows, paper, record)}\n{end}{after}")
+        write_atomically(readme, f"{before}{begin}\n{markdown(rows, paper, record)}\n{end}{after}")
     return bool(begin and end)

@@ -133,6 +133,10 @@ def test_labels_stay_text_in_every_format(runs, tmp_path):
         r"\bottomrule",
         r"\end{tabular}",
     ]
+    twice = table.to_latex(columns={"seeds": "n", "validation_loss": "n"})
+    assert r"Method & n & n \\" in twice and r"& 2 & 3.500 $\pm$ 6.353 \\" in twice
+    assert "\n| --- | --- | ---: |\n" in table.to_markdown()
+    assert "<td>&lt;b&gt;|</td>" in table._repr_html_()
     assert r"| \<b\>\| | 2 |" in table.to_markdown() and "\n'=a_b" in table.to_csv()
     assert "<b>" not in table._repr_html_() and "<b>|" in repr(table)
     assert main(["runs", *map(str, paths), "--to", str(file := tmp_path / "new/t.tex")]) == 0
