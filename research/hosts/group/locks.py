@@ -151,6 +151,7 @@ def _process_table() -> str:
 
 def _start_time(pid: str) -> str:
     """Returns when a process began, or "" if it has ended. A later one may get the same `pid`."""
+    # psutil's `create_time` moves when the clock is set, so a living holder would count as dead.
     try:
         fields = Path(f"/proc/{int(pid)}/stat").read_text().rpartition(")")[2].split()
     except (OSError, ValueError):

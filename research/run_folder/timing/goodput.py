@@ -162,6 +162,7 @@ def _beginning_of_launch(folder: RunFolder) -> float:
 
 def _age_of_process() -> float | None:
     """Returns the seconds since this process began. Only Linux tells them."""
+    # psutil's `create_time` is up to 1 s off, since it adds the time of the boot in whole seconds.
     with suppress(OSError, AttributeError):
         after_name = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
         began = int(after_name[19]) / os.sysconf("SC_CLK_TCK")  # `starttime` in proc(5)
