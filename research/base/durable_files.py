@@ -19,13 +19,14 @@ def sync(path: Path) -> None:
             raise
 
 
-def write_atomically(path: Path, text: str | bytes) -> None:
+def write_atomically(path: Path, text: str | bytes, mode: int = 0o666) -> None:
     """Writes the file atomically: after a crash it has the old or the new text, never a part.
 
     Several processes can write the same file at the same time.
     """
     part = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
     try:
+        part.touch(mode)
         part.write_bytes(text.encode() if isinstance(text, str) else text)
         sync(part)
         os.replace(part, path)

@@ -1,7 +1,8 @@
 """A user's own examples in memory: their config, and their copy in a run folder.
 
 Arrays and objects with examples exist in memory only, so config.json has their digest. A run folder
-keeps arrays up to `MAX_BYTES` in `arrays/DIGEST.npz`, so that the run can be resumed.
+keeps arrays up to `MAX_BYTES` in `arrays/DIGEST.npz`, so that the run can be resumed. A run with
+private data keeps none of them.
 """
 
 import hashlib
@@ -123,18 +124,14 @@ def _has_path(value: Any) -> bool:
     return isinstance(value, FunctionType) and "<" not in value.__qualname__
 
 
-def save_arrays(config: Any, folder: Path) -> list[str]:
-    """Writes the arrays in the fields of `config` into a run folder.
-
-    Returns the names of the fields that it does not keep: large arrays and other objects.
-    """
+def save_arrays(config: Any, folder: Path) -> None:
+    """Writes the arrays in the fields of `config` into a run folder, except for large ones."""
     values = {field.name: getattr(config, field.name) for field in fields(config)}
     in_memory = {name: value for name, value in values.items() if isinstance(value, InMemory)}
     for value in in_memory.values():
         file = _file(folder, value.digest)
         if value.is_kept and not file.exists():
             _write_arrays(file, dict(flatten(value.value)))
-    return [name for name, value in in_memory.items() if not value.is_kept]
 
 
 # Arrays in files ----------------------------------------------------------------------------------
@@ -185,7 +182,8 @@ def _read_arrays(folder: Path | None, digest: str) -> Any:
     if file is None or not file.exists():
         raise UserError(
             "the data of this run were only in the memory of the program that started it: give "
-            "them again, with research.resume(folder, data=...)"
+            "them again, with research.resume(folder, data=...) or research.evaluate(folder, "
+            "data=...)"
         )
     try:
         with file.open("rb") as opened, np.load(opened, allow_pickle=False) as content:

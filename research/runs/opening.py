@@ -51,6 +51,7 @@ from research.run_folder.storage.folder import (
     create_default_folder,
 )
 from research.run_folder.storage.kept_steps import Criterion, Evaluated
+from research.run_folder.storage.private_runs import close, close_run, has_private_data
 from research.run_folder.storage.remote_checkpoints import gather_checkpoints
 from research.run_folder.storage.remote_runs import (
     address_in,
@@ -102,6 +103,7 @@ from research.runs.preparation.refused_changes import (
 from research.runs.preparation.saved_experiment import (
     check_data,
     own_source,
+    reads_private_data,
     remember_config,
     report_changes,
     save_changes,
@@ -155,6 +157,7 @@ class Opening:
     current_folder: Path = Path()
     launch: dict[str, Any] = field(default_factory=dict)
     """Entries of `environment.json` that only a launcher knows."""
+    only_reads: bool = False
     step: int | None = None
     """The checkpoint of a request that only reads (None: the newest)."""
     kernels: KernelChoices = field(default_factory=KernelChoices)
@@ -169,7 +172,10 @@ class Opening:
     def prepare(self, prepare: Callable[..., RunSetup]) -> RunSetup:
         """Returns the setup after all checks that need no state. Records a new run or branch."""
         if self.saved is not None:
-            return self._prepare_to_continue(self.saved, prepare)
+            setup = self._prepare_to_continue(self.saved, prepare)
+            if not self.only_reads:
+                self._close_if_private(setup)
+            return setup
         setup = new_setup(self.given, prepare)
         if self.config is not None and self.config.name == "config.json":
             _check_repeated_data(setup, RunFolder(self.config.parent))
@@ -181,6 +187,10 @@ class Opening:
             again = f"`research resume {shlex.quote(str(self.given.run.directory))}`"
             print_summary(to_stop=f"Ctrl-C or `kill -9 {os.getpid()}`, and continue with {again}")
         return setup
+
+    def _close_if_private(self, setup: RunSetup) -> None:
+        if setup.needs_secret or reads_private_data(setup.experiment):
+            close_run(self.folder)  # on every host, because each may have its own copy
 
     def _prepare_to_continue(self, saved: Experiment, prepare: Callable[..., RunSetup]) -> RunSetup:
         folder, changed, parent, data = self.folder, self.given, self.parent, self.data
@@ -248,6 +258,7 @@ class Opening:
         check_storable(setup.experiment.to_json(), "experiment")
         folder, place = self.folder, str(self.given.run.directory)
         checksum = frozen_checksum(setup)
+        self._close_if_private(setup)
         if is_first():
             for file, content in setup.data.files().items():
                 folder.write(file, content)
@@ -445,7 +456,7 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
                 report_changes(folder)
                 if step is None:
                     fetch_checkpoint(folder.path)
-                yield Opening(folder, changed, saved, data=data, step=step)
+                yield Opening(folder, changed, saved, data=data, only_reads=True, step=step)
                 return
             name = f"{folder.path.resolve().name}-{'branch' if step is None else f'from-{step}'}"
             place = changed.run.directory or on_process_0(lambda: str(create_default_folder(name)))
@@ -513,6 +524,8 @@ def _branch(
                 folder.remove_copy(folder.read_as_stored(Path(BRANCHING).stem)["before"])
         check_new(place)
         folder.create()
+        if has_private_data(parent.path):
+            close(folder.path)
 
     def copy() -> None:
         folder.write(Path(BRANCHING).stem, {"before": before})

@@ -71,11 +71,13 @@ from research.run_folder.storage.folder import (
     write_atomically,
 )
 from research.run_folder.storage.logged_run import is_run
+from research.run_folder.storage.private_runs import close
 from research.runs.preparation.prepare import without_small_files
 from research.runs.preparation.saved_experiment import (
     identity_of_experiment,
     lost_fields,
     needs_trust,
+    reads_private_data,
     with_new_settings,
 )
 from research.runs.results.compare_runs import RunGroups, compare_runs
@@ -401,6 +403,8 @@ def train_sweep(
     check_settings(jobs)
     stay_alone()  # the tasks of `srun` share the runs
     record_settings(folder, {job.name: job.experiment.to_json() for job in jobs})
+    if any(reads_private_data(job.experiment) for job in jobs):
+        close(folder)  # it gets their logs and tables
     attempt = os.environ.get("SLURM_ARRAY_JOB_ID") or secrets.token_hex(8)
     earlier = {job.name: read_json(folder / job.name / OUTCOME).get("attempt") for job in jobs}
 

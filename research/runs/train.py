@@ -34,6 +34,7 @@ from research.runs.opening import (
     opened,
 )
 from research.runs.preparation.prepare import prepare
+from research.runs.preparation.saved_experiment import reads_private_data
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import Run, chosen_step, run_at
 
@@ -52,6 +53,8 @@ def carry_out(request: New | Continued, prepare: Callable[..., RunSetup] = prepa
             for _ in steps:
                 pass
     run = run_at(opening.folder.path)
+    if reads_private_data(setup.experiment):
+        run._private_data = setup.experiment.data
     pass_on_signal(stop, opening.folder, run)
     return run
 

@@ -52,7 +52,7 @@ def stored(config: ArraysConfig) -> Any:
 def test_a_run_folder_keeps_the_arrays(tmp_path: Path) -> None:
     names = np.array(["a", "b"])[Y]
     config = ArraysConfig(train=(X, Y), clients=names)
-    assert save_arrays(config, tmp_path) == []
+    save_arrays(config, tmp_path)
     content = [stored(config), config.clients.to_json()]
     assert InMemory.from_json(content[0]) is config.train
     del config
@@ -65,9 +65,11 @@ def test_large_arrays_and_other_objects_are_asked_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(in_memory, "MAX_BYTES", 500)
-    assert save_arrays(ArraysConfig(train=(X, Y), validation=(X[:2], Y[:2])), tmp_path) == ["train"]
+    config = ArraysConfig(train=(X, Y), validation=(X[:2], Y[:2]))
+    save_arrays(config, tmp_path)
+    assert [file.stem for file in tmp_path.rglob("*.npz")] == [config.validation.digest]
     config = ArraysConfig(train=Examples())
-    assert save_arrays(config, tmp_path) == ["train"]
+    save_arrays(config, tmp_path)
     content = stored(config)
     del config
     train = InMemory.from_json(content, tmp_path)

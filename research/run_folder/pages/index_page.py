@@ -15,6 +15,7 @@ from research.run_folder.pages.html_page import content_of, html_page, is_index
 from research.run_folder.storage.folder import Outcome, RunFolder, state_of, write_atomically
 from research.run_folder.storage.logged_run import LoggedRun, run_folders
 from research.run_folder.storage.metrics import page_columns
+from research.run_folder.storage.private_runs import has_private_data
 from research.run_folder.storage.seeds import INTERVAL, Member, groups_of, interval_factor
 
 MAX_POINTS = 50
@@ -58,7 +59,8 @@ def write_entries(
         "meaning": INTERVAL,
         "intervals": {count: interval_factor(count) for count in seed_counts},
     }
-    write_atomically(path, html_page("Runs", "index", content))
+    shows_private = any(has_private_data(root / run["name"]) for run in runs)
+    write_atomically(path, html_page("Runs", "index", content), 0o600 if shows_private else 0o666)
     return path
 
 

@@ -35,6 +35,7 @@ from research.hosts.group.log import errors_as_warnings, warn
 from research.hosts.group.processes import is_first, on_process_0
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, read_json, read_lines, write_atomically
+from research.run_folder.storage.private_runs import has_private_data, public_part, public_settings
 
 Record = dict[str, float | int]
 
@@ -233,7 +234,8 @@ def _imported_as(modules: dict[str, ModuleType | None]) -> Iterator[None]:
 
 
 class WeightsAndBiases:
-    """Logs to a Weights & Biases run that has the name of the run folder."""
+    """Logs to a Weights & Biases run that has the name of the run folder. Of a run with private
+    data, it sends only the budget."""
 
     def __init__(self, project: str, folder: Path, config: Json):
         try:
@@ -243,23 +245,29 @@ class WeightsAndBiases:
                 f"--run.wandb-project {project} needs the wandb package: "
                 f"run `{install_command('wandb')}`, or leave the option out"
             ) from None
+        self._is_private = has_private_data(folder)
+        # The client would also send the printed losses, the command and the changes of the code.
+        silent = {"console": "off", "x_disable_meta": True, "disable_git": True, "save_code": False}
         self._run = wandb.init(
             project=project,
             name=folder.name,
             id=wandb_id(folder),
             dir=str(folder),
-            config=config,
+            config=public_settings(config) if self._is_private else config,
+            settings=silent if self._is_private else None,
             resume="allow",
         )
         # Its own steps must rise, so it would drop those that a resume repeats.
         self._run.define_metric("*", step_metric="step")
 
     def log(self, record: Record) -> None:
-        self._run.log(dict(record))
+        self._run.log(public_part(record) if self._is_private else dict(record))
 
     def show(self, step: int, name: str, medium: Medium) -> None:
         import wandb
 
+        if self._is_private:
+            return
         if isinstance(medium, str):
             self._run.log({name: wandb.Html(f"<pre>{html.escape(medium)}</pre>"), "step": step})
         else:

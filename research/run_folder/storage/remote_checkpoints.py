@@ -33,6 +33,7 @@ from research.run_folder.storage import digests, disk_errors
 from research.run_folder.storage.folder import OUTCOME, RunFolder
 from research.run_folder.storage.kept_steps import Criterion, Retention, kept_for_good
 from research.run_folder.storage.metrics import UNLOGGED, read
+from research.run_folder.storage.private_runs import content_for_bucket
 from research.run_folder.storage.remote_runs import (
     GENERATIONS,
     SAVED,
@@ -248,8 +249,13 @@ class _Upload:
                 status = (self._folder.path / name).stat()
                 version = status.st_size, status.st_mtime_ns
                 if self._copied.get(name) != version:
-                    self._store.write(name, (self._folder.path / name).read_bytes())
+                    self._copy_file(name)
                     self._copied[name] = version
+
+    def _copy_file(self, name: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            if (content := content_for_bucket(self._folder.path, name)) is not None:
+                self._store.write(name, content)
 
     def _remove_checkpoint(self, step: int) -> None:
         """Deletes a checkpoint at the address. Without its digests, it is incomplete."""
@@ -298,8 +304,7 @@ class _Copy(_Upload):
         address = self._store.address
         try:
             self._update()
-            outcome = read_file(self._folder.path / OUTCOME)  # it holds only now at the address
-            _on_first(lambda: self._store.write(OUTCOME, outcome) if outcome else None)
+            _on_first(lambda: self._copy_file(OUTCOME))  # it holds only now at the address
         except (UserError, RunError, OSError) as error:
             hosts = "this machine" if count() == 1 else "the same hosts, in the same order,"
             raise RunError(

@@ -390,6 +390,7 @@ def _fetch_run(store: Store, folder: Path) -> None:
     _make_room(store, folder, has_identity=".identity" in names)
     (folder / WRITER).unlink(missing_ok=True)  # makes it a download
     _store_file(folder / ADDRESS, store.address.encode())
+    folder.chmod(0o700)  # the run may be private
     in_parallel(lambda name: _store_file(folder / name, store.read(name) or b""), names)
 
 

@@ -270,9 +270,9 @@ def save_experiment(
     If there are any such files, other users lose the right to change them.
     """
     _save_weights(experiment, folder)
-    missing = save_arrays(experiment.data, folder.path)
-    has_config = (folder.source / CONFIG_FILE).exists()
-    if missing and not has_config:
+    _save_data(experiment, folder)
+    missing = lost_fields(experiment)
+    if missing and not (folder.source / CONFIG_FILE).exists():
         log(
             f"the run folder does not keep the data in `{'`, `'.join(missing)}`: to resume this "
             "run, give them again, with research.resume(folder, data=...)"
@@ -327,7 +327,7 @@ class SentExperiment:
     def __init__(self, experiment: Experiment, folder: RunFolder, *others: Experiment | None):
         """The run folder gets the arrays that exist only in memory. `others` add their files."""
         _save_weights(experiment, folder)
-        save_arrays(experiment.data, folder.path)
+        _save_data(experiment, folder)
         self._content, self._files = (
             experiment.to_json(),
             with_loaded(source_of((experiment, *others))),
@@ -383,11 +383,27 @@ def _save_weights(experiment: Experiment, folder: RunFolder) -> None:
             save_arrays(model, folder.path)
 
 
+def _save_data(experiment: Experiment, folder: RunFolder) -> None:
+    """Writes the arrays of the data. Of private records, a run has only the digests."""
+    if not reads_private_data(experiment):
+        save_arrays(experiment.data, folder.path)
+
+
+def reads_private_data(experiment: Experiment) -> bool:
+    """Returns whether an experiment has differential privacy, or is a part of PATE."""
+    distillation = experiment.distillation
+    has_noisy_labels = distillation is not None and distillation.uses_secret
+    return has_noisy_labels or experiment.algorithm.privacy_needs() != "none"
+
+
 def lost_fields(experiment: Experiment) -> dict[str, InMemory]:
     """Returns the fields of the data that a run folder does not keep."""
     data: Any = experiment.data  # a dataclass, which its protocol cannot say
     values = {each.name: getattr(data, each.name) for each in fields(data)}
-    return {name: v for name, v in values.items() if isinstance(v, InMemory) and not v.is_kept}
+    in_memory = {name: value for name, value in values.items() if isinstance(value, InMemory)}
+    if in_memory and reads_private_data(experiment):
+        return in_memory
+    return {name: value for name, value in in_memory.items() if not value.is_kept}
 
 
 def remember_config(folder: RunFolder, experiment: Experiment, config: Path | None) -> None:

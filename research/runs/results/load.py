@@ -76,6 +76,8 @@ class Run(PosixPath):
     _folder: RunFolder
     _step: Step = None
     _mesh: ChosenMesh = None
+    _private_data: object = None
+    """The arrays that the folder must not keep. A config finds them as long as they exist."""
 
     def __new__(cls, path: Path | str, *arguments: object, **options: object) -> "Run":
         return run_at(RunFolder.existing(path).path, cls)

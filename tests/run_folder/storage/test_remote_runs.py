@@ -46,6 +46,7 @@ from research.tools.doctor.examine import check_bucket
 from tests.laws.entries import check_sequence
 from tests.laws.run_folders import assert_same_checkpoint
 from tests.ports import free_port
+from tests.privacy.test_closed_runs import is_open, records, train_privately
 from tests.releases.stored import unpack, use_one_device, with_run
 from tests.runs.test_history import experiment_in
 from tests.tools.doctor.test_findings import problems_of
@@ -862,6 +863,19 @@ def test_an_elastic_launch_loses_a_host_in_a_save(snapshots, hosts, research, un
 def test_an_elastic_launch_asks_for_trust_before_it_needs_it(hosts, research):
     launch = "launch", "--processes", 1, "--elastic", "1:1", "--"
     assert "add --trust" in research(*launch, *hosts.train, status=2, **environment()).stderr
+
+
+def test_the_bucket_of_a_private_run_gets_only_what_a_resume_needs(other_machine):
+    spent = train_privately(RUN).metrics["epsilon"][-1]
+    store = Store(RUN)
+    names = [name for name in store.find() if not name.startswith(("checkpoints/", "."))]
+    assert [name for name in names if not name.endswith(".json")] == ["metrics.jsonl"]
+    uploaded = json.loads(store.read("metrics.jsonl").splitlines()[-1])
+    assert set(uploaded) == {"step", "seconds", "epsilon", "delta"}
+    other_machine()
+    assert resume(RUN, data=records()).model.step == 2  # it has finished
+    continued = resume(RUN, steps=3, data=records())
+    assert continued.metrics["epsilon"][-1] > spent and not is_open(continued.path)
 
 
 def test_folders_that_are_objects_are_not_fetched_as_files():

@@ -1,0 +1,72 @@
+"""What ε leaves uncovered stays in a folder that only the user can open."""
+
+import gc
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import research
+from research.errors import UserError
+from research.run_folder.storage.metrics import WeightsAndBiases
+from research.runs.pages.index_page import write_index
+from tests.run_folder.storage.test_wandb_ids import wandb  # noqa: F401
+
+
+@pytest.fixture(autouse=True)
+def usual_umask() -> Iterator[None]:
+    before = os.umask(0o022)
+    yield
+    os.umask(before)
+
+
+def records() -> research.ArraysConfig:
+    x = np.random.default_rng(0).normal(size=(200, 4)).astype("float32")
+    return research.ArraysConfig(train=(x, (x[:, 0] > 0).astype(int)), classes=2, batch=20)
+
+
+def train_privately(directory: Path | str) -> research.Run:
+    algorithm = research.algorithms.DPSGD(epsilon=9.0, noise_multiplier=2.0)
+    experiment = research.Experiment(research.LinearConfig(), records(), algorithm=algorithm)
+    return research.train(experiment, steps=2, directory=str(directory))
+
+
+def is_open(path: Path) -> bool:
+    return bool(path.stat().st_mode & 0o077)
+
+
+def test_a_private_run_is_closed_and_has_no_records(tmp_path: Path) -> None:
+    run = train_privately(tmp_path / "run")
+    gc.collect()
+    assert research.evaluate(run)["guarantee"]["holds"]  # the `Run` has the arrays
+    branch = research.branch(run, steps=3, directory=str(tmp_path / "branch"))
+    assert not any(map(is_open, (run.path, branch.path, write_index(tmp_path))))
+    assert not [*tmp_path.rglob("*.npz")]
+    del run, branch
+    gc.collect()
+    (tmp_path / "run").chmod(0o755)  # as an earlier version has left it
+    assert research.resume(tmp_path / "run", steps=3, data=records()).model.step == 3
+    assert not is_open(tmp_path / "run")
+
+
+def test_another_program_has_to_give_the_records(tmp_path, monkeypatch) -> None:
+    run = train_privately(tmp_path / "run")
+    monkeypatch.setattr("research.data.arrays._in_this_process", {})
+    with pytest.raises(UserError, match=r"evaluate\(folder, data=\.\.\.\)"):
+        research.evaluate(run.path)
+
+
+@pytest.mark.usefixtures("wandb")
+def test_wandb_gets_only_the_budget(tmp_path: Path) -> None:
+    (tmp_path / ".private").touch()
+    tracker = WeightsAndBiases("project", tmp_path, {"data": {"digest": "of-the-records"}})
+    tracker.log({"step": 1, "epsilon": 0.5, "validation_loss": 0.25})
+    tracker.show(1, "sample", "a-private-text")
+    tracker.close()
+    files = [file for file in (tmp_path / "wandb").rglob("*") if file.is_file()]
+    sent = b"".join(file.read_bytes() for file in files)
+    assert b"epsilon" in sent
+    for secret in (b"validation_loss", b"of-the-records", b"a-private-text"):
+        assert secret not in sent
