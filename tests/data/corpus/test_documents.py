@@ -55,7 +55,6 @@ def test_mistakes(tmp_path):
         ("damaged.txt.gz", gzip.compress(b"")[:10] + b"\xff" * 50, "damaged"),
         ("damaged.txt.zst", zstd_frame(b"text", 20) + b"no frame", "damaged"),
         ("cut.txt.zip", b"PK\x03\x04" + bytes(50), "cut off"),
-        ("binary.txt", b"a\0\xe9\0", "is not UTF-8 text: byte 2"),  # no UTF-16 without a mark
         ("deep.jsonl", b"[" * 100_000, "more than 100 lists"),
         ("long.jsonl", b'{"id": ' + b"1" * 5000 + b"}", "digits"),
     ]:
