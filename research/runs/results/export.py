@@ -110,7 +110,7 @@ def export(
         only_adapter: whether to leave out the pretrained weights. `peft` reads the LoRA adapter
             of a language model, and any other adapter becomes `adapter.safetensors`.
         format: huggingface is a folder for `transformers`, and jax has safetensors and a serialized
-            function. auto chooses the first one for transformers and pretrained models.
+            function. auto chooses the first one for single transformers and pretrained models.
         step: the step of a checkpoint, or "best" (None: the last step of a finished run).
         function: what the format jax serializes: the name of a method, or `function(module,
             inputs)` or its place `FILE.py:NAME` (None: the module's call).
@@ -207,6 +207,8 @@ def _check_options(is_named: bool, only_adapter: bool, format: Format) -> None:
 def _fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
     """Returns whether `transformers` has the model. Warns of a transformer that it lacks."""
     model = experiment.model
+    if trained.is_ensemble:
+        return False
     if not isinstance(model, TransformerConfig):
         return _is_pretrained_classifier(experiment)
     try:
@@ -324,17 +326,22 @@ def _export_for_hugging_face(
     tokenizer: Tokenizer | None,
     destination: Path,
 ) -> None:
-    """Writes a Hugging Face folder. Of an ensemble, it writes member 0, or the last snapshot.
+    """Writes a Hugging Face folder.
 
     All processes must call this. No host holds more than one tensor of a transformer beside its
     shards.
     """
     model, place = experiment.model, experiment.run.initialize_from
     functions, state = trained._functions, trained._state
+    if trained.is_ensemble:
+        raise UserError(
+            "a Hugging Face folder holds one model, but this run has trained an ensemble: use "
+            "--format jax, which has all members"
+        )
     if isinstance(model, TransformerConfig):
         if tokenizer is None:
             raise UserError("this run has no tokenizer for a Hugging Face folder: use --format jax")
-        module = None if functions.is_ensemble else stored_modules(functions, state)[0]
+        module = stored_modules(functions, state)[0]
         if isinstance(module, nnx.Module):
             parameters = unmerged(module)
         else:

@@ -107,3 +107,17 @@ def test_a_transformer_that_hugging_face_lacks_has_the_format_jax(tmp_path, caps
     research.export(run, tmp_path / "model")
     assert "this export has --format jax" in capsys.readouterr().err
     assert outputs(tmp_path / "model", np.zeros((3, 8), np.int32)).shape[:2] == (3, 8)
+
+
+def test_an_ensemble_of_transformers_is_exported_whole(tmp_path):
+    (text := tmp_path / "text.txt").write_text("to be or not to be " * 200)
+    experiment = research.Experiment(
+        model=research.TransformerConfig(layers=1, width=8, heads=2),
+        data=research.TextConfig(source=str(text), context=8, batch=8),
+        algorithm=research.algorithms.DeepEnsemble(members=2),
+    )
+    run = research.Stepper(experiment, mesh={"data": 1}).save(tmp_path / "run")
+    weights = load_file(research.export(run, tmp_path / "model") / "weights.safetensors")
+    assert {name.partition(".")[0] for name in weights} == {"member_0", "member_1"}
+    with pytest.raises(UserError, match="holds one model"):
+        research.export(run, tmp_path / "other", format="huggingface")
