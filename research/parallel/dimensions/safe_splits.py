@@ -26,6 +26,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.core import JaxprEqn
 
+from research.errors import UserError
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.known_splits import ALWAYS_KNOWN, IS_RECENT, Crossing, whole_axes
 from research.parallel.dimensions.rules import RULES, WINDOWS, Dimensions, rule_of, shape
@@ -83,7 +84,10 @@ def _made_safe(equation: JaxprEqn, split_axis: int | None) -> list[JaxprEqn] | N
     """Returns None if the operation is safe as it is. The `split_axis` is known to be right."""
     mesh = jax_internals.mesh_of(equation)
     devices = math.prod(mesh.shape[axis] for axis in mesh.auto_axes)
-    if devices == 1 or mesh.explicit_axes:  # there, the types state every sharding
+    if mesh.explicit_axes:  # there, the types state every sharding, and no form can change it
+        _check_explicit_splits(equation)
+        return None
+    if devices == 1:
         return None
     axes = _whole_axes_of(equation, split_axis)
     unknown = _unknown_axes(equation, axes, devices)
@@ -94,6 +98,22 @@ def _made_safe(equation: JaxprEqn, split_axis: int | None) -> list[JaxprEqn] | N
     if split_axis is None:
         equation = jax_internals.in_scope(equation, RUNS_WHOLE)
     return _computed_by(partial(_whole, equation, axes), equation)
+
+
+def _check_explicit_splits(equation: JaxprEqn) -> None:
+    """Raises UserError if the type of a window's input splits an axis that XLA may get wrong."""
+    if equation.primitive.name not in _WITH_WINDOWS:
+        return
+    sharding = equation.invars[0].aval.sharding  # type: ignore[attr-defined]
+    for axis in _whole_axes_of(equation, None).operands[0]:
+        entry = sharding.spec[axis] if axis < len(sharding.spec) else None
+        parts = math.prod(sharding.mesh.shape[name] for name in axes_of_dimension(entry))
+        if parts > 1 and not Crossing(equation, 0, axis).is_known(parts):
+            raise UserError(
+                f"explicit axes split axis {axis} of the input of {equation.primitive.name}, whose "
+                "gradient XLA may then compute wrongly: `reshard` that axis to None before it, or "
+                "use `with_sharding_constraint` in the place of explicit axes"
+            )
 
 
 def _computed_by(function: Callable[..., object], equation: JaxprEqn) -> list[JaxprEqn]:
