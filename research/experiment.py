@@ -356,7 +356,7 @@ class Experiment:
                 a batch is a dict with `inputs` and `targets`.
             clients: a list with such a pytree for each client, in place of `examples`.
             validation: held-out examples like `examples`. With `clients`, these are one central
-                set, or a list with those of each client (None: evaluations use the training ones).
+                set, or a list with those of each client (None: the run has only training scores).
             persons: the name or number of each training example's person, or a list with those of
                 each client. Private training then protects persons (None: single examples).
             state: a pytree or its function. The loss then returns `loss, new_state`.

@@ -58,6 +58,7 @@ from research.learner.objectives import Turns, parts_of_evaluation
 from research.learner.stack import replica_at, stack_copies
 from research.losses import CrossEntropy, Objective
 from research.losses.loss import TargetLoss
+from research.losses.objective import FunctionObjective
 from research.optimizers import Optimizer, is_schedule_free, logged_learning_rate
 from research.optimizers.groups import freezes
 from research.optimizers.mup.running import NO_MUP, RunningMuP
@@ -69,6 +70,9 @@ from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import BatchLayout, abstract, into_microbatches, shared_batch
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Account, StepKeys
+
+EVALUATION_BYTES = 2**32
+"""Limit of all intermediate results of a split that is evaluated at once. Few of them live long."""
 
 
 class Setup(NamedTuple):
@@ -626,8 +630,26 @@ class Training:
 
     def evaluate_source(self, state: State, source: Source, limit: int = 0) -> dict[str, float]:
         """Returns the mean of the loss and of its other metrics over the targets of `source`."""
-        batches = self.evaluation_batches(self.scored(source), limit)
+        source = self.scored(source)
+        batches = self.evaluation_batches(source, limit)
+        chosen = self.evaluated_at_once(source, limit)
+        if 0 < len(chosen) <= self.most_at_once:
+            layout = BatchLayout.of(self.functions.replicated, len(chosen))
+            batches = iter([layout.place(read_rows(source, chosen))])
         return evaluate(self.call("evaluate"), state, batches, self.has_perplexity)
+
+    def evaluated_at_once(self, source: Source, limit: int) -> np.ndarray:
+        """Returns the examples of an evaluation, if its loss is only right for a single batch and
+        they fill several. Otherwise the result is empty."""
+        loss, rows = self.functions.single.loss, self.evaluation_layout.count
+        chosen = np.asarray(evaluated_examples(len(source), rows, limit))
+        is_unknown = isinstance(loss, FunctionObjective) and loss.traits.has_unknown_count
+        return chosen if is_unknown and len(chosen) > self.evaluation_part.count else chosen[:0]
+
+    @property
+    def most_at_once(self) -> int:
+        """The largest number of examples that one device evaluates in a single batch."""
+        return EVALUATION_BYTES // self.functions.single.traits.bytes_per_example
 
     def scored(self, source: Source) -> Source:
         """Returns `source` as evaluations read it: each token of a client's text counts once."""

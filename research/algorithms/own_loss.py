@@ -132,18 +132,33 @@ class TreeModule(nnx.Module):
 def _variables(tree: Tree, part: str) -> list[nnx.Variable]:
     """Returns a variable for each array. Integers among the parameters do not train."""
     variables = []
-    for leaf, annotation in zip(jax.tree.leaves(tree), annotations_of(tree), strict=True):
+    leaves = jax.tree.leaves(tree)
+    for leaf, annotation, is_buffer in zip(
+        leaves, annotations_of(tree), _buffers(tree), strict=True
+    ):
         array = jax.random.key_data(leaf) if generator_of(leaf) else leaf
         is_weight = part == "frozen" or (part == "parameters" and is_float(array))
         kind = nnx.Param if is_weight else nnx.Variable
         variable = kind(array)
         if part == "frozen":
             freeze(variable)
+        elif is_weight and is_buffer:
+            variable.set_metadata(is_fixed=True)
         if annotation is not None:
             rules = tuple(annotation.rules.items())
             variable.set_metadata(out_sharding=annotation.names, sharding_rules=rules)
         variables.append(variable)
     return variables
+
+
+def _buffers(tree: Tree) -> list[bool]:
+    """Returns whether each leaf is in an NNX variable that is no `nnx.Param`, such as a table of
+    positions. If the tree has nothing else, the user has chosen these variables for training."""
+    flags = []
+    for node in jax.tree.leaves(tree, is_leaf=lambda node: isinstance(node, nnx.Variable)):
+        is_buffer = isinstance(node, nnx.Variable) and not isinstance(node, nnx.Param)
+        flags += [is_buffer] * len(jax.tree.leaves(node))
+    return [False] * len(flags) if all(flags) else flags
 
 
 Given = InMemory | Callable[..., Tree] | None

@@ -211,6 +211,8 @@ class Dataset:
     """SHA-256 (hexadecimal) of the data. A resumed run uses it to detect changes."""
     test_is_validation: bool = False
     """Whether `test` only repeats `validation`."""
+    has_held_out: bool = field(default=True, kw_only=True)
+    """Whether there are held-out examples. If not, `validation` and `test` repeat `train`."""
     columns: tuple[str, ...] = ()
     """Names of a table's features. Empty for images and text."""
     labels: tuple[str, ...] = ()
@@ -257,7 +259,9 @@ class Dataset:
 
     @property
     def final_split(self) -> str:
-        """Name of the split that `test` really is: `test`, or `validation`."""
+        """Name of the split that `test` really is: `test`, `validation` or `train`."""
+        if not self.has_held_out:
+            return "train"
         return "validation" if self.test_is_validation else "test"
 
     @property

@@ -38,7 +38,7 @@ Hashes = Generator[np.ndarray, None, None]  # each is uint64 [examples]
 
 def held_out_in_training(data: Dataset) -> list[str]:
     """Returns a sentence for each held-out split that shares examples with the training split."""
-    if data.validation is data.train and data.notes:  # its loader has said so
+    if not data.has_held_out or (data.validation is data.train and data.notes):  # that is known
         return []
     sources = [getattr(data, split) for split in SPLITS[: 2 if data.test_is_validation else 3]]
     if all(texts := [_texts(source) for source in sources]):

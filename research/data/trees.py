@@ -208,7 +208,6 @@ class TreeData:
         notes: tuple[str, ...] = ()
         if self.validation is None:
             validation = train
-            notes = ("evaluations use the training examples: give `from_loss` a `validation`",)
         clients = None
         if self.has_clients:
             numbers = np.arange(len(values[0]["sizes"]))
@@ -235,6 +234,7 @@ class TreeData:
             tokenizer=None,
             digest=hashlib.sha256("".join(digests).encode()).hexdigest(),
             test_is_validation=True,
+            has_held_out=self.validation is not None,
             clients=clients,
             notes=notes,
             units=units,

@@ -80,7 +80,6 @@ def check_module(learner: Learner) -> None:
     with errors_as_warnings("the modes of the model were not checked"):
         for doubt in doubts_about_modes(learner):
             warn_once(f"{doubt} ({confirmation})")
-    _warn_of_statistics(learner)
     if learner.structure.is_model and not learner.has_own_objective:
         return
     check_collectives(learner.shapes, learner.traits.axis_names)
@@ -97,17 +96,6 @@ def check_module(learner: Learner) -> None:
             f"a call of {modes.name_of(learner.shapes)} assigns to {writes[0]}, but only the "
             "optimizer and `after_step` change an nnx.Param: move this assignment to `after_step`, "
             "or make it an nnx.Variable"
-        )
-
-
-def _warn_of_statistics(learner: Learner) -> None:
-    is_open = not learner.analysis.independent_examples and learner.loss.may_compare_examples
-    is_divided = learner.microbatches > 1 and not learner.sees_whole_batch
-    if is_open and is_divided and learner.has_batch_statistics:
-        warn_once(
-            f"the model updates statistics in each microbatch, so {learner.loss.name} also gets "
-            "one microbatch at a time, although it may compare examples: state "
-            "--independent-examples True if it does not, or use --optimizer.microbatches 1"
         )
 
 

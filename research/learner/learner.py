@@ -162,8 +162,14 @@ class Learner(PlacedModel):
         if isinstance(self.loss, Turns):
             self.loss = replace(self.loss, lists=self.lists)
             self.analysis.loss = self.loss
+        marked = {
+            "/".join(map(str, path))
+            for path, variable in nnx.to_flat_state(self.structure.parameters)
+            if variable.get_metadata("is_fixed", False)
+        }
         self.fixed = jax.tree.map_with_path(
-            lambda path, _: self.lists.mask(is_fixed, path), parameters
+            lambda path, _: self.lists.mask(lambda name: name in marked or is_fixed(name), path),
+            parameters,
         )
         """Whether each parameter stays as it starts: a bool, or a mask of a stack's layers."""
 

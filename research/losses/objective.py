@@ -106,6 +106,8 @@ class ObjectiveTraits(NamedTuple):
     """Whether flags in the module's fields are switched, in evaluation and in training."""
     evaluates_single_examples: bool = False
     """Whether its sums in evaluation are proven to be those of single examples."""
+    has_unknown_count: bool = False
+    """Whether the losses of batches do not give the loss of all, as with a root of a mean."""
 
 
 @dataclass(frozen=True)

@@ -114,6 +114,7 @@ from research.runs.preparation.saved_experiment import (
     with_lost_data,
 )
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
+from research.runs.preparation.wrong_results import check_batch_statistics, check_evaluation
 from research.runs.results.load import Run, forget
 from research.runs.storage.origin_list import write_origins
 from research.runs.storage.parent import Parent
@@ -349,6 +350,8 @@ def _checked(setup: RunSetup, saved: Experiment | None = None) -> RunSetup:
     """Returns `setup` with its fastest schedule. Raises UserError for what no run may do."""
     Criterion.of(setup.experiment.run.keep_best)
     check_measurements(setup)
+    if saved is None or saved.optimizer.microbatches != setup.experiment.optimizer.microbatches:
+        check_batch_statistics(setup)
     for task in setup.tasks():
         is_new = saved is None or task.name not in saved.run.tasks  # or each scoring warns
         if is_new and setup.data.tokenizer is not None:
@@ -366,6 +369,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
         setup = prepare(with_fixed_start(experiment))
     choose_kernels(setup)
     check_trainable(setup.training)
+    check_evaluation(setup)
     setup = _checked(setup)
     _ = setup.training.batches  # raises UserError if the data is too small
     if isinstance(examples := setup.data.train, Stream):
@@ -373,7 +377,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
     if (place := setup.experiment.run.initialize_from) is not None:
         check_tokenizer(place, setup.data)
         if (weights := setup.given_weights()) is not None:
-            Fit(setup.experiment, setup.training.functions.single, weights)
+            Fit(setup.experiment, setup.training.functions.single, weights).check_new_layers()
     check_influence(setup)
     return setup
 

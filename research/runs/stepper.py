@@ -498,7 +498,8 @@ class Stepper:
         return self.model.trees(member)
 
     def evaluate(self) -> dict[str, float]:
-        """Returns the loss and the other metrics over the validation split."""
+        """Returns the loss and the other metrics over the validation split. A `from_loss` without
+        `validation` has only its training examples."""
         with jax.set_mesh(self._setup.mesh):
             limit = self.experiment.run.evaluate_batches
             return self._training.evaluate(self._state, "validation", limit)

@@ -149,14 +149,22 @@ def test_a_random_mask_is_counted_with_the_key_of_its_loss():
     close(totals.metrics["count"], totals.targets**2)
 
 
-def test_a_loss_can_return_the_count_that_its_program_hides(capsys):
+def test_a_loss_without_a_count_is_evaluated_at_once_or_refused(monkeypatch):
+    def root(w, batch):
+        return jnp.sqrt(jnp.mean((w * batch[0]) ** 2))
+
+    settings = {"batch": 3, "validation": (X, MASK)}
+    close(stepper_of(root, **settings).evaluate()["loss"], root(W, (X, MASK)))
+    monkeypatch.setattr("research.algorithms.algorithm.EVALUATION_BYTES", 1)
+    with pytest.raises(UserError, match="8 validation examples do not fit .* has_count=True"):
+        stepper_of(root, **settings)
+
+
+def test_a_loss_can_return_the_count_that_its_program_hides():
     def hidden(w, batch):
         return jnp.abs(masked(w, batch) - 100)
 
-    stepper_of(hidden)
-    assert "has_count=True" in capsys.readouterr().err
     stepper = stepper_of(lambda w, b: (hidden(w, b), b[1].sum()), has_count=True, batch=4)
-    assert "has_count=True" not in capsys.readouterr().err
     close(stepper.evaluate()["loss"], hidden(W, (X, MASK)))
     for has_aux in (False, True):
         with pytest.raises(UserError, match=r"must return `\(?mean, count"):

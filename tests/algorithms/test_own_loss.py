@@ -16,7 +16,7 @@ from flax import nnx
 
 import research
 from research import SGD, Experiment, Stepper
-from research.algorithms import DPSGD, DeepEnsemble, DiLoCo, Ditto, LocalSGD, Scaffold
+from research.algorithms import DPSGD, DeepEnsemble, DiLoCo, Ditto, LocalSGD, Scaffold, Synchronous
 from research.data import Natural, arrays, trees
 from research.errors import UserError
 from research.hosts.group.log import warn_once
@@ -346,3 +346,25 @@ def test_private_training_clips_the_mean_gradient_of_each_person():
     close(weights_of(stepper), weights_of(only_noise) - RATE * np.mean(clipped, axis=0))
     with pytest.raises(UserError, match=r"`persons` has the shape \[2\], but there are 8"):
         experiment_of(persons=[1, 2])
+
+
+def test_training_examples_give_no_validation_score(tmp_path):
+    run = research.train(experiment_of(new_line), steps=2, directory=tmp_path / "run")
+    assert "training_loss" in run.metrics and "validation_loss" not in run.metrics
+    assert research.evaluate(run)["split"] == "train"
+    with pytest.raises(UserError, match="no checkpoint .* has a validation_loss"):
+        research.evaluate(run, step="best")
+
+
+@pytest.mark.parametrize("algorithm", [Synchronous(), LocalSGD(replicas=2, period=1)])
+def test_an_nnx_variable_that_is_no_parameter_stays(algorithm):
+    def loss(tree, x):
+        return ((x + tree["positions"][...]) @ tree["kernel"][...]).mean()
+
+    tree = {"positions": nnx.Variable(W), "kernel": nnx.Param(W)}
+    experiment = Experiment.from_loss(loss, tree, X, mesh=ONE, algorithm=algorithm)
+    stepper = Stepper(experiment, optimizer=optax.adamw(0.1, weight_decay=0.5))
+    stepper.step(X)
+    trained = stepper.trees().parameters
+    np.testing.assert_array_equal(trained["positions"][...], W)
+    assert (trained["kernel"][...] != W).all()

@@ -23,7 +23,12 @@ def test_every_microbatch_updates_the_statistics():
     def build(rngs):
         return nnx.BatchNorm(1, momentum=0.5, rngs=rngs)
 
-    state = state_after(1, build, optimizer=research.SGD(microbatches=2))
+    state = state_after(
+        1,
+        build,
+        optimizer=research.SGD(microbatches=2),
+        run=research.RunConfig(accept="microbatch-statistics"),
+    )
     assert state.buffers["mean"] == pytest.approx(1 - 0.5**2)
 
 

@@ -116,7 +116,8 @@ def test_batch_norm_sees_a_microbatch_and_the_loss_after_it_the_whole_batch(sett
     optimizer = research.SGD(learning_rate=1.0, schedule="constant", clip=None, microbatches=2)
     mesh = research.MeshConfig(data=1)
     experiment = experiment_of(Built(Normalized), optimizer=optimizer, mesh=mesh, loss=largest)
-    stepper = research.Stepper(experiment.replace(settings | {"optimizer.warmup_steps": 0}))
+    experiment = experiment.replace(settings, warmup_steps=0, accept="microbatch-statistics")
+    stepper = research.Stepper(experiment)
     module = jax.device_get(stepper.module)
     module.train()
     tokens = token_batch()["inputs"]

@@ -97,9 +97,10 @@ class LoggedRun:
         """The metric by which this run is ranked among others.
 
         A user's own loop has that of `keep_best`, or else its validation loss, or else its loss.
+        A run without held-out examples has its loss.
         """
         if self.config.get("type") != OWN_LOOP:
-            return VALIDATION_LOSS
+            return TRAINING_LOSS if "training_loss" in self.columns else VALIDATION_LOSS
         keep_best = self.config["run"].get("keep_best")
         if keep_best not in (None, AUTO):
             return Criterion.of_own_loop(keep_best)

@@ -90,7 +90,7 @@ class ActiveRun(Loop):
         self.consumed: Consumed  # known when the state is restored
         self.unlogged: Record | None = None  # of the restored step, if it lacks its evaluation
         best, is_private = self.config.keep_best, self.training.account is not None
-        is_off = best is None or (best == AUTO and is_private)
+        is_off = best is None or (best == AUTO and (is_private or not setup.data.has_held_out))
         self.criterion = None if is_off else Criterion.of(best)  # of the best step
 
         self.on_restore: Hooks[ActiveRun] = Hooks()  # the state is there, and steps are left

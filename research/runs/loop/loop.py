@@ -192,7 +192,7 @@ class Loop(Steps, OpenRun):
                 self._save_unlogged(record)
             self.progress.line(f"step {self.step}: the evaluation stops, and a resume repeats it")
             return
-        record = record | {f"validation_{name}": value for name, value in results.items()}
+        record = record | results
         self.on_record(record)
         self.on_evaluation(record, is_saved)
 
@@ -204,8 +204,13 @@ class Loop(Steps, OpenRun):
             if not is_saved and count() == 1:
                 self._save_unlogged(record)
             raise
+        # Hooks bring their own examples. The run's scores must not pass for held-out ones.
+        of_training = set() if self.training.data.has_held_out else set(results)
         self.on_results(results, is_saved)
-        return results
+        return {
+            f"{'training' if name in of_training else 'validation'}_{name}": value
+            for name, value in results.items()
+        }
 
     def _save_unlogged(self, record: Record) -> None:
         """Saves the current step with its record, so that a resume repeats its evaluation."""

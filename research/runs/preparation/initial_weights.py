@@ -4,7 +4,7 @@ Weights from a run, an Orbax tree or safetensors are matched by their paths, in 
 
 1. `match_paths` finds the stored path of each array of the model.
 2. The layers in `--run.new-layers` drop out, and so does a head for another number of classes.
-3. All other arrays must have their stored shapes. Arrays without a match start new.
+3. All other arrays must have their stored shapes. A new run refuses parameters without a match.
 
 `Fit.read` then reads the matches with `Translation`, which copies whole arrays or whole layers of a
 stack, and never changes their shapes.
@@ -148,6 +148,14 @@ class Fit:
         self._shapes = shapes_of(learner.own_shapes) | self._frozen | self._buffers
 
         self._given, matches = self._match(weights)
+        self._unexpected = [
+            path
+            for path in self._shapes
+            if path not in matches
+            and path not in self._buffers
+            and not path.endswith(ADAPTER_MATRICES)
+            and not any(is_below(path, layer) for layer in experiment.run.new_layers)
+        ]
         matches = self._without_new_layers(matches, experiment.run.new_layers)
         self.loaded = self._with_same_shapes(matches)
         """The stored path of each array that is loaded."""
@@ -225,6 +233,17 @@ class Fit:
                 f"{_listed(stuck)} would start new, and stay frozen: add --adapter.trained "
                 f"{' '.join(layers)}"
             )
+
+    def check_new_layers(self) -> None:
+        """Raises UserError for parameters that the weights lack, unless the user has named them."""
+        if not self._unexpected:
+            return
+        layers = dict.fromkeys(_layer_of(path) or path for path in self._unexpected)
+        raise UserError(
+            f"{self._place} lacks {_listed(self._unexpected)}, and of its arrays the model lacks "
+            f"{_listed(self.left_out)}: give both the same paths, or name the layers that start "
+            f"new, as in --run.new-layers {' '.join([*layers][:4])}"
+        )
 
     def read(self, abstract: Tree) -> dict[Any, jax.Array]:
         """Returns those arrays of `abstract`, a part of the state, that are loaded, by path."""

@@ -255,7 +255,10 @@ def objective_of(experiment: Experiment, model: Any, specification: Specificatio
         summed = SummedLoss(function)
         objective = fitting_objective(summed, model, specification, bool(stated))
         is_proven = summed.is_separable(training=False)
-        traits = objective.traits._replace(evaluates_single_examples=is_proven)
+        traits = objective.traits._replace(
+            evaluates_single_examples=is_proven,
+            has_unknown_count=Count.UNKNOWN in summed.kinds_of_count,
+        )
         return replace(objective, traits=traits)
 
     if isinstance(chosen, tuple):
@@ -286,12 +289,6 @@ def check_trainable(training: Training) -> None:
     such a model still opens."""
     learner, optimizer = training.functions.single, training.setup.optimizer
     check_module(learner)
-    if has_count_of_kind(learner.loss, Count.UNKNOWN):
-        warn_once(
-            f"nothing shows over how many targets {learner.loss.name} is a mean, so evaluations "
-            "and replicas average the losses of their batches, which may depend on the batch size: "
-            "return `mean, count`, and give `from_loss` has_count=True"
-        )
     if isinstance(learner.shapes, TreeModule) and isinstance(training.data, FederatedDataset):
         warn_of_short_batches(training, training.data.train_clients.sizes)
     is_own = learner.has_own_objective or isinstance(learner.loss, FunctionLoss)

@@ -1,6 +1,7 @@
 """Names, units and meanings of the metrics in `metrics.jsonl`.
 
-Evaluations during a run add the same names with `validation_` in front.
+Evaluations during a run add the same names with `validation_` in front, or with `training_` if
+the data have no held-out examples.
 """
 
 import re
@@ -128,6 +129,6 @@ def metric(name: str) -> Metric | None:
     """Returns the unit and meaning of a metric in `metrics.jsonl`, or None for one that is new."""
     if re.match(r"validation_.+/", name):
         name = "TASK/METRIC"
-    name = re.sub(r"_norm/.*", "_norm/LAYER", name.removeprefix("validation_"))
+    name = re.sub(r"_norm/.*", "_norm/LAYER", re.sub("^(validation|training)_", "", name))
     name = re.sub(r"_\d+$", "_N", name)
     return next((topic[name] for topic in METRICS.values() if name in topic), None)

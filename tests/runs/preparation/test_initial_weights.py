@@ -96,10 +96,13 @@ def test_a_head_for_other_classes_is_new(parent, capsys):
 
 def test_bad_weights_leave_no_run(parent, tmp_path):
     save_file({"fc.weight": X}, "other.safetensors")
+    renamed = {n.replace("body", "backbone"): a for n, a in arrays_of(parent.module).items()}
+    save_file(renamed, "renamed.safetensors")
     for problem, settings in {
         r"body.kernel is \(4, 8\) there and \(4, 2\) here.*head.kernel is \(8, 2\)": {"width": 2},
         "steps 2, 4": {"initialize_from": f"{parent}@3"},
         "has fc.weight, and the model has body.bias": {"initialize_from": "other.safetensors"},
+        "lacks body.bias, .* --run.new-layers body": {"initialize_from": "renamed.safetensors"},
         "has no steps: leave out @2": {"initialize_from": "other.safetensors@2"},
         "names two steps": {"initialize_from": f"{parent}/checkpoints/2@4"},
         "there is no folder": {"initialize_from": parent.parent / "typo"},
@@ -176,3 +179,9 @@ def test_the_verdict_knows_the_data_of_every_ancestor(tmp_path):
     for folder in (first, second, tmp_path / "out"):
         shutil.rmtree(folder)
     assert (judge(RunFolder(seen)), judge(RunFolder(unseen))) == ((SEEN_BY_PARENT,), ())
+
+
+def test_batch_norm_in_microbatches_is_a_risk():
+    with pytest.raises(UserError, match="each of 2 microbatches alone.*microbatch-statistics"):
+        research.Stepper(EXPERIMENT, microbatches=2, mesh={"data": 1})
+    research.Stepper(EXPERIMENT, microbatches=2, mesh={"data": 1}, accept="microbatch-statistics")

@@ -1,0 +1,41 @@
+"""Refuses the settings with which a run would train another model, or report a wrong score."""
+
+from research.base.risks import refuse_unless_accepted
+from research.errors import UserError
+from research.runs.preparation.setup import RunSetup
+
+
+def check_batch_statistics(setup: RunSetup) -> None:
+    """Raises UserError if microbatches would change the batch over which a model normalizes."""
+    experiment, learner = setup.experiment, setup.training.functions.single
+    if (
+        learner.microbatches == 1
+        or experiment.independent_examples
+        or not learner.has_batch_statistics
+    ):
+        return
+    if not learner.traits.has_batch_norm:
+        mixing = learner.analysis.mixing(True)  # as in a converted model of PyTorch
+        if mixing is None or not mixing.is_certain:
+            return
+    refuse_unless_accepted(
+        "microbatch-statistics",
+        f"BatchNorm would see each of {learner.microbatches} microbatches alone, which trains "
+        "another model than the whole batch",
+        "use --optimizer.microbatches 1 and a mesh without stages",
+    )
+
+
+def check_evaluation(setup: RunSetup) -> None:
+    """Raises UserError if the validation loss would be a wrong mean of the losses of batches."""
+    training = setup.training
+    if not (training.has_examples and setup.data.has_held_out):
+        return
+    limit = setup.experiment.run.evaluate_batches
+    count = len(training.evaluated_at_once(setup.data.validation, limit))
+    if count and count > training.most_at_once:
+        raise UserError(
+            f"nothing shows over how many targets {training.setup.loss.name} is a mean, and "
+            f"{count:,} validation examples do not fit into one batch: return `mean, count` and "
+            "give `from_loss` has_count=True, or evaluate fewer with --run.evaluate-batches"
+        )
