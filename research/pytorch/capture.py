@@ -12,6 +12,7 @@ import traceback
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import NamedTuple
 
 import jax
@@ -27,8 +28,10 @@ from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
 
 from research.base import Tree
 from research.errors import UserError, in_one_line
-from research.pytorch.graph import Graph, Node, Origin, Reference, parameters_of, pruned
+from research.pytorch import python_state
+from research.pytorch.graph import Graph, Node, Origin, Reference, parameters_of, pruned, references
 from research.pytorch.operations.table import Rule
+from research.pytorch.sharing import Tensors, ties_of
 from research.pytorch.simplify import simplified
 from research.pytorch.tensors import Signature, jax_dtype, shape_of, to_numpy, torch_dtype
 from research.pytorch.twin import Modes, Twin, first_names
@@ -55,6 +58,9 @@ STRIDED_VIEW = "aten.as_strided.of_a_view"
 """Our name for `as_strided` of a tensor that is not contiguous. It has no rule, as JAX has no
 strides."""
 
+UNUSUAL_SEED = 7_406_193_825
+"""PyTorch's seed during an export. A module that sets its own seed is unlikely to choose it."""
+
 ROOT = "module"
 """The attribute of the exported wrapper that holds the user's module."""
 
@@ -65,10 +71,14 @@ def capture(twin: Twin, modes: Modes, signature: Signature, rules: Mapping[str, 
     call = _Call(module, signature)
     tensors = tuple(twin.fake(x.shape, torch_dtype(x.dtype)) for x in signature.shapes)
     with _quiet(), torch.inference_mode(False), torch.enable_grad(), _explained(module):
-        program = torch.export.export(call, tensors, strict=False)
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(UNUSUAL_SEED)
+            program = torch.export.export(call, tensors, strict=False)
         program = program.run_decompositions(_decompositions(rules))
-    graph = pruned(_record(program, call.found.outputs, first_names(module)))
-    _refuse_carried_tensors(graph, program, call.found.assigned)
+    graph = _record(program, call.found.outputs, module)
+    outputs, carried = graph.outputs
+    _refuse_carried_tensors(graph, carried, module, rules)
+    graph = pruned(replace(graph, outputs=outputs))
     _refuse_unknown_operations(graph, rules)
     _refuse_other_arguments(graph, rules)
     return simplified(graph, rules)
@@ -81,9 +91,8 @@ class _Findings:
     """What a traced call shows beside its graph. The export resets attributes of modules."""
 
     outputs: Tree = None
-    """What the module has returned, with a `_Position` for each tensor."""
-    assigned: Sequence[str] = ()
-    """The plain attributes to which the call has assigned another tensor."""
+    """What the module has returned, and its `carried_tensors`, with a `_Position` for each
+    tensor."""
 
 
 class _Position:
@@ -104,13 +113,17 @@ class _Call(torch.nn.Module):
 
     def forward(self, *tensors: torch.Tensor) -> list[torch.Tensor]:
         module = self.get_submodule(ROOT)
-        before = _plain_attributes(module)
-        watcher = Watcher(module)
-        # Errors are explained in here, because the export would print its whole graph with them.
-        with _explained(module), watcher:
-            outputs = self.signature.call(module, tensors)
-        watcher.refuse_forgotten_history(jax.tree.leaves(outputs))
-        self.found.assigned = _assigned_tensors(before, _plain_attributes(module))
+        variables = first_names(module)
+        before = python_state.state_of(module, variables)
+        outputs, _ = self._watch(module, tensors, buffers={})
+        first = python_state.state_of(module, variables)
+        carried = {}
+        if python_state.changes(before, first):
+            # The second call gets copies of what it may write into, so it leaves no trace.
+            buffers = {name: x.clone() for name, x in module.named_buffers() if name in variables}
+            _, read = self._watch(module, [tensor.clone() for tensor in tensors], buffers)
+            second = python_state.state_of(module, variables)
+            carried = python_state.carried_tensors(before, first, second, read)
 
         flat: list[torch.Tensor] = []
 
@@ -122,31 +135,23 @@ class _Call(torch.nn.Module):
             flat.append(leaf)
             return _Position(len(flat) - 1)
 
-        self.found.outputs = jax.tree.map(numbered, outputs)
+        self.found.outputs = jax.tree.map(numbered, (outputs, carried))
         return flat
 
+    def _watch(
+        self, module: torch.nn.Module, tensors: Sequence[torch.Tensor], buffers: Tensors
+    ) -> tuple[Tree, Mapping[int, torch.Tensor]]:
+        """Calls `module` with these `buffers`. Returns its outputs and the tensors it has read."""
 
-def _plain_attributes(module: torch.nn.Module) -> dict[str, object]:
-    """Returns the numbers and tensors that the submodules hold outside of their state, by name."""
-    return {
-        f"{prefix}.{name}".lstrip("."): value
-        for prefix, submodule in module.named_modules()
-        for name, value in vars(submodule).items()
-        if isinstance(value, int | float | torch.Tensor)
-    }
+        def call(*inputs: Tree, **keywords: Tree) -> Tree:
+            return torch.func.functional_call(module, dict(buffers), inputs, keywords)
 
-
-def _assigned_tensors(before: dict[str, object], after: dict[str, object]) -> list[str]:
-    """Returns the attributes that have another tensor. Raises UserError if a number has changed,
-    such as a counter of steps, which would have its first value for ever."""
-    for name, old in before.items():
-        if not isinstance(old, torch.Tensor) and after.get(name) != old:
-            raise UserError(
-                f"a call changes the attribute `{name}`, but a graph keeps no state in Python: if "
-                "it is a cache, call the module once before, else make it a buffer or an input"
-            )
-    tensors = (name for name, old in before.items() if isinstance(old, torch.Tensor))
-    return [name for name in tensors if after.get(name) is not before[name]]
+        watcher = Watcher(module)
+        # Errors are explained in here, because the export would print its whole graph with them.
+        with _explained(module), watcher:
+            outputs = self.signature.call(call if buffers else module, tensors)
+        watcher.refuse_forgotten_history(jax.tree.leaves(outputs))
+        return outputs, watcher.read
 
 
 def _decompositions(rules: Mapping[str, Rule]) -> Tree:
@@ -208,11 +213,13 @@ class _Sources(NamedTuple):
     constants: dict[str, np.ndarray]
 
 
-def _record(program: ExportedProgram, outputs: Tree, names: Mapping[str, str]) -> Graph:
-    """Returns the graph of an exported program. `names` has the first name of each tied tensor."""
+def _record(program: ExportedProgram, outputs: Tree, module: torch.nn.Module) -> Graph:
+    """Returns the graph of the exported program of a `module`."""
+    names = first_names(module)
     sources = _sources(program, names)
     calls = (node for node in program.graph.nodes if node.op == "call_function")
     nodes = tuple(_node(node) for node in calls if node.target is not operator.getitem)
+    nodes = (*_untie(sources.variables, module), *nodes)
 
     returned, updates = [], {}
     values = program.graph.output_node().args[0]
@@ -239,6 +246,21 @@ def _record(program: ExportedProgram, outputs: Tree, names: Mapping[str, str]) -
         outputs=jax.tree.map(resolved, outputs),
         updates=updates,
     )
+
+
+def _untie(variables: dict[str, str], module: torch.nn.Module) -> list[Node]:
+    """Replaces each of the `variables` that is tied by memory with a node that reads its first."""
+    ties = ties_of(module)
+    nodes = []
+    for reference, name in list(variables.items()):
+        if name in ties:
+            del variables[reference]
+            variables[f"{reference}.first"] = ties[name].first
+            arguments = {"x": Reference(f"{reference}.first"), "dims": list(ties[name].dims)}
+            result = shape_of(module.get_parameter(name))
+            origin = Origin(name.rpartition(".")[0], None)
+            nodes.append(Node(reference, "aten.permute.default", arguments, result, origin))
+    return nodes
 
 
 def _sources(program: ExportedProgram, names: Mapping[str, str]) -> _Sources:
@@ -333,17 +355,22 @@ def _origin(node: fx.Node) -> Origin:
 
 
 def _refuse_carried_tensors(
-    graph: Graph, program: ExportedProgram, assigned: Sequence[str]
+    graph: Graph,
+    carried: Mapping[python_state.Path, Reference],
+    module: torch.nn.Module,
+    rules: Mapping[str, Rule],
 ) -> None:
-    """Raises UserError if a call reads a plain attribute and then replaces it."""
-    specifications = program.graph_signature.input_specs
-    read = {each.target for each in specifications if each.arg.name in graph.constants}
-    for name in assigned:
-        if f"{ROOT}.{name}" in read:
-            raise UserError(
-                f"a call replaces the tensor `{name}`, but a graph keeps no state in plain "
-                "attributes: create it with `register_buffer`"
-            )
+    """Raises UserError unless the graph computes the same `carried` tensors in every call."""
+    trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
+    changing = trained | graph.updates.keys()
+    varying = {*graph.inputs, *(key for key, name in graph.variables.items() if name in changing)}
+    for node in graph.nodes:
+        is_random = node.operation in rules and "draw" in parameters_of(rules[node.operation])
+        if is_random or any(operand.name in varying for operand in references(node.arguments)):
+            varying.add(node.name)
+    for path, reference in carried.items():
+        if reference.name in varying:
+            raise python_state.refusal(path)
 
 
 def _refuse_unknown_operations(graph: Graph, rules: Mapping[str, Rule]) -> None:

@@ -19,8 +19,9 @@ from research.pytorch.module import Program, TorchModule, modes_of
 from research.pytorch.operations import RULES
 from research.pytorch.operations.random import KeyedDraws
 from research.pytorch.operations.table import Rule, full_name
-from research.pytorch.tensors import Signature, arrays_of, shape_of, to_numpy
-from research.pytorch.twin import tensors_of
+from research.pytorch.sharing import refuse_overlaps
+from research.pytorch.tensors import Signature, arrays_of, shape_of, to_array
+from research.pytorch.twin import objects_of, tensors_of
 from research.pytorch.watch import refuse_backward_hooks
 from research.pytorch.weights import initial_values
 
@@ -36,6 +37,7 @@ def convert(
     """Returns the NNX module for `research.from_torch`, which describes the arguments."""
     _refuse_other_objects(module)
     refuse_backward_hooks(module)
+    refuse_overlaps(tensors_of(module))
     rules = RULES | {_operation_name(name): rule for name, rule in operations.items()}
     program = Program(module, rules)
     model = TorchModule(module, program, initial_values(module, safetensors))
@@ -53,7 +55,7 @@ def convert(
                 stacklevel=3,
             )
         elif check:
-            example = [to_numpy(x) if torch.is_tensor(x) else _canonical(x) for x in arrays]
+            example = [np.asarray(to_array(array)) for array in arrays]
             compare(Call(module, modes, signature, example), graph, rules)
     return model
 
@@ -66,7 +68,7 @@ def _refuse_other_objects(module: object) -> None:
         )
     if isinstance(module, torch.jit.ScriptModule):
         raise UserError("`from_torch` cannot read TorchScript: pass the module that was scripted")
-    for name, tensor in tensors_of(module).items():
+    for name, tensor in objects_of(module).items():
         if torch.nn.parameter.is_lazy(tensor):
             raise UserError(f"`{name}` has no shape yet: call the module once in PyTorch")
         if tensor.layout != torch.strided or type(tensor.data) is not torch.Tensor:
@@ -112,7 +114,3 @@ def _reason_not_to_compare(module: torch.nn.Module, graph: Graph, arrays: list[T
     if (size := estimated_bytes(module, graph)) > MAX_BYTES:
         return f"that would take about {size / 1e9:.0f} GB with this example"
     return None
-
-
-def _canonical(array: Tree) -> np.ndarray:
-    return np.asarray(array, shape_of(array).dtype)

@@ -26,9 +26,10 @@ def from_torch(
 ) -> "TorchModule":
     """Converts a PyTorch module into an NNX module, which is called like the original.
 
-    Parameters keep their names and shapes. Those that require a gradient become `nnx.Param`. The
-    result starts in the mode of `module`, and takes other batch sizes and lengths too. Its method
-    `to_torch(module)` writes the weights back. The conversion does not change `module`.
+    Parameters keep their names and shapes. Those that require a gradient become `nnx.Param`, with
+    at least 32 bits. The result starts in the mode of `module`, and takes other batch sizes and
+    lengths too. Its method `to_torch(module)` writes the weights back. The conversion does not
+    change `module`.
 
     Args:
         module: any `torch.nn.Module` that `torch.export` can trace.
@@ -37,8 +38,8 @@ def from_torch(
             reads a slice of each weight. Use it for a module on the device `meta`.
         operations: your own JAX functions for operations, by names such as `aten.polar.default`.
             Each takes all arguments of the operation's schema by name, with `x` for `self`.
-        check: whether to compare outputs and gradients with PyTorch's on the example. You get a
-            warning if the module is too large for that, or has no values.
+        check: whether to compare outputs and gradients with PyTorch's on the example, over several
+            updates. You get a warning if the module is too large for that, or has no values.
         **example_keywords: the arguments of that call by name.
 
     Returns:
@@ -46,7 +47,7 @@ def from_torch(
 
     Raises:
         UserError: for an unknown operation, a branch on data or on random numbers, a backward hook,
-            an `autograd.Function`, or a result that differs from PyTorch's.
+            an `autograd.Function`, state in Python, or a result that differs from PyTorch's.
 
     Example:
         >>> import research

@@ -23,13 +23,18 @@ from research.models.wrapping.concrete_values import outside_of_traces
 from research.pytorch.capture import capture
 from research.pytorch.graph import Graph, run
 from research.pytorch.operations.random import KeyedDraws
-from research.pytorch.operations.table import Rule
-from research.pytorch.tensors import Signature, arrays_of, to_numpy
+from research.pytorch.operations.table import Rule, wide_dtype
+from research.pytorch.sharing import ties_of
+from research.pytorch.tensors import Signature, arrays_of, jax_dtype, to_array
 from research.pytorch.twin import Modes, Twin, tensors_of
 from research.pytorch.weights import write_back
 
+Path = tuple[str, ...]
+
 LISTS = (torch.nn.ModuleList, torch.nn.Sequential)
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+BOOKKEEPING = ("_pytree__", "to_nnx__")
+"""The prefixes of the attributes that Flax and a run put on a module."""
 
 
 class Frozen(nnx.Variable):
@@ -45,7 +50,11 @@ class Program:
 
     def __init__(self, module: torch.nn.Module, rules: Mapping[str, Rule]):
         self.rules = rules
-        self.names = tuple(tensors_of(module))
+        self.dtypes = {name: jax_dtype(x.dtype) for name, x in tensors_of(module).items()}
+        """The dtype in which PyTorch computes with each variable."""
+        self.ties = ties_of(module)
+        self.members: dict[Path, str] = {}
+        """What the converted module held at first, by `_members`."""
         self._twin = Twin(module)
         self._graphs: dict[tuple[Modes, Signature], Graph] = {}
 
@@ -54,6 +63,10 @@ class Program:
         if (modes, signature) not in self._graphs:
             self._graphs[modes, signature] = capture(self._twin, modes, signature, self.rules)
         return self._graphs[modes, signature]
+
+    def has_attribute(self, path: Path) -> bool:
+        """Returns whether the PyTorch module has something at this path."""
+        return hasattr(self._twin.module.get_submodule(".".join(path[:-1])), path[-1])
 
     def __deepcopy__(self, memo: dict[int, object]) -> "Program":
         return self
@@ -95,13 +108,19 @@ class TorchModule(Submodule):
         self.rngs = nnx.Rngs(dropout=key)
         self.rngs.dropout.count.set_value(count)
         _fill(self, module, "", values)
+        program.members = _members(self)
 
     def __call__(self, *inputs: Tree, **keywords: Tree) -> Tree:
         """Returns the outputs of the PyTorch module, and updates the buffers that it changes."""
+        _refuse_changed_tree(self)
         graph = self._program.graph(modes_of(self), Signature.of(inputs, keywords))
-        arrays = [_as_array(array) for array in arrays_of(inputs, keywords)]
+        arrays = [jnp.asarray(to_array(array)) for array in arrays_of(inputs, keywords)]
         variables = variables_of(self)
         values = {name: _value(name, variables[name]) for name in graph.variables.values()}
+        for name, value in values.items():
+            dtype = self._program.dtypes[name]
+            if value.dtype != dtype and value.dtype == wide_dtype(dtype):  # see `variable_like`
+                values[name] = value.astype(dtype)
         draw = KeyedDraws(self.rngs.dropout)
         outputs, updates = run(graph, self._program.rules, arrays, values, draw)
         for name, value in updates.items():
@@ -117,13 +136,11 @@ class TorchModule(Submodule):
         Raises:
             UserError: if `module` has other tensors. It is then left as it was.
         """
+        _refuse_changed_tree(self)
         variables = variables_of(self)
-        write_back(module, {name: _value(name, variables[name]) for name in variables})
+        values = {name: _value(name, variables[name]) for name in variables}
+        write_back(module, values, self._program.ties)
         return module
-
-
-def _as_array(array: Tree) -> jax.Array:
-    return jnp.asarray(to_numpy(array) if isinstance(array, torch.Tensor) else array)
 
 
 def _value(name: str, variable: nnx.Variable) -> jax.Array:
@@ -188,7 +205,7 @@ def _variable(name: str, tensor: torch.Tensor, value: Tree) -> nnx.Variable:
 def variables_of(model: TorchModule) -> dict[str, nnx.Variable]:
     """Returns the variables by their names in PyTorch."""
     variables = {}
-    for name in model._program.names:
+    for name in model._program.dtypes:
         node: Tree = model
         for part in name.split("."):
             node = node[int(part)] if isinstance(node, nnx.List) else getattr(node, part)
@@ -196,16 +213,48 @@ def variables_of(model: TorchModule) -> dict[str, nnx.Variable]:
     return variables
 
 
+def _walk(node: object, path: Path = ()) -> Iterator[tuple[Path, object]]:
+    """Yields a converted module and all that its submodules hold, a parent before its children."""
+    yield path, node
+    if isinstance(node, Submodule):
+        for name, child in sorted(vars(node).items()):
+            yield from _walk(child, (*path, name))
+    elif isinstance(node, nnx.List):
+        for number, child in enumerate(node):
+            yield from _walk(child, (*path, str(number)))
+
+
 def modes_of(model: TorchModule) -> Modes:
     """Returns whether each submodule trains."""
+    submodules = [(path, node) for path, node in _walk(model) if isinstance(node, Submodule)]
+    return tuple((".".join(path), not node.deterministic) for path, node in submodules)
 
-    def walk(node: object, path: tuple[str, ...]) -> Iterator[tuple[str, bool]]:
-        if isinstance(node, Submodule):
-            yield ".".join(path), not node.deterministic
-            for name, child in sorted(vars(node).items()):
-                yield from walk(child, (*path, name))
-        elif isinstance(node, nnx.List):
-            for number, child in enumerate(node):
-                yield from walk(child, (*path, str(number)))
 
-    return tuple(walk(model, ()))
+def _members(model: TorchModule) -> dict[Path, str]:
+    """Returns the kind of each thing that `model` holds, but for `BOOKKEEPING`."""
+    members = {}
+    for path, node in _walk(model):
+        if isinstance(node, Submodule | nnx.List):
+            members[path] = "submodule"
+        elif isinstance(node, nnx.Variable):
+            members[path] = "variable"
+        elif isinstance(node, nnx.Module):
+            members[path] = "layer"
+        elif not path[-1].startswith(BOOKKEEPING):
+            members[path] = "setting"
+    return members
+
+
+def _refuse_changed_tree(model: TorchModule) -> None:
+    """Raises UserError for an assignment such as `model.gate.temperature = 4`, or `del`."""
+    program = model._program
+    members = _members(model)
+    for path, kind in sorted(members.items() ^ program.members.items()):
+        # A user's loss may keep its own layers and variables on the model.
+        is_addition = path not in program.members and kind in ("variable", "layer")
+        if not is_addition or program.has_attribute(path):
+            raise UserError(
+                f"`{'.'.join(path)}` was set or removed after the conversion, which has no effect: "
+                "change the PyTorch module and convert it again, or keep the value in a buffer "
+                "and assign to `buffer[...]`"
+            )

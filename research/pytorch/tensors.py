@@ -42,6 +42,13 @@ def to_numpy(tensor: torch.Tensor) -> np.ndarray:
     return in_dtype(tensor.numpy(force=True), dtype)
 
 
+def to_array(array: Tree) -> Tree:
+    """Returns an input of a call in its `jax_dtype`. Raises UserError if integers do not fit it."""
+    if isinstance(array, torch.Tensor):
+        return to_numpy(array)
+    return array if isinstance(array, jax.Array) else in_dtype(array, jax_dtype(array.dtype))
+
+
 def in_dtype(exact: np.ndarray, dtype: np.dtype) -> np.ndarray:
     """Returns a copy of an array in another dtype. Raises UserError if integers do not fit it."""
     array = exact.astype(dtype, order="C")

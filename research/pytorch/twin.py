@@ -2,14 +2,19 @@
 
 import copy
 import functools
+import random
+from collections import deque
 from collections.abc import Callable
 from types import CellType, FunctionType, MethodType
+from typing import cast
 
+import numpy as np
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 
 from research.base import Tree
 from research.errors import UserError, in_one_line
+from research.pytorch.sharing import ties_of
 from research.pytorch.tensors import jax_dtype
 
 Modes = tuple[tuple[str, bool], ...]
@@ -18,41 +23,73 @@ Modes = tuple[tuple[str, bool], ...]
 
 def tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     """Returns the parameters and buffers. A tied one appears once, under its first name."""
+    ties = ties_of(module)
+    return {name: tensor for name, tensor in objects_of(module).items() if name not in ties}
+
+
+def objects_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Returns the `tensors_of(module)`, and the parameters that are tied to them by memory."""
     return dict(module.named_parameters()) | dict(module.named_buffers())
 
 
 def first_names(module: torch.nn.Module) -> dict[str, str]:
-    """Returns the name in `tensors_of` for every name of a parameter or a buffer."""
-    first = {id(tensor): name for name, tensor in tensors_of(module).items()}
+    """Returns the name in `objects_of` for every name of a parameter or a buffer."""
+    first = {id(tensor): name for name, tensor in objects_of(module).items()}
     parameters = module.named_parameters(remove_duplicate=False)
     buffers = module.named_buffers(remove_duplicate=False)
     return {name: first[id(tensor)] for name, tensor in (*parameters, *buffers)}
 
 
 def copy_with(
-    module: torch.nn.Module, replace: Callable[[str, torch.Tensor], torch.Tensor]
+    module: torch.nn.Module, replace: Callable[[str, torch.Tensor], torch.Tensor] | None = None
 ) -> torch.nn.Module:
-    """Returns a copy of `module` with `replace(name, tensor)` for each parameter and buffer."""
+    """Returns a copy of `module` with `replace(name, tensor)` for each parameter and buffer.
+
+    By default the copy has their values, and its tensors share memory wherever the module's do.
+    """
     replaced: dict[int, object] = {}
-    for submodule in module.modules():
-        for value in vars(submodule).values():
-            # `weight_norm` keeps a computed weight as an attribute, which PyTorch cannot copy.
-            if isinstance(value, torch.Tensor) and not isinstance(value, torch.nn.Parameter):
-                replaced[id(value)] = value.detach().clone() if value.is_meta else _on_cpu(value)
-    for name, tensor in tensors_of(module).items():
-        new = replace(name, tensor)
+    ties = ties_of(module)
+    new: dict[str, torch.Tensor] = {}
+    for name, tensor in objects_of(module).items():
+        if name in ties:
+            new[name] = new[ties[name].first].permute(ties[name].dims)
+        elif replace:
+            new[name] = replace(name, tensor)
+        else:
+            new[name] = _on_cpu(tensor, replaced).to(narrowed(tensor))
         if isinstance(tensor, torch.nn.Parameter):
-            new = torch.nn.Parameter(new, tensor.requires_grad)
-        replaced[id(tensor)] = new
+            replaced[id(tensor)] = torch.nn.Parameter(new[name], tensor.requires_grad)
+        else:
+            replaced[id(tensor)] = new[name]
     try:
-        copied = copy.deepcopy(module, replaced)
+        with _CopiesOnCpu():
+            copied = copy.deepcopy(module, replaced)
+            _rebind_functions(copied, replaced)
     except (TypeError, RuntimeError) as error:
         raise UserError(
             f"{type(module).__name__} cannot be copied ({in_one_line(error)}): remove the "
             "attribute that `copy.deepcopy` refuses, or convert the module before you wrap it"
         ) from error
-    _rebind_functions(copied, replaced)
     return copied
+
+
+def _on_cpu(tensor: torch.Tensor, copies: dict[int, object]) -> torch.Tensor:
+    """Returns a copy without history. `deepcopy` copies each storage once, but it would give every
+    `Parameter` one of its own."""
+    plain = copy.deepcopy(tensor.detach(), copies)
+    return plain if plain.is_meta else plain.cpu()
+
+
+class _CopiesOnCpu(torch.overrides.TorchFunctionMode):
+    """Lets `deepcopy` take computed tensors, such as those that `weight_norm` and peft keep."""
+
+    def __torch_function__(
+        self, function: Tree, types: Tree, arguments: Tree = (), keywords: Tree = None
+    ) -> Tree:
+        if function is torch.Tensor.__deepcopy__:
+            tensor, copies = arguments
+            return _on_cpu(tensor, copies).requires_grad_(tensor.requires_grad)
+        return function(*arguments, **(keywords or {}))
 
 
 def _rebind_functions(copied: torch.nn.Module, copies: dict[int, object]) -> None:
@@ -75,6 +112,10 @@ def _rebound(value: Tree, copies: dict[int, object]) -> Tree:
     and its global variables."""
     if isinstance(value, MethodType):
         return MethodType(_rebound(value.__func__, copies), _rebound(value.__self__, copies))
+    if id(value) not in copies and isinstance(value, list | dict | set | deque):
+        copies[id(value)] = copy.copy(value)  # its tensors may have a history, and no deep copy
+    if isinstance(value, random.Random | np.random.Generator | np.random.RandomState):
+        return copy.deepcopy(value, copies)
     if id(value) in copies or not isinstance(value, FunctionType):
         return copies.get(id(value), value)
     copies[id(value)] = value  # a function can be in its own closure
@@ -82,9 +123,9 @@ def _rebound(value: Tree, copies: dict[int, object]) -> Tree:
     def rebound_cell(cell: CellType) -> CellType:
         if cell == CellType():  # its variable has no value
             return cell
-        contents = _rebound(cell.cell_contents, copies)
-        # Other cells stay shared, so that two functions still agree on a `nonlocal` variable.
-        return cell if contents is cell.cell_contents else CellType(contents)
+        if id(cell) not in copies:  # two functions must agree on a `nonlocal` variable
+            copies[id(cell)] = CellType(_rebound(cell.cell_contents, copies))
+        return cast(CellType, copies[id(cell)])
 
     variables = value.__globals__
     read = {name: variables[name] for name in value.__code__.co_names if name in variables}
@@ -96,10 +137,6 @@ def _rebound(value: Tree, copies: dict[int, object]) -> Tree:
     function.__kwdefaults__ = value.__kwdefaults__
     copies[id(value)] = functools.update_wrapper(function, value)
     return function
-
-
-def _on_cpu(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().to("cpu", copy=True)
 
 
 def narrowed(tensor: torch.Tensor) -> torch.dtype:

@@ -100,6 +100,8 @@ class Watcher(torch.overrides.TorchFunctionMode):
         self._coins: dict[int, tuple[torch.Tensor, bool | None]] = {}
         """The comparisons of these with a number, by `id`, and their results if certain."""
         self._generators = _states_of_generators()
+        self.read: dict[int, torch.Tensor] = {}
+        """The tensors that the module has computed with or returned, by `id`."""
 
     def __torch_function__(
         self,
@@ -114,6 +116,8 @@ class Watcher(torch.overrides.TorchFunctionMode):
         name = getattr(function, "__name__", "")
         if name == "__get__":  # a shape, a dtype, or a view such as `x.T`
             is_view = isinstance(result := function(*arguments), torch.Tensor)
+            if is_view:
+                self.read[id(arguments[0])] = arguments[0]
             return result.detach() if is_view and not torch.is_grad_enabled() else result
         if name == "__bool__" and id(arguments[0]) in self._coins:
             return self._branch_on_coin(arguments[0])
@@ -163,11 +167,12 @@ class Watcher(torch.overrides.TorchFunctionMode):
         """Raises UserError if autograd and the graph would disagree about how `values` arose."""
         if _states_of_generators() != self._generators:
             raise UserError(
-                f"{self.origin()} follows a random draw of Python or NumPy, which the graph would "
-                "fix for all steps: switch it off, as with `apply_spec_augment=False`, or draw a "
-                "tensor with PyTorch"
+                f"{self.origin()} follows a random draw of Python or NumPy, or a new seed, which "
+                "the graph would fix for all steps: switch it off, as with "
+                "`apply_spec_augment=False`, or draw a tensor from PyTorch's own stream"
             )
         for tensor in _tensors(values):
+            self.read[id(tensor)] = tensor
             if isinstance(tensor.grad_fn, BackwardCFunction):
                 self._refuse_function(tensor.grad_fn._forward_cls)  # type: ignore[attr-defined]
             if self._overwritten and tensor.requires_grad and _memory(tensor) in self._overwritten:
@@ -217,7 +222,7 @@ class Watcher(torch.overrides.TorchFunctionMode):
 
 def _states_of_generators() -> tuple[object, ...]:
     _, keys, *position = np.random.get_state()  # noqa: NPY002 (models draw from this generator)
-    return random.getstate(), np.asarray(keys).tobytes(), position
+    return random.getstate(), np.asarray(keys).tobytes(), position, torch.initial_seed()
 
 
 def _call_detached(function: Callable[..., Tree], arguments: Tree, keywords: Tree) -> Tree:

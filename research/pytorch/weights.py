@@ -25,8 +25,10 @@ from research.models.huggingface.hub import find_model
 from research.models.huggingface.tensors import FLOATS, WeightFiles
 from research.models.wrapping.building import mesh_of_build
 from research.models.wrapping.concrete_values import outside_of_traces
+from research.pytorch.operations.table import wide_dtype
+from research.pytorch.sharing import Tie, ties_among, ties_of
 from research.pytorch.tensors import in_dtype, shape_of, to_numpy, to_tensor
-from research.pytorch.twin import copy_with, first_names, tensors_of
+from research.pytorch.twin import copy_with, first_names, objects_of, tensors_of
 
 
 def initial_values(module: torch.nn.Module, safetensors: str | Path | None) -> dict[str, Tree]:
@@ -38,8 +40,16 @@ def initial_values(module: torch.nn.Module, safetensors: str | Path | None) -> d
     with outside_of_traces():  # so that a user can keep the result of a run's `build`
         for name, tensor in tensors.items():
             if name not in values:
-                values[name] = shape_of(tensor) if tensor.is_meta else jnp.asarray(to_numpy(tensor))
+                like = variable_like(tensor)
+                values[name] = like if tensor.is_meta else jnp.asarray(to_numpy(tensor), like.dtype)
     return values
+
+
+def variable_like(tensor: torch.Tensor) -> jax.ShapeDtypeStruct:
+    """Returns the shape and dtype of a tensor's variable. A trained one has at least 32 bits,
+    because most updates are smaller than half a step of bfloat16."""
+    like = shape_of(tensor)
+    return like.update(dtype=wide_dtype(like.dtype)) if tensor.requires_grad else like
 
 
 def _computed_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -75,10 +85,14 @@ def _stored_values(
     files = _files_at(place)
     keys: dict[str, str] = {}
     used = set()
+    ties = ties_of(module)
     for name, first in first_names(module).items():
         for key in _keys_in_files(module, name):
             if key in files.tensors:
-                keys.setdefault(first, key)
+                if first not in ties:
+                    keys.setdefault(first, key)
+                elif list(ties[first].dims) == sorted(ties[first].dims):  # it is not transposed
+                    keys.setdefault(ties[first].first, key)
                 used.add(key)
                 break
 
@@ -130,7 +144,7 @@ def _some(names: list[str]) -> str:
 
 def _read(files: WeightFiles, key: str, tensor: torch.Tensor) -> jax.Array:
     """Returns the stored value of a module's `tensor`, of which each device reads a slice."""
-    like = shape_of(tensor)
+    like = variable_like(tensor)
     if like.size == 0:  # safetensors cannot slice it
         return jnp.zeros(like.shape, like.dtype)
     # A buffer may be a mask with -inf.
@@ -182,9 +196,13 @@ def _divided_axis(shape: tuple[int, ...], parts: int) -> int | None:
 # Back to PyTorch ----------------------------------------------------------------------------------
 
 
-def write_back(module: torch.nn.Module, values: Mapping[str, jax.Array]) -> None:
-    """Writes `values` into the tensors of `module`, one at a time."""
-    tensors = tensors_of(module)
+def write_back(
+    module: torch.nn.Module, values: Mapping[str, Tree], ties: Mapping[str, Tie]
+) -> None:
+    """Writes the `values` of a converted module with these `ties` into `module`, one at a time."""
+    tensors = objects_of(module)
+    tied = {name: values[tie.first].transpose(tie.dims) for name, tie in ties.items()}
+    values = {**values, **tied}
     shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
     own_shapes = {name: value.shape for name, value in values.items()}
     if different := sorted({name for name, _ in shapes.items() ^ own_shapes.items()}):
@@ -192,11 +210,18 @@ def write_back(module: torch.nn.Module, values: Mapping[str, jax.Array]) -> None
             f"this {type(module).__name__} differs from the converted module in "
             f"{_some(different)}: give `to_torch` a module with the same config and adapters"
         )
+    for name, tie in ties_among(tensors).items():
+        first = to_host(values[tie.first]).transpose(tie.dims)
+        if first.tobytes() != to_host(values[name]).tobytes():
+            raise UserError(
+                f"`{name}` shares its memory with `{tie.first}` in this {type(module).__name__}, "
+                "but not in the converted module: give `to_torch` the module that you converted"
+            )
     for name, tensor in tensors.items():
         value = to_tensor(to_host(values[name])).to(tensor.dtype)
         if tensor.is_meta:
             if isinstance(tensor, torch.nn.Parameter):
                 value = torch.nn.Parameter(value, tensor.requires_grad)
             torch.utils.swap_tensors(tensor, value)  # in place, so that tied weights stay tied
-        else:
+        elif not torch.equal(tensor, value.to(tensor.device)):  # an expanded buffer takes no write
             tensor.detach().copy_(value)

@@ -384,7 +384,7 @@ REFUSALS = {
     "Function": (lambda self, h: Reversal.apply(h), "autograd.Function Reversal"),
     "hook": (tensor_hook, rf"backward hook in .*{HERE}"),
     "counter": (count_calls, "changes the attribute `calls`"),
-    "carried tensor": (carry_tensor, "replaces the tensor `plain`"),
+    "carried tensor": (carry_tensor, "changes the attribute `plain`"),
     "unseen write": (straight_through, "unseen by autograd"),
     "written weight": (clip_weights, "changes `layer.weight` in place"),
     "export": (lambda self, h: h @ h, rf"torch.export fails in .*{HERE} \(RuntimeError"),

@@ -141,6 +141,21 @@ def test_only_adapters_train_and_peft_reads_them(tmp_path):
     assert_close(torch_loss(peft.PeftModel.from_pretrained(llama(1), tmp_path)).item(), second)
 
 
+def test_adapters_that_peft_ties_by_memory_train_as_one():
+    peft = pytest.importorskip("peft")
+
+    def tied():
+        adapter = peft.LoraConfig(r=2, target_modules=["embed_tokens"], ensure_weight_tying=True)
+        return peft.get_peft_model(llama(0), adapter)
+
+    model = research.from_torch(tied(), **BATCH, check=False)
+    assert len(jax.tree.leaves(nnx.state(model, nnx.Param))) == 2  # the head has their transposes
+    optimizer = nnx.Optimizer(model, optax.adam(0.1), wrt=nnx.Param)
+    for _ in range(2):  # one of the two matrices starts at zero
+        nnx.jit(train_step)(model, optimizer, BATCH)
+    assert_close(torch_loss(model.to_torch(tied())).item(), model(**BATCH).loss)
+
+
 def test_tensor_parallelism_splits_the_layers_below_dora():
     peft = pytest.importorskip("peft")
     adapter = peft.LoraConfig(r=2, use_dora=True, target_modules=["up_proj", "down_proj"])
