@@ -46,6 +46,7 @@ from research.base import Tree
 from research.base.plain_text import listed
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.hosts.group.processes import join
 from research.learner.placed_model import Compiler
 from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.spmd.compilation import prepare_process
@@ -123,6 +124,7 @@ class FederatedLoop:
 
     def init(self, parameters: Tree) -> ServerState:
         """Returns the server before the first round."""
+        join(uses_preemption_service=False)
         prepare_process()
         check_arrays(parameters, "parameters")
         check_parameters(parameters)

@@ -54,6 +54,7 @@ from research.communication.collective import DEVICE, leaves_by_name
 from research.data import Partition
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.hosts.group.processes import join
 from research.learner.placed_model import Compiler, ModelProgram, shardings_of
 from research.learner.stack import check_divides, stacked_sharding
 from research.models.parameters import depths_in_lists, without_model
@@ -158,6 +159,7 @@ class ReplicatedLoop:
             UserError: if the algorithm needs more than the state after a step.
         """
         _check_algorithm(algorithm)
+        join(uses_preemption_service=False)
         prepare_process()
         if mesh is None:
             count = algorithm.replicas or len(jax.devices())

@@ -187,9 +187,9 @@ def join_processes() -> None:
     It finds the other processes from the environment variables of `srun`, `mpirun` or Reigen's own
     launcher. If there are none, or with RESEARCH_PROCESSES=1, each process works alone.
 
-    `train`, `resume`, `branch`, `open_run` and `Stepper` connect the processes themselves. But JAX
-    cannot connect them once it has started its devices. So call this function at the top of a
-    script that uses JAX earlier, for example to create an array.
+    `jit`, `shard`, `train`, `resume`, `branch`, `open_run` and `Stepper` connect the processes
+    themselves. But JAX cannot connect them once it has started its devices. So call this function
+    at the top of a script that uses JAX earlier, for example to create an array.
 
     As after `jax.distributed.initialize`, SIGTERM then no longer ends the process. JAX catches it,
     so that Orbax's CheckpointManager can save. If your script has already installed its own handler

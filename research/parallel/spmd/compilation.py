@@ -54,6 +54,7 @@ from research.hosts.group.processes import (
     count,
     gather_from_processes,
     is_first,
+    join,
     rendezvous,
 )
 from research.hosts.system.accelerators import (
@@ -142,11 +143,12 @@ def _use_folder(folder: Path) -> None:
 
 
 def prepare_own_loop() -> None:
-    """Is `prepare_process` for a user's own loop, which also gets the cache of runs.
+    """Connects and prepares the processes of a user's own loop, which also gets the cache of runs.
 
     Several CPU processes get none. They do not wait for each other's compilation, so the first
     collective of one that has found its program could time out.
     """
+    join(uses_preemption_service=False)
     prepare_process()
     if count() > 1 and mesh.platform() == "cpu":
         return

@@ -18,6 +18,7 @@ from flax.training import train_state
 
 import research
 from research.errors import RunError, UserError
+from research.hosts.group import processes
 from research.hosts.group.log import warn_once
 from research.models import Specification
 from research.parallel.library.sharded_loss import ShardedLoss
@@ -552,6 +553,25 @@ def test_what_cannot_be_sharded_is_right_and_gets_one_warning(function, cause, c
 def test_a_mistake_gets_one_sentence(make, message):
     with pytest.raises(UserError, match=message):
         make()
+
+
+@pytest.mark.parametrize(
+    "enter",
+    [
+        lambda: research.jit(partial(sgd, research))(WEIGHTS, X),
+        lambda: research.jit(partial(sgd, research)).init(lambda: WEIGHTS, X),
+        lambda: research.shard(loss, WEIGHTS, X),
+    ],
+    ids=["jit", "init", "shard"],
+)
+def test_one_of_several_tasks_does_not_train_alone(enter, monkeypatch):
+    jax.devices()  # it is too late to connect
+    monkeypatch.setattr(processes, "_is_alone", False)
+    monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "2")
+    monkeypatch.setenv("OMPI_COMM_WORLD_RANK", "1")
+    monkeypatch.setenv("RESEARCH_COORDINATOR", "unix:/nowhere")
+    with pytest.raises(UserError, match=r"one of 2 processes.*join_processes"):
+        enter()
 
 
 # Sizes, checks and plans --------------------------------------------------------------------------
