@@ -49,7 +49,7 @@ from research.models.frozen import freeze
 from research.models.specification import Specification
 from research.models.wrapping.modes import FLAGS, is_key
 from research.parallel.layer_stacks.paths import Path, nested
-from research.parallel.library.trees import hide_static, names_of, restore_static
+from research.parallel.library.trees import hide_static, named_leaves, restore_static
 from research.parallel.library.user_loss import KEY_NAMES, Arguments, Others, UserLoss
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.axis_names import annotations_of
@@ -635,8 +635,8 @@ def _metrics(aux: Tree) -> dict[str, jax.Array]:
     """
     metrics = {}
     others = []
-    for path, leaf in jax.tree.leaves_with_path(aux):
-        name = path_text(names_of(path)) or "aux"
+    for names, leaf in named_leaves(aux):
+        name = path_text(names) or "aux"
         if name[0].isdecimal() or name in RESERVED:
             name = f"aux.{name}"
         if jnp.ndim(leaf):

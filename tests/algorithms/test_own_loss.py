@@ -179,6 +179,22 @@ def test_members_have_their_own_initialization_and_batches():
         stepper.trees()
 
 
+class Terms(NamedTuple):
+    policy: jax.Array
+    value: jax.Array
+
+
+def test_a_nested_field_with_the_name_value_is_a_metric_of_its_own():
+    def loss(weights, batch):
+        error = ((batch["x"] @ weights - batch["y"]) ** 2).mean()
+        return error, {"terms": Terms(error, 2 * error), "boxed": nnx.Variable(error)}
+
+    batch = {"x": X, "y": Y}
+    metrics = Stepper(Experiment.from_loss(loss, W, batch, has_aux=True), mesh=ONE).step(batch)
+    close(metrics["terms.value"], 2 * ((X @ W - Y) ** 2).mean())
+    assert {"terms.policy", "boxed"} <= metrics.keys()
+
+
 def test_state_frozen_weights_metrics_and_the_masks_of_optax():
     def loss(line, x, frozen, state, training):
         value = jnp.mean(x @ frozen["weights"] @ sum(line.weights))

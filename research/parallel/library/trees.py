@@ -1,6 +1,6 @@
 """A user's trees: their static leaves, their paths, and how stages and scans get their layers."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from operator import getitem
@@ -80,7 +80,22 @@ def restore_static(tree: Tree, as_none: bool = False) -> Tree:
 def names_of(path: Path) -> Path:
     """Returns a path of `jax.tree_util` as users write it. A box of Flax adds no name."""
     is_boxed = len(path) > 1 and getattr(path[-1], "name", None) == "value"
-    keys = path[:-1] if is_boxed else path
+    return _as_names(path[:-1] if is_boxed else path)
+
+
+def named_leaves(tree: Tree) -> Iterator[tuple[Path, Tree]]:
+    """Yields each leaf with its `names_of`. A field `value` keeps its name unless it is a box's."""
+    for path, node in jax.tree.leaves_with_path(tree, is_leaf=_is_box):
+        for leaf in jax.tree.leaves(node):
+            yield _as_names(path), leaf
+
+
+def _is_box(node: object) -> bool:
+    """Returns whether `node` is a variable of NNX, or an annotated array of Linen."""
+    return hasattr(type(node), "get_raw_value") or hasattr(type(node), "unbox")
+
+
+def _as_names(keys: Path) -> Path:
     names = (jax.tree_util.keystr((key,), simple=True) for key in keys)
     return tuple(part for name in names for part in name.split("/"))  # Haiku's keys are paths
 
