@@ -298,8 +298,7 @@ def judge(program):
 
 @with_its_lengths
 def judge_library(program, uses_jit=False):
-    """Returns the same for one gradient of `research.shard`, beside that of the whole batch. A loss
-    that mixes examples is `refused` if the library warns."""
+    """Returns the same for one gradient of `research.shard`, beside that of the whole batch."""
     has = tuple(each for each in program.idioms if each != "psum")
     built, batch = (
         models.Model(has, program.layers).build(None, nnx.Rngs(0)),
@@ -346,8 +345,7 @@ def judge_library(program, uses_jit=False):
         return "crash", traceback.format_exc(-12)
     expected = jax.device_get(jax.jit(jax.value_and_grad(loss, has_aux=True))(*arguments))
     error, name = largest_error(jax.tree.map(np.zeros_like, expected), found, expected)
-    is_named = "mix examples" in warnings.getvalue() and {*has} & {"capacity", "spread", "balance"}
-    verdict = "right" if error < TOLERANCE else "refused" if is_named else "wrong"
+    verdict = "right" if error < TOLERANCE else "wrong"
     return verdict, f"{error:.1e} in {name}; {warnings.getvalue().strip()}"
 
 

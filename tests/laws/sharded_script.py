@@ -9,6 +9,7 @@ import jax
 import numpy as np
 
 import research
+from research.errors import UserError
 
 SHAPE = 8, 16
 RATE = 0.01
@@ -35,7 +36,10 @@ def main(folder, steps, fault=""):
         return weights - RATE * gradient, value
 
     if fault == "batches":
-        step(sharded.place(first), example + jax.process_index())
+        try:
+            step(sharded.place(first), example + jax.process_index())
+        except UserError as error:
+            print(f"refused: {error}", file=sys.stderr)
     data = np.random.default_rng(0)
     with research.open_run(folder, int(steps), data, log_every=1, checkpoint_every=50) as run:
         count, key, weights = run.restore_or(lambda: (0, jax.random.key(7), sharded.place(first)))

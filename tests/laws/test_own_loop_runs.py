@@ -81,7 +81,7 @@ def test_a_script_stops_on_two_processes_and_continues_on_another_mesh(research,
     script = "python", sharded_script.__file__, tmp_path, 40, "batches"
     done = research("launch", "--processes", 2, "--", *script, status=75)
     assert "SIGTERM: saved at step" in done.stdout
-    assert "argument 1 has other values in process 1 than in process 0" in done.stderr
+    assert "refused: argument 1 has other values in process 1 than in process 0" in done.stderr
     sharded_script.main(tmp_path, 40)
     sharded_script.check_losses(tmp_path, 40)
 

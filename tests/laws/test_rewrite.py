@@ -83,8 +83,7 @@ def test_random_programs_are_right_and_few_are_refused(seed, count):
 def test_the_library_computes_the_whole_batch_or_names_the_line_that_mixes_it(seed, count):
     for program in (draw(seed, number) for number in range(count)):
         verdict, detail = judge_library(program)
-        assert verdict == "right" or "may mix examples" in detail, f"{program}: {detail}"
-        assert verdict != "wrong", f"{program}: {detail}"
+        assert verdict == "right", f"{program}: {detail}"
 
 
 @pytest.mark.exhaustive

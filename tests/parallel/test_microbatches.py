@@ -310,11 +310,11 @@ def test_a_microbatch_indexes_its_rows_by_its_own_numbers(layer, capsys):
     def loss(blocks, batch, key):
         return ((network(blocks, batch["x"], layer) - batch["y"]) ** 2).mean()
 
-    found, rows = computed(loss)
+    # An offset could reach into the next row, so only the scatters have a proof.
+    found, rows = computed(loss, independent_examples=layer in (by_offsets, by_columns))
     assert_close(found, plain(loss))
     assert rows < ROWS // 2
-    # An offset could reach into the next row, so only the scatters have a proof.
-    assert ("may mix" in capsys.readouterr().err) == (layer in (by_offsets, by_columns))
+    assert not capsys.readouterr().err
 
 
 def two_views(h):
@@ -352,7 +352,7 @@ def test_flattened_rows_leave_a_microbatch_only_in_a_known_order(layer, finish, 
     def loss(blocks, batch, key):
         return finish(layer(batch["x"] @ blocks[0]["up"]) @ blocks[0]["down"], batch)
 
-    found, rows = computed(loss)
+    found, rows = computed(loss, independent_examples=True)
     assert_close(found, plain(loss))
     assert (rows < ROWS) == is_divided
 
@@ -388,7 +388,7 @@ def each_microbatch_alone(function, count):
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_only_what_mixes_inside_the_blocks_sees_one_microbatch(mixing, options, capsys):
+def test_only_what_mixes_inside_the_blocks_sees_one_microbatch(mixing, options):
     def loss(weights, batch, key, mixing=mixing):
         def inside(h):
             return mixing(h) * jax.random.bernoulli(key, 0.8, h.shape)
@@ -396,12 +396,10 @@ def test_only_what_mixes_inside_the_blocks_sees_one_microbatch(mixing, options, 
         x = jax.lax.stop_gradient(batch["x"]) - batch["x"].mean(0)
         return clip(weights, batch | {"x": x}, key, inside)
 
-    found, rows = computed(loss, CLIP, **options)
+    found, rows = computed(loss, CLIP, independent_examples=True, **options)
     stated = each_microbatch_alone(mixing, options["microbatches"])
     assert_close(found, plain(partial(loss, mixing=stated), CLIP))
     assert rows < ROWS // 2
-    line = mixing.__code__.co_firstlineno + (1 if mixing is batch_norm else 2)
-    assert f"test_microbatches.py:{line}: the loss may mix examples" in capsys.readouterr().err
 
 
 def test_the_statistics_of_a_scan_that_mixes_are_means_and_its_counts_are_sums():
@@ -419,7 +417,8 @@ def test_the_statistics_of_a_scan_that_mixes_are_means_and_its_counts_are_sums()
         return value / 4, (means / 4, counts)
 
     stacks = jax.tree.map(lambda *w: np.stack(w), *BLOCKS)
-    assert_close(computed(loss, stacks, has_aux=True)[0], plain(stated, stacks, has_aux=True))
+    found, _ = computed(loss, stacks, has_aux=True, independent_examples=True)
+    assert_close(found, plain(stated, stacks, has_aux=True))
 
 
 def test_microbatches_that_compute_alone_draw_different_numbers():
@@ -428,7 +427,7 @@ def test_microbatches_that_compute_alone_draw_different_numbers():
         drawn = jax.random.poisson(key, 1000 + jax.lax.stop_gradient(x[:, 0]))
         return network(blocks[1:], x * drawn[:, None]).mean(), drawn
 
-    ((_, drawn), _), _ = computed(loss, has_aux=True)
+    ((_, drawn), _), _ = computed(loss, has_aux=True, independent_examples=True)
     assert len({tuple(drawn[m::4].tolist()) for m in range(4)}) == 4
 
 
@@ -450,12 +449,34 @@ def test_a_statement_of_dependence_keeps_a_contrastive_loss_exact(loss, capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_a_statement_of_dependence_keeps_the_warning_of_layers_that_mix(capsys):
-    loss = partial(clip, inside=batch_norm)
-    options = {"mesh": {}, "microbatches": 4, "independent_examples": False}
-    sharded = research.shard(loss, CLIP, BATCH, KEY, **options)
-    jax.eval_shape(sharded.value_and_grad, CLIP, BATCH, KEY)
-    assert "the loss may mix examples here" in capsys.readouterr().err
+@pytest.mark.parametrize(
+    ("mixing", "options"),
+    [(batch_norm, {"mesh": {"stage": 2}}), (with_capacity, {"independent_examples": False})],
+    ids=["batch_norm", "with_capacity"],
+)
+def test_layers_that_mix_see_the_whole_batch_without_a_statement(mixing, options, capsys):
+    loss = partial(clip, inside=mixing)
+    assert_close(computed(loss, CLIP, **options)[0], plain(loss, CLIP))
+    warning = capsys.readouterr().err
+    line = mixing.__code__.co_firstlineno + (1 if mixing is batch_norm else 2)
+    assert f"test_microbatches.py:{line}: microbatches cannot divide" in warning
+    assert "independent_examples=True" in warning
+
+
+@pytest.mark.parametrize("independent_examples", [None, True])
+def test_a_rule_that_clips_the_gradient_of_a_weight_gets_the_whole_sum(independent_examples):
+    clipped = jax.custom_vjp(lambda weight: weight)
+    clipped.defvjp(lambda weight: (weight, None), lambda _, g: (jnp.clip(g, -0.01, 0.01),))
+
+    def loss(stacks, batch, key):
+        def layer(x, weights):
+            return network([jax.tree.map(clipped, weights)], x), None
+
+        return (jax.lax.scan(layer, batch["x"], stacks)[0] ** 2).mean()
+
+    stacks = jax.tree.map(lambda *w: np.stack(w), *BLOCKS)
+    found, _ = computed(loss, stacks, independent_examples=independent_examples)
+    assert_close(found, plain(loss, stacks))
 
 
 def one_by_one(blocks, batch, key):

@@ -5,6 +5,7 @@ A wrong placement gives right losses, so these tests look at shardings.
 
 import re
 from contextlib import suppress
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -15,6 +16,7 @@ from flax import linen, nnx
 from jax.example_libraries import optimizers
 
 import research
+from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -368,14 +370,26 @@ def test_a_state_that_hides_the_paths_of_the_weights_is_sharded_by_their_shapes(
     assert sharded.shardings([jnp.ones((8, 16))])[0].is_fully_replicated
 
 
-@pytest.mark.parametrize("returns_state", [False, True])
-def test_a_loss_that_changes_its_module_must_return_the_state(returns_state, capsys):
-    def loss(model, x):
+@pytest.mark.parametrize("changed", ["mean", "count"])
+def test_a_loss_that_changes_its_module_must_return_the_state(changed):
+    def loss(model, x, returns_state):
         value = jnp.mean(model(x) ** 2)
-        return value, nnx.state(model, nnx.BatchStat) if returns_state else None
+        return value, nnx.state(model, nnx.Not(nnx.Param)) if returns_state else None
 
-    warn_once.cache_clear()
-    model = nnx.Sequential(nnx.Linear(4, 6, rngs=nnx.Rngs(0)), nnx.BatchNorm(6, rngs=nnx.Rngs(0)))
-    research.shard(loss, model, jnp.ones((8, 4)), mesh={"data": 2}, has_aux=True)
-    is_warned = "the loss changes layers.1.mean in place" in capsys.readouterr().err
-    assert is_warned != returns_state
+    rngs = nnx.Rngs(0)
+    layer = nnx.BatchNorm(6, rngs=rngs) if changed == "mean" else nnx.Dropout(0.5, rngs=rngs)
+    model = nnx.Sequential(nnx.Linear(4, 6, rngs=rngs), layer)
+    shard = partial(research.shard, loss, model, jnp.ones((8, 4)), mesh={"data": 2}, has_aux=True)
+    shard(True)
+    with pytest.raises(UserError, match=rf"the loss changes layers.1.*{changed} in place"):
+        shard(False)
+
+
+def test_a_loss_may_replace_an_entry_of_its_own_dict():
+    def loss(weights, x):
+        weights["w"] = jnp.tanh(weights["w"])
+        return (x @ weights["w"]).mean()
+
+    arguments = {"w": jnp.ones((4, 6))}, jnp.ones((8, 4))
+    value = research.shard(loss, *arguments, mesh={})(*arguments)
+    np.testing.assert_allclose(value, 4 * np.tanh(1), rtol=1e-6)  # float32

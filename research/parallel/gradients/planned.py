@@ -24,7 +24,7 @@ from jax.extend.core import JaxprEqn, jaxprs_in_params
 
 from research.base import Tree
 from research.base.plain_text import listed
-from research.base.spelling import has_arguments, setting
+from research.base.spelling import setting
 from research.hosts.group.log import warn_once
 from research.parallel.compiling.excess_traffic import SMALL_STEP
 from research.parallel.dimensions.rules import RULES
@@ -133,14 +133,19 @@ class PlannedLoss:
         return jax.tree.leaves(report), gradients
 
 
-def warn_of_whole_batch(finding: NoPlan, may_mix: bool = False, has_stages: bool = False) -> None:
+def warn_of_whole_batch(
+    finding: NoPlan, may_mix: bool = False, has_stages: bool = False, needs_statement: bool = False
+) -> None:
     """Warns that no matmul may run in parts. That costs memory, but never changes a result.
 
-    If layers that `may_mix` examples can be the cause, no edit of the loss is known to help.
+    If layers that `may_mix` examples can be the cause, no edit of the loss is known to help. A
+    loss that `needs_statement` can run in parts if the user accepts other results.
     """
     fix = "compute the examples side by side, with `jax.vmap`, and take their number from the batch"
     if may_mix:
         fix = "if a layer mixes examples there, as BatchNorm does, save memory with remat instead"
+    if needs_statement:
+        fix += ", or state independent_examples=True to run such layers by microbatch"
     effect = "the whole batch runs at once" + (" and without a pipeline" if has_stages else "")
     if finding.cause is not None:  # or the loss has no network at all
         warn_once(
@@ -151,16 +156,12 @@ def warn_of_whole_batch(finding: NoPlan, may_mix: bool = False, has_stages: bool
 
 
 def warn_of_mixing(equation: JaxprEqn) -> None:
-    """Warns that the results depend on the microbatches from this `equation` on."""
-    warning = (
+    """Warns that a run's results depend on the microbatches from this `equation` on."""
+    warn_once(
         f"{_place(equation)}: the loss may mix examples here, inside of the network"
         f"{_unknown_in(equation)}, so each microbatch computes the layers from here on as if it "
-        "were the batch: "
+        "were the batch: --optimizer.microbatches 1 gives the results of the whole batch"
     )
-    if has_arguments():
-        warn_once(warning + "independent_examples=True keeps these results without this warning")
-    else:  # a run's statement is about the whole loss
-        warn_once(warning + "--optimizer.microbatches 1 gives the results of the whole batch")
 
 
 def _unknown_in(equation: JaxprEqn) -> str:

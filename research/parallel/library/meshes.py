@@ -12,7 +12,6 @@ from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, use_abstra
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.consistency import first_difference
-from research.hosts.group.log import warn_once
 from research.hosts.group.processes import count
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import is_traced
@@ -142,8 +141,8 @@ def clash_with_context(mesh: Mesh) -> str | None:
 
 
 class LocalArguments:
-    """Warns if the processes pass different local arrays to a step. JAX takes these for copies of
-    one array, so each device would read its rows from another batch."""
+    """Refuses local arrays that differ between the processes. JAX takes these for copies of one
+    array, so each device would read its rows from another batch."""
 
     def __init__(self, mesh: Mesh):
         processes = {device.process_index for device in mesh.devices.flat}
@@ -172,9 +171,9 @@ class LocalArguments:
             if _is_local_batch(leaf)
         }
         if difference := first_difference(local):
-            warn_once(
-                f"{difference}, but the step takes it for one array, and drops the rows of other "
-                "devices: give all processes the same seed, or join their rows with "
+            raise UserError(
+                f"{difference}, but the step takes it for one array, and would drop the rows of "
+                "other devices: give all processes the same seed, or join their rows with "
                 "`jax.make_array_from_process_local_data`, under a sharding that splits the rows"
             )
 

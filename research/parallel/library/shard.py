@@ -103,10 +103,10 @@ def shard(
         skip_idle: whether idle pipeline stages skip their work instead of running on dummy data. By
             default, they do on CPUs, and with schedules that need it.
         independent_examples: whether you accept that each microbatch runs through the network by
-            itself. Reigen warns if a layer may mix the examples of a batch, as BatchNorm does,
-            because microbatches then change its result. True only silences that warning, and False
-            is the same as None. A loss that compares the network's outputs, such as a contrastive
-            loss, always sees the whole batch.
+            itself. If a layer may mix the examples of a batch, as BatchNorm does, microbatches
+            change its result. Unless you state True, such a network gets neither microbatches nor a
+            pipeline. False is the same as None. A loss that compares the network's outputs, such as
+            a contrastive loss, always sees the whole batch.
         memory_gb: a memory budget for each device in GB, as an alternative to `remat`. Under
             `research.jit` and `Sharded.jit`, the step gets the policy with the least recomputation
             that fits. Under any other `jit`, it gets `full`. Without a `mesh`, the chosen plan has

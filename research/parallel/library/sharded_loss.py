@@ -21,7 +21,6 @@ from research.parallel.gradients.planned import (
     PlannedLoss,
     examples_of_stage,
     sharded_as_batch,
-    warn_of_mixing,
     warn_of_whole_batch,
     with_row_numbers,
 )
@@ -88,12 +87,12 @@ class ShardedLoss:
     notes: list[Note]
     """The patterns that the rewrites have replaced or left, in all traces."""
     independent_examples: bool | None
-    """The user's statement about operations that may mix examples. Inside the network, each
-    microbatch computes them alone: silently for True, and otherwise with a warning."""
+    """Whether the user accepts that each microbatch computes layers alone that may mix examples."""
     usual_rows: int
     """The size of the batch for which the microbatches were stated or chosen."""
     keeps_results: bool
-    """Whether a trace gets microbatches only if they have the results of the whole batch."""
+    """Whether a trace gets microbatches only if they have the results of the whole batch,
+    whatever the user accepts."""
     on_whole_batch: Callable[[], None]
     """Called by a traced gradient that drops its microbatches, and with them any pipeline."""
     fallback: "ShardedLoss | None" = None
@@ -161,12 +160,17 @@ class ShardedLoss:
             return self._at_once(arguments, backward)
         request = self._request(arguments)
         plan = plan_for(request)
-        if isinstance(plan, Plan) and self.keeps_results and plan.alone_from is not None:
-            plan = NoPlan(plan.alone_from)
+        may_mix = self.keeps_results
+        needs_statement = False
+        if isinstance(plan, Plan) and plan.alone_from is not None:
+            needs_statement = not (self.keeps_results or self.independent_examples)
+            if self.keeps_results or needs_statement:
+                may_mix = True
+                plan = NoPlan(plan.alone_from)
         if isinstance(plan, Plan):
             return self._in_parts(request, plan, arguments, backward)
 
-        warn_of_whole_batch(plan, may_mix=self.keeps_results, has_stages=self.stages is not None)
+        warn_of_whole_batch(plan, may_mix, self.stages is not None, needs_statement)
         if backward:
             self.on_whole_batch()
         undivided = replace(self, stages=None, division=replace(self.division, microbatches=1))
@@ -254,8 +258,6 @@ class ShardedLoss:
             and not self.stages.schedule_of_pieces(by_device=is_separable, backward=True)
         ):
             return self.fallback(backward, *arguments)
-        if plan.alone_from is not None and not self.independent_examples:
-            warn_of_mixing(plan.alone_from)
         frozen = self.frozen_layers(arguments.others)
 
         def add_up(of_part: OfPart, batch: Batch, backward: bool) -> Outcome:

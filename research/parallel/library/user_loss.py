@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr
 from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
+from jax.tree_util import GetAttrKey
 
 from research.base import Tree
 from research.errors import UserError
@@ -147,8 +148,9 @@ class UserLoss:
             arguments = parameters, *others.positional, *others.named.values()
             before = jax.tree.leaves(arguments)
             result = self._function(parameters, batch, *others.positional, **others.named)
-        _warn_of_lost_changes(arguments, before, result)
-        return self._loss_and_aux(result)
+        loss, aux = self._loss_and_aux(result)
+        _refuse_lost_changes(arguments, before, aux)
+        return loss, aux
 
     def _loss_and_aux(self, result: Tree) -> tuple[jax.Array, Tree]:
         num_results = len(result) if isinstance(result, tuple | list) else 1
@@ -213,23 +215,21 @@ def _whole_batch(examples: Tree, rest: Tree) -> Tree:
     return jax.tree.map(either, examples, rest, is_leaf=lambda node: node is None)
 
 
-def _warn_of_lost_changes(arguments: tuple[Tree, ...], before: list[Tree], result: Tree) -> None:
-    """Warns if a loss has put new arrays into its `arguments`, as a module of NNX does, and returns
-    none like them. `nnx.value_and_grad` would keep them, but JAX's transformations do not."""
+def _refuse_lost_changes(arguments: tuple[Tree, ...], before: list[Tree], aux: Tree) -> None:
+    """Raises UserError if a loss has put a new array into an object among its `arguments`, as an
+    NNX module does, and returns none like it. Only `nnx.value_and_grad` would keep that array."""
     unchanged = {*map(id, before)}
-    returned = {(leaf.shape, leaf.dtype) for leaf in jax.tree.leaves(result) if _is_array(leaf)}
+    returned = {(leaf.shape, leaf.dtype) for leaf in jax.tree.leaves(aux) if _is_array(leaf)}
     for path, leaf in jax.tree.leaves_with_path(arguments):
-        if (
-            _is_array(leaf)
-            and id(leaf) not in unchanged
-            and (leaf.shape, leaf.dtype) not in returned
-        ):
-            warn_once(
-                f"the loss changes {path_text(names_of(path[1:]))} in place, which `shard` forgets "
-                "as `jax.grad` does, so BatchNorm learns no statistics and dropout repeats its "
-                "masks: return the new state with has_aux=True, and pass it to the next call"
+        # JAX gives the loss a copy of each dict and list, whose entries it may replace.
+        is_new = _is_array(leaf) and id(leaf) not in unchanged and isinstance(path[-1], GetAttrKey)
+        if is_new and (leaf.shape, leaf.dtype) not in returned:
+            raise UserError(
+                f"the loss changes {path_text(names_of(path[1:]))} in place, which the next step "
+                "would forget, so BatchNorm would learn no statistics and dropout would repeat its "
+                "masks: return the new state and pass it to the next call, use `research.jit`, or "
+                "change a copy from `nnx.clone` if you mean to drop the change"
             )
-            return
 
 
 def _is_array(value: object) -> bool:

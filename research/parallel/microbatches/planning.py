@@ -11,14 +11,14 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import jax
-from jax.extend.core import JaxprEqn, Var
+from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
 
 from research.base import Tree
-from research.parallel.dimensions.proof import Options
+from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.steps import Late, Program, Step, variables, with_derivative
 from research.parallel.jaxprs.primitives import CALLS
-from research.parallel.jaxprs.rewriting import needed_for
+from research.parallel.jaxprs.rewriting import equations_of, is_custom_gradient, needed_for
 from research.parallel.microbatches.alone import Alone
 from research.parallel.microbatches.phases import Phases, Plan, work_of_step
 from research.parallel.microbatches.tracing import BatchFunction, Traced, opened, trace
@@ -105,6 +105,8 @@ def _alone(exact: _Attempt, request: Request) -> _Attempt | None:
     twin = _twin(request, exact.plan.count // request.microbatches)
     if not twin.outputs and (request.needs_whole_twin or not _has_network(twin, traced, network)):
         return None
+    if _needs_whole_gradient(traced, twin):
+        return None
 
     def attempt(options: Options) -> _Attempt | None:
         phases = Phases(traced, options)
@@ -129,6 +131,27 @@ def _twin(request: Request, size: int) -> Traced:
     weights, batch, others = request.shapes
     microbatch = jax.tree.map(lambda x: x.update(shape=(size, *x.shape[1:])), batch)
     return trace(as_far_as_possible, weights, microbatch, others)
+
+
+def _needs_whole_gradient(whole: Traced, twin: Traced) -> bool:
+    """Returns whether a `custom_vjp` has no rows and is not linear, as one that clips the gradient
+    of a weight. It mixes no examples, and yet it needs the sum over all microbatches."""
+
+    def sizes(equation: JaxprEqn) -> list[tuple[int, ...]]:
+        return [*map(shape, (*equation.invars, *equation.outvars))]
+
+    for rule, in_twin in zip(_custom_gradients(whole), _custom_gradients(twin), strict=False):
+        if sizes(rule) == sizes(in_twin):
+            [step] = Proof(Options(count=1)).prove(rule, [None] * len(rule.invars))
+            if step.is_late:
+                return True
+    return False
+
+
+def _custom_gradients(traced: Traced) -> Iterator[JaxprEqn]:
+    for equation in traced.equations:
+        inner = (each for body in jaxprs_in_params(equation.params) for each in equations_of(body))
+        yield from filter(is_custom_gradient, (equation, *inner))
 
 
 def _has_network(twin: Traced, whole: Traced, network: set[Var]) -> bool:

@@ -98,7 +98,7 @@ def test_the_best_list_is_chosen_and_another_gets_a_warning_also_with_fsdp(capsy
 
 def test_a_step_warns_if_its_stages_cannot_share_the_rest(capsys):
     loss = partial(chain, between=lambda x: x - x.mean(0))
-    sharded = research.shard(loss, WEIGHTS, X, independent_examples=False, **LOCKSTEP)
+    sharded = research.shard(loss, WEIGHTS, X, independent_examples=True, **LOCKSTEP)
     jax.eval_shape(sharded.value_and_grad, WEIGHTS, X)
     assert estimate(sharded) == 19 / 16 / 8 + 1 / 2
     assert "the busiest of 4 stages" in capsys.readouterr().err
