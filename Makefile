@@ -21,9 +21,6 @@ FIRST_MESH := --mesh.data 2 --mesh.tensor 2 --mesh.stage 2 --optimizer.microbatc
 FIRST_RUN := $(FIRST_MESH) --run.steps 160 --run.checkpoint-every 20 --run.evaluate-batches 8
 OTHER_OPTIONS := $(filter-out file,$(origin CONFIG)) $(filter-out --run.%,$(filter --%,$(ARGS)))
 ON_CPU := --cpu-devices 8 $(if $(strip $(OTHER_OPTIONS)),,$(FIRST_RUN))
-# Its validation text shares no passage with training. Other data and algorithms keep the config's.
-OTHER_DATA := $(filter-out --mesh.% --optimizer%,$(OTHER_OPTIONS))
-FIRST_DATA := $(if $(OTHER_DATA),,--data.source python_stdlib_clean)
 
 # uv compiles no modules, so the first command has to store those that it imports.
 unexport PYTHONDONTWRITEBYTECODE
@@ -64,7 +61,7 @@ $(SETUP)-lab: requirements/lab.txt
 $(SETUP)-docs: requirements/docs.txt
 
 train: $(SETUP)  ## train a small language model on the accelerators, or on a mesh of 8 virtual CPU devices; CONFIG= another run
-	$(BIN)/research train $(CONFIG) $(FIRST_DATA) $(if $(wildcard $(SETUP)-cuda* $(SETUP)-tpu),,$(ON_CPU)) $(ARGS)
+	$(BIN)/research train $(CONFIG) $(if $(wildcard $(SETUP)-cuda* $(SETUP)-tpu),,$(ON_CPU)) $(ARGS)
 
 test: $(SETUP)  ## the quick tests: the main laws, for one algorithm of each family
 	$(PYTEST) $(PARALLEL) -m quick $(ARGS)

@@ -20,7 +20,6 @@ MAKEFILE = (ROOT / "Makefile").read_text()
 MAKE_TRAIN = [
     "train",
     str(ROOT / re.search(r"^CONFIG \?= (.+)", MAKEFILE, re.MULTILINE)[1]),
-    *re.search(r"^FIRST_DATA := .*,(--.+)\)", MAKEFILE, re.MULTILINE)[1].split(),
     *("--run.steps", "2", "--run.log-every", "1", "--run.evaluate-batches", "1"),
 ]
 """The command of `make train` on accelerators, with few steps."""

@@ -457,7 +457,10 @@ class TextConfig:
         """Returns the settings that a private run changes, with or without clients."""
         has_clients &= self.files_are_clients or self.source == BY_ROLE
         texts = _texts_of_files(self.source, self._found(), self._reader, ("train",))
-        return private_settings(self, texts, has_clients)
+        settings = private_settings(self, texts, has_clients)
+        if self.source == CLEAN_STDLIB:  # which passages it leaves out depends on all files
+            settings["source"] = "python_stdlib"
+        return settings
 
     def _found(self) -> FileSplits | None:
         """Returns the files in the order of their names, or None for a published text."""
