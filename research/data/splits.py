@@ -2,16 +2,17 @@
 
 The user gives the training examples, and for validation and test either further examples or a share
 of the training examples. A fixed shuffle draws the share. If the examples have clients, each client
-gives its part of it.
+gives its part of it. Copies of one example stay in one split.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from research.base.configuration import nearest
+from research.data.copies import originals_of
 from research.data.dataset import SPLITS, NaturalClients, split_by_permutation
 from research.data.privacy_units import numbered
 from research.data.source import Example, Source, map_arrays
@@ -22,11 +23,13 @@ from research.data.user_examples import (
     count,
     describe,
     is_sequence,
+    leaves,
     to_arrays,
     with_target_type,
 )
 from research.errors import UserError
 
+KEEPS_COPIES = "some examples are copies of others, and are in the same split as those"
 NONE_HELD_OUT = "the data are too few to hold any out"
 
 
@@ -96,13 +99,14 @@ def split_examples(
             "clients names the clients of the training examples only: for separate validation and "
             "test examples, use a dict with the examples of each client"
         )
-    indexes = draw_splits(
-        len(part), part.owners, shares.get("validation", 0.0), shares.get("test", 0.0)
-    )
+    held_out = shares.get("validation", 0.0), shares.get("test", 0.0)
+    indexes = draw_splits(len(part), part.owners, *held_out)
     notes: list[str] = []
+    if units is None and any(held_out) and isinstance(part.examples, dict):
+        arrays = [array for _, array in leaves(part.examples)]
+        indexes = draw_with_copies(arrays, part.owners, *held_out, notes)
     if units is not None:  # `draw_splits` has checked the shares
         part = Part(part.examples, part.owners, hashes := units(part))
-        held_out = shares.get("validation", 0.0), shares.get("test", 0.0)
         indexes = split_by_unit(hashes, *held_out, notes)
     parts = {split: part.select(chosen) for split, chosen in zip(SPLITS, indexes, strict=True)}
     for split, value in (("validation", validation), ("test", test)):
@@ -213,6 +217,33 @@ def draw_splits(
     else:
         indexes = split_by_client(owners, validation, test)
     return [np.sort(split) for split in indexes]
+
+
+def draw_with_copies(
+    arrays: Sequence[np.ndarray],
+    owners: np.ndarray | None,
+    validation: float,
+    test: float,
+    notes: list[str],
+) -> list[np.ndarray]:
+    """Returns the splits of `draw_splits`, unless they part the copies of an example.
+
+    The shares are then those of the distinct examples, and `notes` gets a sentence. The `arrays`
+    are the examples, each `[examples, ...]`.
+    """
+    splits = draw_splits(len(arrays[0]), owners, validation, test)
+    if not (validation or test):
+        return splits
+    originals = originals_of(arrays)
+    if all(np.isin(originals[split], split).all() for split in splits):
+        return splits
+    if KEEPS_COPIES not in notes:
+        notes.append(KEEPS_COPIES)
+    distinct = np.unique(originals)
+    splits = draw_splits(
+        len(distinct), None if owners is None else owners[distinct], validation, test
+    )
+    return [np.flatnonzero(np.isin(originals, distinct[split])) for split in splits]
 
 
 def split_by_files(

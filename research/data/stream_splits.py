@@ -48,7 +48,22 @@ def hold_out(stream: Stream, validation: float, test: float) -> list[Example | N
     stream.held_out = frozenset(chain(*splits))
     fitting = -(-streams.MAX_BYTES * count(stream.head) // bytes_of(stream.head))
     stream.nominal_sizes = [min(len(split), fitting) for split in by_place]
-    return [stream.collected(len(contents), split) if split else None for split in splits]
+    arrays = [stream.collected(len(contents), split) if split else None for split in splits]
+    if len(contents) == HEAD and any(part and _is_sorted_by_class(part) for part in arrays):
+        stream.leak = (
+            f"{stream.where} seems to be sorted by its classes, so its first {HEAD:,} examples "
+            "cannot stand for all: shuffle it, or give separate validation examples"
+        )
+    return arrays
+
+
+def _is_sorted_by_class(examples: Example) -> bool:
+    """Returns whether the examples of each class follow each other, too often for chance."""
+    targets = examples.get("targets")
+    if not (isinstance(targets, np.ndarray) and targets.ndim == 1 and targets.dtype.kind in "iu"):
+        return False
+    classes = len(np.unique(targets))
+    return len(targets) >= 20 * classes and np.count_nonzero(np.diff(targets)) == classes - 1
 
 
 def _hidden_repeats(stream: Stream) -> str:

@@ -25,9 +25,10 @@ import pyarrow.compute as pc
 import pyarrow.csv
 
 from research.data.files.file_contents import MAX_LINE
-from research.data.readers.header import EXAMINED_ROWS, Header, Row, filled, find_header, note_total
+from research.data.readers.header import EXAMINED_ROWS, Header, filled, find_header
 from research.data.readers.interface import Batch, Cells, Reading, TextFile
 from research.data.readers.table import parse_number
+from research.data.readers.totals import summary_word
 from research.errors import UserError
 
 SEPARATORS = ",;\t|"
@@ -251,7 +252,7 @@ class _Parser:
             parse_number(cell) for cell in header.cells if cell
         )
         self._left_out: Counter[str] = Counter()
-        self._last: Row = (0, [])
+        self._last: list[str] = []
 
     def of_rows(self, rows: Iterable[_Record]) -> Batch:
         """Returns the batch of some parsed rows. Reports those with too few or too many values."""
@@ -271,7 +272,7 @@ class _Parser:
             elif self._drops_headers and values[:width] == self._header.cells:
                 self._left_out["repeat the names of the columns"] += 1
             else:
-                self._last, self._values = (line, values), len(values)
+                self._last, self._values = values, len(values)
                 if self._reading.options.keeps_white_space:
                     values = row.values if self._skips_spaces else row.as_written
                 kept.append((line, values))
@@ -307,7 +308,7 @@ class _Parser:
             if (breaks * (self._values - 1) == separators)[breaks > 0].any():
                 return None  # a value may have taken whole rows
             lines += np.cumsum(breaks) - breaks
-        self._last = int(lines[-1]), [str(c[-1].as_py() or "").strip() for c in columns]
+        self._last = [str(c[-1].as_py() or "").strip() for c in columns]
         chosen = {name: Cells(columns[place]) for name, place in self._header.places.items()}
         return Batch(chosen, lines)
 
@@ -317,7 +318,7 @@ class _Parser:
             if count:
                 self._reading.left_out[reason] += count
                 self._reading.note(f"{count:,} lines are left out, because they {reason}")
-        note_total(self._last[1], self._last[0], self._reading)
+        self._reading.last_words.append(summary_word(self._last))
 
     def _parse(self, content: bytes, plain: dict[str, str]) -> Any:
         """Returns an Arrow table with numbers in the columns `plain`, or None if Arrow fails."""

@@ -1,5 +1,6 @@
 """Reads tables that are in memory: data frames, Arrow tables, and dicts and lists."""
 
+import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -64,6 +65,9 @@ def arrow_cells(name: str, values: Any, reading: Reading) -> Cells:
         values = values.combine_chunks()
     if types.is_dictionary(values.type):
         values = values.dictionary_decode()
+    if values.type in (pa.binary(), pa.large_binary(), pa.binary_view()):
+        with contextlib.suppress(pa.ArrowInvalid):  # Hive and Impala store texts without their type
+            values = values.cast(pa.string())
     kind = values.type
     is_text = types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind)
     if is_text or types.is_date(kind) or types.is_time(kind) or types.is_timestamp(kind):

@@ -16,8 +16,6 @@ EXAMINED_ROWS = 100
 Row = tuple[int, list[str]]
 """Number of the line in the file, and its values without spaces around them."""
 
-_TOTAL = re.compile(r"(grand )?totals?:?|sum(me)?:?|gesamt\w*:?|average:?|mean:?", re.IGNORECASE)
-
 
 @dataclass(frozen=True)
 class Header:
@@ -80,17 +78,6 @@ def find_header(rows: list[Row], reading: Reading) -> Header:
         ) from error
     places = {name: i for i, name in enumerate(names)}
     return Header(cells, line, not has_names, {name: places[name] for name in chosen})
-
-
-def note_total(values: Sequence[str], line: int, reading: Reading) -> None:
-    """Warns if the last row of a table looks like the sum of the others."""
-    first = next(filter(None, values), "")
-    word = next((value for value in values if value.lower() == "total"), first)
-    if _TOTAL.fullmatch(word):
-        reading.note(
-            f"the last {reading.place}, {line}, has {quoted(word)} and is read as an "
-            "example: delete it if it sums up the others"
-        )
 
 
 def _titles(rows: list[Row], reading: Reading) -> int:

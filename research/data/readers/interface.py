@@ -74,6 +74,8 @@ class Reading:
         """Number of lines that are no rows, by the reason."""
         self.file_rows: list[int] = []
         """Number of rows of each file."""
+        self.last_words: list[str] = []
+        """The `summary_word` of each file's last row."""
         self.fixes: list[Fix] = []
         """Settings that settle the problems."""
         self._any_type: set[str] = set()

@@ -23,6 +23,7 @@ from research.base.plain_text import listed
 from research.data.files.file_contents import ARROW_STREAM, ending, open_bytes
 from research.data.files.finder import SPLIT_WORDS, Count, Found, find_files, split_of_name
 from research.data.readers.table import Choose, Column, ReadOptions, Table
+from research.data.readers.totals import total_rows, without_totals
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 
@@ -60,13 +61,15 @@ def read_with_splits(found: Found, options: ReadOptions, choose: Choose, is_want
     [table] = _tables(found, reading)
     account = {"files": found.count(named), **table.account}
     table = replace(table, notes=(*named.notes, *table.notes), account=account)
+    is_total = total_rows(table, reading.file_rows, reading.last_words)
     if not named.is_used:
-        return table
+        return without_totals(table, is_total)
     numbers = dict.fromkeys(found.files, -1)
     for split, files in named.by_split().items():
         numbers |= dict.fromkeys(files, list(SPLIT_WORDS).index(split))
     splits = np.repeat(list(numbers.values()), reading.file_rows)
-    return replace(table, splits=splits).without(splits < 0, "are in files of no split")
+    table = without_totals(replace(table, splits=splits), is_total)
+    return table.without(splits[~is_total] < 0, "are in files of no split")
 
 
 def read_chunks(

@@ -12,8 +12,9 @@ from python_calamine import CalamineError, CalamineWorkbook, SheetTypeEnum, Shee
 
 from research.base.configuration import nearest
 from research.data.files.file_contents import DAMAGE
-from research.data.readers.header import EXAMINED_ROWS, Header, find_header, note_total
+from research.data.readers.header import EXAMINED_ROWS, Header, find_header
 from research.data.readers.interface import Batch, Reading, batch_rows, number_as_text
+from research.data.readers.totals import summary_word
 from research.errors import UserError
 
 MAX_UNPACKED = 2**31
@@ -118,7 +119,7 @@ def _batches(header: Header, rows: Rows, reading: Reading) -> Iterator[Batch]:
             for name, place in header.places.items()
         }
         yield Batch(columns, lines)
-    note_total([*map(_text, last[1])], last[0], reading)
+    reading.last_words.append(summary_word([*map(_text, last[1])]))
 
 
 def _value(cell: Any) -> Any:

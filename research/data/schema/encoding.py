@@ -7,6 +7,7 @@ reads. Outputs become probabilities, or values in their units.
 import functools
 import itertools
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 from itertools import repeat
@@ -101,8 +102,8 @@ def texts_of(column: Column) -> np.ndarray:
 def numbers_of(column: Column, names: Sequence[str]) -> np.ndarray:
     """Returns the position of each value among `names`, or UNKNOWN: int64 `[rows]`.
 
-    Programs write one value in several ways, so `1.0` and `TRUE` are found as `1`, if that is
-    clear.
+    Programs write one value in several ways, so `1.0` and `TRUE` are found as `1`, and `Yes` as
+    `yes`, if that is clear.
     """
     positions, codes = _positions(column.texts, names)
     return positions.take(codes)
@@ -127,7 +128,8 @@ def without_zero_fraction(text: str) -> str:
 
 
 def _plain(text: str) -> str:
-    return {"true": "1", "false": "0"}.get(text.lower()) or without_zero_fraction(text)
+    text = unicodedata.normalize("NFC", text).strip().casefold()
+    return {"true": "1", "false": "0"}.get(text) or without_zero_fraction(text)
 
 
 def encode_targets(table: Table, targets: Classes | Values) -> np.ndarray:

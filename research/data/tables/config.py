@@ -32,6 +32,7 @@ from research.data.tables.examples import (
     doubts_about_split,
     private_schema,
     usable_rows,
+    without_row_numbers,
 )
 from research.data.tables.inference import with_all_options
 from research.data.user_examples import specification_of
@@ -75,6 +76,9 @@ class TableFile(TableSettings):
         Raises UserError, with the column and line, for missing values and unknown columns.
         """
         stated, rows = stated_schema(self), self.rows()
+        # In a private run, one row must not decide which columns there are.
+        if stated.inputs is None and stated.split != "record":
+            rows = without_row_numbers(rows, {*self.inputs, *self.categories, self.time})
         raw, digest = self._digests(stated)
         data = replace(dataset_of(rows, self._completed(), stated, digest), raw_digest=raw)
         if rows.table.splits is None and not (self.time or self.group or self.person):

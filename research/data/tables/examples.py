@@ -5,6 +5,8 @@ schema leaves open, with differential privacy for each row.
 If the table has persons, the estimates use one row of each. The same holds for protected clients.
 """
 
+import hashlib
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -41,6 +43,7 @@ from research.data.readers.table import (
     Table,
     parse_number,
 )
+from research.data.readers.totals import WITHOUT_TOTALS
 from research.data.schema import Category, Classes, Number, Schema, TableInputs, Values
 from research.data.schema.dates import Order, with_days
 from research.data.schema.encoding import (
@@ -67,7 +70,8 @@ from research.data.schema.private import (
 )
 from research.data.schema.record import ESTIMATED
 from research.data.splits import (
-    draw_splits,
+    KEEPS_COPIES,
+    draw_with_copies,
     shared_persons,
     split_by_content,
     split_by_files,
@@ -264,6 +268,49 @@ def usable_rows(table: Table, config: TableSettings, stated: Schema) -> Rows:
     return Rows(table, inputs, targets, dropped, keys)
 
 
+NUMBERS_ROWS = "only number the rows"
+MIN_NUMBERED = 20
+"""Number of rows below which all values of a column may differ by chance."""
+
+_IDENTIFIER = re.compile(r"(?i:(.*[ _.-])?(id|index|idx)|row[ _]?(id|no|nr|number)?)|.*[a-z]I[dD]")
+
+
+def without_row_numbers(rows: Rows, named: Collection[str]) -> Rows:
+    """Returns `rows` without the inputs that only number them, unless a setting has `named` these.
+
+    In a table that is sorted by its target, such a column gives the target away.
+    """
+    table = rows.table
+
+    def numbers_rows(part: Number | Category) -> bool:
+        column = table.columns[part.name]
+        if part.name in named or column.is_text or getattr(part, "date", None):
+            return False
+        values = np.sort(column.values)
+        if len(values) < MIN_NUMBERED or (values % 1 != 0).any() or not np.diff(values).all():
+            return False
+        counts_up = column.values[0] in (0, 1) and (np.diff(column.values) == 1).all()
+        return bool(counts_up or _IDENTIFIER.fullmatch(part.name))
+
+    names = [part.name for part in rows.inputs.columns if numbers_rows(part)]
+    kept = tuple(part for part in rows.inputs.columns if part.name not in names)
+    if not names or not kept:
+        return rows
+    # The reader has only suspected these columns.
+    notes = [n for n in table.notes if not n.startswith(tuple(f"column `{x}` " for x in names))]
+    notes += [
+        f"column `{name}` is left out, because it only numbers the rows: --data.inputs can name it"
+        for name in names
+    ]
+    table = replace(
+        table,
+        columns={name: column for name, column in table.columns.items() if name not in names},
+        unread={**table.unread, **dict.fromkeys(names, NUMBERS_ROWS)},
+        notes=tuple(notes),
+    )
+    return rows._replace(table=table, inputs=replace(rows.inputs, columns=kept))
+
+
 def keys_of_split(
     table: Table, time: str, group: str, person: str, order: Order | None = None
 ) -> tuple[Table, np.ndarray | None]:
@@ -406,6 +453,12 @@ def dataset_of(rows: Rows, config: TableSettings, stated: Schema, digest: str) -
     labels = encode_targets(table, targets)
     parts = [LabeledArrays(x, labels[split]) for x, split in zip(encoded, splits, strict=True)]
     has_test = len(parts[2]) > 0
+    # The digest covers files and settings. A resume must also notice what was found in the rows.
+    changes = [KEEPS_COPIES] if KEEPS_COPIES in notes else []
+    changes += [name for name, reason in table.unread.items() if reason == NUMBERS_ROWS]
+    changes += [note for note in table.notes if note == WITHOUT_TOTALS]
+    if changes:
+        digest = hashlib.sha256(ascii([digest, changes]).encode()).hexdigest()
     classes = targets.names if isinstance(targets, Classes) else None
     clients = None
     if owners is not None:
@@ -478,10 +531,15 @@ def split_rows(
         if stated.split == "record":
             contents = contents_of(table, config.client)[own]
             return split_by_content(contents, validation, test, clients)
+
+        def shuffled(chosen: np.ndarray, clients: np.ndarray | None) -> list[np.ndarray]:
+            columns = comparable_columns(table, chosen, config.client)
+            return draw_with_copies(columns, clients, validation, test, notes)
+
         if not is_by_client or clients is None:
-            return draw_splits(len(own), clients, validation, test)
+            return shuffled(own, clients)
         by_client = [
-            [group[split] for split in draw_splits(len(group), None, validation, test)]
+            [group[split] for split in shuffled(own[group], None)]
             for group in _rows_by_client(clients)
             if len(group)
         ]
@@ -492,6 +550,20 @@ def split_rows(
         return splits, ()
     is_by_client &= not config.group
     return splits, (SPLIT.within_clients() if is_by_client else SPLIT,)
+
+
+def comparable_columns(table: Table, rows: np.ndarray, client: str) -> list[np.ndarray]:
+    """Returns these `rows` of all columns but the `client`, with a number for each text."""
+    columns = []
+    for name in sorted(table.columns.keys() - {client}):
+        column = table.columns[name]
+        if not column.is_text:
+            columns.append(column.values[rows])
+            continue
+        known = column.texts.known.tolist()
+        numbers = {text: number for number, text in enumerate(known)}
+        columns.append(np.array([numbers[text] for text in known])[column.texts.codes[rows]])
+    return columns
 
 
 def splits_of_files(table: Table) -> np.ndarray:

@@ -36,8 +36,9 @@ from research.data.schema.encoding import (
 from research.data.schema.private import RARE_CLASSES, Noise
 from research.data.schema.stated import stated_schema
 from research.data.source import Example, RowSource
-from research.data.splits import draw_splits, split_by_files, split_by_unit
+from research.data.splits import draw_with_copies, split_by_files, split_by_unit
 from research.data.tables.examples import (
+    comparable_columns,
     complete_rows,
     contents_of,
     doubts_about_split,
@@ -198,7 +199,9 @@ class LabeledTextConfig:
                 return split_by_unit(persons_of(table, self.person)[own], validation, test, notes)
             if stated.split == "record":
                 return split_by_unit(numbered(contents_of(table, "")[own]), validation, test, notes)
-            return draw_splits(len(own), None if owners is None else owners[own], validation, test)
+            columns = comparable_columns(table, own, self.client)
+            clients = None if owners is None else owners[own]
+            return draw_with_copies(columns, clients, validation, test, notes)
 
         return split_by_files(splits_of_files(table), self.validation, self.test, draw)
 

@@ -232,7 +232,6 @@ def test_a_missing_header(tmp_path, content, names, rows):
         (["5 kg", "6 kg", "7 kg"], "remove their unit"),
         (["MXN 5", "MXN 6", "MXN 7"], "remove their unit"),
         (["$1.2M", "$3M", "$5M", "$950K", "$7K", "$8K"], "remove their unit"),
-        (["a", "Total"], "sums up"),
         (['"a', "b", 'c"'], "check its quotes"),
         ([str(i % 7) for i in range(30)], None),
         (["0"] * 200 + ["1"], None),

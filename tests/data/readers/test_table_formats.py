@@ -117,7 +117,7 @@ def test_the_index_is_read_only_on_request(tmp_path):
 def test_types_of_parquet(tmp_path):
     path = tmp_path / "t.parquet"
     columns = {"id": [2**60, 2**60 + 1], "day": [datetime.date(2024, 1, 5)] * 2, "a": [[1], [2]]}
-    pq.write_table(pa.table(columns | {"b": [b"x", b"y"]}), path)
+    pq.write_table(pa.table(columns | {"b": [b"x", b"\xff"]}), path)
     assert values(path, lambda names: names[:2], names=("id",)) == {
         "id": [str(2**60), str(2**60 + 1)],
         "day": ["2024-01-05"] * 2,

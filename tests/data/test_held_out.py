@@ -1,0 +1,101 @@
+"""A held-out score is one of new examples, and an ordinary table reads as its clean form does."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from research import CSVConfig, ParquetConfig
+from research.data import own_dataset
+from research.data.dataset import split_by_permutation
+from research.data.readers.table import Column
+from research.data.schema.encoding import UNKNOWN, numbers_of
+from research.errors import UserError
+
+RANDOM = np.random.default_rng(0)
+X, Y = RANDOM.normal(size=(60, 4)).astype("f4"), RANDOM.integers(0, 2, 60)
+TABLE = pd.DataFrame(X.round(3), columns=[*"abcd"]).assign(ward=RANDOM.choice([*"NS"], 60), ill=Y)
+
+
+def loaded(table, path, **settings):
+    table.to_csv(path / "table.csv", index=False)
+    return CSVConfig(str(path / "table.csv"), **{"target": "ill"} | settings).load()
+
+
+def assert_same_examples(found, expected):
+    for split in ("train", "validation", "test"):
+        np.testing.assert_array_equal(getattr(found, split).inputs, getattr(expected, split).inputs)
+
+
+@pytest.mark.parametrize("is_table", [False, True])
+def test_the_copies_of_an_example_are_in_one_split(is_table, tmp_path):
+    if is_table:
+        data = loaded(pd.concat([TABLE] * 4), tmp_path)
+    else:
+        data = own_dataset((np.tile(X, (4, 1)), np.tile(Y, 4)), 0.1, 0.1)
+    splits = [{*map(bytes, x.inputs)} for x in (data.train, data.validation, data.test)]
+    assert [*map(len, splits)] == [48, 6, 6] and len(set.union(*splits)) == 60
+    assert len(data.validation) == 24
+
+
+@pytest.mark.parametrize("has_one_source", [False, True])
+def test_rows_that_are_equal_by_chance_keep_their_shuffle(has_one_source):
+    x, y = RANDOM.integers(0, 2, (200, 4)).astype("f4"), RANDOM.integers(0, 2, 200)
+    if has_one_source:
+        x = RANDOM.integers(20, 80, (200, 1)) * np.float32([1, 2, 3, 4])
+    held_out = np.sort(split_by_permutation(200, 0.1, 0.0)[1])
+    np.testing.assert_array_equal(own_dataset((x, y), 0.1).validation.inputs, x[held_out])
+
+
+@pytest.mark.parametrize(
+    ("name", "values"), [("n", np.arange(60) + 1), ("PatientId", RANDOM.permutation(900)[:60])]
+)
+def test_row_numbers_are_an_input_only_if_they_are_named(name, values, tmp_path):
+    numbered = TABLE.assign(**{name: values})
+    assert_same_examples(loaded(numbered, tmp_path), loaded(TABLE, tmp_path))
+    assert name in loaded(numbered, tmp_path, inputs=("a", name)).columns
+
+
+def test_a_quantity_that_differs_in_each_row_stays(tmp_path):
+    assert "year" in loaded(TABLE.assign(year=np.arange(1960, 2020)), tmp_path).columns
+
+
+def test_a_last_row_is_left_out_if_it_has_the_totals(tmp_path):
+    table = TABLE.assign(a=TABLE["a"].abs())[["ward", "a", "ill"]]
+    settings = {"target": "a", "inputs": ("ward",)}
+
+    def with_last(value):
+        last = pd.DataFrame({"ward": ["Total"], "a": [value]})
+        return loaded(pd.concat([table, last]), tmp_path, **settings)
+
+    assert_same_examples(with_last(table["a"].sum()), loaded(table, tmp_path, **settings))
+    assert with_last(0.5).account["records"].used == 61
+
+
+def test_a_stored_run_notices_that_its_rows_are_read_otherwise(tmp_path, monkeypatch):
+    numbered = TABLE.assign(id=np.arange(60))
+    digest = loaded(numbered, tmp_path).digest
+    monkeypatch.setattr("research.data.tables.config.without_row_numbers", lambda rows, _: rows)
+    assert loaded(numbered, tmp_path).digest != digest
+
+
+def test_texts_of_parquet_need_no_type(tmp_path):
+    def read(table):
+        table.to_parquet(tmp_path / "table.parquet")
+        return ParquetConfig(str(tmp_path / "table.parquet"), target="ill").load()
+
+    assert_same_examples(read(TABLE.assign(ward=TABLE["ward"].map(str.encode))), read(TABLE))
+
+
+def test_a_category_is_found_in_another_case_if_that_is_clear():
+    column = Column(np.array(["Yes", "NO ", "a"], object))
+    assert numbers_of(column, ["no", "yes"]).tolist() == [1, 0, UNKNOWN]
+    assert numbers_of(column, ["YES", "yes"]).tolist() == [UNKNOWN] * 3
+
+
+def test_a_sorted_stream_gives_no_validation_share():
+    def stream(labels):
+        return own_dataset(lambda: ((np.float32([n]), label) for n, label in enumerate(labels)))
+
+    stream(np.arange(4000) % 2).train.check_held_out()
+    with pytest.raises(UserError, match="sorted by its classes"):
+        stream(np.arange(4000) // 2500).train.check_held_out()
