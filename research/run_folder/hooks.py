@@ -122,7 +122,7 @@ def take_snapshots(run: OpenRun) -> None:
             step=run.step,
         )
     if snapshots is not None:
-        snapshots.position = run.checkpoints.position
+        snapshots.position = run.position
         snapshots.check_state = run.check_state_once
         snapshots.order = run.order
         snapshots.segments = shared_segments(run.folder)

@@ -25,10 +25,11 @@ launch ends with status 1 instead, before a snapshot gets ahead of the metrics.
 import importlib
 import json
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from types import MappingProxyType
 from typing import Self, TypeVar
 
 from research.base import Tree
@@ -74,12 +75,23 @@ from research.run_folder.restoring import (
     remove_abandoned,
     shared_segments,
 )
-from research.run_folder.storage.checkpoints import Checkpoints, NoFiniteCheckpoint
-from research.run_folder.storage.folder import OUTCOME, Outcome, RunFolder, write_atomically
+from research.run_folder.storage.checkpoint_reader import NoFiniteCheckpoint
+from research.run_folder.storage.checkpoint_writer import Attachments
+from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.first_ledger import promises_of
+from research.run_folder.storage.folder import (
+    OUTCOME,
+    Outcome,
+    RunFolder,
+    Segment,
+    complete_steps,
+    write_atomically,
+)
 from research.run_folder.storage.kept_steps import Criterion
+from research.run_folder.storage.ledger import LEDGER, Entry, Ledger, Reason
 from research.run_folder.storage.metrics import Medium, Record, Tracker
 from research.run_folder.storage.remote_checkpoints import copied
-from research.run_folder.storage.remote_runs import address_in, share
+from research.run_folder.storage.remote_runs import address_in, share, steps_at_address
 from research.run_folder.storage.risk_records import record_risks
 from research.run_folder.storage.snapshots import stream_position
 from research.run_folder.storage.state_checks import (
@@ -102,8 +114,14 @@ class OpenRun(Recorder):
     """The unit of the logged speed."""
     order: LayerOrder = ()
     """The order of the layers in the state's stacks."""
+    orders: Mapping[str, LayerOrder] = MappingProxyType({})
+    """The same for each stack that has its own order, as a checkpoint records it."""
     criterion: Criterion | None = None
     """The metric that chooses the best step."""
+    position: Callable[[], str] | None = None
+    """Returns the position in the data, for a checkpoint or a snapshot. All processes call it."""
+    is_private = False
+    """Whether each old checkpoint obliges the run to keep the secret keys of all later steps."""
 
     on_start: Hooks[[Self]]  # the first step is about to begin
     on_end: Hooks[[Self]]  # the loop has ended or stopped
@@ -132,7 +150,7 @@ class OpenRun(Recorder):
         self.records: list[Record] = []  # those from before a resume, on process 0
         self.goodput = Goodput(folder)
         self.guard = StateGuard()
-        checkpoints.check_state = self.check_state
+        self._segments: list[Segment] | None = None  # that a new checkpoint names
         self._is_checked = False  # whether the state of the last recorded step has passed
         self._step_with_nan: int | None = None  # of a checkpoint that was restored all the same
         self.on_start = Hooks()
@@ -162,9 +180,11 @@ class OpenRun(Recorder):
         folder = self.folder
         folder.check_owned()
         address = address_in(folder.path)
-        if not restoring or (self.checkpoints.latest() or 0) < self.end:  # or it saves nothing
+        latest = self.checkpoints.latest() or 0
+        will_save = not restoring or latest < self.end
+        if will_save and not self.checkpoints.replaced_by(latest + 1):  # or the save makes room
             check_disk_space(folder.path, abstract, count() if address else 1, restoring)
-        self.checkpoints.segments = shared_segments(folder)
+        self._segments = shared_segments(folder)
         send_report(folder=str(folder.path.absolute()), identity=self.identity, address=address)
         dump_stacks_to(folder.stacks)
         report_phase("restoring")
@@ -180,7 +200,7 @@ class OpenRun(Recorder):
             on_process_0(lambda: remove_abandoned(folder))  # `check_restart` has needed them
         if self.step >= self.end and self.step > (self.checkpoints.latest() or 0):
             # It is from a snapshot whose last save has failed, or from the user's own checkpoint.
-            self.checkpoints.save(self.step, self.state)
+            self.write_checkpoint()
             self.checkpoints.wait()
 
     def _newest_state(self, abstract: Tree, model: Descriptions) -> tuple[Tree, int] | None:
@@ -205,13 +225,13 @@ class OpenRun(Recorder):
         A resume does not initialize the model, so it does not know which arrays began with an
         infinity or NaN on purpose. It trusts infinities, and NaN that no checkpoint is free of.
         """
-        self.checkpoints.find_flaw = _first_nan
         warnings: list[str] = []
         try:
-            return self.checkpoints.restore(abstract, warnings.append, model=model)
+            return self.checkpoints.restore(
+                abstract, warnings.append, model=model, find_flaw=_first_nan
+            )
         except NoFiniteCheckpoint as error:
             warnings = [f"{error}: unless it began so on purpose, start a new run"]
-            self.checkpoints.find_flaw = None
             step, state = self.checkpoints.restore(abstract, warnings.append, model=model)
             self._step_with_nan = step
             return step, state
@@ -233,7 +253,7 @@ class OpenRun(Recorder):
         """Copies the run to its address from now on. Call it after `restore`, so that a run that
         cannot be restored changes nothing there."""
         config = self.config
-        copy = copied(self.folder, config.keep_every, config.keep_checkpoints, self.criterion)
+        copy = copied(self.folder, config.keep_every, config.keep_checkpoints)
         self.address_lacks = self.uploads.enter_context(copy)
 
     # Training -----------------------------------------------------------------------------------
@@ -241,8 +261,9 @@ class OpenRun(Recorder):
     @contextmanager
     def taking_steps(self: Self, was_finished: bool) -> Iterator[None]:
         """Opens the logs. After the steps, completes the last checkpoint and stores the outcome."""
-        self.checkpoints.segments = shared_segments(self.folder)
+        self._segments = shared_segments(self.folder)
         record_risks(self.folder, met_risks(), self.step)
+        self.checkpoints.continue_from(self.step)
         with _storing_outcome(self, was_finished):
             self.progress = self.new_progress()
             self.track(self.progress)
@@ -256,6 +277,8 @@ class OpenRun(Recorder):
             self.progress.enter("saving")
             with self.goodput.saving():
                 self.checkpoints.wait()
+            if self.is_finished or self.has_ended_early:
+                self._keep_as_final()
             self.on_saved(self)
             self.checkpoints.remove_old()
             self.on_finish(self)
@@ -302,9 +325,26 @@ class OpenRun(Recorder):
         if met := met_risks():
             record_risks(self.folder, met, self.checkpoints.latest() or 0)
         with self._phase("saving"), self.goodput.saving():
-            self.checkpoints.save(self.step, self.state)
+            self.write_checkpoint()
             if wait:
                 self.checkpoints.wait()
+
+    def write_checkpoint(self) -> None:
+        """Starts to write the current state, which is checked meanwhile."""
+        if self.step >= self.config.steps > 0:  # now, because a kill may come before the run's end
+            self._keep_as_final()
+        position = self.position() if self.position else ""
+        attachments = Attachments(position, self.orders, self._segments)
+        self.checkpoints.save(self.step, self.state, attachments, self.check_state)
+
+    def keep_before_change(self) -> None:
+        """Keeps the last checkpoint for good, because the next steps have other settings."""
+        if (latest := self.checkpoints.latest()) is not None and not self.is_private:
+            self.checkpoints.keep(Entry(latest, Reason.BEFORE_CHANGE))
+
+    def _keep_as_final(self) -> None:
+        if not self.is_private:
+            self.checkpoints.keep(Entry(self.step, Reason.FINAL))
 
     def _what_is_kept(self) -> str:
         if (latest := self.checkpoints.latest()) is None:
@@ -441,14 +481,21 @@ def open_checkpoints(
     identity = broadcast_from_process_0("identity", folder.identity() if is_first() else "")
     if address_in(folder.path):
         share(folder.path)
+    has_ledger = on_process_0((folder.path / LEDGER).exists)
+    at_address = [] if has_ledger else steps_at_address(folder.path)
+
+    def read_promises() -> list[Json]:
+        steps = {*complete_steps(folder.checkpoints), *at_address}
+        return [entry.to_json() for entry in promises_of(folder, steps)]
+
+    promises = [Entry.from_json(entry) for entry in on_process_0(read_promises)]
     checkpoints = Checkpoints(
         folder.checkpoints,
-        keep=config.keep_checkpoints,
-        keep_every=config.keep_every,
+        Ledger(config.keep_checkpoints, config.keep_every, promises),
         identity=identity,
         compress=config.compress_checkpoints,
+        run=folder,
     )
-    checkpoints.continue_run(folder)
     resources.callback(checkpoints.close)
     return checkpoints, identity
 

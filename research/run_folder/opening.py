@@ -33,6 +33,7 @@ from research.run_folder.storage.folder import (
     Segment,
     complete_steps,
 )
+from research.run_folder.storage.orbax_folders import check_name
 from research.run_folder.storage.remote_checkpoints import gather_checkpoints
 from research.run_folder.storage.remote_runs import (
     address_in,
@@ -150,6 +151,7 @@ def created(directory: str) -> Iterator[RunFolder]:
     folder = RunFolder(working_folder(directory))
 
     def create() -> None:
+        check_name(folder.path)
         check_new(directory)
         folder.create()
         remove_dead_snapshots()

@@ -32,6 +32,7 @@ from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
+from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.creation.tracing import TracedState, traced_state
 from research.run_folder.hooks import attach_folder_features, log_loop_utilization
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
@@ -42,7 +43,7 @@ from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
 from research.run_folder.recorder import Agenda
-from research.run_folder.storage.checkpoints import BestCheckpoint, NoFiniteCheckpoint, OtherState
+from research.run_folder.storage.checkpoint_reader import NoFiniteCheckpoint, OtherState
 from research.run_folder.storage.folder import Outcome, complete_steps
 from research.run_folder.storage.metrics import Record
 from research.run_folder.storage.state_checks import Arrays, NotFinite, Worst, examine
@@ -111,6 +112,8 @@ def running(
             if loop.is_over:
                 yield loop
             else:
+                if loop.step and on_process_0(opening.changed_hyperparameters):
+                    loop.keep_before_change()
                 on_process_0(lambda: opening.record_start(loop.step))
                 with loop.taking_steps(was_finished=False):
                     loop.begin()
@@ -205,8 +208,7 @@ class OwnLoop(OpenRun):
         self._objects = objects
         self._first_arguments = FirstArguments()
         self.criterion = criterion_of(self.config)
-        self.checkpoints.position = self._beside_arrays
-        self.checkpoints.check_dtypes = tree.check_dtypes
+        self.position = self._beside_arrays
         self._allow_created_values(first_state(), restoring)
         try:
             self.restore(tree.abstract, lambda: self._started(first_state()), restoring)
@@ -248,10 +250,13 @@ class OwnLoop(OpenRun):
 
     def _newest_checkpoint(self, abstract: Tree, model: Descriptions) -> tuple[int, Tree]:
         """Returns the newest checkpoint that a save would accept, unlike earlier releases."""
-        guard = self.guard
-        self.checkpoints.find_flaw = lambda arrays: guard.first_violation(examine(arrays).worst)
         try:
-            return self.checkpoints.restore(abstract, warn)
+            return self.checkpoints.restore(
+                abstract,
+                warn,
+                check_dtypes=self._tree.check_dtypes,
+                find_flaw=lambda arrays: self.guard.first_violation(examine(arrays).worst),
+            )
         except NoFiniteCheckpoint as error:
             raise Diverged(
                 f"{error}: choose another directory, {_or_on_purpose(error.flaw)}"

@@ -14,7 +14,7 @@ as with `pmap`. Any other array that is on no common mesh must be equal in all p
 
 import json
 from collections.abc import Callable, Container, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
@@ -36,8 +36,9 @@ from research.run_folder.own_constants import is_immutable, is_plain, is_same, w
 from research.run_folder.own_nodes import Fields, Identities, OwnNodes
 from research.run_folder.own_position import of_all_processes, of_this_process
 from research.run_folder.own_values import decoded, encoded
-from research.run_folder.storage.checkpoints import Checkpoints, OtherState, Step, fetch_chosen
+from research.run_folder.storage.checkpoint_reader import CheckpointReader, OtherState
 from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.kept_steps import Step, fetch_chosen
 from research.run_folder.storage.outline import Outline, nesting_of
 from research.run_folder.storage.remote_runs import fetch_checkpoint
 from research.run_folder.storage.translation import as_host_template, is_key
@@ -384,13 +385,15 @@ def _read(folder: RunFolder, step: Step, tree: OwnTree | None) -> tuple[dict[str
         fetch_checkpoint(folder.path)
     else:
         only = fetch_chosen(folder, step, folder.read("config")["run"].get("keep_best"))
-    with closing(Checkpoints(folder.checkpoints, identity=folder.known_identity())) as checkpoints:
-        abstract = None
-        if tree is not None:
-            checkpoints.check_dtypes = partial(tree.check_dtypes, may_round=True)
-            abstract = tree.abstract
-        number, arrays = checkpoints.restore(abstract, warn, only, is_part=True)
-        return arrays, beside_arrays(checkpoints.saved_position(number))
+    checkpoints = CheckpointReader(folder.checkpoints, folder.known_identity())
+    if tree is None:
+        number, arrays = checkpoints.restore(None, warn, only, is_part=True)
+    else:
+        check_dtypes = partial(tree.check_dtypes, may_round=True)
+        number, arrays = checkpoints.restore(
+            tree.abstract, warn, only, is_part=True, check_dtypes=check_dtypes
+        )
+    return arrays, beside_arrays(checkpoints.saved_position(number))
 
 
 def _in_outline(arrays: dict[str, np.ndarray], beside: Json) -> Tree:

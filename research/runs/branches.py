@@ -33,9 +33,11 @@ from research.models.wrapping.any_module import buffers_of
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.privacy.origins import without_ledger
 from research.run_folder.storage import digests
+from research.run_folder.storage.checkpoint_writer import Attachments
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import OUTCOME, RunFolder, complete_steps, write_atomically
 from research.run_folder.storage.kept_steps import Step
+from research.run_folder.storage.ledger import write_entries
 from research.run_folder.storage.metrics import read, remove_records_after
 from research.run_folder.storage.remote_checkpoints import gather_checkpoints
 from research.run_folder.storage.remote_runs import fetch_files
@@ -168,6 +170,7 @@ def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fo
         for checkpoint in branch.checkpoints.iterdir():
             digests.change_run(checkpoint, identity)
         branch.record_first_checkpoint(first)
+        write_entries(branch, [])  # the parent keeps what it has promised
         record.write(branch.path)
         write_origins(branch.path, origins)
         approve_code(branch, parent.read("config"))  # opening the parent has checked it
@@ -341,8 +344,8 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     on_process_0(remove)
     if state is not None:
         with contextlib.closing(Checkpoints(folder.checkpoints, identity=folder.identity())) as new:
-            new.position, new.orders = lambda: position, run_setup.training.functions.single.orders
-            new.save(step, state)
+            orders = run_setup.training.functions.single.orders
+            new.save(step, state, Attachments(position, orders))
             new.wait()
     on_process_0(write)
     if state is not None:

@@ -18,6 +18,7 @@ import jax
 
 from research.base import formats
 from research.base.configuration import check_storable
+from research.base.meanings import TRAINING
 from research.base.paths import is_address
 from research.base.user_code.modules import is_installed
 from research.base.user_code.source import source_of
@@ -118,6 +119,8 @@ from research.runs.preparation.wrong_results import check_batch_statistics, chec
 from research.runs.results.load import Run, forget
 from research.runs.storage.origin_list import write_origins
 from research.runs.storage.parent import Parent
+from research.runs.storage.provenance import Identity
+from research.runs.storage.setting_changes import meaning_of
 
 
 class New(NamedTuple):
@@ -247,6 +250,14 @@ class Opening:
             warn(f"from step {step}, this run no longer skips the batches after step {after}")
         (consumed := stored.continued(setup, saved, step)).move_data(setup, step)
         return consumed
+
+    def changes_training(self, experiment: Experiment) -> bool:
+        """Returns whether a resume computes its steps otherwise than before. More steps and other
+        devices do not count, and neither does a new branch, whose parent has the old state."""
+        if self.saved is None or self.parent is not None:
+            return False
+        old, new = (Identity.of(each.to_json(), "", "") for each in (self.saved, experiment))
+        return any(meaning_of(name) is TRAINING for name in new.differences(old))
 
     def record_new(
         self,

@@ -37,7 +37,8 @@ from research.parallel.layer_stacks.rows import LayerOrder
 from research.privacy.origins import Origin
 from research.run_folder.lifecycle import open_checkpoints
 from research.run_folder.recorder import MetricsLogger, first_not_finite
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.checkpoint_reader import CheckpointReader
+from research.run_folder.storage.checkpoint_writer import Attachments
 from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
 from research.run_folder.storage.metrics import JsonLines, Record, read
 from research.run_folder.storage.remote_checkpoints import copied
@@ -238,8 +239,8 @@ class Stepper:
             self._setup = setup = opening.prepare(prepare_without_secret)
             self._risks = [record.risk for record in read_risks(opening.folder.path)] + met_risks()
         self._parent = folder = opening.folder
-        checkpoints = Checkpoints(folder.checkpoints, identity=folder.known_identity())
-        with contextlib.closing(checkpoints), jax.set_mesh(setup.mesh):
+        checkpoints = CheckpointReader(folder.checkpoints, folder.known_identity())
+        with jax.set_mesh(setup.mesh):
             functions = setup.training.functions
             shapes, model = functions.abstract_state, lambda: functions.single.descriptions
             self._step, self._state = checkpoints.restore(shapes, warn, opening.step, model)
@@ -540,9 +541,9 @@ class Stepper:
             elif is_first():  # a student of PATE has an ε too
                 report_guarantee(None, folder, setup.experiment)
             checkpoints, _ = open_checkpoints(folder, setup.experiment.run, stack)
-            checkpoints.position = getattr(self._training.batches, "position", None)
-            checkpoints.orders = self._training.functions.single.orders
-            checkpoints.save(self._step, self._state)
+            position = getattr(self._training.batches, "position", lambda: "")()
+            orders = self._training.functions.single.orders
+            checkpoints.save(self._step, self._state, Attachments(position, orders))
             checkpoints.wait()
             if is_first():
                 self._write_results(folder)

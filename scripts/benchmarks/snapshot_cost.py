@@ -41,7 +41,10 @@ GOAL, STEP_SECONDS, ARRAYS = 0.02, 0.02, 50
 class NoCheckpoints:
     """Replaces `Checkpoints` and saves nothing: the loop would save the last step."""
 
-    def save(self, step: int, state: Any) -> None:
+    def save(self, step: int, state: Any, *others: object) -> None:
+        """Does nothing."""
+
+    def keep(self, entry: object) -> None:
         """Does nothing."""
 
     def wait(self) -> None:

@@ -63,8 +63,8 @@ def compare(name: str, state: State, checkpoints: Checkpoints, rounds: int) -> N
     """Prints the share that the checks add to a save."""
 
     def save(is_checked: bool) -> None:
-        checkpoints.check_state = partial(examine, state if is_checked else {})
-        checkpoints.save((checkpoints.latest() or 0) + 1, state)
+        check = partial(examine, state if is_checked else {})
+        checkpoints.save((checkpoints.latest() or 0) + 1, state, check=check)
         checkpoints.wait()
 
     sides = {

@@ -147,7 +147,7 @@ def test_an_early_stop_keeps_the_best_epoch_and_stays_stopped(tmp_path):
                 if epoch > 0:
                     break
         ends.append(run.step)
-    assert ends == [4, 4, 6] and saved(tmp_path) == [2, 6]
+    assert ends == [4, 4, 6] and saved(tmp_path) == [2, 4, 6]
     assert research.load(tmp_path, step="best").restore(0) == 0
 
 

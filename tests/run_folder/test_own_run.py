@@ -22,9 +22,9 @@ from research.errors import Diverged, Preempted, UserError
 from research.run_folder import recorder
 from research.run_folder.own_loop import OwnLoop
 from research.run_folder.own_position import OwnPosition
-from research.run_folder.storage.checkpoints import StoredArrays
 from research.run_folder.storage.folder import LAUNCH_FINISHED, complete_steps
 from research.run_folder.storage.kept_steps import Criterion
+from research.run_folder.storage.stored_arrays import StoredArrays
 from research.tools.cli.main import main
 
 open_run = partial(research.open_run, tensorboard=False)
@@ -386,7 +386,7 @@ def test_the_best_step_is_kept_across_a_resume(name, keep_best, sign, tmp_path):
             run.restore_or(lambda: 0)
             for number in run:
                 run.record(number + 1, **{name: sign * [3, 1, 4, 2, np.nan, 5][number]})
-    assert saved(tmp_path) == [2, 6]
+    assert saved(tmp_path) == [2, 3, 6]  # step 3 was the final one
     assert research.load(tmp_path, step="best").restore(0) == 2
 
 

@@ -19,6 +19,7 @@ from research.errors import Diverged, RunError
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.storage import state_checks
 from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.ledger import Ledger
 from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
 from research.run_folder.storage.state_checks import Worst, examine
 from tests.run_folder.test_own_run import open_run, saved
@@ -85,11 +86,10 @@ def test_a_written_checkpoint_waits_for_its_check(error, tmp_path):
         assert checkpoints.latest() == 1
         raise error("late")
 
-    checkpoints = Checkpoints(tmp_path / "checkpoints", keep=1)
+    checkpoints = Checkpoints(tmp_path / "checkpoints", Ledger(1))
     checkpoints.save(1, weights(1))
-    checkpoints.check_state = fail_late
     with pytest.raises(error, match="late"), closing(checkpoints):
-        checkpoints.save(2, weights(2))
+        checkpoints.save(2, weights(2), check=fail_late)
     assert checkpoints.complete() == [1]
 
 

@@ -15,6 +15,7 @@ from research.data.tokenizers.tokenizer import write_tokenizer
 from research.errors import UserError
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.kept_steps import fetch_chosen
+from research.run_folder.storage.ledger import LEDGER, read_entries
 from research.run_folder.storage.snapshot_files import memory_folder, snapshot_folder
 from research.runs.preparation.consumed import Consumed
 from research.tools.cli.main import main
@@ -167,12 +168,13 @@ def test_each_checkpoint_has_the_context_of_its_steps(mixed):
 @pytest.mark.parametrize(
     ("batches", "is_old", "best"), [(1, False, 8), (99, False, 6), (0, True, 6)]
 )
-def test_only_evaluations_of_the_same_examples_compete(batches, is_old, best, run, capsys):
+def test_only_evaluations_of_the_same_examples_compete(batches, is_old, best, run):
     """No loss can beat that of step 6. The whole split has 16 batches, so 99 change nothing."""
     folder = RunFolder(run.path)
     *earlier, last = folder.metrics.read_text().splitlines()
     unbeatable = json.dumps(json.loads(last) | {"validation_loss": 0.0})
     folder.metrics.write_text("\n".join([*earlier, unbeatable, ""]))
+    (folder.path / LEDGER).unlink()  # it has the score that the log had
     if is_old:
         environment = folder.read("environment")
         environment.pop("evaluated", None)
@@ -180,7 +182,7 @@ def test_only_evaluations_of_the_same_examples_compete(batches, is_old, best, ru
     research.resume(run, steps=8, evaluate_batches=batches)
     assert fetch_chosen(folder, "best", "loss") == best
     assert research.run_table(run)["validation_step"].tolist() == [best]
-    assert ("replaces step 6 as the best one" in capsys.readouterr().err) == (best == 8)
+    assert 6 in [entry.step for entry in read_entries(folder) if entry.score]
 
 
 def test_a_missing_record_is_named(run, capsys):

@@ -29,8 +29,8 @@ from research import (
 from research.algorithms import DPSGD, DeepEnsemble, FedAvg
 from research.data import IID, Batches
 from research.errors import Diverged, Preempted, UserError
-from research.run_folder.storage.checkpoints import Criterion
 from research.run_folder.storage.folder import RunFolder, complete_steps, read_lines
+from research.run_folder.storage.kept_steps import Criterion
 from research.run_folder.storage.metrics import read
 from research.runs.loop import loop
 from research.runs.preparation.prepare import prepare
@@ -245,13 +245,13 @@ def test_the_best_checkpoint_is_kept_and_any_kept_step_loads(experiment, capsys)
     settings = with_run(steps=12, evaluate_every=1, checkpoint_every=0, keep_checkpoints=1)
     run = resume(train(settings(replace(experiment, data=data))), with_run(steps=16))
     best = min(read(run / "metrics.jsonl"), key=lambda record: record["validation_loss"])
-    assert complete_steps(run / "checkpoints") == [best["step"], 16]
+    assert complete_steps(run / "checkpoints") == [best["step"], 12, 16]
     assert evaluate(run, step="best")["loss"] == pytest.approx(best["validation_loss"])
     assert load(run, step="best").model.step == best["step"]
     assert load(run).model.step == 16
     assert main(["evaluate", str(run), "--step", str(best["step"])]) == 0
     assert f"step {best['step']}, validation split" in capsys.readouterr().out
-    with pytest.raises(UserError, match=f"no checkpoint of step 15: .* {best['step']}, 16"):
+    with pytest.raises(UserError, match=f"no checkpoint of step 15: .* {best['step']}, 12, 16"):
         evaluate(run, step=15)
     next((run / "checkpoints" / str(best["step"]) / "default").glob("_METADATA")).write_text("")
     with pytest.raises(UserError, match="cannot be read .* choose another step"):

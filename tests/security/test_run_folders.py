@@ -16,6 +16,7 @@ from research.errors import UserError
 from research.experiment import Experiment, RunConfig, TextConfig
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder, create_default_folder
+from research.run_folder.storage.ledger import Ledger
 
 
 def new_run(path: Path, *steps: int, value: float = 1.0) -> RunFolder:
@@ -23,7 +24,7 @@ def new_run(path: Path, *steps: int, value: float = 1.0) -> RunFolder:
     path.mkdir()
     folder = RunFolder(path)
     folder.metrics.write_text("".join(f'{{"step": {step}}}\n' for step in range(1, 10)))
-    checkpoints = Checkpoints(folder.checkpoints, 5, identity=folder.identity())
+    checkpoints = Checkpoints(folder.checkpoints, Ledger(5), identity=folder.identity())
     for step in steps:
         checkpoints.save(step, {"kernel": jnp.full(8, value)})
     checkpoints.wait()

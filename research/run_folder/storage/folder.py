@@ -21,6 +21,7 @@ index.html         a page with curves, settings and state, for a browser
 privacy.key        private runs: the keys of their noise; keep it secret
 releases.json      private runs: the steps that they have released
 checkpoints/       checkpoints in Orbax's format
+checkpoints.json   the reason for which each checkpoint is kept
 evaluation.json    the results of `research evaluate`
 outcome.json       how the run has last ended: its state, its step, and any error
 risks.json         the accepted risks that the run has met
@@ -43,6 +44,7 @@ import itertools
 import json
 import os
 import secrets
+import shlex
 import shutil
 import time
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
@@ -329,6 +331,13 @@ class RunFolder:
     def is_of_own_loop(self) -> bool:
         """Whether `open_run` has begun this run."""
         return read_json(self.path / "config.json").get("type") == OWN_LOOP
+
+    def how_to_continue(self) -> str:
+        """Returns the advice that continues this run, for the end of a sentence."""
+        with contextlib.suppress(UserError, RunError):  # its disk may be what has failed
+            if self.is_of_own_loop:
+                return "start the script again"
+        return f"continue with `research resume {shlex.quote(self.place)}`"
 
     def check_experiment(self) -> None:
         """Raises UserError if the run has no experiment, because a user's loop has trained it."""

@@ -1,78 +1,22 @@
-"""Decides which checkpoints a run keeps, and finds the one that a user chooses.
+"""Ranks the evaluations of a run, and finds the checkpoint that a user chooses.
 
-`Retention` says which checkpoints a run keeps, on its disk and at its address. Orbax deletes the
-others from the disk with each save. `Checkpoints.remove_old` deletes a former best checkpoint, and
-`Checkpoints.save` deletes damaged ones. `remote_checkpoints` deletes those at the address.
-
-What an earlier `keep_every` has kept stays: `history.json` has the settings of each checkpoint.
-
-A run keeps the checkpoint with the best evaluation beside its newest ones.
-It needs no file of its own: `metrics.jsonl` says which of the kept steps is the best one.
 Only evaluations of the same examples compete, and `environment.json` says which these are.
 A user chooses a checkpoint with `--step`: a number, or `best`.
 """
 
 import math
 import re
-from collections.abc import Collection, Container, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Container, Iterable, Sequence
 from itertools import compress
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple
 
 from research.errors import UserError
 from research.hosts.group.log import warn
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RESTORE, RunFolder, complete_steps
+from research.run_folder.storage.ledger import Entry, Reason, Score, read_entries
 from research.run_folder.storage.metrics import Record, read
 from research.run_folder.storage.remote_runs import fetch_step, steps_at_address
-
-
-class _Saved(Protocol):
-    """What Orbax tells a preservation policy about a checkpoint."""
-
-    step: int
-
-
-@dataclass
-class Retention:
-    """Keeps the `newest` checkpoints, those at multiples of `every` steps, and the `best` one."""
-
-    newest: int
-    every: int | None = None
-    best: int | None = None
-    extra: set[int] = field(default_factory=set)
-    """Steps that were saved only as the best one. They do not count among the newest."""
-    earlier: Sequence[tuple[int, int]] = ()
-    """The result of `kept_for_good`. Later settings do not take back that promise."""
-    linked: Collection[int] = ()
-    """Steps whose folders the user has moved away and replaced by links. They stay."""
-
-    def kept(self, steps: Iterable[int]) -> set[int]:
-        """Returns those of `steps` that are kept."""
-        ordered = sorted(steps)
-        regular = [step for step in ordered if step not in self.extra]
-        multiples = [step for step in regular if self.every and step % self.every == 0]
-        for end, every in self.earlier:
-            multiples += [step for step in ordered if step < end and step % every == 0]
-        chosen = [step for step in ordered if step == self.best or step in self.linked]
-        return {*regular[-self.newest :], *multiples, *chosen}
-
-    def should_preserve(self, checkpoints: Sequence[_Saved], *, context: object) -> list[bool]:
-        """Answers for each checkpoint, as a preservation policy of Orbax."""
-        kept = self.kept(checkpoint.step for checkpoint in checkpoints)
-        return [checkpoint.step in kept for checkpoint in checkpoints]
-
-
-def kept_for_good(folder: RunFolder) -> list[tuple[int, int]]:
-    """Returns each `keep_every` that a run has had, after the step before which it has held."""
-    end = max(complete_steps(folder.checkpoints), default=-1) + 1
-    current = {"before": end, "config": folder.read("config", missing_ok=True)}
-    periods = []
-    for entry in [*folder.earlier_configs(), current]:
-        if every := entry["config"].get("run", {}).get("keep_every"):
-            periods.append((min(entry["before"], end), every))
-    return periods
-
 
 AUTO = "auto"
 PREFIX = "validation_"
@@ -123,16 +67,17 @@ def have_same_examples(
 ) -> list[bool]:
     """Returns for each of `steps` whether its `metric` has the examples of the step `reference`."""
     starts = Evaluated.read(folder)
+    wanted = examples_at(starts, metric, reference)
+    return [examples_at(starts, metric, step) == wanted for step in steps]
+
+
+def examples_at(starts: Sequence[Evaluated], metric: str, step: float) -> str | None:
+    """Returns the digest of the examples on which a run has computed `metric` at `step`."""
     task = metric.removeprefix(PREFIX).partition("/")[0]
-
-    def digest_at(step: float) -> str | None:
-        for start in reversed(starts):
-            if start.first_step <= step:
-                return start.digests.get(task, start.digests.get(SPLIT))
-        return None
-
-    wanted = digest_at(reference)
-    return [digest_at(step) == wanted for step in steps]
+    for start in reversed(starts):
+        if start.first_step <= step:
+            return start.digests.get(task, start.digests.get(SPLIT))
+    return None
 
 
 class Criterion(NamedTuple):
@@ -174,6 +119,16 @@ class Criterion(NamedTuple):
             )
         return cls(name, 1 if direction == "min" else -1)
 
+    @classmethod
+    def of_run(cls, folder: RunFolder, setting: str | None) -> "Criterion":
+        """Returns the criterion that a `keep_best` means for the kind of run in `folder`."""
+        return cls.of_own_loop(setting) if folder.is_of_own_loop else cls.of(setting)
+
+    def entry(self, record: Record, examples: str | None) -> Entry:
+        """Returns the entry of the ledger that keeps the step of `record` as the best one."""
+        score = Score(self.name, self.sign, examples, float(record[self.name]))
+        return Entry(int(record["step"]), Reason.BEST, score)
+
     def comparable(
         self, folder: RunFolder, records: Iterable[Record], step: float | None = None
     ) -> list[Record]:
@@ -209,6 +164,13 @@ Step = int | Literal["best"] | None
 """A checkpoint of a run: its step, `best` for the best evaluation, or None for the newest one."""
 
 
+def with_scores(records: Iterable[Record], folder: RunFolder, kept: Container[int]) -> list[Record]:
+    """Returns `records` with the scores of the best checkpoints, which a lost log may lack."""
+    entries = [entry for entry in read_entries(folder) or () if entry.step in kept]
+    scores = [{"step": step, score.metric: score.value} for step, _, score in entries if score]
+    return sorted([*records, *scores], key=lambda record: record["step"])
+
+
 def fetch_chosen(folder: RunFolder, step: int | str, keep_best: str | None) -> int:
     """Returns the step of the chosen checkpoint, after copying it from the run's address, if any.
 
@@ -217,9 +179,8 @@ def fetch_chosen(folder: RunFolder, step: int | str, keep_best: str | None) -> i
     kept = sorted({*complete_steps(folder.checkpoints), *steps_at_address(folder.path)})
     choices = f"choose one of the steps {', '.join(map(str, kept))}" if kept else "train it first"
     if step == "best":
-        criterion_of = Criterion.of_own_loop if folder.is_of_own_loop else Criterion.of
-        criterion = criterion_of(keep_best)
-        records = criterion.comparable(folder, read(folder.metrics))
+        criterion = Criterion.of_run(folder, keep_best)
+        records = criterion.comparable(folder, with_scores(read(folder.metrics), folder, kept))
         chosen = criterion.best(records, kept)
         best = criterion.best(records)
         if chosen is None or best is None:

@@ -14,6 +14,7 @@ from typing import Self
 import orbax.checkpoint as ocp
 from etils import epath
 
+from research.errors import UserError
 from research.run_folder.storage.disk_errors import names_in
 
 
@@ -27,6 +28,20 @@ class LiteralPath(epath.gpath.PosixGPath):
 def for_orbax(folder: Path) -> epath.Path:
     """Returns the form in which Orbax has to get a `folder`."""
     return LiteralPath(folder.absolute())
+
+
+def check_name(folder: Path) -> None:
+    """Raises UserError if Orbax would look for the arrays of `folder` in another one."""
+    if "\\" in str(path := folder.absolute()):
+        raise UserError(
+            f"{path} has a backslash, which the store of the arrays takes for a slash: use a path "
+            "without one"
+        )
+
+
+def holds_arrays(arrays: Path) -> bool:
+    """Returns whether a new folder of `arrays` has the index of the files of all processes."""
+    return "manifest.ocdbt" in names_in(arrays)
 
 
 def lacks_index(arrays: Path) -> bool:

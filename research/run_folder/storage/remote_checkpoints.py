@@ -30,9 +30,10 @@ from research.hosts.group import failures
 from research.hosts.group.log import errors_as_warnings, log, warn
 from research.hosts.group.processes import Board, barrier, count, index, is_first, on_each_process
 from research.run_folder.storage import digests, disk_errors
+from research.run_folder.storage.first_ledger import promises_of
 from research.run_folder.storage.folder import OUTCOME, RunFolder
-from research.run_folder.storage.kept_steps import Criterion, Retention, kept_for_good
-from research.run_folder.storage.metrics import UNLOGGED, read
+from research.run_folder.storage.ledger import Ledger
+from research.run_folder.storage.metrics import UNLOGGED
 from research.run_folder.storage.private_runs import content_for_bucket
 from research.run_folder.storage.remote_runs import (
     GENERATIONS,
@@ -70,12 +71,12 @@ FAILURE_SECONDS = 10.0
 
 @contextlib.contextmanager
 def copied(
-    folder: RunFolder, keep_every: int | None, keep: int = 1, criterion: Criterion | None = None
+    folder: RunFolder, keep_every: int | None, keep: int = 1
 ) -> Iterator[Callable[[int], bool]]:
     """Copies a run to its address, if it has one, as long as the context lasts.
 
-    The address keeps the newest `keep` checkpoints, those at multiples of `keep_every` steps, the
-    best one by the `criterion`, and all that the folder has. An error of the store is a warning
+    The address keeps the newest `keep` checkpoints, those at multiples of `keep_every` steps, those
+    of the ledger, and all that the folder has. An error of the store is a warning
     during the training, and a RunError at the end.
 
     Yields a function that tells process 0 whether the address lacks a step of the folder.
@@ -83,7 +84,7 @@ def copied(
     if not address_in(folder.path):
         yield lambda step: False
         return
-    copy = _Copy(folder, Retention(keep, keep_every, earlier=kept_for_good(folder)), criterion)
+    copy = _Copy(folder, keep, keep_every)
     copy.start()
     try:
         yield copy.lacks
@@ -268,11 +269,11 @@ class _Upload:
 class _Copy(_Upload):
     """Keeps the address of a run up to date. Only process 0 knows what is there."""
 
-    def __init__(self, folder: RunFolder, retention: Retention, criterion: Criterion | None):
+    def __init__(self, folder: RunFolder, keep: int, keep_every: int | None):
         """Raises UserError if another machine has continued the run."""
         super().__init__(folder)
-        self._retention = retention
-        self._criterion = criterion
+        self._keep = keep
+        self._keep_every = keep_every
         self._handled: dict[int, int] = {}  # by step: the version that needs no further upload
         self._is_intact: dict[int, bool] = {}  # by step: what its last upload has found
         self._verified = -1  # the newest step that these processes have copied and read back
@@ -395,14 +396,10 @@ class _Copy(_Upload):
         complete = {*copied_steps(self._store)}
         local = {*local_steps(self._folder.path)}
         older = {step for step in complete if step <= self._verified}
-        # A run that has moved here from another machine has its best checkpoint only there.
-        if self._criterion is not None:
-            records = self._criterion.comparable(self._folder, read(self._folder.metrics))
-            best = self._criterion.best(records, older)
-            self._retention.best = int(best["step"]) if best else None
+        ledger = Ledger(self._keep, self._keep_every, promises_of(self._folder, older))
         begun = {*begun_steps(self._store)} - complete  # one wrong answer must not delete a step
         incomplete = {step for step in begun if self._store.read(digests_name(step)) is None}
-        for step in sorted(incomplete | (older - self._retention.kept(older) - local)):
+        for step in sorted(incomplete | (older - ledger.kept(older) - local)):
             self._remove_checkpoint(step)
 
 

@@ -33,6 +33,7 @@ from research.models.wrapping.sharding_annotations import (
     translating_constraints,
 )
 from research.parallel.spmd.mesh import platform
+from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.hooks import (
     measure_goodput,
     open_logs,
@@ -43,7 +44,7 @@ from research.run_folder.hooks import (
     watch_saves,
 )
 from research.run_folder.recorder import Agenda, Hooks, first_not_finite
-from research.run_folder.storage.checkpoints import BestCheckpoint, Checkpoints
+from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.kept_steps import AUTO, PREFIX, Criterion
 from research.run_folder.storage.metrics import (
@@ -87,10 +88,12 @@ class ActiveRun(Loop):
         if not self.training.has_examples:  # a round at sites has ended when its step returns
             self.in_flight = 0
         self.order = self.training.functions.single.order
+        self.orders = self.training.functions.single.orders
         self.consumed: Consumed  # known when the state is restored
         self.unlogged: Record | None = None  # of the restored step, if it lacks its evaluation
-        best, is_private = self.config.keep_best, self.training.account is not None
-        is_off = best is None or (best == AUTO and (is_private or not setup.data.has_held_out))
+        self.is_private = self.training.account is not None
+        best = self.config.keep_best
+        is_off = best is None or (best == AUTO and (self.is_private or not setup.data.has_held_out))
         self.criterion = None if is_off else Criterion.of(best)  # of the best step
 
         self.on_restore: Hooks[ActiveRun] = Hooks()  # the state is there, and steps are left
@@ -460,7 +463,7 @@ def _follow_stream(run: ActiveRun) -> None:
         return
     if saved := run.saved_position():
         batches.restore(saved, run.step)
-    run.checkpoints.position = batches.position
+    run.position = batches.position
     batches.source.is_stopping = run.stop.is_agreed
 
     def stop_at_end(agenda: Agenda) -> None:

@@ -149,7 +149,7 @@ class Loop(Steps, OpenRun):
             with kept(unlogged, self.folder):
                 self._evaluate(unlogged, is_saved=True)
         if self.end == 0:  # to evaluate or export the initial weights
-            self.checkpoints.save(0, self.state)
+            self.write_checkpoint()
 
     def _agenda(self) -> Agenda:
         agenda = super()._agenda()

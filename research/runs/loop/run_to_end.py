@@ -83,7 +83,6 @@ def _restore(run: ActiveRun, restoring: bool) -> None:
     """Gives the run its state."""
     setup, functions = run.setup, run.training.functions
     check_devices(setup.mesh)
-    run.checkpoints.orders = functions.single.orders
     run.restore(
         functions.abstract_state,
         new_state=partial(new_state, setup, with_step=not restoring),
@@ -106,6 +105,8 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
         run.compile()
     on_explain(lambda: summary(collectives(training.program_text(), mesh.shape)))
     run.resources.callback(on_explain, None)
+    if opening.changes_training(experiment):
+        run.keep_before_change()
     if is_first():
         run.folder.check_owned()
         opening.record_start(

@@ -34,10 +34,10 @@ from research.models.huggingface.hub import with_revision
 from research.models.huggingface.tensors import WeightFiles, digest_of_files, index_in
 from research.models.huggingface.transformer_weights import TransformerWeights
 from research.run_folder.storage import digests, disk_errors
-from research.run_folder.storage.checkpoints import StoredArrays
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.kept_steps import Step, fetch_chosen
 from research.run_folder.storage.remote_runs import fetch_checkpoint, fetch_files
+from research.run_folder.storage.stored_arrays import StoredArrays
 from research.run_folder.storage.translation import Weights
 
 # What a name means --------------------------------------------------------------------------------

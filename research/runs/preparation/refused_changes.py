@@ -21,7 +21,7 @@ from research.data.files.file_digests import PARTIAL
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn
-from research.run_folder.storage.checkpoints import OtherState
+from research.run_folder.storage.checkpoint_reader import OtherState
 from research.run_folder.storage.folder import RunFolder
 from research.runs.migrations.data_digest import read_with_digest
 from research.runs.pages.run_page import changed_options

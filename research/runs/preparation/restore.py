@@ -22,8 +22,9 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.rows import Layers, positions
 from research.parallel.spmd.mesh import AXES, MeshConfig, default_devices
 from research.privacy.keys import KEY_BYTES, RunSecret
-from research.run_folder.storage.checkpoints import Checkpoints, Step, fetch_chosen
+from research.run_folder.storage.checkpoint_reader import CheckpointReader
 from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.kept_steps import Step, fetch_chosen
 from research.run_folder.storage.remote_runs import fetch_checkpoint
 from research.run_folder.storage.translation import (
     Translation,
@@ -94,8 +95,8 @@ class LoadedRun:
         self.rows_at_once = run.training.rows_at_once
         self.account = run.training.account
         """The privacy budget, if there is one. It lacks the unit and the estimates of the data."""
-        checkpoints = Checkpoints(folder.checkpoints, identity=folder.known_identity())
-        with contextlib.closing(checkpoints), jax.set_mesh(self.mesh):
+        checkpoints = CheckpointReader(folder.checkpoints, folder.known_identity())
+        with jax.set_mesh(self.mesh):
             abstract, model = self.functions.abstract_state, self.functions.single
             needed = evaluated_arrays(self.functions) if self._only_weights else None
             restored = checkpoints.restore(abstract, warn, only, lambda: model.descriptions, needed)

@@ -65,9 +65,9 @@ from research.privacy.origins import (
     with_declarations,
     without_digests,
 )
-from research.run_folder.storage.checkpoints import Step
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
+from research.run_folder.storage.kept_steps import Step
 from research.run_folder.storage.translation import as_key, is_key
 from research.runs.origins.arrays import Program, origins_in_programs
 from research.runs.origins.gathering import examined_if_private

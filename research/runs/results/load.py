@@ -25,8 +25,8 @@ from research.experiment import Experiment
 from research.hosts.group.log import warn
 from research.parallel.spmd.mesh import MeshConfig
 from research.run_folder.own_tree import read_own_state
-from research.run_folder.storage.checkpoints import Step, fetch_chosen
 from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.kept_steps import Step, fetch_chosen
 from research.run_folder.storage.metrics import Record, read
 from research.runs.loop.probe import Arrays, Probe, has_norms, norms_in
 from research.runs.pages.notebook import run_card

@@ -22,8 +22,8 @@ from research.hosts.group.stopping import stop_point
 from research.models.optional_methods import context_limits
 from research.models.sampling.generation import DEFAULT, Sampling, generate
 from research.models.specification import Specification
-from research.run_folder.storage.checkpoints import Step
 from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.kept_steps import Step
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import with_own_source
 

@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from research.run_folder.storage.checkpoint_writer import Attachments
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.runs.preparation.setup import RunSetup
 from research.tools.checks.trial import Steps, first_steps
@@ -71,8 +72,8 @@ def compare_resumed(before: RunSetup, after: RunSetup, folder: Path) -> Verdict:
     whole = first_steps(before, 5, keep=True)
     old, new = before.training.functions, after.training.functions
     with jax.set_mesh(before.mesh), contextlib.closing(Checkpoints(folder)) as checkpoints:
-        checkpoints.orders = old.single.orders
-        checkpoints.save(3, jax.device_put(whole.states[2], old.shardings))
+        state = jax.device_put(whole.states[2], old.shardings)
+        checkpoints.save(3, state, Attachments(orders=old.single.orders))
         checkpoints.wait()
         step, state = checkpoints.restore(new.abstract_state, model=lambda: new.single.descriptions)
     rest = first_steps(after, 2, state, first=step, keep=True)

@@ -132,7 +132,7 @@ def test_steps_that_were_kept_for_good_survive_other_settings(run):
     resume(run, steps=10, keep_every=3, checkpoint_every=1)
     assert complete_steps(run / "checkpoints") == [2, 4, 6, 9, 10]
     train(experiment_in(run, steps=13, keep_checkpoints=1, keep_best=None), if_exists="resume")
-    assert complete_steps(run / "checkpoints") == [2, 4, 6, 9, 13]
+    assert complete_steps(run / "checkpoints") == [2, 4, 6, 9, 10, 13]
 
 
 def test_a_checkpoint_is_on_the_disk_before_it_has_its_name(tmp_path, monkeypatch):

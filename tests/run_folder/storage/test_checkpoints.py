@@ -21,10 +21,10 @@ from jax.sharding import NamedSharding, PartitionSpec
 from research.errors import RunError, UserError
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.spmd.mesh import MeshConfig
-from research.run_folder.storage import checkpoints as storage
-from research.run_folder.storage import digests
+from research.run_folder.storage import checkpoint_writer, digests, stored_arrays
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.digests import Damaged, check
+from research.run_folder.storage.ledger import Entry, Ledger, Reason, Score
 from research.runs.preparation.pretrained import orbax_weights
 
 VALUES = np.arange(64, dtype=np.float32).reshape(8, 8)
@@ -49,7 +49,7 @@ def abstract(tree: Any) -> Any:
 
 
 def save(folder: Path, *steps: int, keep: int = 5) -> None:
-    checkpoints = Checkpoints(folder, keep=keep)
+    checkpoints = Checkpoints(folder, Ledger(keep))
     for step in steps:
         checkpoints.save(step, state(PartitionSpec("fsdp"), data=1, fsdp=8))
     checkpoints.wait()
@@ -96,7 +96,7 @@ def test_a_checkpoint_that_was_never_merged_is_read_and_stays_as_it_is(tmp_path:
 
 
 def test_the_newest_checkpoints_and_those_at_multiples_are_kept(tmp_path: Path) -> None:
-    checkpoints = Checkpoints(tmp_path, keep=2, keep_every=4)
+    checkpoints = Checkpoints(tmp_path, Ledger(2, every=4))
     for step in range(1, 8):
         checkpoints.save(step, state(data=1))
     checkpoints.wait()
@@ -110,7 +110,7 @@ def test_damaged_checkpoints_are_skipped_and_later_replaced(tmp_path: Path) -> N
         for path in [path for path in (tmp_path / str(step)).rglob("*") if path.is_file()]:
             path.write_bytes(path.read_bytes()[:10])
     told: list[str] = []
-    checkpoints = Checkpoints(tmp_path, keep=5)
+    checkpoints = Checkpoints(tmp_path, Ledger(5))
     target = abstract(state(data=1))
     step, _ = checkpoints.restore(target, told.append)
     assert step == 2
@@ -128,9 +128,10 @@ def test_damaged_checkpoints_are_skipped_and_later_replaced(tmp_path: Path) -> N
 
 
 def test_a_step_that_is_saved_only_as_the_best_is_not_among_the_newest(tmp_path: Path) -> None:
-    with contextlib.closing(Checkpoints(tmp_path, keep=2)) as checkpoints:
-        checkpoints.keep_as_best(5, is_extra=True)
+    with contextlib.closing(Checkpoints(tmp_path, Ledger(2))) as checkpoints:
         for step in (2, 4, 5, 6):
+            if step == 5:
+                checkpoints.keep(Entry(5, Reason.BEST, Score("loss", 1, None, 0.0)), is_extra=True)
             checkpoints.save(step, state(data=1))
     assert sorted(int(path.name) for path in tmp_path.iterdir()) == [4, 5, 6]
 
@@ -153,7 +154,7 @@ def test_a_failed_read_is_repeated(number, tmp_path, monkeypatch):
 def test_a_failure_that_proves_no_damage_deletes_nothing(failing, tmp_path, monkeypatch):
     save(tmp_path, 2, 4)
     if failing == "memory":
-        monkeypatch.setattr(storage, "restore_arguments", lambda *_: bytearray(2**62))
+        monkeypatch.setattr(stored_arrays, "restore_arguments", lambda *_: bytearray(2**62))
     else:
         (file := tmp_path / "4" / failing).unlink()
         file.symlink_to(file)  # not even root can read this
@@ -301,7 +302,7 @@ def test_layers_are_restored_with_another_number_of_pipeline_rounds(tmp_path: Pa
 
 def test_checkpoints_can_be_listed_while_old_ones_are_deleted(tmp_path):
     """Private runs and callbacks do this after every logged step."""
-    checkpoints, arrays = Checkpoints(tmp_path, keep=1), state(data=1)
+    checkpoints, arrays = Checkpoints(tmp_path, Ledger(1)), state(data=1)
     for step in range(1, 31):
         checkpoints.save(step, arrays)
         while (steps := list(checkpoints.complete())) != [step]:
@@ -322,7 +323,7 @@ def test_no_flush_outlives_its_save(fails, ending, tmp_path, monkeypatch):
         elif fails:
             raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(storage, "sync", sync_slowly)
+    monkeypatch.setattr(checkpoint_writer, "sync", sync_slowly)
     checkpoints = Checkpoints(tmp_path)
     checkpoints.save(1, state(data=1))
     with pytest.raises(RunError, match="cannot write") if fails else contextlib.nullcontext():

@@ -784,7 +784,7 @@ def test_hosts_keep_what_they_cannot_upload_and_upload_it_later(hosts, research,
     assert LoadedRun(RunFolder.existing(RUN)).step == 4
     GATEWAY.reset()
     assert "restored step 16" in hosts.run("ab", "resume", RUN, "--run.steps", 18)
-    assert begun_steps(Store(RUN)) == [18] and len(losses(hosts.folder("b"))) == 18
+    assert begun_steps(Store(RUN)) == [16, 18] and len(losses(hosts.folder("b"))) == 18
 
 
 @pytest.mark.exhaustive
