@@ -41,7 +41,6 @@ from research.base.meanings import (
     MESH,
     OBSERVER,
     PLACEMENT,
-    TRAINING,
     declare,
 )
 from research.base.paths import expand_homes, find_config
@@ -80,6 +79,7 @@ from research.losses import (
     ObjectiveFunction,
     SquaredError,
 )
+from research.migrations.retired_settings import without_retired
 from research.models import (
     CifarResNetConfig,
     CNNConfig,
@@ -269,13 +269,9 @@ class Experiment:
     that. With False, it sees the whole batch, also with microbatches and stages (None: the same,
     unless it is a proven sum)."""
 
-    loss_by_microbatch: bool = field(
-        default=False,
-        kw_only=True,
-        metadata=declare(KERNEL, if_absent=lambda old: bool(old.get("loss"))),
-    )
-    """Whether a loss that may compare examples gets one microbatch at a time, as in runs of
-    versions up to 0.9."""
+    loss_by_microbatch: bool = field(default=False, kw_only=True, metadata=declare(KERNEL))
+    """Whether a loss that may compare examples gets one microbatch at a time, and compares only
+    these examples. That needs less memory than the whole batch."""
 
     after_step: Callable[..., Any] | None = None
     """Function of the module and a context that changes the module after each update."""
@@ -284,9 +280,7 @@ class Experiment:
     """Function of the module and a context that returns numbers, images or texts by name, at each
     evaluation."""
 
-    compute: ComputeConfig = field(
-        default=ComputeConfig(), metadata=declare(TRAINING, if_absent={"type": "ComputeConfig"})
-    )
+    compute: ComputeConfig = ComputeConfig()
     """Scan, activation checkpointing and mixed precision for a model of your own."""
 
     mup: MuP = field(default=MuP(), kw_only=True)
@@ -521,7 +515,7 @@ class Experiment:
         `find` imports the user's own classes and functions (None: there are none). Raises UserError
         for an unknown field or a wrong type.
         """
-        return from_json(cls, content, "experiment", find)
+        return from_json(cls, without_retired(content), "experiment", find)
 
     @classmethod
     def load(cls, path: Path | str) -> "Experiment":

@@ -478,18 +478,6 @@ Readers = Mapping[type, Callable[[Json], Any]]
 IMPORT = "import"
 """Key in JSON for the import path of a function."""
 
-IF_ABSENT = "if_absent"
-"""Key in the metadata of a field, for its value in runs that were stored before it existed, or a
-function that finds this value from the stored fields."""
-
-
-def value_if_absent(field: dataclasses.Field[Any], stored: Json) -> Any:
-    """Returns the JSON that a `field` means if the `stored` fields of its record lack it."""
-    if IF_ABSENT in field.metadata:
-        value = field.metadata[IF_ABSENT]
-        return value(stored) if callable(value) else value
-    return to_json(default_of(field))
-
 
 def to_json(config: Any) -> Any:
     """Returns `config`, a dataclass or the value of a field, in a form for the json module."""
@@ -618,8 +606,6 @@ def _record_from_json(
     hints = field_types(kind)
     given = {key: item for key, item in value.items() if key != "type"}
     check_names(given, [field.name for field in dataclasses.fields(kind)], where)
-    earlier = [field for field in dataclasses.fields(kind) if IF_ABSENT in field.metadata]
-    given = {field.name: value_if_absent(field, given) for field in earlier} | given
     create: Any = kind
     return create(
         **{

@@ -7,7 +7,6 @@ To change a format, add a migration to its row. That also raises its number.
 """
 
 import os
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -87,13 +86,8 @@ def _config_of_format_2(config: Json) -> Json:
     return config
 
 
-FILES_OF_FORMAT_5 = {
-    "file_splits": False,
-    "join_files": False,
-    "token_bits": 16,
-    "legacy_files": True,
-}
-"""Settings with which data are read from files as in versions up to 0.5."""
+FILES_OF_FORMAT_5 = {"file_splits": False, "join_files": False, "token_bits": 16}
+"""Settings with which files are split and joined as in versions up to 0.5."""
 
 
 def _config_of_format_5(config: Json) -> Json:
@@ -108,24 +102,19 @@ def _config_of_format_5(config: Json) -> Json:
             data.setdefault(name, value)
     elif kind in _FROM_FOLDERS and not is_published and not os.path.isfile(place):
         data.setdefault("file_splits", False)
-    if kind in (*_FROM_FOLDERS, "ImageFolderConfig") and not is_published:
-        data.setdefault("legacy_files", True)
     return config
 
 
 _FROM_FOLDERS = ("CSVConfig", "ParquetConfig", "LabeledTextConfig", "TextConfig", "ChatConfig")
 
 
-def with_sampler(config: Json, number: int, environment: Callable[[], Json]) -> Json:
-    """Returns `config` with the sampler of its Dirichlet partition, which NumPy's version decided
-    up to format 6. In the run's `environment()`, only the later starts have a format number."""
-    algorithm = config.get("algorithm")
-    partition = algorithm.get("partition") if isinstance(algorithm, dict) else None
-    if number < 7 and isinstance(partition, dict) and partition.get("type") == "Dirichlet":
-        latest = environment()
-        starts = [each for each in (*latest.get("earlier", ()), latest) if KEY not in each] or [{}]
-        version = re.findall(r"\d+", str(starts[-1].get("versions", {}).get("numpy")))
-        partition["sampler"] = "numpy-2.5" if [*map(int, version)] >= [2, 5] else "auto"
+def _config_of_format_6(config: Json) -> Json:
+    """Keeps the order of token sequences, and lets all conversations have their length."""
+    data = config.get("data")
+    if isinstance(data, dict) and data.get("type") == "TokensConfig":
+        data.setdefault("windows", "anywhere")
+    if isinstance(data, dict) and data.get("type") == "ChatConfig":
+        data.setdefault("max_bytes", None)
     return config
 
 
@@ -158,7 +147,7 @@ def _bpe_to_subword(tokenizer: Json) -> Json:
     return tokenizer
 
 
-# Formats 4, 5 and 7 to 12 only add settings and files. `with_sampler` finds one of these settings.
+# Formats 4, 5 and 8 to 12 only add settings and files.
 RUN = Format(
     "run folders",
     (
@@ -166,7 +155,7 @@ RUN = Format(
         _unchanged,
         _unchanged,
         _config_of_format_5,
-        _unchanged,
+        _config_of_format_6,
         _unchanged,
         _unchanged,
         _unchanged,

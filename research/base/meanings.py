@@ -18,10 +18,8 @@ declares `MESH`, so `mesh.data` has that meaning too. If no enclosing field decl
 meaning is `TRAINING`. `runs/storage/setting_changes.py` collects the declarations.
 """
 
-from dataclasses import MISSING, dataclass, replace
+from dataclasses import dataclass, replace
 from enum import Enum, auto
-
-from research.base.configuration import IF_ABSENT
 
 MEANING = "meaning"
 """Key in the metadata of a field, for the `Meaning` of a change."""
@@ -84,7 +82,7 @@ PLACEMENT = replace(TRAINING, is_in_history=False)
 """The division of the work between devices. It changes only rounding."""
 
 KERNEL = replace(PLACEMENT, at_repeat=Repeat.IGNORES)
-"""Forms of a computation in which runs of earlier versions differ. They make no other run."""
+"""The form of a computation, such as its kernels. A repeated command keeps that of the run."""
 
 COUNTER = replace(KERNEL, is_in_identity=False)
 """The records that a run writes into its own settings, to track its budget and its plan."""
@@ -101,8 +99,6 @@ EXAMPLES = Meaning(Kind.REFUSED, Kind.RECORDED)
 SCHEMA = replace(EXAMPLES, is_in_history=False)
 """The encoding that the user states, as a run writes it into its own settings."""
 
-READING = replace(EXAMPLES, at_repeat=Repeat.IGNORES)
-"""Ways to read files in which runs of earlier versions differ. A repeated command keeps them."""
 
 ENCODING = Meaning(Kind.REFUSED, Kind.REFUSED)
 """The meaning of the model's inputs and outputs. A branch keeps it, also for new examples."""
@@ -119,19 +115,11 @@ SHAPES = Meaning(Kind.REFUSED, Kind.REFUSED)
 """The names and shapes of a model's parameters."""
 
 
-def declare(
-    meaning: Meaning, *, since: str | None = None, if_absent: object = MISSING
-) -> dict[str, object]:
+def declare(meaning: Meaning, *, since: str | None = None) -> dict[str, object]:
     """Returns the metadata of a setting's field.
 
     Args:
         meaning: what a change of the setting means for a run that has begun.
-        since: the first release with this setting, such as "0.12". Every new setting needs it,
-            because earlier releases refuse a config that names the setting.
-        if_absent: the value in runs that were stored before the setting existed, or a function
-            that finds this value from the stored fields. Leave it out if that is the default.
+        since: the first release with this setting, such as "0.12".
     """
-    metadata: dict[str, object] = {MEANING: meaning, SINCE: since}
-    if if_absent is not MISSING:
-        metadata[IF_ABSENT] = if_absent
-    return metadata
+    return {MEANING: meaning, SINCE: since}

@@ -166,7 +166,6 @@ class NewRecords:
             texts=text_columns(inputs.columns),
             names=tuple({*labels, *client, *self.keep}.difference(names, numbers)),
             numbers=numbers,
-            legacy=self.schema.legacy,
         )
         replaced, lacking, unusable = Replaced(), dict.fromkeys([*names, *labels], 0), 0
         for table in self._tables(source, options, choose):
@@ -350,7 +349,7 @@ def _pixels(records: "NewRecords", images: Any, inputs: ImageInputs) -> np.ndarr
         shapes = {np.atleast_3d(array).shape for array in arrays}
         if len(arrays) == len(images) and shapes == {inputs.shape} and not inputs.resize:
             return np.stack(arrays).reshape(-1, *inputs.shape)
-    return pixels_of([readable(image) for image in images], inputs, records.schema.legacy)
+    return pixels_of([readable(image) for image in images], inputs)
 
 
 def _classes_of_files(

@@ -129,7 +129,7 @@ class Learner(PlacedModel):
         stages = mesh.shape["stage"]
         rounds = pipeline.rounds_of(stages, microbatches)
         chunks = None
-        if any_order and stages > 1 and not pipeline.stores_in_order:
+        if any_order and stages > 1:
             chunks = partial(pipeline.chunks, stages, microbatches)
         PlacedModel.__init__(
             self,
@@ -155,9 +155,7 @@ class Learner(PlacedModel):
         """`after_step(key, parameters, buffers)`: both after the user's function, if any."""
 
         parameters = self.abstract_model.parameters
-        self.lists = self.stack.lists(
-            self.own_shapes, parameters, pipeline.joins_layers, self.order
-        )
+        self.lists = self.stack.lists(self.own_shapes, parameters, self.order)
         """Where the state has the parameters of the module's lists."""
         if isinstance(self.loss, Turns):
             self.loss = replace(self.loss, lists=self.lists)

@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 from numbers import Integral
 
 from research.base.configuration import PositiveInt
-from research.base.meanings import TRAINING, declare
 from research.errors import UserError
 from research.learner.placed_model import ModelConfig
 from research.losses import ObjectiveFunction
@@ -53,18 +52,6 @@ class MuP:
     muon: MuonScale | None = None
     """Factor of the updates in a Muon that your function returns. shape: the default of
     optax.contrib.muon; rms: with its consistent_rms (None: it is no Muon)."""
-
-    matmuls_only: bool = field(
-        default=False,
-        kw_only=True,
-        metadata=declare(
-            TRAINING,
-            since="0.12",
-            if_absent=lambda old: bool(old.get("base") or old.get("base_model")),
-        ),
-    )
-    """Whether to overlook products that are no matmuls of matrices, and lookups under `vmap`, as
-    runs of version 0.11 did. A multiplier that no weight can absorb then only gets a warning."""
 
     def __post_init__(self) -> None:
         fix = "give `base` only sizes, as in {'width': 128}, or give another model as `base_model`"

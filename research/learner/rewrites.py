@@ -6,7 +6,7 @@ from typing import TypeVar
 import jax
 
 from research.base import Tree
-from research.hosts.group.log import errors_as_warnings, warn_once
+from research.hosts.group.log import errors_as_warnings
 from research.learner.objectives import totals_of
 from research.learner.placed_model import PlacedModel
 from research.learner.state import Batch, TrainState
@@ -36,11 +36,6 @@ def rewrite_settings(structure: Structure, batch: Batch | None = None) -> Rewrit
     )
     if batch is not None and _is_too_small(structure, batch):
         return settings._replace(attention=False, experts=False, max_logits=None)
-    if compute.rewrite_version == 1 and settings.has_kernels:
-        warn_once(
-            "--compute.rewrite-version 1 has no effect any more, so the model may get further "
-            "kernels, which change only its rounding: accept them with --compute.rewrite-version 2"
-        )
     return settings
 
 

@@ -36,16 +36,13 @@ Describe = Callable[[str], Parameter]
 """`describe(name)`: the parameter with a name such as `blocks.mlp.up.kernel`."""
 
 
-def by_name_alone(name: str) -> Parameter:
-    """Takes all arrays below `blocks` for stacks, as the runs of versions up to 0.6 did."""
-    parts = name.split(".")
-    return Parameter(int(LAYERS in parts), depth="each" if parts[0] == LAYERS else None)
-
-
 def without_model(name: str) -> Parameter:
     """Describes a bare tree of arrays. Those below `blocks` are stacks, unless that is a list."""
     member = name.partition(f"{LAYERS}.")[2].partition(".")[0]
-    return Parameter() if member.strip("[]").isdecimal() else by_name_alone(name)
+    if member.strip("[]").isdecimal():
+        return Parameter()
+    parts = name.split(".")
+    return Parameter(int(LAYERS in parts), depth="each" if parts[0] == LAYERS else None)
 
 
 def describe_parameters(

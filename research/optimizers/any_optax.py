@@ -26,7 +26,6 @@ import optax.contrib
 
 from research.base import Tree
 from research.base.configuration import nearest
-from research.base.meanings import KERNEL, TRAINING, declare
 from research.errors import UserError, in_one_line
 from research.optimizers.by_layer import by_layer
 from research.optimizers.matrix_parameters import MatrixChoice, matrix_dimensions
@@ -41,27 +40,12 @@ _TAKE_THE_RATE = (
 )
 
 
-@dataclass(frozen=True)
-class _LayerChoice:
-    """The setting of optimizers that do not know how layers are stored."""
-
-    joins_layers: bool = field(
-        default=False, kw_only=True, metadata=declare(TRAINING, if_absent=True)
-    )
-    """Whether the optimizer takes the layers that `--pipeline.blocks` stacks for one array, as in
-    runs of versions up to 0.6."""
-
-
 @dataclass(frozen=True, kw_only=True)
-class OwnOptimizer(_LayerChoice, MatrixChoice, Optimizer):
+class OwnOptimizer(MatrixChoice, Optimizer):
     """The optimizer that a function of the user returns."""
 
     function: Any
     """`function(steps)` returns an optimizer of optax for a run of this many steps."""
-
-    restarts_schedules: bool = field(default=False, metadata=declare(KERNEL, if_absent=True))
-    """Whether the schedules of federated clients count the local steps of each round from 0, as in
-    runs of versions up to 0.10. Otherwise they count the rounds."""
 
     def fix_for_missing(self, name: str) -> str | None:
         """Returns how to get a setting that only other optimizers have, such as `clip`."""
@@ -77,7 +61,7 @@ class OwnOptimizer(_LayerChoice, MatrixChoice, Optimizer):
                 f"`{_name_of(self.function)}` cannot follow: {_TAKE_THE_RATE}"
             )
         optimizer = self.function(steps) if _has_parameter(self.function) else self.function()
-        optimizer = by_layer(_checked(optimizer, self.function), self.joins_layers)
+        optimizer = by_layer(_checked(optimizer, self.function))
         return self.with_settings(scaled_by_mup(optimizer))
 
 
@@ -262,7 +246,7 @@ DEFAULTS: dict[str, Any] = {
 
 
 @dataclass(frozen=True)
-class Optax(_LayerChoice, MatrixOptimizer):
+class Optax(MatrixOptimizer):
     """Any optimizer of optax that has a learning rate."""
 
     name: str = "adafactor"
@@ -274,8 +258,7 @@ class Optax(_LayerChoice, MatrixOptimizer):
 
     @property
     def knows_stacks(self) -> bool:
-        has_groups = self.rate_factors and not self.joins_layers  # optax gets no frozen layer
-        return super().knows_stacks and not has_groups
+        return super().knows_stacks and not self.rate_factors  # optax gets no frozen layer
 
     def transformation(self, rate: optax.Schedule) -> optax.GradientTransformation:
         """Returns the optimizer of optax. Raises UserError for an unknown name or argument."""
@@ -294,7 +277,7 @@ class Optax(_LayerChoice, MatrixOptimizer):
         defaults = {name: value for name, value in DEFAULTS.items() if name in accepted}
         optimizer = known[self.name](rate, **defaults | self.arguments)
         optimizer = with_clear_errors(optimizer, f"--optimizer.name {self.name}")
-        return by_layer(optimizer, self.joins_layers)
+        return by_layer(optimizer)
 
     def _muon_scale(self) -> MuonScale | None:
         if self.name != "muon":

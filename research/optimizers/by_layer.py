@@ -28,10 +28,10 @@ from research.parallel.weight_rules.optimizer_sharding import lists_in_use, with
 
 
 def by_layer(
-    optimizer: Any, joins: bool = False, only_if: Callable[[StackedLists], bool] = lambda _: True
+    optimizer: Any, only_if: Callable[[StackedLists], bool] = lambda _: True
 ) -> optax.GradientTransformationExtraArgs:
-    """Returns `optimizer` for stored parameters. It sees their stacks if it `joins` layers, or if
-    `only_if` finds that this changes nothing."""
+    """Returns `optimizer` for stored parameters. It sees their stacks if `only_if` finds that
+    this changes nothing."""
     optimizer = optax.with_extra_args_support(optimizer)
 
     def call(function: Callable[..., Any], *trees: Tree, **extra: Any) -> Any:
@@ -40,22 +40,22 @@ def by_layer(
         stacks = {path: rows for path, rows in lists.stacks.items() if path in leaves}
         if not stacks or not only_if(lists):
             return function(*trees)
-        fix = "new runs should use --optimizer.joins-layers False"
         try:
-            if not joins and any(rows.axis(leaves[path]) for path, rows in stacks.items()):
+            if any(rows.axis(leaves[path]) for path, rows in stacks.items()):
                 return lists.unstacking(function)(*trees)  # a server has several models
-            if not joins:
-                return _on_layers(function, trees, lists)
+            return _on_layers(function, trees, lists)
         except (LookupError, ValueError) as error:
-            # Released programs have masks like the stacks. Then the error names one of their keys.
+            # A stored run's code may have masks like the stacks. The error then names their keys.
             if not any(str(key) in str(error) for path in stacks for key in path):
                 raise UserError(
                     f"the optimizer fails for the module's parameters ({error}): correct its "
                     "masks or labels, whose paths have the numbers of layers"
                 ) from error
-            fix = "write its masks and labels for the module's own tree"
         result = function(*trees)
-        warn_once(f"the optimizer takes stacked layers for one array, with one norm: {fix}")
+        warn_once(
+            "the optimizer takes stacked layers for one array, with one norm: write its masks and "
+            "labels for the module's own tree"
+        )
         return result
 
     def update(updates: Tree, state: Tree, params: Tree = None, **extra: Any) -> Any:

@@ -66,8 +66,8 @@ def groups_by_name(groups: Mapping[str, str]) -> Callable[[Tree], Tree]:
             pattern, *others = (first_match(groups, name) for name in lists_in_use().names(path))
             if any(groups.get(other or "") != groups.get(pattern or "") for other in others):
                 raise UserError(
-                    f"{name_of(path)} is stacked with layers of another group: let the optimizer "
-                    "see single layers, with joins-layers False for the optimizer and the pipeline"
+                    f"{name_of(path)} is stacked with layers of another group: write the "
+                    "optimizer's masks and labels for the module's own tree"
                 )
             if pattern is None:
                 raise UserError(

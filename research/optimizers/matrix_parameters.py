@@ -34,7 +34,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 import jax
 import jax.numpy as jnp
@@ -44,9 +44,7 @@ from optax.contrib import MuonDimensionNumbers
 
 from research.base import Tree
 from research.base.configuration import option_name
-from research.base.meanings import TRAINING, declare
 from research.errors import UserError
-from research.hosts.group.log import warn_once
 from research.models.parameters import Describe, without_model
 from research.optimizers.groups import check_patterns, first_match, name_of
 from research.parallel.jaxprs.bodies import Body, bodies_of
@@ -75,18 +73,6 @@ class MatrixChoice:
     matrices: dict[str, str] = field(default_factory=dict, hash=False, kw_only=True)
     """Roles of the last dimensions of some parameters, by their names, such as `lm_head io stem
     adam`: i input, o output, s stack of matrices. `adam` leaves a parameter to Adam."""
-
-    find_matrices: Literal["use", "names"] = field(
-        default="use", kw_only=True, metadata=declare(TRAINING, if_absent="names")
-    )
-    """How the other matrices of your own model are found: by their use in the model, or by the
-    names that the built-in models have."""
-
-    joins_adapters: bool = field(
-        default=False, kw_only=True, metadata=declare(TRAINING, if_absent=True)
-    )
-    """Whether an adapter of our transformer's attention is one matrix for all layers, as in runs
-    of versions up to 0.6."""
 
     def for_model(
         self,
@@ -118,17 +104,11 @@ class MatrixChoice:
                     "does not use `matrix_dimensions`: leave it out"
                 )
             return self
-        found = by_use() if by_use is not None and self.find_matrices == "use" else None
+        found = None if by_use is None else by_use()
         forms = {}
-        for path, leaf in jax.tree.leaves_with_path(parameters):
-            names = lists.names(path)
-            for name in names:
-                if found is None:
-                    seen = (name_of(path), leaf.ndim) if lists.joins else (name, ranks[name])
-                    usual = _by_name(*seen, self.joins_adapters)
-                else:  # in earlier runs, a stack is a hidden matrix if any of its layers is one
-                    alike = names[::-1] if lists.joins else [name]
-                    usual = next(filter(None, map(found.get, alike)), ADAM)
+        for path, _ in jax.tree.leaves_with_path(parameters):
+            for name in lists.names(path):
+                usual = _by_name(name, ranks[name]) if found is None else found.get(name) or ADAM
                 forms[name] = _chosen(given, name, ranks[name]) or usual
         return replace(self, matrices=forms)
 
@@ -212,7 +192,7 @@ def _is_vector(name: str) -> bool:
     return name.rpartition("/")[2] in ("bias", "scale")
 
 
-def _by_name(name: str, rank: int, joins_adapters: bool = False) -> str:
+def _by_name(name: str, rank: int) -> str:
     names = name.split("/")
     if rank < 2 or _is_vector(name) or names[-1] in ("embedding", "position"):
         return ADAM
@@ -220,12 +200,7 @@ def _by_name(name: str, rank: int, joins_adapters: bool = False) -> str:
         if rank < 3:
             return ADAM  # stacked vectors
         if rank == 3 and "attention" in names and names[-1].startswith("lora_"):
-            if not joins_adapters:
-                return "io"
-            warn_once(
-                "the optimizer takes attention's adapters of all layers for one matrix, as in "
-                "versions up to 0.6: new runs should use --optimizer.joins-adapters False"
-            )
+            return "io"
         if "attention" in names:  # [..., heads, head_dim, embed] or [..., embed, heads, head_dim]
             return "iio" if "output" in names else "ioo"
     elif "output" in names or "head" in names:
@@ -331,7 +306,6 @@ class Uses:
     def __init__(self) -> None:
         self.matrices: dict[str, tuple[frozenset[int], frozenset[int]]] = {}  # inputs, outputs
         self.embeddings: set[str] = set()
-        self.embeddings_under_vmap: set[str] = set()
         self.hidden: set[str] = set()
         self.order: dict[str, None] = {}
         self.scanned: set[tuple[str, int]] = set()  # parameter, dimension
@@ -427,8 +401,6 @@ class Uses:
             whole = [each for each, size in zip(axes, sizes, strict=True) if size > 1]
             if len(NONE.union(*whole)) < 2:
                 self.embeddings.add(name)
-                if len(NONE.union(*remaining)) >= 2:
-                    self.embeddings_under_vmap.add(name)
                 continue
             placed = dict(zip(numbers.offset_dims, remaining, strict=True))
             rank = len(_shape(equation.outvars[0]))

@@ -63,7 +63,7 @@ class Optimizer:
         it."""
         forms = self.matrices if isinstance(self, MatrixChoice) else {}
         if not self.knows_stacks:
-            optimizer = by_layer(optimizer, only_if=lambda lists: not lists.joins)
+            optimizer = by_layer(optimizer)
         if forms:
             optimizer = by_layer(optimizer, only_if=lambda lists: lists.differ_in(forms.get))
             optimizer = with_forms(optimizer, forms)

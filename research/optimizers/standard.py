@@ -12,16 +12,15 @@ not carry over: `experiments/fedopt_2021/servers.py` has their rules. FedYogi in
 corrects no bias.
 """
 
-from dataclasses import dataclass, field
-from typing import Any, Literal
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from research.base.configuration import Decay, NonNegativeFloat, PositiveFloat
-from research.base.meanings import TRAINING, declare
-from research.hosts.group.log import warn_once
 from research.optimizers.matrix_parameters import described, own_rank
 from research.optimizers.optimizer import ScheduledOptimizer
 
@@ -118,35 +117,16 @@ class LAMB(AdamW):
     epsilon: PositiveFloat = 1e-6
     """Number added to the denominator."""
 
-    norms: Literal["layers", "arrays"] = field(
-        default="layers", kw_only=True, metadata=declare(TRAINING, if_absent="arrays")
-    )
-    """Whether each layer has its own trust ratio, as in the paper, or each stored array, which may
-    stack several layers."""
-
     def transformation(self, rate: optax.Schedule) -> optax.GradientTransformation:
-        def init(parameters: Any) -> optax.EmptyState:
-            stacks = [described(path).layers for path, _ in jax.tree.leaves_with_path(parameters)]
-            if self.norms == "arrays" and any(stacks):
-                warn_once(
-                    "LAMB has one trust ratio for all stacked layers, as in versions up to 0.6: "
-                    "use --optimizer.norms layers for those of the paper"
-                )
-            return optax.EmptyState()
-
         def scaled(path: tuple[Any, ...], update: jax.Array, weights: jax.Array) -> jax.Array:
-            first = described(path).layers if self.norms == "layers" else 0
-            axes = tuple(range(first, update.ndim))
+            axes = tuple(range(described(path).layers, update.ndim))  # a ratio for each layer
             u, w = (jnp.sqrt(jnp.sum(abs(x) ** 2, axes, keepdims=True)) for x in (update, weights))
             return update * jnp.where((u == 0) | (w == 0), 1, w / u)
-
-        def update(updates: Any, state: Any, params: Any = None) -> tuple[Any, Any]:
-            return jax.tree.map_with_path(scaled, updates, params), state
 
         return optax.chain(
             optax.scale_by_adam(self.beta1, self.beta2, self.epsilon),
             optax.add_decayed_weights(self.weight_decay, matrices),
-            optax.GradientTransformation(init, update),  # type: ignore[arg-type]
+            optax.stateless(partial(jax.tree.map_with_path, scaled)),
             optax.scale_by_learning_rate(rate),
         )
 

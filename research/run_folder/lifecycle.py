@@ -75,7 +75,7 @@ from research.run_folder.restoring import (
     remove_abandoned,
     shared_segments,
 )
-from research.run_folder.storage.checkpoint_reader import NoFiniteCheckpoint
+from research.run_folder.storage.checkpoint_reader import FirstState, NoFiniteCheckpoint
 from research.run_folder.storage.checkpoint_writer import Attachments
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.first_ledger import promises_of
@@ -171,8 +171,10 @@ class OpenRun(Recorder):
         new_state: Callable[[], Tree],
         restoring: bool,
         model: Descriptions = dict,
+        first_state: FirstState = None,
     ) -> None:
         """Sets `state` and `step`: from a snapshot, from a checkpoint, or else with `new_state`.
+        `Checkpoints.restore` explains `model` and `first_state`.
 
         Raises UserError if the run had checkpoints, and they are gone. Raises RunError if the
         replicas of a new state differ.
@@ -189,7 +191,7 @@ class OpenRun(Recorder):
         dump_stacks_to(folder.stacks)
         report_phase("restoring")
         with spinner("restoring" if restoring else "initializing"):
-            if restoring and (stored := self._newest_state(abstract, model)):
+            if restoring and (stored := self._newest_state(abstract, model, first_state)):
                 self._continue_from(*stored)
             else:
                 self.state = new_state()
@@ -203,7 +205,9 @@ class OpenRun(Recorder):
             self.write_checkpoint()
             self.checkpoints.wait()
 
-    def _newest_state(self, abstract: Tree, model: Descriptions) -> tuple[Tree, int] | None:
+    def _newest_state(
+        self, abstract: Tree, model: Descriptions, first_state: FirstState
+    ) -> tuple[Tree, int] | None:
         latest = self.checkpoints.latest()
         snapshot = from_snapshot(
             self.folder, latest, self.identity, abstract, self.order, self.on_reading
@@ -214,25 +218,26 @@ class OpenRun(Recorder):
             self.folder.check_restart()
             return None
         self.on_reading()
-        step, state = self._newest_checkpoint(abstract, model)
+        step, state = self._newest_checkpoint(abstract, model, first_state)
         log(f"restored step {step}")
         send_report(restored=step, source="checkpoint")
         return state, step
 
-    def _newest_checkpoint(self, abstract: Tree, model: Descriptions) -> tuple[int, Tree]:
+    def _newest_checkpoint(
+        self, abstract: Tree, model: Descriptions, first_state: FirstState
+    ) -> tuple[int, Tree]:
         """Returns the newest checkpoint without NaN. Earlier releases may have saved others.
 
         A resume does not initialize the model, so it does not know which arrays began with an
         infinity or NaN on purpose. It trusts infinities, and NaN that no checkpoint is free of.
         """
         warnings: list[str] = []
+        read = partial(self.checkpoints.restore, abstract, model=model, first_state=first_state)
         try:
-            return self.checkpoints.restore(
-                abstract, warnings.append, model=model, find_flaw=_first_nan
-            )
+            return read(warnings.append, find_flaw=_first_nan)
         except NoFiniteCheckpoint as error:
             warnings = [f"{error}: unless it began so on purpose, start a new run"]
-            step, state = self.checkpoints.restore(abstract, warnings.append, model=model)
+            step, state = read(warnings.append)
             self._step_with_nan = step
             return step, state
         finally:

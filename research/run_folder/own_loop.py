@@ -43,7 +43,7 @@ from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
 from research.run_folder.recorder import Agenda
-from research.run_folder.storage.checkpoint_reader import NoFiniteCheckpoint, OtherState
+from research.run_folder.storage.checkpoint_reader import FirstState, NoFiniteCheckpoint, OtherState
 from research.run_folder.storage.folder import Outcome, complete_steps
 from research.run_folder.storage.metrics import Record
 from research.run_folder.storage.state_checks import Arrays, NotFinite, Worst, examine
@@ -248,7 +248,9 @@ class OwnLoop(OpenRun):
         if restoring:
             self.guard.allow(examine(self._tree.first_numbers(created)).worst)
 
-    def _newest_checkpoint(self, abstract: Tree, model: Descriptions) -> tuple[int, Tree]:
+    def _newest_checkpoint(
+        self, abstract: Tree, model: Descriptions, first_state: FirstState
+    ) -> tuple[int, Tree]:
         """Returns the newest checkpoint that a save would accept, unlike earlier releases."""
         try:
             return self.checkpoints.restore(

@@ -20,7 +20,6 @@ from flax import nnx
 
 from research.algorithms import Functions
 from research.base import Tree
-from research.base.configuration import to_json
 from research.base.durable_files import sync
 from research.base.paths import shown_path
 from research.data import Dataset, load_data
@@ -220,12 +219,6 @@ def copy_synced(source: Path, target: Path) -> None:
 # Other data and other privacy ---------------------------------------------------------------------
 
 
-def has_same_data(first: Experiment, second: Experiment) -> bool:
-    """Returns whether the settings of the data differ at most in their batch size."""
-    one, other = (to_json(experiment.data) | {"batch": 0} for experiment in (first, second))
-    return bool(one == other)
-
-
 def with_parents_encoding(
     folder: RunFolder, saved: Experiment, changed: Experiment, is_other_data: bool
 ) -> Experiment:
@@ -316,7 +309,7 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
         return saved
 
     def remove() -> None:
-        take_over(folder, saved)
+        take_over(folder, saved, step)
         names = ["config.json", "history.json", "clients.json", "clients.svg"]
         if is_new_data:  # evaluations of other data cannot be compared
             records = [

@@ -22,7 +22,7 @@ from research.base.meanings import TRAINING
 from research.base.paths import is_address
 from research.base.user_code.modules import is_installed
 from research.base.user_code.source import source_of
-from research.data import DataConfig
+from research.data import DataConfig, Dataset
 from research.data.streams import Stream
 from research.errors import UserError
 from research.experiment import Experiment
@@ -70,7 +70,6 @@ from research.runs.branches import (
     adopt,
     copy_arrays,
     copy_run,
-    has_same_data,
     parent_of_weights,
     with_parents_encoding,
     with_privacy_of_branch,
@@ -79,6 +78,12 @@ from research.runs.origins.gathering import gather_origins
 from research.runs.pages.run_page import changed_options
 from research.runs.planning.inspect import check_measurements
 from research.runs.preparation.autotune import autotune
+from research.runs.preparation.changed_examples import (
+    accept_other_examples,
+    record_other_unit,
+    why_other_examples,
+    with_stored_encoding,
+)
 from research.runs.preparation.consumed import Consumed, with_budget
 from research.runs.preparation.evaluated import (
     evaluated_digests,
@@ -100,6 +105,7 @@ from research.runs.preparation.refused_changes import (
     check_same_examples,
     check_same_frozen,
     frozen_checksum,
+    has_same_data,
 )
 from research.runs.preparation.saved_experiment import (
     check_data,
@@ -107,6 +113,7 @@ from research.runs.preparation.saved_experiment import (
     reads_private_data,
     remember_config,
     report_changes,
+    report_retired,
     save_changes,
     save_experiment,
     saved_experiment,
@@ -172,6 +179,8 @@ class Opening:
     """Whether the settings that choose these examples are the saved ones."""
     tasks_started_in: str | None = None
     """The current folder of the start that was given `run.task_folder` (None: this one)."""
+    _other_examples: Dataset | None = None
+    """The data, if today's readers give a run of an earlier release other examples."""
 
     def prepare(self, prepare: Callable[..., RunSetup]) -> RunSetup:
         """Returns the setup after all checks that need no state. Records a new run or branch."""
@@ -203,10 +212,20 @@ class Opening:
         changed = with_budget(with_lost_data(with_data(changed, data), folder), saved, folder, step)
         if not has_private_preparation(saved):
             changed = without_private_preparation(changed)
+        # A branch with other data or another algorithm is free to have other examples.
+        is_unchecked = parent is not None and (
+            is_other_data or saved.algorithm != changed.algorithm
+        )
         with spinner("reading data"):
-            if parent is not None:
-                changed = with_parents_encoding(folder, saved, changed, is_other_data)
-            setup = prepare(changed, secret=load_secret(folder))
+            if is_unchecked:
+                may_differ = is_other_data or bool(folder.retired_in_config())
+                changed = with_parents_encoding(folder, saved, changed, may_differ)
+            prepare = partial(prepare, secret=load_secret(folder))
+            setup = prepare(changed)
+            if not is_unchecked and (cause := why_other_examples(folder, saved, setup)):
+                accept_other_examples(cause, setup)
+                setup = with_stored_encoding(folder, saved, changed, prepare)
+                self._other_examples = setup.data
         if saved.run.task_folder and saved.run.task_folder == setup.experiment.run.task_folder:
             self.tasks_started_in = folder.read("environment").get("tasks_started_in")
             with spinner("reading tasks"):
@@ -217,7 +236,7 @@ class Opening:
             setup = with_privacy_of_branch(setup, folder, saved, changed)
         setup = _checked(with_noise_for_rest(setup, saved, changed, folder), saved)
         experiment = setup.experiment
-        if parent is None or not (is_other_data or saved.algorithm != changed.algorithm):
+        if not is_unchecked and self._other_examples is None:
             check_same_examples(saved, experiment, setup.data, folder, parent or folder.path)
         check_held_out(saved.data, experiment.data, setup.data, folder)
         check_same_frozen(setup, folder)
@@ -226,6 +245,9 @@ class Opening:
         warn_of_means_of_means(setup, folder)
         self.has_same_evaluation = evaluation_settings(saved) == evaluation_settings(experiment)
         print_changes(saved, experiment)
+        report_retired(folder, step)
+        if self._other_examples is not None and setup.training.account is not None:
+            record_other_unit(folder)
         _warn_of_higher_rate(saved, experiment, step)
         if parent is not None:
             self.saved = adopt(setup, folder, saved)
@@ -314,7 +336,11 @@ class Opening:
 
     def _record_changes(self, experiment: Experiment, step: int) -> None:
         assert self.saved is not None
-        take_over(self.folder, self.saved)
+        if self._other_examples is not None:
+            for file, content in self._other_examples.files().items():
+                self.folder.write(file, content)
+            self._other_examples = None
+        take_over(self.folder, self.saved, step)
         save_changes(self.saved, experiment, self.folder, step)
         (self.folder.path / BRANCHING).unlink(missing_ok=True)
         self.saved = experiment

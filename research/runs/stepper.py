@@ -243,7 +243,9 @@ class Stepper:
         with jax.set_mesh(setup.mesh):
             functions = setup.training.functions
             shapes, model = functions.abstract_state, lambda: functions.single.descriptions
-            self._step, self._state = checkpoints.restore(shapes, warn, opening.step, model)
+            self._step, self._state = checkpoints.restore(
+                shapes, warn, opening.step, model, first_state=setup.untrained_state
+            )
             setup.read_base()
         self._guard.allow_inherited(by_path(self._state))
         self._records = [record for record in read(folder.metrics) if record["step"] <= self._step]

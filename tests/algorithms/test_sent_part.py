@@ -1,7 +1,5 @@
 """Parameters with a rate factor of 0 are in no message, and results are as if they were."""
 
-from dataclasses import replace
-
 import jax
 import numpy as np
 import pytest
@@ -57,14 +55,13 @@ def test_workers_and_control_variates_count_what_trains():
     assert stated_bytes(training_of(Scaffold(**CLIENTS))) == 4 * 4 * HEAD
 
 
-def test_a_stored_run_keeps_its_state_and_a_new_one_has_its_results():
+def test_results_are_as_if_frozen_parameters_were_sent(monkeypatch):
     """One of the two fragments is frozen whole."""
-    new = BASE.replace(algorithm=StreamingDiLoCo(period=2))
-    config = new.to_json()
-    del config["algorithm"]["sends_frozen"]
-    stored = research.Experiment.from_json(config)
-    assert stored.algorithm == replace(new.algorithm, sends_frozen=True)
-    steppers = research.Stepper(stored), research.Stepper(new)
+    experiment = BASE.replace(algorithm=StreamingDiLoCo(period=2))
+    with monkeypatch.context() as patch:
+        patch.setattr(StreamingDiLoCo, "_sends_everything", lambda self: True)
+        sending_all = research.Stepper(experiment)
+    steppers = sending_all, research.Stepper(experiment)
     for stepper in 4 * steppers:
         stepper.step()
     assert [len(jax.tree.leaves(s.state.replicas.exchange.start)) for s in steppers] == [4, 2]

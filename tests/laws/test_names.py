@@ -345,18 +345,6 @@ def test_stacking_changes_no_choice_and_no_draw(name, layout):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=RELATIVE, atol=1e-4), found, expected)
 
 
-def test_a_stored_run_draws_its_noise_for_each_stack():
-    experiment = BASE.replace(SCAN, algorithm=DPSGD(**PRIVATE))
-    config = research.Experiment().replace({"pipeline.blocks": "layers"}).to_json()
-    del config["pipeline"]["joins_layers"]
-    old = experiment.replace(pipeline=research.Experiment.from_json(config).pipeline)
-    assert trained(old)["layers/3/bias"][:3] == pytest.approx(NOISY_BIAS, rel=RELATIVE)
-
-
-NOISY_BIAS = [-0.0037166488, 0.0062682154, 0.0016394006]
-"""The bias that version 0.7 computes."""
-
-
 def test_personal_layers_that_divide_a_stack_are_refused():
     algorithm = FedPer(personal_parameters=("layers/3",), **CLIENTS)
     with pytest.raises(UserError, match="layers/3 are only some of the stacked blocks"):

@@ -17,7 +17,7 @@ from research.communication import Replicas
 from research.errors import UserError
 from research.experiment import Experiment
 from research.learner import learner, stack
-from research.models.parameters import by_name_alone
+from research.models.parameters import without_model
 from research.parallel.gradients import step as passes
 from research.parallel.kernels import embedding_lookup
 from research.run_folder.storage.checkpoints import Checkpoints
@@ -152,7 +152,7 @@ def test_the_precision_law_catches_a_lookup_in_bfloat16(monkeypatch):
 
 def test_the_structure_law_catches_a_list_that_is_taken_for_a_stack_by_its_name(monkeypatch):
     sound = learner.Learner.descriptions.func
-    by_name = property(lambda model: {name: by_name_alone(name) for name in sound(model)})
+    by_name = property(lambda model: {name: without_model(name) for name in sound(model)})
     monkeypatch.setattr(learner.Learner, "descriptions", by_name)
     monkeypatch.setattr(test_structure, "trained", test_structure.trained.__wrapped__)  # no cache
     with pytest.raises(AssertionError, match=r"assert \[\d+"):  # the bytes

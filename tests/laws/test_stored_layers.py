@@ -3,7 +3,6 @@
 The reference is the same run on one device, where all layers lie in order.
 """
 
-import json
 import shutil
 from dataclasses import dataclass
 from functools import cache
@@ -229,20 +228,13 @@ def test_an_optimizer_ignores_the_order_and_the_padding(name):
     [
         {"optimizer": research.optimizers.Optax(name="adafactor", **SHARED)},
         {"algorithm": research.algorithms.DiLoCo(replicas=2, period=2)},
-        {"pipeline.stores_in_order": True},
     ],
-    ids=["optimizer", "algorithm", "option"],
+    ids=["optimizer", "algorithm"],
 )
 def test_code_that_may_read_the_rows_gets_them_in_order(change):
     setup = research.prepare(BASE.replace(**LAYOUTS["uneven"][1]).replace(**change))
     kernel = setup.training.functions.single.abstract_state.parameters["layers"]["linear"]["kernel"]
     assert kernel.shape == (5, WIDTH, WIDTH)
-
-
-def test_a_stored_run_keeps_its_order():
-    stored = json.loads(json.dumps(research.Experiment().to_json()))
-    del stored["pipeline"]["stores_in_order"]
-    assert research.Experiment.from_json(stored).pipeline.stores_in_order
 
 
 def test_a_snapshot_with_other_layers_on_its_stages_is_not_restored(tmp_path):

@@ -129,12 +129,6 @@ def test_powersgd_sends_two_factors_of_every_matrix(form):
     assert trained("powersgd", form)[1][0] == 4 * (factors + biases)
 
 
-def test_a_stored_run_keeps_and_announces_its_fragments_of_whole_arrays(capsys):
-    experiment = BASE.replace(algorithm=ALGORITHMS["streaming"], **INTERLEAVED)
-    research.prepare(experiment.replace({"pipeline.stores_in_order": True}))
-    assert "fragments consist of whole arrays" in capsys.readouterr().err
-
-
 def test_a_resume_into_stages_keeps_the_state_of_the_exchange(tmp_path):
     """Uses as many replicas as layers, so that shapes do not tell their dimensions apart."""
     algorithm = GradientAveraging(replicas=LAYERS, exchange=PowerSGD(2))
@@ -196,21 +190,9 @@ def test_lamb_has_the_norms_that_optax_has_for_a_plain_list(algorithm, form):
     assert losses == pytest.approx(losses_of(algorithm=algorithm, optimizer=of_optax), rel=RELATIVE)
 
 
-def test_a_stored_lamb_keeps_its_norms_and_says_so(capsys):
-    config = research.Experiment(optimizer=LAMB).to_json()
-    del config["optimizer"]["norms"]
-    stored = losses_of(optimizer=research.Experiment.from_json(config).optimizer, **FORMS["Blocks"])
-    assert "one trust ratio for all stacked layers" in capsys.readouterr().err
-    assert stored != pytest.approx(losses_of(optimizer=LAMB, **FORMS["Blocks"]), rel=RELATIVE)
-
-
-def test_no_matrix_of_an_adapter_spans_layers_except_in_stored_runs():
+def test_no_matrix_of_an_adapter_spans_layers():
     adapter = {"blocks": {"attention": {"query": {"lora_down": jnp.zeros((LAYERS, WIDTH, 2))}}}}
-    config = research.Experiment(optimizer=research.Muon()).to_json()
-    del config["optimizer"]["joins_adapters"]
-    both = research.Muon(), research.Experiment.from_json(config).optimizer
-    forms = [[*each.for_model(adapter, None, 1).matrices.values()] for each in both]
-    assert forms == [["io"], ["ioo"]]
+    assert [*research.Muon().for_model(adapter, None, 1).matrices.values()] == ["io"]
 
 
 def norms_and_ranks():
@@ -298,11 +280,3 @@ def test_a_resume_into_stages_keeps_the_norm_of_each_layer(tmp_path):
     run = research.train(BASE, optimizer=NOVOGRAD, keep_every=2, directory=str(tmp_path / "run"))
     staged = research.branch(run, step=2, directory=str(tmp_path / "staged"), **STAGED)
     assert list(staged.metrics["loss"]) == pytest.approx(list(run.metrics["loss"]), rel=RELATIVE)
-
-
-def test_a_stored_optimizer_of_optax_keeps_its_state_and_says_so(capsys):
-    config = research.Experiment(optimizer=NOVOGRAD).to_json()
-    del config["optimizer"]["joins_layers"]
-    state = updated(research.Experiment.from_json(config).optimizer, **STAGED)[2]
-    assert optax.tree.get(state, "nu")["layers"]["kernel"].shape == ()
-    assert "--optimizer.joins-layers False" in capsys.readouterr().err

@@ -138,16 +138,12 @@ def test_batch_norm_sees_a_microbatch_and_the_loss_after_it_the_whole_batch(sett
     np.testing.assert_allclose(statistics.var[...], table[tokens].var((0, 1)), atol=1e-6)
 
 
-def test_a_stored_run_keeps_its_loss_with_a_warning(capsys):
+def test_a_loss_by_microbatch_compares_only_its_examples():
     mesh = research.MeshConfig(data=1)
-    stored = research.Experiment(loss=research.Contrastive()).to_json()
-    del stored["loss_by_microbatch"]
-    is_kept = research.Experiment.from_json(stored).loss_by_microbatch
-    experiment = experiment_of(EQUAL, loss=hardest, mesh=mesh, loss_by_microbatch=is_kept)
+    experiment = experiment_of(EQUAL, loss=hardest, mesh=mesh, loss_by_microbatch=True)
     loss, _ = after_a_step(experiment.replace({"optimizer.microbatches": 2}))
     # The 8 hardest examples of a microbatch of 8 are all of them.
     assert loss == pytest.approx(after_a_step(experiment_of(EQUAL, mesh=mesh))[0], rel=1e-5)
-    assert "keeps calling the loss hardest for each of 2" in capsys.readouterr().err
 
 
 def with_threshold(model, batch, context):

@@ -1,6 +1,5 @@
 """Muon, SOAP and Shampoo find the matrices of plain Flax models, whatever their names are."""
 
-import json
 from dataclasses import dataclass, replace
 
 import flax.linen as nn
@@ -23,7 +22,6 @@ from research import (
     RunConfig,
     Shampoo,
     load,
-    resume,
     train,
 )
 from research.algorithms import FedAvg
@@ -32,11 +30,8 @@ from research.errors import UserError
 from research.optimizers import AdamW, OwnOptimizer, describe_groups, matrix_dimensions
 from research.optimizers.matrix_parameters import hidden_matrices
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
-from research.runs.preparation.restore import LoadedRun
 from tests.laws import flax_table
-from tests.releases.stored import with_run
 
 
 class Block(nnx.Module):
@@ -279,14 +274,3 @@ def test_a_server_knows_the_matrices_and_a_model_may_have_none():
     assert setup.experiment.algorithm.server_optimizer == SOAP()
     with jax.set_mesh(setup.mesh):
         setup.training.lower()
-
-
-def test_a_run_without_the_setting_keeps_the_choice_by_names(tmp_path):
-    by_names = replace(EXPERIMENT, optimizer=replace(EXPERIMENT.optimizer, find_matrices="names"))
-    run = train(with_run(directory=str(tmp_path / "run"), steps=1)(by_names))
-    config = json.loads((run / "config.json").read_text())
-    del config["optimizer"]["find_matrices"], config["optimizer"]["matrices"]
-    (run / "config.json").write_text(json.dumps(config))
-    loaded = LoadedRun(RunFolder(resume(run, with_run(steps=2))))
-    assert (loaded.step, loaded.experiment.optimizer.find_matrices) == (2, "names")
-    assert "lm_head/kernel" in forms_of(loaded.experiment.optimizer)

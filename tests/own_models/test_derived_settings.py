@@ -23,9 +23,9 @@ from tests.own_models import gpt, parallel_gpt
 from tests.own_models.axes import VOCABULARY, Built, experiment_of, specs
 
 
-def setup_of(model, mesh, **settings):
+def setup_of(model, mesh, optimizer=research.SGD, **settings):
     mesh = research.MeshConfig(data=1, **mesh)
-    optimizer = research.SGD(microbatches=2 if mesh.stage < 3 else 4)
+    optimizer = optimizer(microbatches=2 if mesh.stage < 3 else 4)
     experiment = experiment_of(model, mesh=mesh, optimizer=optimizer, **settings)
     devices = jax.devices()[: mesh.named_devices]
     return RunSetup(experiment, mesh.build(devices), data_for_shapes(experiment))
@@ -121,8 +121,8 @@ def test_rules_that_leave_most_weights_whole_are_warned_of(capfd):
     ("stages", "in_order", "warns"), [(2, True, False), (3, True, True), (3, False, False)]
 )
 def test_stages_that_divide_neither_layers_nor_width_are_warned_of(stages, in_order, warns, capfd):
-    pipeline = research.PipelineConfig(stores_in_order=in_order)
-    print_inferred(setup_of(gpt.GPTConfig(layers=stages + 1), {"stage": stages}, pipeline=pipeline))
+    optimizer = research.Optax if in_order else research.SGD  # Optax's may index the layers
+    print_inferred(setup_of(gpt.GPTConfig(layers=stages + 1), {"stage": stages}, optimizer))
     assert ("every stage stores" in "".join(capfd.readouterr())) == warns
 
 

@@ -7,7 +7,7 @@ import jax
 import pytest
 from flax import nnx
 
-from research import ComputeConfig, Experiment
+from research import ComputeConfig
 from research.learner.learner import Learner
 from tests.own_models.axes import (
     VOCABULARY,
@@ -62,8 +62,6 @@ def test_the_gradients_are_one_message(monkeypatch):
     assert results.count("f32[") == 1
 
 
-def test_a_stored_run_keeps_its_messages(monkeypatch):
-    config = Experiment(compute=ComputeConfig()).to_json()
-    del config["compute"]["bucket_gradients"]
-    compute = Experiment.from_json(config).compute
+def test_the_bucket_can_be_switched_off(monkeypatch):
+    compute = ComputeConfig(bucket_gradients=False)
     assert not of_two_processes(monkeypatch, jax.nn.gelu, compute)._sends_bucket

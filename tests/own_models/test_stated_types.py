@@ -10,7 +10,6 @@ import pytest
 from flax import linen, nnx
 
 from research import ComputeConfig
-from research.base.configuration import from_json, to_json
 from research.learner.findings import findings, unreached
 from research.models.wrapping.tracing import outputs_of
 from research.parallel.jaxprs.rewriting import equations_of
@@ -171,10 +170,3 @@ def test_own_matmuls_are_narrow_except_in_a_layer_that_states_float32(settings, 
     matmuls = (e for e in equations_of(traced.jaxpr) if e.primitive.name == "dot_general")
     assert [each.invars[1].aval.dtype.name for each in matmuls] == expected
     assert (__file__ in findings(learner).get("rewritten", "")) == ("bfloat16" in expected)
-
-
-def test_a_stored_run_keeps_its_matmuls():
-    stored = to_json(MIXED)
-    assert from_json(ComputeConfig, stored) == MIXED
-    del stored["own_matmuls"]
-    assert not from_json(ComputeConfig, stored).own_matmuls

@@ -94,14 +94,10 @@ def test_a_model_without_tokens_gets_a_warning_with_an_axis_that_helps():
     assert warning.endswith("repeat their work: use --mesh.fsdp in its place")
 
 
-@pytest.mark.parametrize("has_section", [True, False])
-def test_a_stored_run_keeps_its_attention(has_section):
-    config = research.Experiment().to_json()
-    del config["compute"]["fused_attention"]
-    config = {name: part for name, part in config.items() if has_section or name != "compute"}
-    (stored := research.Experiment.from_json(config)).check()
+def test_a_context_mesh_needs_fused_attention():
+    compute = research.ComputeConfig(fused_attention=False)
     with pytest.raises(UserError, match="--compute.fused-attention True"):
-        learner_of(Built(Net), {"context": 2}, compute=stored.compute)
+        learner_of(Built(Net), {"context": 2}, compute=compute)
 
 
 @needs_compiler

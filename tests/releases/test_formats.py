@@ -16,10 +16,9 @@ from research.data.tokenizers.tokenizer import ByteTokenizer
 from research.deployment.federation.folders import FederationFolder, prepare
 from research.deployment.federation.receipt import make_receipt, verify, write_receipt
 from research.errors import UserError
-from research.run_folder.storage import digests
+from research.run_folder.storage import digests, snapshots
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder
-from research.runs.loop import snapshots
 from research.runs.preparation.saved_experiment import saved_experiment, stored_schema
 from research.runs.sweep import record_settings
 from research.secure_aggregation import FileRecord
@@ -183,6 +182,14 @@ def test_an_earlier_adasum_run_still_combines_gradients(tmp_path):
         json.dumps({"type": "Experiment", "algorithm": {"type": "Adasum"}})
     )
     assert saved_experiment(RunFolder(tmp_path)).algorithm.combines == "gradients"
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "value"),
+    [("TokensConfig", "windows", "anywhere"), ("ChatConfig", "max_bytes", None)],
+)
+def test_data_of_format_6_keep_their_examples(kind, name, value):
+    assert formats.RUN.migrate({"data": {"type": kind}}, 6)["data"][name] == value
 
 
 def test_migrations_run_in_order_from_the_stored_number():

@@ -124,17 +124,6 @@ def stated(value):
     return content
 
 
-def test_dirichlet_clients_stay_those_of_the_numpy_that_drew_them(copy_of):
-    run = copy_of("fedavg")  # drawn by NumPy 2.4
-    assert_same(research.evaluate(run), json.loads((run / "evaluation.json").read_text()))
-    environment = (run / "environment.json").read_text()
-    (run / "environment.json").write_text(environment.replace('"2.4.6"', '"2.5.5"'))
-    with pytest.raises(UserError, match="is now 0d7138327677"):  # as NumPy 2.5 draws them
-        research.evaluate(run)
-    RunFolder(run).add_environment({"format": 7, "versions": {"numpy": "2.4.6"}})
-    assert RunFolder(run).read("config")["algorithm"]["partition"]["sampler"] == "numpy-2.5"
-
-
 @pytest.mark.parametrize("name", cases(PRIVATE))
 def test_a_private_run_pays_for_the_steps_that_get_new_noise(copy_of, name):
     run = copy_of(name)

@@ -16,7 +16,6 @@ def test_an_old_run_predicts_what_its_release_evaluated(tmp_path, monkeypatch):
     loaded = research.load(run)
     config = loaded.experiment.data
     probabilities = loaded.predict(config.path).probabilities
-    assert loaded.schema.legacy
     rows = draw_splits(len(probabilities), None, config.validation, config.test)[2]
     loss = -np.log(probabilities[rows, load_data(config).test.targets]).mean()
     assert loss == pytest.approx(expected["loss"], rel=1e-4)  # float32

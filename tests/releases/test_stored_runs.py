@@ -63,6 +63,16 @@ RUNS = [
         for name in ("digits", *FAMILIES)
     ),
 ]
+
+LISTED = ("listed-powersgd", "listed-streaming", "stacked-int8")
+NEW_STEPS = {
+    *(("ad0cfcf8", name) for name in LISTED),
+    ("e7c29854", "scanned-groups"),
+    ("e7c29854", "scanned-attack"),
+    ("3a5eaf52", "hardest"),
+}
+"""Runs whose next steps have today's behavior. test_retired_settings.py checks these steps."""
+
 CLOSE = {"rel": 1e-4, "abs": 1e-5}  # other processors and versions of XLA round differently
 
 
@@ -74,37 +84,36 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
         use_one_device(monkeypatch)
     expected, run = unpack(release, tmp_path)[name], tmp_path / "runs" / name
     stored = contents(run)
-    results = evaluate(run)
+    # Version 0.9 also evaluated a loss that compares examples on each microbatch alone.
+    by_microbatch = (release, name) == ("3a5eaf52", "hardest")
+    results = evaluate(run, {"loss_by_microbatch": True}) if by_microbatch else evaluate(run)
     evaluation = expected["evaluation"]
     assert {key: results[key] for key in evaluation} == pytest.approx(evaluation, **CLOSE)
     if "sample" in expected:
         assert sample(run, ["the"], 4) == expected["sample"]
-    if (release, name) == (
-        "095557ba",
-        "private-tokenizer",
-    ):  # the evaluation corrects the release's verdict
+    if (release, name) == ("095557ba", "private-tokenizer"):  # the evaluation corrects its verdict
         assert json.loads(stored.pop(run / "guarantee.json"))["holds"]
         assert not RunFolder(run).read("guarantee")["holds"]
     assert stored.items() <= contents(run).items()
 
     warn_once.cache_clear()
+    capsys.readouterr()
     resume(run, with_run(steps=5))
     said = "".join(capsys.readouterr())
     assert "restored step 2" in said
-    had_wrong_groups = (release, name) == ("e7c29854", "scanned-groups")
-    assert ("and 4 start from 0" in said) == had_wrong_groups
     corrected = name if release == "3891d6e" and name in CORRECTED else None
     assert ("resuming does not repair it" in said) == (corrected == "scaffold")
-    assert ("--algorithm.find-layers names" in said) == (
-        release == "ad0cfcf8" and name in SINCE_0_6[:3]
-    )
     records = read(run / "metrics.jsonl")
     losses = [record["loss"] for record in records]
     assert len(losses) == 5 and all(map(math.isfinite, losses))
     # The loss of step 3 comes before its update. Other code draws other noise and other samples.
     is_private = name in ("dp-sgd", "private-text", "private-tokenizer")
     same = 2 if is_private or corrected == "scaffold" else 3 if corrected else 5
-    same = 3 if had_wrong_groups else same
+    if (release, name) in NEW_STEPS:
+        same = 2 if name == "hardest" else 3
+        assert said.count("now has today's behavior") == 1
+    if release == "9f5cc391":
+        assert "now has today's behavior" not in said
     assert losses[:same] == pytest.approx(expected["losses"][:same], **CLOSE)
     if name == "private-text":
         assert ("ε does not hold, because text examples overlap" in said) == (release == "2c258d5")

@@ -73,7 +73,8 @@ def test_runs_with_other_settings_are_no_part_of_a_sweep(tmp_path: Path) -> None
 def test_a_sweep_keeps_runs_that_are_older_than_one_of_its_settings(tmp_path: Path) -> None:
     present = Experiment(optimizer=LAMB()).to_json()
     stored = Experiment(optimizer=LAMB()).to_json()
-    del stored["optimizer"]["norms"]  # without it, a run continues with "arrays"
+    stored["optimizer"]["norms"] = "arrays"  # a retired setting
+    del stored["optimizer"]["decay_at"]
     record_settings(tmp_path, {"seed-0": stored})
     (tmp_path / "seed-0").mkdir()
     (tmp_path / "seed-0" / "config.json").write_text("{}")

@@ -70,7 +70,7 @@ class BackupWorkers(AsynchronousAlgorithm):
 
     def functions(self, setup: Setup) -> "BackupWorkersFunctions":
         single, needed = setup.learner(), self.workers - self.backup
-        sent = self._sent_part(single)
+        sent = SentPart.of(single)
         round_trip = self.round_trip_seconds(2 * sent.size(single.shards))
         timeline = BackupTimeline(self.durations, self.workers, needed, setup.seed, round_trip)
         return BackupWorkersFunctions(single, timeline, sent)

@@ -100,8 +100,7 @@ class StreamingDiLoCo(AveragingAlgorithm):
             )
 
     def rule(self, setup: Setup, replicas: Replicas) -> Rule:
-        in_place = setup.pipeline.stores_in_order
-        fragments = Fragments(self.fragments, replicas.describe, in_place, replicas.shapes)
+        fragments = Fragments(self.fragments, replicas.describe, replicas.shapes)
         if self.fragments > 1:  # a fragment has only some layers of a stack
             replicas = replace(replicas, lists=NO_LISTS)
         return streaming_rule(
@@ -225,9 +224,6 @@ class Fragments:
 
     count: int
     describe: Describe = without_model
-    in_place: bool = False
-    """Whether a user's model has fragments of whole arrays if a layer would leave its stage, as in
-    runs of versions up to 0.7."""
     shapes: Tree = None
     """Shapes of all parameters, so that freezing one moves no other to another fragment (None:
     every tree has all)."""
@@ -290,8 +286,7 @@ class Fragments:
         )
 
     def _joins_rounds(self, name: str) -> bool:
-        own = self.describe(name)
-        return self.count > 1 and own.per_stage == 0 and not (self.in_place and own.numbers)
+        return self.count > 1 and self.describe(name).per_stage == 0
 
     def _flat(self, name: str, leaf: Any) -> Any:
         """Returns [layers, ...] for a stack [rounds, layers in a round, ...], and else `leaf`."""
@@ -313,15 +308,14 @@ class Fragments:
         stacks = {name: each for name, each in described.items() if each.depth == "each"}
 
         def divides(name: str) -> bool:
-            if (per_stage := stacks[name].per_stage) is None or not self.in_place:
-                return math.prod(leaves[name].shape[: 1 + (per_stage == 0)]) >= count
-            return per_stage > 0 and per_stage % count == 0
+            has_rounds = stacks[name].per_stage == 0
+            return math.prod(leaves[name].shape[: 2 if has_rounds else 1]) >= count
 
         # `check` tells how to change a built-in model, which has no `numbers`.
         if any(each.numbers and not divides(name) for name, each in stacks.items()):
             warn_once(
-                f"--algorithm.fragments {count} cannot divide the stacked layers of each device, "
-                "so fragments consist of whole arrays: use a divisor of their number"
+                f"--algorithm.fragments {count} is more than a stack has layers, so fragments "
+                "consist of whole arrays: use fewer fragments"
             )
         elif stacks or count - 1 in depths.values():
             return {

@@ -69,6 +69,8 @@ class Corpora(NamedTuple):
     tokenizer: SubwordTokenizer
     name: str
     digest: str
+    earlier_digest: str
+    """The digest in runs of versions up to 0.5."""
     raw_digest: str
     notes: list[str]
     files: Count
@@ -111,10 +113,8 @@ class TokensConfig:
     token_bits: TokenBits | None = field(default=None, kw_only=True)
     """Width of the tokens in other programs' files, which then have no header (None: what the
     header or the values show)."""
-    legacy_files: bool = field(default=False, kw_only=True)
-    """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
     windows: Literal["consecutive", "anywhere"] = field(
-        default="consecutive", kw_only=True, metadata=declare(TRAINING, if_absent="anywhere")
+        default="consecutive", kw_only=True, metadata=declare(TRAINING)
     )
     """Where training sequences start. consecutive: each after the other, so that an epoch of a
     source has each token once. anywhere: at any token, as in nanoGPT."""
@@ -139,11 +139,10 @@ class TokensConfig:
             _check_ends(corpus, corpora.tokenizer)
         if self.unit is not None:
             return self._load_units(corpora, self.unit)
-        sources, digest = corpora.splits["train"], corpora.digest
+        sources = corpora.splits["train"]
         share = 0.0 if "validation" in corpora.splits else self.validation_fraction
         groups = [self._groups(corpus.files) for corpus in sources]
-        if any(len(group) > 1 for own in groups for group in own):
-            digest += " joined"
+        joined = " joined" if any(len(group) > 1 for own in groups for group in own) else ""
         train = [
             self._windows(c, own, "training", share) for c, own in zip(sources, groups, strict=True)
         ]
@@ -179,7 +178,8 @@ class TokensConfig:
             unit="tokens",
             tokenizer=corpora.tokenizer,
             raw_digest=corpora.raw_digest,
-            digest=hashlib.sha256(digest.encode()).hexdigest(),
+            digest=hashlib.sha256((corpora.digest + joined).encode()).hexdigest(),
+            earlier_digest=hashlib.sha256((corpora.earlier_digest + joined).encode()).hexdigest(),
             test_is_validation="test" not in held_out,
             couplings=(WINDOWS if is_consecutive else OVERLAP,),
             dropped=(dropped,) if short else (),
@@ -215,14 +215,14 @@ class TokensConfig:
         paths, count, known = dict[str, list[Path]](), Count(), set[Path]()
         has_weights = self.weights or self.weight_schedule
         for source in self.sources:
-            listing = find_tokens(source, self.legacy_files)
-            if not self.legacy_files and not has_weights:  # which say how often to read a source
+            listing = find_tokens(source)
+            if not has_weights:  # which say how often to read a source
                 listing.leave_out([f for f in listing.files if f.resolve() in known], REPEATED)
             known.update(file.resolve() for file in listing.files)
             count += listing.count()
             if listing.files:
                 paths[source] = listing.files
-        sources = list(self.sources if self.legacy_files or has_weights else paths)
+        sources = list(self.sources if has_weights else paths)
         found = find_splits(paths)
         opened = {p: read_tokens(p.parent) for p in found.names if p.name == DESCRIPTION}
         tokenizer = self._tokenizer(list(found.names))
@@ -249,7 +249,7 @@ class TokensConfig:
                 splits.setdefault(split, []).append(Tokens(Path(source), files[split], ""))
         count.used = sum(len(each.files) for own in splits.values() for each in own)
         every = [opened[path] for source in sources for path in paths[source]]
-        digest = "".join(e.digest for e in every) if self.legacy_files else digest_of_tokens(every)
+        digest = digest_of_tokens(every)
         notes = describe_roles(named, self.file_splits)
         if pair := find_mask(
             [file for each in opened.values() if each.form for file in each.files]
@@ -266,8 +266,11 @@ class TokensConfig:
         name = " ".join(Path(source).name for source in self.sources)
         by_split = {s: [f.path for each in own for f in each.files] for s, own in splits.items()}
         raw = with_file_digests(hashlib.sha256(digest.encode()).hexdigest(), by_split, samples=True)
-        digest += str([*roles.values()]) * is_used
-        return Corpora(splits, tokenizer, name, digest, raw, notes, count)
+        of_roles = str([*roles.values()]) if is_used else ""
+        earlier = "".join(each.digest for each in every)
+        return Corpora(
+            splits, tokenizer, name, digest + of_roles, earlier + of_roles, raw, notes, count
+        )
 
     def _weights(self, training: list[Tokens], weights: Weights) -> Weights:
         """Returns the weight of each source with `training` files, if there are weights."""

@@ -117,15 +117,13 @@ def read_documents(part: Part, column: str) -> Iterator[tuple[str, bool]]:
         yield last, is_whole
 
 
-def documents_in(path: Path, column: str, option: str, strips_cells: bool = False) -> list[str]:
+def documents_in(path: Path, column: str, option: str) -> list[str]:
     """Returns the document in each row of a table. Errors name the `option` for the `column`."""
     whole = Part(str(path), 0, path.stat().st_size, is_last=True)
-    return [text for text, _ in _read(whole, column, option, strips_cells)]
+    return [text for text, _ in _read(whole, column, option)]
 
 
-def _read(
-    part: Part, column: str, option: str = "--column", strips_cells: bool = False
-) -> Iterator[tuple[str, bool]]:
+def _read(part: Part, column: str, option: str = "--column") -> Iterator[tuple[str, bool]]:
     from research.data.readers.parquet_file import stored_rows  # imports pyarrow
 
     path, own = Path(part.path), None
@@ -142,9 +140,7 @@ def _read(
                 return
             content: Any = io.BytesIO(b"".join(line.encode() for _, line in lines))
             own = part.start, io.BufferedReader(content)
-    records = read_records(
-        path, lambda value: isinstance(value.get(column), str), own, (column,), strips_cells
-    )
+    records = read_records(path, lambda value: isinstance(value.get(column), str), own, (column,))
     for place, row in records:
         yield _text_in(row, place, column, option), True
 

@@ -81,7 +81,7 @@ class Tokens:
     """End of a sentence that says how a file of another program is read."""
 
 
-def find_tokens(source: str, legacy: bool = False) -> Found:
+def find_tokens(source: str) -> Found:
     """Returns the files of a folder or a pattern. A folder of `research tokenize` has only its
     description among them."""
     place = Path(source)
@@ -89,7 +89,7 @@ def find_tokens(source: str, legacy: bool = False) -> Found:
         return Found(source, [Path(f"{source}.bin")])
     if place.is_dir() and _is_tokenized(place):
         return Found(source, [place / DESCRIPTION])
-    found = find_files(source, lambda file: file.suffix in (".bin", ".npy"), legacy=legacy)
+    found = find_files(source, lambda file: file.suffix in (".bin", ".npy"))
     folders = {folder for folder in {f.parent for f in found.files} if _is_tokenized(folder)}
     if not place.exists():
         if folders:

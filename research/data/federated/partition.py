@@ -10,8 +10,7 @@ NumPy, because the output of `RandomState` never changes (NEP 19).
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Literal
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -376,10 +375,6 @@ class Dirichlet(LabelPartition):
     """Concentration. Near 0, a client has a single label. With large values, all clients have the
     same label distribution."""
 
-    sampler: Literal["auto", "numpy-2.5"] = field(default="auto", kw_only=True)
-    """auto draws the same clients with every NumPy. numpy-2.5 draws those that versions up to 0.6
-    of Reigen got with NumPy 2.5, so that such runs continue."""
-
     def owners(self, labels: np.ndarray, classes: int, random: np.random.RandomState) -> np.ndarray:
         totals = np.bincount(labels, minlength=classes)
         remaining = totals.copy()
@@ -401,7 +396,7 @@ class Dirichlet(LabelPartition):
         from NumPy 2.5 on."""
         counts, rest = np.zeros(len(q), np.int64), 1.0
         for label, share in enumerate(q[:-1].tolist()):
-            if left and (share or self.sampler == "numpy-2.5"):
+            if left and share:
                 counts[label] = random.binomial(left, min(share / rest, 1.0))
                 left, rest = left - counts[label], rest - share
         counts[-1] = left

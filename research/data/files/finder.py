@@ -160,22 +160,15 @@ _RECORDS = (".parquet", ".pq", ".arrow", ".jsonl", ".ndjson", ".json", ".csv", "
 _DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
 
 
-def find_files(
-    source: str,
-    *kinds: Kind,
-    checks_patterns: bool = False,
-    legacy: bool = False,
-    keeps_hidden: bool = False,
-) -> Found:
+def find_files(source: str, *kinds: Kind, checks_patterns: bool = False) -> Found:
     """Returns the files of a `source`: a file, a folder or a pattern. There may be none.
 
     Of a folder, these are the files of the first of the `kinds` that it has. With
-    `checks_patterns`, this also holds for a file and a pattern. Each file is there once, unless
-    `legacy` asks for the files of versions up to 0.5, which also followed no links to folders.
+    `checks_patterns`, this also holds for a file and a pattern. Each file is there once.
     """
     place, is_folder, paths = Path(source), os.path.isdir(source), list[str]()
     if is_folder:
-        real = dict(walk(place, follows_links=not legacy))
+        real = dict(walk(place))
     else:
         paths = [source] if os.path.exists(source) else glob.glob(source, recursive=True)
         real = {p: os.path.realpath(p) for p in sorted(map(Path, paths)) if not os.path.isdir(p)}
@@ -184,21 +177,18 @@ def find_files(
         found.leave_out(_closed_to(source), UNREADABLE)
     if len(real) == 1 and not (is_folder or checks_patterns):
         return found
-    if is_folder and not keeps_hidden:
+    if is_folder:
         found.leave_out([file for file in real if is_hidden(file, place)], HIDDEN)
     others = [file for file in found.files if not os.path.isfile(file)]
     found.leave_out(others, "lead to no file")
     found.leave_out(filter(_is_closed, others), UNREADABLE)
-    if is_folder or not legacy:
-        found.leave_out(_outdated(found.files, legacy), "are cached or earlier results")
-    if not legacy:
-        descriptions = [file for file in found.files if file.name in _DESCRIPTIONS]
-        found.leave_out(descriptions, "describe the data")
+    found.leave_out(_outdated(found.files), "are cached or earlier results")
+    descriptions = [file for file in found.files if file.name in _DESCRIPTIONS]
+    found.leave_out(descriptions, "describe the data")
     if is_folder or checks_patterns:
         chosen = next(filter(None, (set(filter(kind, found.files)) for kind in kinds)), set())
         found.leave_out([file for file in found.files if file not in chosen], OTHER_KIND)
-    if not legacy:
-        found.leave_out(_repeated(found.files, real), REPEATED)
+    found.leave_out(_repeated(found.files, real), REPEATED)
     return found
 
 
@@ -227,10 +217,10 @@ def _is_closed(folder: Path, name: str | None = None) -> bool:
     return False
 
 
-def walk(folder: Path, follows_links: bool = True) -> Iterator[tuple[Path, str]]:
+def walk(folder: Path) -> Iterator[tuple[Path, str]]:
     """Yields the files at any depth in the order of their paths, each with its path without links.
 
-    A link to a folder that is not followed counts as a file.
+    A link to a folder above it is not followed, and counts as a file.
     """
 
     def below(current: Path, above: tuple[str, ...]) -> Iterator[tuple[Path, str]]:
@@ -244,26 +234,26 @@ def walk(folder: Path, follows_links: bool = True) -> Iterator[tuple[Path, str]]
             is_entered = os.path.isdir(path)
             if entry.is_symlink():
                 real = os.path.realpath(path)
-                is_entered &= follows_links and not any(Path(a).is_relative_to(real) for a in above)
+                is_entered &= not any(Path(a).is_relative_to(real) for a in above)
             yield from below(path, (*above, real)) if is_entered else [(path, real)]
 
     return below(folder, (os.path.realpath(folder),))
 
 
-def _outdated(files: list[Path], legacy: bool) -> Iterator[Path]:
+def _outdated(files: list[Path]) -> Iterator[Path]:
     """Yields the files that `datasets` or Delta Lake no longer count as a part of their table."""
     for folder in {file.parent for file in files if file.suffix == ".arrow"}:
         own = [file for file in files if file.parent == folder and file.suffix == ".arrow"]
         state = folder / "state.json"
-        if state.exists() or (not legacy and (folder / "dataset_info.json").exists()):
+        if state.exists() or (folder / "dataset_info.json").exists():
             yield from (file for file in own if file.name.startswith("cache-"))
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
             current = {each["filename"] for each in json.loads(state.read_bytes())["_data_files"]}
-            yield from (file for file in own if current and not legacy and file.name not in current)
+            yield from (file for file in own if current and file.name not in current)
     is_current: dict[Path, bool] = {}
     for log in (f for f in files if f.parent.name == "_delta_log" and f.suffix == ".json"):
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-            for action in map(json.loads, [] if legacy else log.read_bytes().splitlines()):
+            for action in map(json.loads, log.read_bytes().splitlines()):
                 for name in (name for name in ("remove", "add") if name in action):
                     is_current[log.parent.parent / unquote(action[name]["path"])] = name == "add"
     yield from (file for file in files if not is_current.get(file, True))
@@ -390,8 +380,8 @@ def describe_roles(named: Named, is_wanted: bool = True) -> list[str]:
                 )
         elif not is_wanted:
             sentences.append(
-                f"{files}: {split} by name, but trained on as in versions up to 0.5; a new run "
-                "with --data.file-splits True holds such files out"
+                f"{files}: {split} by name, but trained on; a new run with "
+                "--data.file-splits True holds such files out"
             )
         elif not divides(named):
             sentences.append(f"{files}: {split} by name, but trained on, for lack of other files")
@@ -520,23 +510,18 @@ def subfolders(folder: Path) -> list[str]:
     )
 
 
-def split_folders(folder: Path, version: float | None = None) -> dict[str, Path | None]:
-    """Returns the folder of each split, or None, if these have the folders of classes.
-
-    `version` is 0.3 or 0.5 for the folders that the versions up to this one found.
-    """
+def split_folders(folder: Path) -> dict[str, Path | None]:
+    """Returns the folder of each split, or None, if these have the folders of classes."""
     names = subfolders(folder)
     exact = {
         split: next((folder / word for word in words if word in names), None)
         for split, words in _EXACT_WORDS.items()
     }
-    if version == 0.3:
-        return exact
     roles = {folder / name: split_of_name(name) for name in names if subfolders(folder / name)}
-    if not version and len(names) == 1 and None in roles.values():  # the Hub's `data/train`
+    if len(names) == 1 and None in roles.values():  # the Hub's `data/train`
         inner = split_folders(folder / names[0])
         return inner if inner["train"] else dict.fromkeys(inner)
-    if version or [*roles.values()].count("test") > 1:  # `eval` beside `test`
+    if [*roles.values()].count("test") > 1:  # `eval` beside `test`
         tests = (path for path, role in roles.items() if role == "test")
         roles |= {path: "validation" for path in tests if "eval" in path.name.lower()}
     found: dict[str, Path | None] = {}

@@ -105,9 +105,6 @@ class ImageFolderConfig:
     damaged: Literal["refuse", "skip"] = field(default="refuse", kw_only=True)
     """Treatment of an image that cannot be read. skip: tries all at the start, and counts these."""
 
-    legacy_files: bool = field(default=False, kw_only=True)
-    """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
-
     augmentation: AugmentationKind = field(default="none", kw_only=True, metadata=declare(TRAINING))
     """Random changes of the training images, new in each epoch. crop: a random part of the image is
     resized to --data.size. flip: half of the images are mirrored."""
@@ -142,9 +139,7 @@ class ImageFolderConfig:
         inputs: Any = stated.inputs or ImageInputs(self.size, self.color)
         changes = Augmentation(self.augmentation, self.smallest_crop, value_of(self.transform))
         is_augmented = changes.kind != "none" or changes.transform is not None
-        sources, inputs = read_images(
-            splits, inputs, stated.legacy, changes if is_augmented else None
-        )
+        sources, inputs = read_images(splits, inputs, changes if is_augmented else None)
         classes = stated.targets
         if classes is None or classes.is_open:
             classes = Classes("", tuple(names), "stated" if self.classes else "inferred")
@@ -163,6 +158,7 @@ class ImageFolderConfig:
                 beginnings, wholes = (set(_hashes(files, names, each)) for each in (False, True))
                 is_shuffled = len(beginnings) < len(wholes)  # their order has decided their splits
         every = sorted(str(file) for split in images.splits.values() for file, _ in split)
+        digest, earlier_digest = self._digests(splits)
         of_sample = digest_of_files([*map(Path, every[:: len(every) // 1000 + 1])])
         files_of_splits = {name: [file for file, _ in own] for name, own in images.splits.items()}
         return Dataset(
@@ -174,7 +170,8 @@ class ImageFolderConfig:
             specification=self._specification(len(names)),
             unit="examples",
             tokenizer=None,
-            digest=self._digest(splits),
+            digest=digest,
+            earlier_digest=earlier_digest,
             raw_digest=with_file_digests(of_sample, files_of_splits, samples=True),
             labels=tuple(names),
             couplings=(
@@ -194,10 +191,9 @@ class ImageFolderConfig:
         """Returns all images, the classes, and the files of each split."""
         is_by_unit = stated.split == "record" or bool(self.person)
         is_private = is_by_unit and getattr(stated.targets, "origin", "") in ESTIMATED
-        version = 0.3 if stated.legacy and not is_by_unit else 0.5 if self.legacy_files else None
         folder, named = folders.unpacked(Path(self.path), self.target, notes)
         known = () if is_private else self.classes or named
-        images = list_images(folder, known, version, self.target, self.person)
+        images = list_images(folder, known, self.target, self.person)
         if self.damaged == "skip":
             images.leave_out(_damaged(images), "are damaged")
         names = images.classes
@@ -289,8 +285,9 @@ class ImageFolderConfig:
         clients = {name: self.of_client(str(folder / name))._load_folder() for name in names}
         return join_clients(folder.name, clients)
 
-    def _digest(self, splits: list[LabeledFiles]) -> str:
-        """Returns the SHA-256 of the names and contents of all files, and of the settings."""
+    def _digests(self, splits: list[LabeledFiles]) -> tuple[str, str]:
+        """Returns the SHA-256 of the names and contents of all files, and of the settings. The
+        second digest is that of versions up to 0.5, which lacks the contents."""
         digest = hashlib.sha256(f"{self.size} {self.color}\n".encode())
         digest.update(for_digest(stated_schema(self)))
         if self.class_weights != "none":
@@ -304,9 +301,9 @@ class ImageFolderConfig:
                     f"{label} {file.stat().st_size} {name}\n".encode(errors="surrogatepass")
                 )
             digest.update(b"\n")
-        if not self.legacy_files:
-            digest.update(digest_of_files([file for own in splits for file, _ in own]).encode())
-        return digest.hexdigest()
+        without_contents = digest.hexdigest()
+        digest.update(digest_of_files([file for own in splits for file, _ in own]).encode())
+        return digest.hexdigest(), without_contents
 
 
 def _damaged(images: Images) -> set[Path]:
@@ -350,6 +347,7 @@ def join_clients(name: str, clients: Mapping[str, Dataset]) -> Dataset:
         OfClients([getattr(data, split) for data in clients.values()]) for split in SPLITS
     )
     digests = [(client, data.digest) for client, data in clients.items()]
+    earlier = [(client, data.earlier_digest) for client, data in clients.items()]
     first = next(iter(clients.values()))
     schemas: dict[str, Any] = {client: data.schema for client, data in clients.items()}
     schema: Any = first.schema
@@ -376,6 +374,7 @@ def join_clients(name: str, clients: Mapping[str, Dataset]) -> Dataset:
         test=test,
         test_is_validation=all(data.test_is_validation for data in clients.values()),
         digest=hashlib.sha256(repr(digests).encode()).hexdigest(),
+        earlier_digest=hashlib.sha256(repr(earlier).encode()).hexdigest(),
         raw_digest=" ".join(data.raw_digest for data in clients.values()),
         clients=NaturalClients(tuple(clients), train.owners, validation.owners, test.owners),
         couplings=tuple(

@@ -43,8 +43,10 @@ from research.data.splits import draw_splits
 from research.errors import UserError
 from research.hosts.group.log import log
 
-_OLD_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".ppm", ".pgm")
-SUFFIXES = (*_OLD_SUFFIXES, ".jfif", ".jpe", ".jp2", ".avif", ".pbm")
+SUFFIXES = (
+    *(".png", ".jpg", ".jpeg", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".ppm", ".pgm"),
+    *(".jfif", ".jpe", ".jp2", ".avif", ".pbm"),
+)
 METADATA = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
 FILE_NAME, LABELS = "file_name", ("label", "labels", "class")
 """Names of the columns of metadata."""
@@ -97,22 +99,21 @@ class Images:
 def list_images(
     folder: Path,
     known: tuple[str, ...] = (),
-    version: float | None = None,
     target: str = "",
     person: str = "",
 ) -> Images:
     """Returns the images of a folder. `known` are the classes, if the user has named them.
 
-    `target` and `person` may be columns of metadata. `version` is 0.3 or 0.5 for the files that the
-    versions up to this one found. Raises UserError if a class has no training images.
+    `target` and `person` may be columns of metadata. Raises UserError if a class has no training
+    images.
     """
-    found = _find(folder, version)
+    found = find_files(str(folder), _is_image)
     tables = [
         file for file, why in found.others.items() if file.name in METADATA and why == OTHER_KIND
     ]
-    images = None if version else _by_metadata(found, tables, known, target, person)
+    images = _by_metadata(found, tables, known, target, person)
     if images is None:
-        images, tables = _by_folders(found, known, version), []
+        images, tables = _by_folders(found, known), []
     if sentence := similar_names(images.classes):
         images.notes.append(f"the classes have {sentence}")
     used = {file for own in images.splits.values() for file, _ in own}
@@ -134,24 +135,18 @@ def find_images(
     known: tuple[str, ...],
     validation: float,
     test: float,
-    legacy: bool = False,
     notes: list[str] | None = None,
 ) -> tuple[list[str], list[LabeledFiles]]:
     """Returns the classes of `list_images`, and its images in splits by a fixed shuffle."""
-    images = list_images(folder, known, 0.3 if legacy else None)
+    images = list_images(folder, known)
     if notes is not None:
         files = images.account["files"]
         notes += [*images.notes, *([f"files: {files}"] if files.left_out else [])]
     return images.classes, images.split(validation, test)
 
 
-def _find(folder: Path, version: float | None) -> Found:
-    suffixes = _OLD_SUFFIXES if version == 0.3 else SUFFIXES
-
-    def is_image(file: Path) -> bool:
-        return file.suffix.lower() in suffixes and file.name[0] != "."
-
-    return find_files(str(folder), is_image, legacy=bool(version), keeps_hidden=version == 0.3)
+def _is_image(file: Path) -> bool:
+    return file.suffix.lower() in SUFFIXES and file.name[0] != "."
 
 
 def iter_images(folder: Path, notes: list[str]) -> Iterator[Path]:
@@ -207,13 +202,13 @@ def unpacked(path: Path, target: str, notes: list[str]) -> tuple[Path, tuple[str
     return folder, tuple(classes.get(target, {}).values())
 
 
-def _by_folders(found: Found, known: tuple[str, ...], version: float | None) -> Images:
+def _by_folders(found: Found, known: tuple[str, ...]) -> Images:
     folder = Path(found.source)
-    named = split_folders(folder, version)
+    named = split_folders(folder)
     roots = {s: path for s, path in named.items() if path} if named["train"] else {"train": folder}
     classes = list(known) or _class_folders(roots["train"], minimum=2)
     images = Images(classes, {}, list(roots.values()), named["train"] is None)
-    if not known and version != 0.3 and named["train"] is None:
+    if not known and named["train"] is None:
         images.notes += _check_classes(folder, classes)
     for split, root in roots.items():
         present = _present_classes(root, classes, bool(known))
@@ -221,7 +216,7 @@ def _by_folders(found: Found, known: tuple[str, ...], version: float | None) -> 
         for file in found.files:
             if file.parts[:depth] == root.parts:
                 by_class[file.parts[depth]].append(file)
-        own = {n: _find(root / n, version).files if version else by_class[n] for n in present}
+        own = {n: by_class[n] for n in present}
         empty = [name for name in present if not own[name]]
         if empty and (split == "train" or empty == present):
             others = f", like {', '.join(empty[1:])}" if empty[1:] else ""

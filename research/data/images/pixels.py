@@ -46,7 +46,6 @@ def decode(
     files: Iterable["Path | Image"],
     size: int,
     color: Color,
-    legacy: bool = False,
     interpolation: str = "bicubic",
     framing: str = "square",
     cropped: int | None = None,
@@ -58,7 +57,7 @@ def decode(
 
     def read(file: "Path | Image") -> Any:
         try:
-            return read_pixels(file, size, color, legacy, interpolation, framing, cropped)
+            return read_pixels(file, size, color, interpolation, framing, cropped)
         except UserError as error:
             return str(error), str(file)
 
@@ -76,7 +75,6 @@ def read_pixels(
     file: "Path | Image",
     size: int,
     color: Color,
-    legacy: bool = False,
     interpolation: str = "bicubic",
     framing: str = "square",
     cropped: int | None = None,
@@ -85,8 +83,9 @@ def read_pixels(
     """Returns the middle square of an image, uint8 or float32 `[size, size, channels]`.
 
     `framing` is that of `ImageInputs`. With crop, the result has the size `cropped`.
-    With `legacy`, it has 8 bits and ignores transparency, as in versions up to 0.3. A random `crop`
-    takes the place of the middle square. Raises UserError for a file that is no image.
+    A random `crop` takes the place of the middle square.
+
+    Raises UserError for a file that is no image.
     """
     from PIL import Image, ImageOps
 
@@ -112,13 +111,13 @@ def read_pixels(
             image: Any = opened
             if crop is not None:
                 crop.choose(image)
-            planes = None if legacy else _deep_planes(image, None if is_open else file)
+            planes = _deep_planes(image, None if is_open else file)
             if planes is None:
-                upright, mode = _high_bytes(image) if legacy else image, _MODES[color]
+                upright, mode = image, _MODES[color]
                 upright.load()
                 if upright.getexif().get(_ORIENTATION, 1) != 1:
                     upright = ImageOps.exif_transpose(upright)
-                opaque = upright if legacy else _opaque(upright)
+                opaque = _opaque(upright)
                 return fit(opaque if opaque.mode == mode else opaque.convert(mode))
     except (OSError, SyntaxError, ValueError, struct.error, Image.DecompressionBombError) as error:
         raise UserError(
@@ -224,26 +223,16 @@ def _opaque(image: "Image") -> "Image":
     return Image.alpha_composite(Image.new("RGBA", image.size, "black"), colors)
 
 
-def _high_bytes(image: "Image") -> "Image":
-    from PIL import Image
-
-    if not image.mode.startswith("I"):
-        return image
-    return Image.fromarray((np.asarray(image).astype(np.uint32) >> 8).astype(np.uint8))
-
-
 MAX_BYTES_IN_MEMORY = 2 * 2**30
 """Images that take more space are read from their files in every epoch."""
 SAMPLED_IMAGES = 1000
 """Number of images that determine the mean and standard deviation if not all are in memory."""
 
 
-def pixels_of(files: Sequence[Any], inputs: ImageInputs, legacy: bool = False) -> np.ndarray:
+def pixels_of(files: Sequence[Any], inputs: ImageInputs) -> np.ndarray:
     """Returns the images, resized and cropped: `[images, size, size, channels]`, 0 to `white`."""
     resize = inputs.resize or inputs.size
-    pixels = decode(
-        files, resize, inputs.color, legacy, inputs.interpolation, inputs.framing, inputs.size
-    )
+    pixels = decode(files, resize, inputs.color, inputs.interpolation, inputs.framing, inputs.size)
     return _centered(pixels, inputs)
 
 
@@ -272,7 +261,6 @@ class Augmentation(NamedTuple):
 def read_images(
     splits: list[LabeledFiles],
     inputs: ImageInputs,
-    legacy: bool = False,
     augmentation: Augmentation | None = None,
 ) -> tuple[list[Source], ImageInputs]:
     """Returns the images of each split, in memory if there is enough space, and `inputs` with the
@@ -281,10 +269,10 @@ def read_images(
     if sum(map(len, splits)) * np.prod(inputs.shape) > MAX_BYTES_IN_MEMORY:
         if inputs.is_open:
             sample = files[0][:: -(-len(files[0]) // SAMPLED_IMAGES)]
-            inputs = _with_scale_of(pixels_of(sample, inputs, legacy), inputs)
-        sources: list[Source] = [ImageFiles(split, inputs, legacy) for split in splits[1:]]
-        return [ImageFiles(splits[0], inputs, legacy, augmentation), *sources], inputs
-    arrays = [pixels_of(split, inputs, legacy) for split in files]
+            inputs = _with_scale_of(pixels_of(sample, inputs), inputs)
+        sources: list[Source] = [ImageFiles(split, inputs) for split in splits[1:]]
+        return [ImageFiles(splits[0], inputs, augmentation), *sources], inputs
+    arrays = [pixels_of(split, inputs) for split in files]
     if inputs.is_open:
         inputs = _with_scale_of(arrays[0], inputs)
     sources = [
@@ -292,7 +280,7 @@ def read_images(
         for pixels, split in zip(arrays, splits, strict=True)
     ]
     if augmentation is not None:
-        sources[0] = ImageFiles(splits[0], inputs, legacy, augmentation)
+        sources[0] = ImageFiles(splits[0], inputs, augmentation)
     return sources, inputs
 
 
@@ -308,11 +296,10 @@ class ImageFiles(Scaled):
         self,
         files: LabeledFiles,
         inputs: ImageInputs,
-        legacy: bool = False,
         augmentation: Augmentation | None = None,
     ):
         scale = (np.array(values) * inputs.white for values in (inputs.mean, inputs.deviation))
-        pixels = _PixelsOfFiles(files, inputs, legacy, augmentation or Augmentation())
+        pixels = _PixelsOfFiles(files, inputs, augmentation or Augmentation())
         super().__init__(pixels, Scaling(inputs.shape, *scale))
         self.targets = pixels.targets
         """Class of each image, int32 `[images]`."""
@@ -323,12 +310,10 @@ class _PixelsOfFiles(RowSource):
 
     decodes_files = True
 
-    def __init__(
-        self, files: LabeledFiles, inputs: ImageInputs, legacy: bool, augmentation: Augmentation
-    ):
+    def __init__(self, files: LabeledFiles, inputs: ImageInputs, augmentation: Augmentation):
         self.targets = np.array([label for _, label in files], np.int32)
         self._files = [str(file) for file, _ in files]
-        self._inputs, self._legacy, self._augmentation = inputs, legacy, augmentation
+        self._inputs, self._augmentation = inputs, augmentation
 
     def __len__(self) -> int:
         return len(self._files)
@@ -346,7 +331,7 @@ class _PixelsOfFiles(RowSource):
         generator: Any = settings.generator(index) if kind != "none" or transform else None
         flips = "flip" in kind and generator.random() < 0.5
         crop = RandomCrop(generator, inputs.size, smallest, flips) if "crop" in kind else None
-        options = inputs.color, self._legacy, inputs.interpolation, inputs.framing, inputs.size
+        options = inputs.color, inputs.interpolation, inputs.framing, inputs.size
         pixels = read_pixels(Path(file), inputs.resize or inputs.size, *options, crop)
         pixels = _centered(pixels[:, ::-1] if flips and crop is None else pixels, inputs)
         if transform is None:

@@ -68,7 +68,7 @@ def csv_batches(text: TextFile, reading: Reading) -> Iterator[Batch]:
         raise UserError(f"--data.separator must be one character, but is {separator!r}")
     reading.separator = separator
     tabs = 0
-    if separator == "\t" and not (reading.options.legacy or reading.options.legacy_files):
+    if separator == "\t":
         tabs = next(filter(None, (line.count("\t") for line in start.split("\n"))), 0)
     rows = _rows(start, 1, text, reading, tabs)
     stripped = [(row.line, _stripped(row.values)) for row in rows]
@@ -248,7 +248,7 @@ class _Parser:
         """Factor for the size of blocks, since each column of a block costs time."""
         self._values = self._width
         """Number of values in a line, with empty ones at its end."""
-        self._drops_headers = not (header.is_row or reading.options.legacy) and not all(
+        self._drops_headers = not header.is_row and not all(
             parse_number(cell) for cell in header.cells if cell
         )
         self._left_out: Counter[str] = Counter()

@@ -73,7 +73,7 @@ def arrow_cells(name: str, values: Any, reading: Reading) -> Cells:
     if is_text or types.is_date(kind) or types.is_time(kind) or types.is_timestamp(kind):
         values = values.cast(pa.string())
         values.validate(full=True)
-    elif types.is_float32(kind) and name in reading.stated and not reading.options.legacy:
+    elif types.is_float32(kind) and name in reading.stated:
         if name not in reading.options.numbers:  # the class 0.1, and not 0.100000001490116
             values = values.cast(pa.string()).cast(pa.float64())
     elif types.is_decimal(kind) and kind.scale == 0 and name in reading.options.names:

@@ -52,7 +52,7 @@ def find_header(rows: list[Row], reading: Reading) -> Header:
     (line, cells), body = rows[start], [values for _, values in rows[start + 1 :]]
     has_names = reading.options.header
     if has_names is None:
-        has_names = reading.options.legacy or _has_names(cells, body, reading)
+        has_names = _has_names(cells, body, reading)
     width = filled(cells) if has_names else max(map(filled, [cells, *body]))
     cells = [*cells, *[""] * width][:width]
     names = [(has_names and name) or f"column_{i}" for i, name in enumerate(cells, 1)]
@@ -60,7 +60,7 @@ def find_header(rows: list[Row], reading: Reading) -> Header:
     for i, cell in enumerate(cells):
         if not cell and (has_names or not any(any(values[i : i + 1]) for values in body)):
             hidden[names[i]] = "it has no name, like the index that pandas writes"
-        elif re.fullmatch(r"Unnamed: 0(\.\d+)*", cell) and not reading.options.legacy:
+        elif re.fullmatch(r"Unnamed: 0(\.\d+)*", cell):
             hidden[cell] = "it is an index that pandas wrote"
     if not has_names:
         reading.note(
@@ -84,7 +84,7 @@ def _titles(rows: list[Row], reading: Reading) -> int:
     """Returns the number of rows above the table."""
     widths = [filled(values) for _, values in rows]
     start = next((i for i, width in enumerate(widths) if width > 1), 0)
-    if reading.options.legacy or reading.options.header is False:
+    if reading.options.header is False:
         return start
     stated = {name for name in reading.stated if parse_number(name) is None}
     known = [len(stated.intersection(values)) * (filled(values) > 1) for _, values in rows]

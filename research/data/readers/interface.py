@@ -156,7 +156,7 @@ class Reading:
             if kinds == {str}:
                 return Cells(pa.array(values, pa.string()))
             is_number = name not in self.stated or name in self.options.numbers
-            if kinds <= {int, float} and is_number and not self.options.legacy:
+            if kinds <= {int, float} and is_number:
                 return Cells(pa.array(np.array(values, float), from_pandas=True), is_typed=True)
         texts: list[str | None] = []
         numbers = np.full(len(lines), np.nan)

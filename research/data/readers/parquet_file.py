@@ -28,7 +28,7 @@ def parquet_batches(files: list[Path], folder: Path | None, reading: Reading) ->
         with opened(path) as (schema, read, _):
             keys = _partition(path, folder, schema.names)
             names = [*schema.names, *keys]
-            hidden = {} if reading.options.legacy else _pandas_index(schema)
+            hidden = _pandas_index(schema)
             if not first:
                 first = [name for name in names if name not in hidden]
                 chosen = reading.choose(names, hidden)

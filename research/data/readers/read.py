@@ -22,7 +22,7 @@ import numpy as np
 from research.base.plain_text import listed
 from research.data.files.file_contents import ARROW_STREAM, ending, open_bytes
 from research.data.files.finder import SPLIT_WORDS, Count, Found, find_files, split_of_name
-from research.data.readers.table import Choose, Column, ReadOptions, Table
+from research.data.readers.table import Choose, ReadOptions, Table
 from research.data.readers.totals import total_rows, without_totals
 from research.errors import UserError
 from research.hosts.group.log import warn_once
@@ -90,15 +90,13 @@ def read_records(
     is_record: Callable[[Any], bool],
     part: tuple[int, Any] | None = None,
     alone: tuple[str, ...] = (),
-    strips_cells: bool = False,
 ) -> Generator[tuple[str, Any], None, None]:
     """Yields the place and the value of each record in JSON, JSON Lines, Parquet or Arrow, or in a
     spreadsheet, whose cells are all texts.
 
     `is_record` is that of `json_content`. A `part` has the position of some lines in the file, and
     an open file with only these. A spreadsheet with a single column needs one of the names `alone`.
-    Its cells keep their white space, unless it `strips_cells`. Raises UserError at the first
-    mistake.
+    Its cells keep their white space. Raises UserError at the first mistake.
     """
     from research.data.readers import interface, json_file, parquet_file
 
@@ -107,7 +105,7 @@ def read_records(
         yield from ((f"row {number} of {path}", row) for number, row in rows)
         return
     if is_spreadsheet(path):
-        yield from _spreadsheet_records(path, alone, strips_cells)
+        yield from _spreadsheet_records(path, alone)
         return
     name = f"{path} from byte {part[0]:,}" if part and part[0] else str(path)
     reading, halves = _reading(name, None, iter, whole=False), 0
@@ -128,10 +126,10 @@ def read_records(
 
 
 def _spreadsheet_records(
-    path: Path, alone: tuple[str, ...], strips_cells: bool
+    path: Path, alone: tuple[str, ...]
 ) -> Iterator[tuple[str, dict[str, str]]]:
     """Yields the place and the cells of each row. An empty cell is an empty text."""
-    options = ReadOptions(names=alone, only_texts=True, keeps_white_space=not strips_cells)
+    options = ReadOptions(names=alone, only_texts=True, keeps_white_space=True)
     reading = _reading(path, options, iter, whole=False)
     try:
         for table in _tables(path, reading):
@@ -156,7 +154,7 @@ def find_table(source: str, options: ReadOptions, targets: Sequence[str] = ()) -
     Beside training files, those without the columns `targets` or with little else are left out, as
     are `test.csv` and `sample_submission.csv` of a competition.
     """
-    path, legacy = Path(source), options.legacy_files
+    path = Path(source)
 
     def is_listed(file: Path) -> bool:  # Spark writes `_temporary`
         return not any(re.match(r"_[^=]*$", part) for part in file.relative_to(path).parts)
@@ -165,7 +163,6 @@ def find_table(source: str, options: ReadOptions, targets: Sequence[str] = ()) -
         source,
         lambda f: is_listed(f) and (ending(f) in _PARQUET or _start(f).startswith(_COLUMNAR)),
         *(lambda f, own=own: is_listed(f) and ending(f) in own for own in _OTHER_KINDS),  # type: ignore[misc]
-        legacy=legacy,
     )
     if not found.files and path.is_dir():
         raise UserError(
@@ -176,7 +173,7 @@ def find_table(source: str, options: ReadOptions, targets: Sequence[str] = ()) -
         found.files or [path],
         key=lambda file: re.sub(r"\d+", lambda n: n[0].zfill(20), unquote(str(file))),
     )
-    if not targets or legacy or len(found.files) == 1:
+    if not targets or len(found.files) == 1:
         return found
     named = found.splits()
     train = [file for file, name in named.names.items() if split_of_name(name) == "train"]
@@ -214,27 +211,20 @@ def _reading(source: Any, options: ReadOptions | None, choose: Choose, whole: bo
 def _tables(source: Any, reading: "Reading") -> Iterator[Table]:
     """Yields one table for the whole source, or one for each few batches."""
     from research.data.readers.cell_checks import check_cells, decimal_separators, suspicions
-    from research.data.readers.columns import ColumnReader, legacy_columns
+    from research.data.readers.columns import ColumnReader
     from research.data.readers.interface import BATCH_CELLS, BATCH_ROWS
 
-    options, whole = reading.options, reading.whole
+    whole = reading.whole
     readers: dict[str, ColumnReader] = {}
-    kept: list[Batch] = []
     lines: list[np.ndarray] = []
 
     def take() -> Table:
-        columns: dict[str, Column]
-        if options.legacy:
-            columns = legacy_columns(kept, reading)
-            reading.check()
-        else:
-            for reader in readers.values():
-                check_cells(reader, reading)
-            decimals = decimal_separators(list(readers.values()), reading)
-            reading.check()
-            columns = {name: reader.take(decimals.get(name)) for name, reader in readers.items()}
+        for reader in readers.values():
+            check_cells(reader, reading)
+        decimals = decimal_separators(list(readers.values()), reading)
+        reading.check()
+        columns = {name: reader.take(decimals.get(name)) for name, reader in readers.items()}
         numbers = np.concatenate(lines)
-        kept.clear()
         lines.clear()
         for name, column in columns.items() if whole else ():
             for sentence in suspicions(name, column, numbers, reading):
@@ -258,9 +248,6 @@ def _tables(source: Any, reading: "Reading") -> Iterator[Table]:
                 "--data.inputs, or save the table as arrays"
             )
         lines.append(batch.lines)
-        if options.legacy:
-            kept.append(batch)
-            continue
         for name, cells in batch.columns.items():
             if name not in readers:
                 readers[name] = ColumnReader(name, reading)
@@ -284,7 +271,7 @@ def _batches(source: Any, reading: "Reading") -> Iterator["Batch"]:
     if files == [path]:
         yield from _file_batches(path, reading)
     elif all(ending(f) in (*_PARQUET, ".arrow") or _start(f).startswith(_COLUMNAR) for f in files):
-        if (path / "_delta_log").is_dir() and not _has_whole_log(path, reading.options):
+        if (path / "_delta_log").is_dir() and not _has_whole_log(path):
             reading.note(
                 "all Parquet files of this Delta table are read, also those of its earlier "
                 "versions: export the current rows, unless rows were only ever added"
@@ -294,9 +281,9 @@ def _batches(source: Any, reading: "Reading") -> Iterator["Batch"]:
         yield from _joined_batches(files, reading)
 
 
-def _has_whole_log(folder: Path, options: ReadOptions) -> bool:
+def _has_whole_log(folder: Path) -> bool:
     """Returns whether the finder knows all files that were removed from a Delta table."""
-    return not options.legacy_files and (folder / "_delta_log" / f"{0:020}.json").exists()
+    return (folder / "_delta_log" / f"{0:020}.json").exists()
 
 
 def _joined_batches(files: list[Path], reading: "Reading") -> Iterator["Batch"]:

@@ -138,10 +138,6 @@ class ReadOptions:
     """Columns of numbers, and how these are written."""
     kind: str | None = None
     """`parquet` refuses files of other formats. Otherwise the file shows its format."""
-    legacy: bool = False
-    """Whether to read values as versions up to 0.3 did, for the runs that they stored."""
-    legacy_files: bool = False
-    """Whether to find files, and to read quotes between tabs, as versions up to 0.5 did."""
     only_texts: bool = False
     """Whether all further columns are among `names`. One of lists is then empty."""
     keeps_white_space: bool = False

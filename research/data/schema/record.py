@@ -297,8 +297,6 @@ class Schema:
     """Column that names the client of a row."""
     by_client: dict[str, Inputs] | None = None
     """The inputs of each client, if clients have their own scales."""
-    legacy: bool = False
-    """Whether files are read as versions up to 0.3 read them, for a run that one of them began."""
     split: Literal["shuffle", "record"] = "shuffle"
     """Rule that decides a record's split: a fixed shuffle of all records, or its own content."""
     releases: tuple[float, ...] = ()
@@ -401,6 +399,7 @@ class Schema:
             content = formats.SCHEMA.read(json.loads(text), where)
         except (ValueError, RecursionError) as error:
             raise UserError(f"{where} is no schema in JSON ({error}): correct it") from None
+        content.pop("legacy", None)  # a mark of runs that began without a schema
         return _from_json(cls, content, f"{where}: schema")
 
     @classmethod

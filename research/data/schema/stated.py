@@ -19,9 +19,6 @@ from research.data.schema.encoding import without_zero_fraction
 from research.data.schema.record import Category, Classes, Number, Schema, TableInputs, Values
 from research.errors import UserError
 
-LEGACY = Schema(legacy=True)
-"""Stated schema of a run that a version up to 0.3 began."""
-
 
 def takes_schema(config: Any) -> bool:
     """Returns whether the settings of this kind of data keep a stated schema."""
@@ -57,8 +54,9 @@ def without_schema_file(config: Any) -> Any:
 def with_split_by_record(config: Any) -> Any:
     """Returns `config`, in which no record decides the split of another one, if it takes a
     schema."""
-    if not takes_schema(config) or (stated := stated_schema(config)).legacy:
+    if not takes_schema(config):
         return config
+    stated = stated_schema(config)
     if hasattr(config, "public_schema") and stated.split != "record":
         return with_schema(config, config.public_schema())
     return with_schema(config, replace(stated, split="record"))
@@ -66,7 +64,7 @@ def with_split_by_record(config: Any) -> Any:
 
 def for_digest(schema: Schema) -> bytes:
     """Returns what a stated schema adds to the digest of its data."""
-    return b"" if schema in (Schema(), LEGACY) else schema.to_text().encode()
+    return b"" if schema == Schema() else schema.to_text().encode()
 
 
 def with_stated_options(config: Any, **stated: Any) -> Any:

@@ -240,11 +240,7 @@ class TableFile(TableSettings):
         for each in fields(self):
             is_default = getattr(self, each.name) == each.default
             is_place = each.name in ("path", "batch", "schema", "schema_text", "file_splits")
-            if (
-                is_place
-                or each.name == "legacy_files"
-                or (is_default and each.name in LATER_OPTIONS)
-            ):
+            if is_place or (is_default and each.name in LATER_OPTIONS):
                 del settings[each.name]
         found = self._completed()._found().splits(self.file_splits)
         if found.is_used:

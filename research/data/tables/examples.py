@@ -174,9 +174,6 @@ class TableSettings:
     date_order: Order | None = field(default=None, kw_only=True)
     """Order of day, month and year in dates such as 01/02/2024 (None: what the dates show)."""
 
-    legacy_files: bool = field(default=False, kw_only=True)
-    """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
-
     @property
     def targets(self) -> list[str]:
         """Names of the columns to predict."""
@@ -187,10 +184,10 @@ class TableSettings:
         inputs = stated.inputs.columns if isinstance(stated.inputs, TableInputs) else ()
         values = stated.targets.columns if isinstance(stated.targets, Values) else ()
         texts = [*text_columns(inputs), *self.dates]
-        named = [name for name in self.categories if name not in self.targets or stated.legacy]
+        named = [name for name in self.categories if name not in self.targets]
         exact = {self.client, self.person, self.group, *self.categories} - {"", *named}
         # The classes 1, 2 and 3+ make their column one of names.
-        if len({parse_number(name) is None for name in self.classes}) == 2 and not stated.legacy:
+        if len({parse_number(name) is None for name in self.classes}) == 2:
             exact |= set(self.targets)
         return ReadOptions(
             missing_values=getattr(stated.inputs, "missing_values", None) or MISSING_VALUES,
@@ -198,8 +195,6 @@ class TableSettings:
             names=tuple(exact),
             labels=() if values else tuple(set(self.targets) - set(self.categories) - exact),
             numbers=number_formats([*inputs, *values]),
-            legacy=stated.legacy,
-            legacy_files=self.legacy_files,
         )
 
     def check_own_scales(self) -> None:
@@ -247,7 +242,7 @@ def usable_rows(table: Table, config: TableSettings, stated: Schema) -> Rows:
     else:
         named = [n for n in (*config.dates, config.time) if n in names and table.columns[n].is_text]
         candidates = [name for name in names if name not in config.categories]
-        table, dates = open_dates(table, candidates, named, config.date_order, config.legacy_files)
+        table, dates = open_dates(table, candidates, named, config.date_order)
         columns = tuple(dates.get(n) or open_column(n, table.columns[n]) for n in names)
     inputs = TableInputs(columns, config.missing, config.read_options(stated).missing_values)
     table, dropped = _without_missing_values(table, config, inputs)
@@ -445,8 +440,7 @@ def dataset_of(rows: Rows, config: TableSettings, stated: Schema, digest: str) -
         schema = replace(schema, targets=targets, by_client=by_client)
     else:
         inputs = infer_inputs(table, rows.inputs, splits[0])
-        if not stated.legacy:
-            check_size(table, inputs)
+        check_size(table, inputs)
         encoded = [encode_rows(table, inputs, split) for split in splits]
         schema = replace(schema, inputs=inputs, targets=targets)
     replaced.add(table, inputs)

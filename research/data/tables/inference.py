@@ -17,7 +17,6 @@ from research.errors import UserError
 
 Problem = Literal["auto", "classification", "regression"]
 
-_DATE = re.compile(r"\d{1,4}([-/.])\d{1,2}\1\d{1,4}\b")
 _TIME = re.compile(r"(?i)(?<![a-z])(date|datetime|timestamp|time|year|yr|week|day)$")
 
 MIN_ROWS = 20
@@ -38,23 +37,16 @@ def open_column(name: str, column: Column) -> Number | Category:
 
 
 def open_dates(
-    table: Table,
-    names: list[str],
-    named: Collection[str],
-    order: Order | None,
-    legacy: bool = False,
+    table: Table, names: list[str], named: Collection[str], order: Order | None
 ) -> tuple[Table, dict[str, Number]]:
     """Returns `table` with days in those of the columns `names` that are dates, and their parts.
 
-    Those that are `named` must have dates. With `legacy`, few dates such as 2024-01 are categories.
+    Those that are `named` must have dates.
     """
     parts = {}
     for name in names:
-        if name not in named:
-            if not has_dates(column := table.columns[name]):
-                continue
-            if legacy and not all(map(_DATE.match, column.texts.different())):
-                continue
+        if name not in named and not has_dates(table.columns[name]):
+            continue
         part = Number(name, date=order_of(table, name, order))
         table = with_days(table, [part])
         parts[name] = replace(part, cycles=cycles_of(table.columns[name].values))

@@ -107,8 +107,6 @@ class LabeledTextConfig:
     the split."""
     date_order: Order | None = field(default=None, kw_only=True)
     """Order of day, month and year in dates such as 01/02/2024 (None: what the dates show)."""
-    legacy_files: bool = field(default=False, kw_only=True)
-    """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
 
     def load(self) -> Dataset:
         """Returns the tokens and targets. A fixed shuffle splits the rows.
@@ -135,7 +133,6 @@ class LabeledTextConfig:
         targets: Any = known or open_targets(table, [self.target], self.problem, self.classes)
         targets = infer_targets(table, targets, splits[0])
         schema = replace(stated, inputs=inputs, targets=targets, client_column=self.client)
-        schema = replace(schema, legacy=False)
         couplings = stated.couplings_of_persons(self.person, self.client)
         couplings = couplings if units and not self.time else (SPLIT,)
         labels = encode_targets(table, targets)
@@ -222,7 +219,6 @@ class LabeledTextConfig:
             encoding=self.encoding,
             names=tuple(filter(None, (*self.inputs, self.client, self.person, self.group))),
             labels=tuple(name for name in (self.target, self.time) if name),
-            legacy_files=self.legacy_files,
             only_texts=True,
         )
 

@@ -16,7 +16,6 @@ from research.base.meanings import (
     EXAMPLES,
     HELD_OUT_SHARE,
     LOCATION,
-    READING,
     TRAINING,
     declare,
 )
@@ -53,7 +52,6 @@ from research.data.texts.conversations import (
     with_template,
 )
 from research.data.texts.text import pretrained_tokenizer
-from research.data.texts.text_files import may_have_spreadsheets, notes_on_stripped_cells
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
 
@@ -136,21 +134,10 @@ class ChatConfig:
     file_splits: bool = field(default=True, kw_only=True)
     """Whether files with names such as `test-0.parquet` or `validation/a.txt` are that split, in
     place of its share of the training data."""
-    legacy_files: bool = field(default=False, kw_only=True)
-    """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
     template_text: str = field(default="", kw_only=True, repr=False, metadata=declare(TRAINING))
     """Chat template as a text, if there is no --data.template. A run keeps its template here."""
-    max_bytes: PositiveInt | None = field(
-        default=2**21, kw_only=True, metadata=declare(EXAMPLES, if_absent=None)
-    )
+    max_bytes: PositiveInt | None = field(default=2**21, kw_only=True, metadata=declare(EXAMPLES))
     """Largest text of a conversation. A tokenizer needs hundreds of times as much memory."""
-    strip_cells: bool = field(
-        default=False,
-        kw_only=True,
-        metadata=declare(READING, since="0.12", if_absent=may_have_spreadsheets),
-    )
-    """Whether the cells of CSV and workbooks lose the white space at their ends, as in runs of
-    versions up to 0.11."""
 
     def load(self) -> Dataset:
         """Reads all conversations, and counts everything that training will not see.
@@ -164,7 +151,7 @@ class ChatConfig:
                 f"--data.files-are-clients and --data.client {self.client} both choose the "
                 "clients: leave one of them out"
             )
-        listing = find_conversations(self.source, self.legacy_files)
+        listing = find_conversations(self.source)
         files = listing.files
         name = files[0].name if len(files) == 1 else f"{self.source} ({len(files):,} files)"
         found, tokenizer = listing.splits(self.file_splits), self._tokenizer()
@@ -176,8 +163,6 @@ class ChatConfig:
         records.used = sum(len(own) for groups in by_split.values() for own in groups.values())
         names = sorted({client for groups in by_split.values() for client in groups})
         groups, notes, units = by_split["train"], found.notes, None
-        if self.strip_cells:
-            notes = [*notes, *notes_on_stripped_cells(files)]
         fraction = 0.0 if "validation" in by_split else self.validation_fraction
         couplings, clients = [PACKING, SPLIT] if self.pack else [SPLIT], None
         if self.person is None and self.unit is None:
@@ -252,9 +237,9 @@ class ChatConfig:
             content.update(b"" if split == "train" else split.encode())
             for path in paths:
                 file = files[path] if self.files_are_clients else ""
-                for place, row, line in read_records(path, self.strip_cells, names):
+                for place, row, line in read_records(path, names):
                     content.update(line)
-                    record = to_conversation(row, place, self.legacy_files)
+                    record = to_conversation(row, place)
                     fields |= dict.fromkeys(row)
                     read |= record.fields
                     if not record.messages:
@@ -263,7 +248,7 @@ class ChatConfig:
                     client = file if self.client is None else self._name_in(row, "client", place)
                     conversation = template.tokens(record, self.max_bytes)
                     groups.setdefault(client, []).append(conversation)
-                    if self.file_splits and not self.legacy_files and split == "train":
+                    if self.file_splits and split == "train":
                         stated[id(conversation[0])] = split_of_name(str(row.get("split"))) or split
                     if self.person is not None:
                         persons[id(conversation[0])] = self._name_in(row, "person", place)

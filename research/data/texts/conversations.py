@@ -78,17 +78,15 @@ class Conversation(NamedTuple):
         return self.messages[number].get("weight") != 0
 
 
-def find_conversations(source: str, legacy: bool = False) -> Found:
+def find_conversations(source: str) -> Found:
     """Returns the files of a path, a folder or a pattern. Raises UserError if there are none."""
-    endings = (".jsonl",) if legacy else (".jsonl", ".ndjson", ".parquet", ".arrow")
+    endings = (".jsonl", ".ndjson", ".parquet", ".arrow")
 
     def has_conversations(file: Path) -> bool:  # other .json files describe the data
-        is_json = not legacy and ending(file) == ".json"
+        is_json = ending(file) == ".json"
         return ending(file) in endings or (is_json and _has_records(file))
 
-    found = find_files(
-        source, has_conversations, lambda file: ending(file) in reader.CSV, legacy=legacy
-    )
+    found = find_files(source, has_conversations, lambda file: ending(file) in reader.CSV)
     if not found.files:
         raise UserError(
             f"there are no conversations at {source!r}: set --data.source to a .jsonl, .json, "
@@ -108,16 +106,14 @@ def _has_records(path: Path) -> bool:
 
 
 def read_records(
-    path: Path, strips_cells: bool = False, names: Collection[str | None] = ()
+    path: Path, names: Collection[str | None] = ()
 ) -> Generator[tuple[str, dict[str, Any], bytes], None, None]:
     """Yields the records of a file, each with its place and with its bytes for a digest.
 
-    The texts in a spreadsheet keep their white space, unless it `strips_cells`. Its columns with
-    `names`, such as those of clients, are no texts.
+    The texts in a spreadsheet keep their white space. Its columns with `names`, such as those of
+    clients, are no texts.
     """
-    records: Iterator[tuple[str, Any]] = reader.read_records(
-        path, _is_conversation, alone=LISTS, strips_cells=strips_cells
-    )
+    records: Iterator[tuple[str, Any]] = reader.read_records(path, _is_conversation, alone=LISTS)
     if reader.is_spreadsheet(path):
         for place, cells in records:
             for name in cells:
@@ -158,10 +154,17 @@ def _are_messages(rows: list[Any]) -> bool:
 
 
 def _is_conversation(row: dict[str, Any]) -> bool:
-    for legacy in (False, True):
-        with contextlib.suppress(UserError):
-            return bool(to_conversation(deepcopy(row), "", legacy))
-    return False
+    """Returns whether a record has the fields of a conversation, even if it has a mistake."""
+    has_pair = any(all(row.get(name) is not None for name in pair) for pair in PAIRS)
+    with contextlib.suppress(UserError):
+        return bool(to_conversation(deepcopy(row), ""))
+    return has_pair or any(_has_roles(row.get(name)) for name in LISTS)
+
+
+def _has_roles(messages: object) -> bool:
+    if not (isinstance(messages, list) and messages):
+        return False
+    return all(isinstance(message, dict) and "role" in message for message in messages)
 
 
 def _stored_lines(path: Path) -> Iterator[bytes]:
@@ -173,9 +176,9 @@ def _stored_lines(path: Path) -> Iterator[bytes]:
         yield from (line for line in lines if line.removeprefix(b"\xef\xbb\xbf").strip())
 
 
-def to_conversation(row: dict[str, Any], place: str, legacy: bool = False) -> Conversation:
+def to_conversation(row: dict[str, Any], place: str) -> Conversation:
     """Returns the conversation of a record. Raises UserError if it has none, or if a field changes
-    its meaning and cannot be used. With `legacy`, versions up to 0.5 have ignored such fields."""
+    its meaning and cannot be used."""
     read = set[str]()
 
     def take(*names: str) -> Any:
@@ -192,7 +195,7 @@ def to_conversation(row: dict[str, Any], place: str, legacy: bool = False) -> Co
     if messages is None and pair is not None:
         read.update(pair)
         question, answer = (row[name] for name in pair)
-        if not legacy and pair[0] != "input" and (extra := take("input", "context")) is not None:
+        if pair[0] != "input" and (extra := take("input", "context")) is not None:
             if not isinstance(question, str) or not isinstance(extra, str | int | float):
                 raise UserError(f"{place} has an `input` or `context` that is no text: correct it")
             question = f"{question}\n\n{extra}" if question else str(extra)
@@ -202,16 +205,15 @@ def to_conversation(row: dict[str, Any], place: str, legacy: bool = False) -> Co
         messages = _objects(messages, "messages", place)
     if messages is None and row.get("conversations") == []:  # ShareGPT has such records
         return Conversation([], {}, place, frozenset(read))
-    is_preference = not legacy and bool(row.get("chosen") and row.get("rejected"))
+    is_preference = bool(row.get("chosen") and row.get("rejected"))
     if not is_preference and (not isinstance(messages, list) or not messages):
         raise UserError(
             f'{place} has no `messages`: write {{"messages": [{{"role": "user", "content": ...}}]}}'
             ', {"prompt": ..., "completion": ...} or {"instruction": ..., "output": ...} in place '
             f"of its fields {', '.join(row):.200}"
         )
-    if not legacy:
-        messages = [*_history(take("history"), place), *(messages or ())]
-        messages = [_in_usual_form(message, place) for message in messages]
+    messages = [*_history(take("history"), place), *(messages or ())]
+    messages = [_in_usual_form(message, place) for message in messages]
     messages = [_checked(message, place) for message in messages]
     if is_preference and [message["role"] for message in messages[-1:]] != ["assistant"]:
         raise UserError(
@@ -224,18 +226,17 @@ def to_conversation(row: dict[str, Any], place: str, legacy: bool = False) -> Co
     for name in ("tools", "documents"):
         if value := take(name):
             variables[name] = _objects(value, name, place)
-    if not legacy:
-        if name := next((name for name in MEDIA if row.get(name)), ""):
-            raise UserError(f"{place} has `{name}`, but the model reads only text: remove them")
-        if "tools" not in variables and (functions := take("functions")):
-            functions = _objects(functions, "functions", place)
-            variables["tools"] = [{"type": "function", "function": each} for each in functions]
-        messages = _with_system(messages, take("system", "system_prompt"), place)
-        if (weight := take("weight")) not in (None, 0, 1):
-            raise UserError(f"{place} has the `weight` {weight!r}: use 0 or 1")
-        verdicts = [take(name) for name in ("label", "kto_tag") if isinstance(row.get(name), bool)]
-        if weight == 0 or False in verdicts:  # an example of a bad answer
-            messages = [message | {"weight": 0} for message in messages]
+    if name := next((name for name in MEDIA if row.get(name)), ""):
+        raise UserError(f"{place} has `{name}`, but the model reads only text: remove them")
+    if "tools" not in variables and (functions := take("functions")):
+        functions = _objects(functions, "functions", place)
+        variables["tools"] = [{"type": "function", "function": each} for each in functions]
+    messages = _with_system(messages, take("system", "system_prompt"), place)
+    if (weight := take("weight")) not in (None, 0, 1):
+        raise UserError(f"{place} has the `weight` {weight!r}: use 0 or 1")
+    verdicts = [take(name) for name in ("label", "kto_tag") if isinstance(row.get(name), bool)]
+    if weight == 0 or False in verdicts:  # an example of a bad answer
+        messages = [message | {"weight": 0} for message in messages]
     return Conversation(messages, variables, place, frozenset(read))
 
 

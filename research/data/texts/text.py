@@ -20,7 +20,7 @@ import numpy as np
 
 from research.base.cache import cache_folder, read_cached, save_atomically
 from research.base.configuration import Decay, PositiveInt
-from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, READING, TRAINING, declare
+from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, TRAINING, declare
 from research.base.paths import PathOr
 from research.data.dataset import SPLITS, Dataset, NaturalClients
 from research.data.files import finder
@@ -33,7 +33,7 @@ from research.data.source import Example, RowSource, Source
 from research.data.splits import split_by_files, split_by_unit
 from research.data.texts.client_texts import client_windows, read_speeches, split_texts
 from research.data.texts.passages import without_trained_passages
-from research.data.texts.text_files import TABLES, FileText, TextReader, may_have_spreadsheets
+from research.data.texts.text_files import TABLES, FileText, TextReader
 from research.data.tokenizers.tokenizer import (
     ByteTokenizer,
     CharacterTokenizer,
@@ -58,7 +58,7 @@ _SKIPPED_FOLDERS = {
 _SKIPPED_PREFIXES = ("config-", "_sysconfigdata")
 
 
-def find_texts(source: str, legacy: bool = False, takes_tables: bool = True) -> Found:
+def find_texts(source: str) -> Found:
     """Returns the files of a source, in the order of their names. Of a folder, these are its plain
     texts, or its tables if it has no text but a README. Raises UserError for none."""
     if source in ("python_stdlib", CLEAN_STDLIB):
@@ -70,13 +70,8 @@ def find_texts(source: str, legacy: bool = False, takes_tables: bool = True) -> 
             )
     else:
         path = Path(source).expanduser()
-        found = find_files(
-            str(path),
-            lambda file: (file.suffix if legacy else ending(file)) in TEXT_SUFFIXES,
-            legacy=legacy,
-            keeps_hidden=legacy,
-        )
-        if takes_tables and path.is_dir() and all(file.name == CARD for file in found.files):
+        found = find_files(str(path), partial(_ends_in, TEXT_SUFFIXES))
+        if path.is_dir() and all(file.name == CARD for file in found.files):
             tables = find_files(str(path), *(partial(_ends_in, endings) for endings in TABLES))
             found = tables if tables.files else found
         if not found.files and path.is_dir():
@@ -294,16 +289,6 @@ TOKENIZERS = ("byte", "character", "bpe")
 NAMES = ("python_stdlib", CLEAN_STDLIB, "tiny_shakespeare", BY_ROLE)
 
 
-def _may_have_tables(stored: Mapping[str, Any]) -> bool:
-    """Returns whether the source in the `stored` settings of a run may have been read otherwise."""
-    source = str(stored.get("source", NAMES[0]))
-    return source not in NAMES and ending(Path(source)) not in TEXT_SUFFIXES
-
-
-def _may_have_cells(stored: Mapping[str, Any]) -> bool:
-    return _may_have_tables(stored) and may_have_spreadsheets(stored)
-
-
 @dataclass(frozen=True)
 class TextConfig:
     """A text that is divided into sequences of tokens.
@@ -351,23 +336,9 @@ class TextConfig:
     private run takes the largest unit of which there are enough for a batch)."""
     column: str = field(default="text", kw_only=True)
     """Column or field with the documents, in JSON Lines and other tables."""
-    verbatim: bool = field(
-        default=False, kw_only=True, metadata=declare(READING, if_absent=_may_have_tables)
-    )
-    """Whether JSON Lines and other tables are read as plain text, with their syntax and all their
-    columns, as in runs of versions up to 0.10."""
     file_splits: bool = field(default=True, kw_only=True)
     """Whether files with names such as `test-0.parquet` or `validation/a.txt` are that split, in
     place of its share of the training data."""
-    legacy_files: bool = field(default=False, kw_only=True)
-    """Whether files are found, read and compared as in versions up to 0.5, for their runs."""
-    strip_cells: bool = field(
-        default=False,
-        kw_only=True,
-        metadata=declare(READING, since="0.12", if_absent=_may_have_cells),
-    )
-    """Whether the cells of CSV and workbooks lose the white space at their ends, as in runs of
-    versions up to 0.11."""
 
     def load(self) -> Dataset:
         """Reads, splits and tokenizes the text.
@@ -402,7 +373,7 @@ class TextConfig:
 
     @property
     def _reader(self) -> TextReader:
-        return TextReader(self.column, self.verbatim, self.strip_cells)
+        return TextReader(self.column)
 
     def _load(self, found: FileSplits | None) -> Dataset:
         if self.unit is not None:
@@ -469,7 +440,7 @@ class TextConfig:
     def _listing(self) -> tuple[FileSplits | None, Account]:
         if self.source in ("tiny_shakespeare", BY_ROLE):
             return None, {}
-        found = find_texts(self.source, self.legacy_files, takes_tables=not self.verbatim)
+        found = find_texts(self.source)
         if self.source in NAMES:
             names = {path: name for name, path in _by_name(found.files).items()}
             return FileSplits(names, dict.fromkeys(names, "train")), {"files": found.count()}

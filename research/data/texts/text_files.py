@@ -4,7 +4,7 @@ Tables are JSON Lines, JSON, Parquet, Arrow, CSV and workbooks, with the reader 
 """
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -45,17 +45,12 @@ class TextReader:
 
     column: str = "text"
     """Column of a table that has the documents."""
-    is_verbatim: bool = False
-    """Whether a table is read as a plain text, with its syntax and all its columns."""
-    strips_cells: bool = False
-    """Whether the cells of CSV and workbooks lose the white space at their ends."""
 
     def read(self, path: Path) -> FileText:
         """Returns the content of a file. Raises UserError if it has no such text."""
-        if self.is_verbatim or not _is_table(path):
+        if not _is_table(path):
             return FileText([read_text(path)])
-        option = "--data.column, or train on the file as it is with --data.verbatim True"
-        documents = documents_in(path, self.column, option, self.strips_cells)
+        documents = documents_in(path, self.column, "--data.column")
         return FileText(documents, is_table=True)
 
     def notes(self, files: Collection[Path]) -> list[str]:
@@ -63,39 +58,14 @@ class TextReader:
         tables = [path.name for path in files if _is_table(path)]
         misnamed = [path.name for path in files if ending(path) in TEXT and _has_json_lines(path)]
         notes = []
-        if tables and self.is_verbatim:
-            notes.append(
-                f"{listed(tables, 3)}: read as plain text, with all fields and the syntax of JSON "
-                "or CSV; a new run with --data.verbatim False reads only the documents"
-            )
-        elif tables:
+        if tables:
             notes.append(f"{listed(tables, 3)}: only `{self.column}` of each row is read")
-        if misnamed and not self.is_verbatim:
+        if misnamed:
             notes.append(
                 f"{listed(misnamed, 3)}: read as plain text, with all fields and the syntax of "
                 "JSON; to read only the documents, let the name end in .jsonl"
             )
-        if self.strips_cells and not self.is_verbatim:
-            notes += notes_on_stripped_cells(files)
         return list(map(Public, notes))
-
-
-def notes_on_stripped_cells(files: Collection[Path]) -> list[str]:
-    """Returns a sentence about the spreadsheets among the `files` of `--data.strip-cells True`."""
-    names = [path.name for path in files if ending(path) not in TEXT and is_spreadsheet(path)]
-    if not names:
-        return []
-    note = (
-        f"{listed(names, 3)}: cells lose the white space at their ends; a new run with "
-        "--data.strip-cells False keeps it"
-    )
-    return [Public(note)]
-
-
-def may_have_spreadsheets(stored: Mapping[str, object]) -> bool:
-    """Returns whether the source in the `stored` settings of a run may be CSV or a workbook."""
-    other_formats = (*TEXT, *LINES, ".json", ".parquet", ".arrow")
-    return ending(Path(str(stored.get("source", "")))) not in other_formats
 
 
 def _is_table(path: Path) -> bool:

@@ -16,7 +16,6 @@ copies only the experiment, the certificates and the list of members. So nothing
 replace the owner's keys, policy or records.
 """
 
-import dataclasses
 import hashlib
 import shutil
 import tempfile
@@ -29,8 +28,7 @@ from typing import Any
 import jax
 
 from research.aggregation.secure import Identity as Signer
-from research.base.configuration import Json, nearest, value_if_absent
-from research.base.meanings import SINCE
+from research.base.configuration import nearest
 from research.data.federated.one_site import OwnFiles
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.deployment.federation.authority import (
@@ -307,34 +305,6 @@ def _write_experiment(
         if place is not None:
             with jax.set_mesh(training.setup.mesh):
                 write_start(folder.path, place, training.functions)
-    _omit_later_settings(experiment, folder, training.functions.single.sees_whole_batch)
-
-
-def _omit_later_settings(experiment: Experiment, folder: RunFolder, sees_whole_batch: bool) -> None:
-    """Removes the settings without an effect that sites of the last release do not know."""
-    config = folder.read("config")
-    if config["loss"] is None or not sees_whole_batch:
-        del config["loss_by_microbatch"]
-    _omit_unused(experiment, config)
-    if not (config["mup"]["base"] or config["mup"]["base_model"]):  # a whole part that is later
-        del config["mup"]
-    approve_code(folder, config)
-    folder.write("config", config)
-
-
-def _omit_unused(record: Any, stored: Json) -> None:
-    """Removes the settings with a `since` from the JSON of a `record`, if that changes no value.
-
-    `public_tokenizer=False` goes. `strip_cells=False` stays, because its absence means True.
-    """
-    for field in dataclasses.fields(record):
-        if field.name not in stored:
-            continue
-        value = stored[field.name]
-        if field.metadata.get(SINCE) and value == value_if_absent(field, stored):
-            del stored[field.name]
-        elif isinstance(value, dict) and dataclasses.is_dataclass(getattr(record, field.name)):
-            _omit_unused(getattr(record, field.name), value)
 
 
 def submit(

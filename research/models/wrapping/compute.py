@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
-from research.base.configuration import PositiveFloat, PositiveInt, Range
+from research.base.configuration import PositiveFloat, PositiveInt
 from research.base.meanings import KERNEL, TRAINING, declare
 from research.errors import UserError
 from research.models.model import Model
@@ -39,7 +39,6 @@ Config = TypeVar("Config")
 
 DEFAULT_SHARE = 0.75
 """Share of the layers with matrices from which a stated float32 is the model's default."""
-KNOWN_VERSION = Range("from 1 to 2", lambda version: 1 <= version <= 2)
 
 
 @dataclass(frozen=True)
@@ -79,24 +78,16 @@ class ComputeConfig:
     model's outputs stay in float32. float8 is like bfloat16, but uses 8 bits in matmuls with large
     weights, and needs an H100 or a later GPU. By default, the model keeps its own dtypes."""
 
-    own_matmuls: bool = field(
-        default=True,
-        kw_only=True,
-        metadata=declare(KERNEL, if_absent=lambda old: not old.get("dtype")),
-    )
+    own_matmuls: bool = field(default=True, kw_only=True, metadata=declare(KERNEL))
     """Whether --compute.dtype also applies to matmuls and convolutions outside of Flax's layers,
     such as your own `einsum`."""
 
-    local_experts: bool = field(
-        default=True, kw_only=True, metadata=declare(KERNEL, if_absent=False)
-    )
+    local_experts: bool = field(default=True, kw_only=True, metadata=declare(KERNEL))
     """Whether a mixture of experts (MoE) that calls `jax.lax.ragged_dot` gets our grouped matmul
     kernel. Each device then sorts only its own tokens. Without it, --mesh.expert may all-gather the
     experts' weights instead of sending the tokens to them."""
 
-    fused_attention: bool = field(
-        default=True, kw_only=True, metadata=declare(KERNEL, if_absent=False)
-    )
+    fused_attention: bool = field(default=True, kw_only=True, metadata=declare(KERNEL))
     """Whether to replace the model's attention by a kernel that stores no scores, such as flash
     attention. --mesh.context needs this."""
 
@@ -105,24 +96,15 @@ class ComputeConfig:
     attention can use a fused kernel. The scores and the softmax stay in float32. Use it if your
     model casts its queries and keys to float32."""
 
-    rewrite_version: Annotated[int, KNOWN_VERSION] = field(
-        default=2, kw_only=True, metadata=declare(KERNEL, if_absent=1)
-    )
-    """Version of the compiler's rewrites, as earlier releases stored it. It no longer has an
-    effect. Every run gets the current kernels, which differ from earlier ones only in their
-    rounding."""
-
     max_logits: PositiveInt | None = field(
-        default=MAX_LOGITS, kw_only=True, metadata=declare(KERNEL, if_absent=None)
+        default=MAX_LOGITS, kw_only=True, metadata=declare(KERNEL)
     )
     """Largest number of logits that a device holds at once. If a batch has more, a linear output
     layer and its loss are computed for one chunk of tokens at a time. A CPU holds at most 2²⁴
     logits. With the default value, a device with spare memory may hold more if that is faster. None
     switches the chunks off."""
 
-    bucket_gradients: bool = field(
-        default=True, kw_only=True, metadata=declare(KERNEL, if_absent=False)
-    )
+    bucket_gradients: bool = field(default=True, kw_only=True, metadata=declare(KERNEL))
     """Whether several CPU processes on --mesh.data combine all small gradients into one
     all-reduce."""
 

@@ -42,19 +42,15 @@ SCALE_ATTENTION = "scale the scores by √(base head_dim) / head_dim"
 
 
 class TracedModel:
-    """A program whose first inputs are the `weights`, which may be abstract. Stored runs
-    keep their factors with `matmuls_only`: see `research.MuP`."""
+    """A program whose first inputs are the `weights`, which may be abstract."""
 
-    def __init__(self, jaxpr: Jaxpr, weights: Tree, matmuls_only: bool = False):
+    def __init__(self, jaxpr: Jaxpr, weights: Tree):
         self._jaxpr = jaxpr
-        self.matmuls_only = matmuls_only
         self.uses, self.weights = uses_in(jaxpr, weights)
-        if matmuls_only:
-            self.uses.embeddings -= self.uses.embeddings_under_vmap
 
     @cached_property
     def products(self) -> Products:
-        return Products.of(self._jaxpr, list(self.weights), self.uses.embeddings, self.matmuls_only)
+        return Products.of(self._jaxpr, list(self.weights), self.uses.embeddings)
 
 
 def derive_mup(
@@ -215,7 +211,7 @@ def _growth(name: str, model: TracedModel, base: TracedModel, roles: Mapping[str
         ratio(widths & inputs), ratio(widths - inputs), ratio(layers), fan_out / fan_in
     )
     is_other_weight = not is_matrix and name not in model.uses.embeddings
-    if widths and is_other_weight and not model.matmuls_only:
+    if widths and is_other_weight:
         growth = _with_inputs_of_product(growth, name, model, base)
 
     if pattern := first_match(roles, name):
@@ -296,11 +292,7 @@ def _width_multipliers(
         alike = [other for other in needs if _is_one(needs[other].multiplier / need.multiplier)]
         absorbers, scaled = model.products.absorbers(site, alike)
         if not absorbers:
-            error = _unabsorbed(need).at(model.products.found[site].place)
-            if not model.matmuls_only:
-                raise error
-            warn_once(str(error))
-            scaled = {site}
+            raise _unabsorbed(need).at(model.products.found[site].place)
         for name in absorbers:
             multipliers[name] *= need.multiplier
         needs = {other: needs[other] for other in needs if other not in scaled}

@@ -106,8 +106,6 @@ class Products:
 
     tables: Collection[str]
     """Names of the weights whose rows are looked up."""
-    matmuls_only: bool = False
-    """Whether a sum of an elementwise product is no product."""
     found: dict[Site, Product] = field(default_factory=dict)
     kernels: list[str] = field(default_factory=list)
     """The places of custom kernels, whose products are not visible."""
@@ -120,11 +118,9 @@ class Products:
     _equations: int = 0
 
     @classmethod
-    def of(
-        cls, jaxpr: Jaxpr, names: Sequence[str], tables: Collection[str], matmuls_only: bool
-    ) -> "Products":
+    def of(cls, jaxpr: Jaxpr, names: Sequence[str], tables: Collection[str]) -> "Products":
         """Returns the products of a program whose first inputs are the weights with `names`."""
-        products = cls(tables, matmuls_only)
+        products = cls(tables)
         singles = [frozenset({name}) for name in names]
         weights = [_Array(has_weights=True, carriers=name, weights=name) for name in singles]
         data = [_Array(has_data=True)] * (len(jaxpr.invars) - len(names))
@@ -233,7 +229,7 @@ class Products:
         """Returns a sum over some axes. That of an elementwise product is a matmul."""
         if terms.is_square:
             return replace(self._consume([terms]), norm=terms.gain * terms_of(equation))
-        if not terms.factors or self.matmuls_only:
+        if not terms.factors:
             return self._consume([terms])
         first, second = terms.factors
         return self._matmul(equation, [replace(first, gain=first.gain * terms.gain), second])

@@ -72,16 +72,10 @@ class Rows(NamedTuple):
 
 
 class StackedLists:
-    """The `stacks` of a state by their paths. `own` are the paths of all the module's parameters.
+    """The `stacks` of a state by their paths. `own` are the paths of the module's parameters."""
 
-    `joins` says that a run takes each stack for one array, as those up to version 0.7 did.
-    """
-
-    def __init__(
-        self, stacks: Mapping[Path, Rows] = {}, own: Iterable[Path] = (), joins: bool = False
-    ):
+    def __init__(self, stacks: Mapping[Path, Rows] = {}, own: Iterable[Path] = ()):
         self.stacks = stacks
-        self.joins = joins
         self.owners = {layer: path for path, rows in stacks.items() for layer in rows.paths}
         """The path of the stack that holds each of the module's stacked arrays."""
         self.all_names = frozenset(map(_text, own))
@@ -144,7 +138,7 @@ class StackedLists:
 
     def unstacking(self, function: Callable[..., Tree]) -> Callable[..., Tree]:
         """Returns a `function` of trees like the module's as one of stored trees."""
-        if self.joins or not self.stacks:
+        if not self.stacks:
             return function
         return lambda *trees: self.stacked(function(*self.listed(trees)))
 

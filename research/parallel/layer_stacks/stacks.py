@@ -164,12 +164,10 @@ class Stack:
         first = self.members.index(path[:depth]) % period
         return [(*member, *path[depth:]) for member in self.members[first::period]]
 
-    def lists(
-        self, listed: Tree, stored: Tree, joins: bool, order: LayerOrder = ()
-    ) -> StackedLists:
+    def lists(self, listed: Tree, stored: Tree, order: LayerOrder = ()) -> StackedLists:
         """Returns the row of each `listed` array among the `stored` ones, for names and masks.
 
-        `StackedLists` explains `joins`. `order` has the layer in each row of a stored stack.
+        `order` has the layer in each row of a stored stack.
         """
         arrays = _leaves_by_path(listed)
         stored_arrays = _leaves_by_path(stored)
@@ -180,7 +178,7 @@ class Stack:
                 stack = stored_arrays[stored_path]
                 sizes = stack.shape[: stack.ndim - array.ndim]  # [layers], or [rounds, layers]
                 stacks[stored_path] = Rows(self.alike(path), array.ndim, sizes, order)
-        return StackedLists(stacks, arrays, joins)
+        return StackedLists(stacks, arrays)
 
 
 def _leaves_by_path(node: Tree, path: Path = ()) -> FlatTree:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeVar
 import numpy as np
 
 from research.base.configuration import PositiveInt
-from research.base.meanings import KERNEL, PLACEMENT, declare
+from research.base.meanings import PLACEMENT, declare
 from research.base.spelling import setting
 from research.errors import UserError
 from research.parallel.pipelines import orders
@@ -225,20 +225,6 @@ class PipelineConfig:
     skip_idle: bool | None = field(default=None, metadata=declare(PLACEMENT))
     """Whether each stage runs its own passes, and an idle one computes nothing. Otherwise all
     stages run the same pass, in lockstep (None: on CPUs, and for schedules that need it)."""
-
-    joins_layers: bool = field(
-        default=False,
-        kw_only=True,
-        metadata=declare(KERNEL, if_absent=lambda old: bool(old.get("blocks"))),
-    )
-    """Whether noise, clipping by layer and subclasses of optimizers take the layers that `blocks`
-    stacks for one array, as in runs of versions up to 0.7."""
-
-    stores_in_order: bool = field(
-        default=False, kw_only=True, metadata=declare(KERNEL, if_absent=True)
-    )
-    """Whether the state keeps the layers in the model's order, even if a step then has to send them
-    to the stages that compute them. Streaming DiLoCo then has the fragments of version 0.7."""
 
     @property
     def name(self) -> str:

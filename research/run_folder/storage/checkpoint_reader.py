@@ -2,7 +2,8 @@
 
 A checkpoint is used only if its files match their digests, and if it is on the run's present line.
 Of the names and shapes of its arrays, only these may change: the rows and rounds in which a
-pipeline has its layers, and whether blocks are stacked (see `translation`).
+pipeline has its layers, and whether blocks are stacked (see `translation`). The state of an
+earlier release may also have another layout (see `research.migrations.retired_settings`).
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -15,6 +16,7 @@ import jax.numpy as jnp
 from research.base import Tree
 from research.errors import Diverged, RunError, UserError, in_one_line
 from research.hosts.group import processes
+from research.migrations.retired_settings import may_change_layout
 from research.migrations.state_of_format_1 import as_stored, as_wanted
 from research.run_folder.storage import digests, disk_errors
 from research.run_folder.storage.folder import Line, RunFolder, complete_steps
@@ -37,6 +39,8 @@ from research.run_folder.storage.translation import (
 )
 
 DtypeCheck = Callable[[int, Mapping[str, jnp.dtype]], None]
+FirstState = Callable[[], Tree] | None
+"""Returns a run's state before its first step (None: no checkpoint is migrated)."""
 
 
 class OtherState(UserError):
@@ -103,6 +107,7 @@ class CheckpointReader:
         is_part: bool = False,
         check_dtypes: DtypeCheck | None = None,
         find_flaw: Callable[[Tree], NotFinite | None] | None = None,
+        first_state: FirstState = None,
     ) -> tuple[int, Tree]:
         """Returns the step and the state of the newest readable checkpoint.
 
@@ -118,6 +123,7 @@ class CheckpointReader:
             is_part: whether the checkpoint may have further arrays than `abstract`.
             check_dtypes: gets the step and the dtypes of its arrays, before they are cast.
             find_flaw: gets each state that was read. If it finds an array, that step is skipped.
+            first_state: has the arrays of today's optimizer or exchange that an older run lacks.
 
         Raises:
             UserError: if there is no checkpoint, or if it belongs to another run or model.
@@ -144,7 +150,9 @@ class CheckpointReader:
                 if not self._is_on_line(step, report, is_chosen=only is not None):
                     self._skipped[step] = Skip.ABANDONED
                     continue
-                state = self._read(step, abstract, report, model, needed, is_part, check_dtypes)
+                state = self._read(
+                    step, abstract, report, model, needed, is_part, check_dtypes, first_state
+                )
             except (UserError, RunError):
                 raise
             except Exception as error:  # damaged files raise many kinds of errors in Orbax
@@ -247,6 +255,7 @@ class CheckpointReader:
         needed: Collection[str] | None,
         is_part: bool,
         check_dtypes: DtypeCheck | None,
+        first_state: FirstState,
     ) -> Tree:
         """Returns the state of `step`. Raises UserError if its arrays differ from `abstract`."""
         stored = StoredArrays(self.folder / str(step) / digests.COVERED)
@@ -271,7 +280,10 @@ class CheckpointReader:
         asked = by_path(abstract)
         offered = {name: shapes[name] for name in shapes if name in asked or not is_part}
         translation = Translation(Weights(offered, read, stored.orders), abstract, model)
-        misfits = [name for name in translation.misfits if name not in translation.regrouped]
+        may_migrate = bool(translation.misfits) and first_state is not None
+        retired = RunFolder(self.folder.parent).retired_at(step) if may_migrate else []
+        migrated = [name for name in translation.misfits if may_change_layout(retired, name)]
+        misfits = [name for name in translation.misfits if name not in migrated]
         if misfits:
             name = next((name for name in misfits if name.startswith("parameters.")), misfits[0])
             saved = _in_words(translation.stored_shapes.get(name))
@@ -283,17 +295,15 @@ class CheckpointReader:
             )
         if check_dtypes:
             check_dtypes(step, {name: x.dtype for name, x in by_path(stored.tree).items()})
-        wanted = {n: x for n, x in asked.items() if needed is None or n in needed}
-        new = {
-            name: jnp.zeros(like.shape, like.dtype, device=like.sharding)
-            for name, like in wanted.items()
-            if name in translation.regrouped
-        }
-        if translation.regrouped and needed is None:
+        lacking = [name for name in migrated if name in (asked if needed is None else needed)]
+        new = {}
+        if lacking and first_state:
+            new = {name: array for name, array in by_path(first_state()).items() if name in lacking}
+        if migrated and needed is None:
             report(
-                f"checkpoint {step} has stacked layers in other groups of the optimizer than their "
-                f"names say: {len(translation.regrouped) - len(new)} arrays of its state are left "
-                f"out, and {len(new)} start from 0"
+                f"checkpoint {step} has the state of an earlier release: "
+                f"{len(migrated) - len(new)} of its arrays are no longer needed, and {len(new)} "
+                "begin as in a new run"
             )
         if renamed:
             leaves = as_wanted(by_path(today), translation.read())

@@ -64,6 +64,7 @@ from research.hosts.group.locks import is_locked, is_replaced, remove_lock, wait
 from research.hosts.group.log import log, warn_once
 from research.hosts.group.processes import is_first
 from research.migrations.config_of_format_1 import convert_config, is_of_format_1, without_secrets
+from research.migrations.retired_settings import RETIRED, Retired, retired_in, without_retired
 from research.run_folder.storage import digests, disk_errors
 from research.run_folder.storage.remote_runs import address_in, fetch_run, read_file, working_folder
 
@@ -512,7 +513,10 @@ class RunFolder:
         number = formats.RUN.check(content[formats.KEY], path)
         try:
             return [
-                {"before": int(e["before"]), "config": self._migrated(e["config"], number)}
+                {
+                    "before": int(e["before"]),
+                    "config": without_retired(formats.RUN.migrate(e["config"], number)),
+                }
                 for e in content["earlier"]
             ]
         except (TypeError, ValueError) as error:
@@ -596,6 +600,10 @@ class RunFolder:
     def read(self, name: str, missing_ok: bool = False) -> Json:
         """Returns the content of `<name>.json` in the current format. Raises UserError for a newer
         format, and as `read_as_stored` does. With `missing_ok`, a missing file is empty."""
+        content = self._read_with_retired(name, missing_ok)
+        return without_retired(content) if name == "config" else content
+
+    def _read_with_retired(self, name: str, missing_ok: bool) -> Json:
         number = self.format
         file = name
         if name == "tokenizer" and not (self.path / "tokenizer.json").exists():
@@ -609,13 +617,28 @@ class RunFolder:
             content = without_secrets(content)
         if name in NUMBERED:
             return NUMBERED[name].read(content, self.path / f"{file}.json")
-        return self._migrated(content, number) if name == "config" else content
+        return formats.RUN.migrate(content, number) if name == "config" else content
 
-    def _migrated(self, config: Json, number: int) -> Json:
-        config = formats.RUN.migrate(config, number)
-        return formats.with_sampler(
-            config, number, lambda: self.read("environment", missing_ok=True)
-        )
+    def retired_in_config(self) -> list[Retired]:
+        """Returns the old behaviors of a run that this version has not continued yet."""
+        if (self.path / "retired.json").exists():
+            return []
+        return retired_in(self._read_with_retired("config", missing_ok=True), self.format)
+
+    def retired_at(self, step: int) -> list[Retired]:
+        """Returns the old behaviors with which the checkpoint of `step` was trained."""
+        if not (record := self.read("retired", missing_ok=True)):
+            return self.retired_in_config()
+        if step > record["last_step"]:
+            return []
+        return [each for each in RETIRED if [each.name, each.first_format] in record["settings"]]
+
+    def end_retired(self, step: int) -> None:
+        """Records that the steps after `step` have today's behavior. Call it before the config
+        changes, because its checkpoints may still need their migration."""
+        if retired := self.retired_at(step):
+            settings = [[each.name, each.first_format] for each in retired]
+            self.write("retired", {"last_step": step, "settings": settings})
 
     def read_as_stored(self, name: str) -> Json:
         """Returns the content of `<name>.json`. Raises UserError if it is missing or damaged."""

@@ -122,11 +122,6 @@ class Translation:
         used = {*self.moves, *(move.target for moves in self.moves.values() for move in moves)}
         self.misfits = sorted(misfits - {name for name in used if "inner_states.trained." in name})
         """Names of the arrays of both sides that the other side lacks, or has in other shapes."""
-        places = (*sources.values(), *targets.values())
-        of_stacks = {place.name for place in places if place.parameter.listed}
-        self.regrouped = [n for n in self.misfits if n in of_stacks and ".inner_state" in n]
-        """The misfits that a group or a mask of the optimizer has for stacked layers. Up to version
-        0.7, groups were chosen by the names of the stacks."""
 
     def read(self, needed: Collection[str] | None = None, initial: Tree = None) -> Tree:
         """Returns the wanted tree, with None for the arrays that are not `needed` or not stored.

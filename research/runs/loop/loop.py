@@ -296,7 +296,9 @@ def name_diverged_layer(loop: Loop, new_state: Callable[[], State]) -> None:
             if step is None:
                 step, state = 0, new_state()
             else:
-                step, state = checkpoints.restore(shapes, model=lambda: single.descriptions)
+                step, state = checkpoints.restore(
+                    shapes, model=lambda: single.descriptions, first_state=new_state
+                )
             take_step = training.compile()
             with closing(training.feed(step)) as feed:  # type: ignore[type-var]
                 for _ in range(step, failed - 1):

@@ -88,6 +88,7 @@ def _restore(run: ActiveRun, restoring: bool) -> None:
         new_state=partial(new_state, setup, with_step=not restoring),
         restoring=restoring,
         model=lambda: functions.single.descriptions,
+        first_state=setup.untrained_state,
     )
     if restoring:
         run.state = functions.with_settings(run.state)

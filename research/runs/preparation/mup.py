@@ -71,13 +71,7 @@ def mup_of(
     shapes, base_shapes = (nnx.to_pure_dict(each.parameters) for each in structures)
     check_alike(base_shapes, shapes)
     traced, traced_base = (
-        _traced(
-            structure,
-            objective_of(copy, model, specification),
-            specification,
-            mesh,
-            settings.matmuls_only,
-        )
+        _traced(structure, objective_of(copy, model, specification), specification, mesh)
         for copy, model, structure in zip(copies, models, structures, strict=True)
     )
     parametrization = parametrization_of(
@@ -155,14 +149,10 @@ def result_of(loss: Objective, module: nnx.Module, batch: Batch) -> Tree:
 
 
 def _traced(
-    structure: Structure,
-    loss: Objective,
-    specification: Specification,
-    mesh: Mesh,
-    matmuls_only: bool,
+    structure: Structure, loss: Objective, specification: Specification, mesh: Mesh
 ) -> TracedModel:
     trace = trace_of(structure, partial(result_of, loss), specification.batch(ROWS), mesh)
-    return TracedModel(trace.program.jaxpr, trace.inputs.parameters, matmuls_only)
+    return TracedModel(trace.program.jaxpr, trace.inputs.parameters)
 
 
 def _traced_weights(model: ModelConfig, specification: Specification, key: jax.Array) -> Tree:

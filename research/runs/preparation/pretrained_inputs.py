@@ -88,7 +88,7 @@ def with_encoding_of(folder: Path, experiment: Experiment) -> Experiment:
     if not (takes_schema(data) and (folder / "schema.json").exists()):
         return experiment
     parent, stated = _as_stated(Schema.read(folder / "schema.json")), stated_schema(data)
-    if stated.inputs is not None or stated.legacy or parent.inputs is None:
+    if stated.inputs is not None or parent.inputs is None:
         return experiment
     schemas = [replace(stated, inputs=parent.inputs)]
     has_names = hasattr(data, "schema") and parent.targets is not None

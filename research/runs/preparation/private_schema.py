@@ -96,11 +96,11 @@ def _for_clients(experiment: Experiment, secret: RunSecret) -> Any:
     if not is_natural:
         return with_split_by_record(data)
     noise = partial(_noise, algorithm.privacy, secret, "clients")
-    if not takes_schema(data) or (stated := stated_schema(data)).legacy:
+    if not takes_schema(data):
         return data
     if getattr(data, "scaling", "") == "client" or getattr(data, "folders_are_clients", False):
         return _with_private_weights(data, noise)
-    if stated.is_complete:  # a shuffle within each client would need ten records of it
+    if stated_schema(data).is_complete:  # a shuffle within each client would need ten records of it
         return _with_private_weights(with_split_by_record(data), noise)
     data = _with_estimates(data, noise)
     if any(isinstance(part, Number) and part.is_open for part in stated_schema(data).parts()):
@@ -141,7 +141,7 @@ def _no_noise(name: bytes, share: float) -> Noise:
 
 def _estimated(data: Any, noise: Release) -> Any:
     """Returns `data` with estimates of everything that its schema and its weights leave open."""
-    if not hasattr(data, "private_schema") or stated_schema(data).legacy:
+    if not hasattr(data, "private_schema"):
         return data
     return _with_private_weights(_with_estimates(data, noise), noise)
 

@@ -67,6 +67,12 @@ def naming_changed_state(saved: Experiment | None, changed: Experiment) -> Itera
         ) from None
 
 
+def has_same_data(first: Experiment, second: Experiment) -> bool:
+    """Returns whether the settings of the data differ at most in their batch size."""
+    one, other = (to_json(experiment.data) | {"batch": 0} for experiment in (first, second))
+    return bool(one == other)
+
+
 def check_same_examples(
     saved: Experiment, changed: Experiment, data: Dataset, run: RunFolder, shown: Path
 ) -> None:

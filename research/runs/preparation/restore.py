@@ -89,7 +89,14 @@ class LoadedRun:
         shapes = shapes_of_run(self.data, context_at(folder, expected))
         self.specification = shapes.specification
         tune_process(experiment)
-        run = _on_fitting_mesh(experiment, shapes, is_chosen=experiment.mesh != saved.mesh)
+        is_chosen = experiment.mesh != saved.mesh
+        try:
+            run = _on_fitting_mesh(experiment, shapes, is_chosen)
+        except UserError:
+            if not any(each.name == "matmuls_only" for each in folder.retired_in_config()):
+                raise
+            # Today's μP may refuse to train this model. Trained weights need none of its factors.
+            run = _on_fitting_mesh(experiment.replace(mup=None), shapes, is_chosen)
         self.mesh = run.mesh
         self.experiment, self.functions = run.experiment, run.training.functions
         self.rows_at_once = run.training.rows_at_once
@@ -99,7 +106,14 @@ class LoadedRun:
         with jax.set_mesh(self.mesh):
             abstract, model = self.functions.abstract_state, self.functions.single
             needed = evaluated_arrays(self.functions) if self._only_weights else None
-            restored = checkpoints.restore(abstract, warn, only, lambda: model.descriptions, needed)
+            restored = checkpoints.restore(
+                abstract,
+                warn,
+                only,
+                lambda: model.descriptions,
+                needed,
+                first_state=run.untrained_state,
+            )
         self.step: int = restored[0]
         self.state: Tree = restored[1]
         run.read_base()

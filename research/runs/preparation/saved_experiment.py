@@ -16,17 +16,14 @@ import functools
 import json
 import os
 from collections.abc import Callable, Iterator
-from copy import deepcopy
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from research.algorithms import FedDyn, Scaffold
 from research.base import formats
 from research.base.configuration import (
-    IF_ABSENT,
     Readers,
-    default_of,
     field_types,
     from_json,
     has_own_parts,
@@ -51,15 +48,16 @@ from research.base.user_code.source import (
     write_digests,
     write_source,
 )
-from research.data import DataConfig, load_data
+from research.data import DataConfig, Dataset, load_data
 from research.data.arrays import InMemory, save_arrays
 from research.data.schema import Schema, TokenInputs
-from research.data.schema.stated import LEGACY, stated_schema, takes_schema, with_schema
+from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.data.source import reading
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, log, warn, warn_once
 from research.hosts.system.cpu import create_virtual_devices
+from research.migrations.retired_settings import without_retired
 from research.models.specification import Specification
 from research.run_folder.storage.folder import (
     RunFolder,
@@ -108,8 +106,6 @@ def saved_experiment(
     algorithm = content.get("algorithm", {})
     if "private_preparation" not in (algorithm.get("privacy") or algorithm):  # versions up to 0.4
         experiment = without_private_preparation(experiment)
-    if takes_schema(experiment.data) and "schema_text" not in content.get("data", {}):
-        return replace(experiment, data=with_schema(experiment.data, LEGACY))
     return experiment
 
 
@@ -133,6 +129,7 @@ def experiment_in(config: Path) -> Iterator[Experiment]:
             f"{folder.path} is a branch, or a resume has changed its settings: this run has its "
             "last settings from step 0, so it has other losses"
         )
+    report_retired(folder, max(complete_steps(folder.checkpoints), default=0))
     with own_source(folder, for_training=True):
         yield with_lost_data(saved_experiment(folder), folder).replace(directory=None)
 
@@ -236,7 +233,7 @@ def check_data(data: object) -> None:
 
 def with_data(experiment: Experiment, data: DataConfig | None) -> Experiment:
     """Returns `experiment` with other `data` (None: its own). They keep the schema of the run,
-    unless they state one, and the way in which an earlier version read its files."""
+    unless they state one, and the way in which an earlier version split its files."""
     if data is None:
         return experiment
     for name, value in formats.FILES_OF_FORMAT_5.items():
@@ -477,6 +474,7 @@ def stored_schema(folder: RunFolder, step: int | None = None) -> Schema:
                 load_data(experiment.data), experiment.run.seed
             )
             data.check_unchanged(functools.partial(read_with_digest, folder), str(folder.path))
+            check_fits_model(folder, data)
         except (UserError, OSError) as error:
             raise UserError(
                 f"{folder.path} has no {SCHEMA}, because an earlier version began it, and its "
@@ -486,8 +484,35 @@ def stored_schema(folder: RunFolder, step: int | None = None) -> Schema:
     return data.schema
 
 
-def take_over(folder: RunFolder, saved: Experiment) -> None:
-    """Prepares a run of an earlier version for further steps. Call it before its config changes."""
+def fits_model(folder: RunFolder, data: Dataset) -> bool:
+    """Returns whether `data` have the numbers of inputs and outputs of a run's model."""
+    stored = Specification.from_json(folder.read("data"))
+    has_same_inputs = data.tokenizer is not None or stored.shape == data.specification.shape
+    return has_same_inputs and stored.outputs == data.specification.outputs
+
+
+def check_fits_model(folder: RunFolder, data: Dataset) -> None:
+    """Raises UserError unless today's readers give a run's model the inputs that it knows."""
+    if not fits_model(folder, data):
+        raise UserError(
+            f"today's readers find other columns or classes in {data.name} than {folder.path} has "
+            "trained with: name the earlier ones with --data.inputs or --data.categories in "
+            "`research branch`"
+        )
+
+
+def report_retired(folder: RunFolder, step: int) -> None:
+    """Says in one line how today's steps differ from those of the checkpoint of `step`."""
+    # Other examples are reported only if there really are some: see `changed_examples.py`.
+    changes = [each.today for each in folder.retired_at(step) if each.changes != "examples"]
+    if changes:
+        log(f"this run of an earlier release now has today's behavior: {'; '.join(changes)}")
+
+
+def take_over(folder: RunFolder, saved: Experiment, step: int) -> None:
+    """Prepares a run of an earlier version for the steps after `step`. Call it before its config
+    changes."""
+    folder.end_retired(step)
     if folder.format > formats.UNNUMBERED:
         return
     if saved.run.wandb_project is not None:
@@ -509,30 +534,14 @@ def with_new_settings(config: dict[str, Any]) -> dict[str, Any]:
 
     Only then can it be compared with an experiment of this version. Imports no code of the user.
     """
-    completed = Experiment().to_json() | formats.RUN.migrate(deepcopy(config), formats.UNNUMBERED)
-    for name in formats.FILES_OF_FORMAT_5.keys() - config.get("data", {}).keys():
-        completed["data"].pop(name, None)  # only the run itself continues with this value
+    migrated = formats.RUN.migrate(without_retired(config), formats.UNNUMBERED)
+    completed = Experiment().to_json() | migrated
+    # Only the run itself continues with the values that the migrations state.
+    for name in {*formats.FILES_OF_FORMAT_5, "windows", "max_bytes"} - config.get(
+        "data", {}
+    ).keys():
+        completed["data"].pop(name, None)
     for name, annotation in field_types(Experiment).items():
         with contextlib.suppress(UserError):  # it has a class of the user
-            parsed = from_json(annotation, completed[name])
-            completed[name] = _with_defaults(completed[name], parsed)
-    return completed
-
-
-def _with_defaults(stored: object, parsed: object) -> object:
-    """Returns the `stored` JSON of `parsed`, with the default of each field that it lacks.
-
-    A stored LAMB without `norms` gets the default "layers", although `parsed` has "arrays", with
-    which that run continues. The command that began the run now states the default too.
-    """
-    if isinstance(stored, list) and isinstance(parsed, list | tuple):
-        return list(map(_with_defaults, stored, parsed))
-    if not (isinstance(stored, dict) and is_dataclass(parsed)):
-        return stored
-    completed = to_json(parsed) | stored
-    for field in fields(parsed):
-        if field.name in stored:
-            completed[field.name] = _with_defaults(stored[field.name], getattr(parsed, field.name))
-        elif IF_ABSENT in field.metadata:
-            completed[field.name] = to_json(default_of(field))
+            completed[name] = to_json(from_json(annotation, completed[name]))
     return completed

@@ -178,6 +178,11 @@ class RunSetup:
             self._tasks = load_tasks(self.experiment.run, started_in)
         return self._tasks
 
+    def untrained_state(self) -> Tree:
+        """Returns the state before the first step, without the weights of another run."""
+        self.read_base()
+        return self.training.functions.init()
+
     def read_base(self) -> None:
         """Reads the `given_weights` below an adapter, and frees the memory of the others."""
         if self.experiment.adapter is not None and self.given_weights() is not None:
@@ -246,8 +251,9 @@ def objective_of(experiment: Experiment, model: Any, specification: Specificatio
     if chosen is None:
         batch_size = max(experiment.batch_sizes.parts.values())
         loss = fitting_loss(experiment.loss, model, specification, stated, batch_size)
-        is_as_stored = experiment.loss_by_microbatch and not stated
-        return _by_microbatch(loss, experiment.optimizer.microbatches) if is_as_stored else loss
+        if experiment.loss_by_microbatch and not stated and isinstance(loss, FunctionLoss):
+            return replace(loss, is_unproven=False)
+        return loss
 
     def fitted(function: ObjectiveFunction) -> FunctionObjective:
         if not isinstance(function, TreeLoss):
@@ -264,16 +270,6 @@ def objective_of(experiment: Experiment, model: Any, specification: Specificatio
     if isinstance(chosen, tuple):
         return Turns(chosen, tuple(fitted(turn.objective) for turn in chosen))
     return fitted(chosen)
-
-
-def _by_microbatch(loss: Loss, microbatches: int) -> Loss:
-    """Returns the loss on which a run of a version up to 0.9 has trained."""
-    if loss.may_compare_examples and microbatches > 1:
-        warn_once(
-            f"this run keeps calling the loss {loss.name} for each of {microbatches} microbatches, "
-            "although it may compare examples: --loss-by-microbatch False gives it all of them"
-        )
-    return replace(loss, is_unproven=False) if isinstance(loss, FunctionLoss) else loss
 
 
 def mixes_conversations(learner: Learner) -> bool:
@@ -502,7 +498,7 @@ def _describe(setup: Setup) -> tuple[Tree, Callable[[], dict[str, str]] | None, 
     packages = {type(layer).__module__.partition(".")[0] for layer in layers}
     is_built_in = isinstance(module, Model) and packages <= {"research", "flax"}
     stored = jax.eval_shape(partial(stack_blocks, stack), parameters)
-    lists = stack.lists(parameters, stored, setup.pipeline.joins_layers)
+    lists = stack.lists(parameters, stored)
     return stored, None if is_built_in else by_use, lists
 
 

@@ -35,6 +35,7 @@ from research.runs.migrations.data_digest import read_with_digest
 from research.runs.origins.gathering import complete_origins
 from research.runs.pages.run_page import write_run_page
 from research.runs.plots.run_pictures import draw_evaluation
+from research.runs.preparation.changed_examples import why_other_examples, with_stored_encoding
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import (
     guarantee_in,
@@ -49,6 +50,7 @@ from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import (
     SCHEMA,
     check_data,
+    report_retired,
     stored_schema,
     with_data,
     with_lost_data,
@@ -165,8 +167,15 @@ def evaluate(
 
 def _setup_with_same_data(loaded: LoadedRun, folder: RunFolder) -> RunSetup:
     """Returns the setup of a loaded run. Raises UserError if its data have changed."""
+    report_retired(folder, loaded.step)
     with spinner("reading data"):
-        run = prepare(with_lost_data(loaded.experiment, folder), loaded.mesh)
+        experiment = with_lost_data(loaded.experiment, folder)
+        run = prepare(experiment, loaded.mesh)
+        if cause := why_other_examples(folder, loaded.saved, run):
+            warn(cause)
+            return with_stored_encoding(
+                folder, loaded.saved, experiment, lambda kept: prepare(kept, loaded.mesh)
+            )
     try:
         run.data.check_unchanged(partial(read_with_digest, folder), str(folder.path))
     except UserError as error:

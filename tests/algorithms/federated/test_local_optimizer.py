@@ -10,7 +10,6 @@ import pytest
 
 import research
 from research.algorithms import FedAvg, FedAvgDPSGD
-from research.base.configuration import from_json, to_json
 from research.optimizers import SGD, OwnOptimizer
 from tests.algorithms.federated import tiny
 
@@ -56,14 +55,6 @@ def test_all_local_steps_have_the_rate_of_their_round(
 ) -> None:
     assert positions(function, 4) == pytest.approx([0, -0.2, -0.6, -1.2])
     assert capsys.readouterr().err.count(ZERO) == 1  # in the first round
-
-
-def test_a_stored_run_still_restarts_its_schedule(capsys: pytest.CaptureFixture[str]) -> None:
-    stored = to_json(OwnOptimizer(function=plain))
-    del stored["restarts_schedules"]
-    optimizer = from_json(OwnOptimizer, stored, find=lambda name: plain)
-    assert positions(optimizer, 2) == pytest.approx([-0.1, -0.2])
-    assert "--optimizer.restarts-schedules False" in capsys.readouterr().err
 
 
 def test_updates_of_zero_are_reported_ever_more_rarely(capsys: pytest.CaptureFixture[str]) -> None:

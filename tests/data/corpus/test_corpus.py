@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from research.base.configuration import from_json, to_json
 from research.base.paths import with_absolute_paths
 from research.data import load_data, read_rows
 from research.data.corpus import (
@@ -337,8 +336,7 @@ def test_an_epoch_of_each_source_has_each_token_once(weights, share, tmp_path, c
         assert (np.sort(epochs) == tokens).all() and (epochs[0] != epochs[1]).any()
     larger = Batches(train, 48, seed=3).rows(1, range(48))["targets"]
     assert sorted(larger.flat) == sorted(seen[192:384])
-    stored = {name: value for name, value in to_json(config).items() if name != "windows"}
-    assert len(replace(from_json(TokensConfig, stored), weights=()).load().train) == 117 + 37
+    assert len(replace(config, windows="anywhere", weights=()).load().train) == 117 + 37
 
 
 def test_row_groups_share_a_file_and_few_files_stay_open(tmp_path):

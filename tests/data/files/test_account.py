@@ -11,7 +11,6 @@ import pandas as pd
 import pytest
 from PIL import Image
 
-from research.base import formats
 from research.data import ChatConfig, CSVConfig, ImageFolderConfig, TextConfig, read_rows
 from research.data.corpus import TokensConfig, tokenize_files
 from research.data.files import finder
@@ -82,13 +81,6 @@ def test_a_folder_that_cannot_be_read_is_counted(pattern, monkeypatch, tmp_path)
         os.seteuid(user)
         (tmp_path / "web").chmod(0o755)
     assert str(count) == "2 found, 1 used, 1 left out: 1 are folders that cannot be read (web)"
-
-
-def test_stored_runs_keep_the_files_that_they_found(tmp_path):
-    path = write(tmp_path, {"a.txt": "a" * 99, ".old/b.txt": "b" * 99})
-    stored = formats.RUN.migrate({"data": {"type": "TextConfig", "source": path}}, 5)["data"]
-    del stored["type"]
-    assert counts(TextConfig(**stored, context=4).load(), "files") == (2, {})
 
 
 def test_copies_and_outdated_files_are_not_read(tmp_path):
@@ -223,7 +215,6 @@ def test_a_field_that_changes_the_meaning_is_used_or_refused(tokenizer, tmp_path
     data = ChatConfig(path, tokenizer, batch=1, pack=False).load()
     assert counts(data, "records") == (10, {"have no answer to learn": 2}) and len(data.test) == 3
     assert counts(data, "fields") == (5, {"are no part of a conversation": 1})
-    assert to_conversation({"messages": TALK, "system": "x"}, "", legacy=True).messages == TALK
 
 
 def test_all_containers_of_conversations_have_the_same_records(tmp_path):

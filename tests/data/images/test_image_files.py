@@ -44,7 +44,6 @@ def test_ink_on_a_transparent_image(tmp_path, mode, ink):
     np.testing.assert_array_equal(
         read_pixels(path, 32, "gray")[..., 0], opacity if ink else ~opacity
     )
-    assert (read_pixels(path, 32, "gray", legacy=True) == ink).all()
 
 
 @pytest.mark.parametrize(
@@ -90,13 +89,13 @@ def test_damaged_images_are_read_or_refused(tmp_path):
                 assert path.name in str(error)
 
 
-def find(root, *folders, **options):
+def find(root, *folders):
     for folder in folders:
         (root / folder).mkdir(parents=True, exist_ok=True)
         for number in range(10):
             (root / folder / f"{number}.PNG").touch()
     notes = []
-    classes, splits = find_images(root, (), 0.1, 0.1, notes=notes, **options)
+    classes, splits = find_images(root, (), 0.1, 0.1, notes=notes)
     return classes, [len(split) for split in splits], " ".join(notes)
 
 
@@ -129,7 +128,7 @@ def test_a_class_may_have_no_test_images(tmp_path):
 def test_what_is_left_out_is_counted(tmp_path):
     (tmp_path / "a.heic").touch()
     _, sizes, notes = find(tmp_path, "cat", "Cat.", "cat/.ipynb_checkpoints", "_old")
-    assert sum(sizes) == 20 and sum(find(tmp_path, legacy=True)[1]) == 30
+    assert sum(sizes) == 20
     for words in ("10 are hidden", "_old", "a.heic", "'Cat.'"):
         assert words in notes
 

@@ -64,7 +64,6 @@ def test_unusual_images(tmp_path: Path) -> None:
     deep = np.full((16, 16), 40_000, np.uint16)  # as in medical images
     Image.fromarray(deep).save(tmp_path / "deep.png")
     np.testing.assert_allclose(decode([tmp_path / "deep.png"], 8, "gray"), 40_000 / 257, 1e-6)
-    assert (decode([tmp_path / "deep.png"], 8, "gray", legacy=True) == 40_000 // 256).all()
     tall = Image.new("L", (16, 48))
     tall.paste(255, (0, 16, 16, 32))
     tall.save(tmp_path / "tall.png")

@@ -242,18 +242,6 @@ def test_warnings(tmp_path, cells, words):
     assert [words in note for note in notes] == ([True] if words else [])
 
 
-def test_values_of_earlier_releases(tmp_path):
-    """The values are those that release 30fb2d6 reads."""
-    content = "a;b;c;Unnamed: 0;y\n950;9,50 €;0,999 €;0;NA\n1.200;1,50 €;1,659 €;1;b\n"
-    assert values(read(tmp_path, content, legacy=True, labels=("y",))) == {
-        "a": [950, 1.2],
-        "b": ["9,50 €", "1,50 €"],
-        "c": [999, 1659],
-        "Unnamed: 0": [0, 1],
-        "y": [None, "b"],
-    }
-
-
 def test_chunks_are_read_one_after_another(tmp_path):
     file = tmp_path / "long.csv"
     file.write_text("x,y\n" + "1.5,a\n" * 1_500_000 + "oops,a\n")

@@ -111,7 +111,6 @@ def test_the_index_is_read_only_on_request(tmp_path):
     FRAME.rename_axis("patient").to_parquet(path)
     assert "`patient` is left out" in read_table(path).notes[0]
     assert values(path, names=("patient",))["patient"] == ["7", "3", "5"]
-    assert values(path, legacy=True)["patient"] == [7, 3, 5]
 
 
 def test_types_of_parquet(tmp_path):

@@ -86,11 +86,6 @@ def test_an_order_that_no_date_shows_is_asked_for(tmp_path):
     assert np.diff(replace(config, date_order="dmy").rows().table.columns["when"].values)[0] == 1
 
 
-def test_stored_runs_keep_few_months_as_categories(tmp_path):
-    config = table(tmp_path, when=TIMES.strftime("%Y-%m"))
-    assert "when=1999-11" in replace(config, legacy_files=True).load().columns
-
-
 def test_a_private_estimate_keeps_the_date(tmp_path):
     config = replace(table(tmp_path, when=TIMES), problem="regression")
     data = replace(config, schema_text=config.private_schema(Noise(b"", 0.1)).to_text()).load()

@@ -11,7 +11,6 @@ from flax import nnx
 
 from research import SGD, TransformerConfig, load, prepare
 from research.algorithms import FedAvg
-from research.base.configuration import from_json, to_json
 from research.data import load_data
 from research.data.federated.partition import Natural
 from research.data.texts.chat import IGNORED, ChatConfig
@@ -233,13 +232,11 @@ def test_named_templates_are_kept_as_text(config, tokenizer):
     assert kept.load().tokenizer.settings["chat_template"] == named
 
 
-def test_a_run_that_was_stored_without_a_limit_keeps_its_long_conversations(config):
+def test_a_long_conversation_needs_a_higher_limit(config):
     limited = replace(config, max_bytes=10)
     with pytest.raises(UserError, match="max-bytes"):
         limited.load()
-    stored = {name: value for name, value in to_json(limited).items() if name != "max_bytes"}
-    assert from_json(ChatConfig, stored).max_bytes is None
-    assert from_json(ChatConfig, stored).load().digest == config.load().digest
+    assert replace(config, max_bytes=None).load().digest == config.load().digest
 
 
 class Cumulative(nnx.Module):

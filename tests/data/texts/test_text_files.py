@@ -12,14 +12,11 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from research.base.configuration import from_json, to_json
 from research.data import Dataset, TextConfig, read_rows
 from research.data.federated.one_site import read_site
 from research.data.readers import csv_file
-from research.data.texts.chat import ChatConfig
 from research.data.texts.conversations import find_conversations, read_records, to_conversation
 from research.data.texts.text_files import TextReader
-from research.data.tokenizers.tokenizer import ByteTokenizer, write_tokenizer
 from research.errors import UserError
 
 DOCUMENTS = [f'Note {number}:\nthe "café", open.' for number in range(20)]
@@ -104,14 +101,6 @@ def test_json_lines_with_the_name_of_a_text_get_a_note(notes: Path) -> None:
     assert "let the name end in .jsonl" in note
 
 
-def test_a_stored_run_keeps_its_text_and_gets_a_note(notes: Path) -> None:
-    stored = to_json(replace(SMALL, source=str(notes)))
-    del stored["column"], stored["verbatim"]
-    data = from_json(TextConfig, stored).load()
-    assert data.digest == digest_of(LINES)
-    assert "--data.verbatim False" in data.notes[0]
-
-
 # pandas quotes only the first of these.
 CODE = ["    y = x\n    return y\n", "  x = 1 ", "\tpass", "a\u00a0b\u00a0", " 7 ", " NA"] * 40
 FORMATS = {
@@ -150,22 +139,6 @@ def test_names_in_a_spreadsheet_of_chats_are_no_texts(tmp_path: Path) -> None:
     write_csv(path := tmp_path / "chats.csv", rows)
     [(_, row, _)] = read_records(path, names=("ward",))
     assert row == {"prompt": " a", "completion": "b ", "label": True, "ward": "east"}
-
-
-@pytest.mark.parametrize("kind", [TextConfig, ChatConfig])
-def test_a_stored_run_keeps_its_stripped_cells(kind: Any, tmp_path: Path) -> None:
-    stripped = [text.replace("\u00a0", " ").strip() for text in CODE]
-    for name, texts in ("code.csv", CODE), ("stripped.csv", stripped):
-        table = pd.DataFrame({"text": texts, "prompt": texts, "completion": texts})
-        table.to_csv(tmp_path / name, index=False)
-    write_tokenizer(ByteTokenizer(), tmp_path)
-    new = kind(str(tmp_path / "code.csv"), str(tmp_path), context=64, batch=2)
-    stored = to_json(new)
-    del stored["strip_cells"]
-    data = from_json(kind, stored).load()
-    assert data.digest == replace(new, source=str(tmp_path / "stripped.csv")).load().digest
-    assert data.digest != new.load().digest
-    assert any("--data.strip-cells False" in note for note in data.notes)
 
 
 def write_csv(path: Path, rows: list[list[str]]) -> None:

@@ -333,11 +333,10 @@ def test_a_site_without_a_test_split_says_so_and_counts_no_overlap(of_documents,
 def test_other_fields_of_the_documents_need_approval(of_documents):
     experiment, federation = of_documents
     policy = Policy(accept_experiments=True)
-    for name, value in ("column", "prompt"), ("verbatim", True):
-        later = replace(experiment, data=replace(experiment.data, **{name: value}))
-        own = accept(federation.places["east"], submit(later, federation.path, name))
-        with pytest.raises(NeedsApproval, match="another kind of text"):
-            policy.check_terms(own, later)
+    later = replace(experiment, data=replace(experiment.data, column="prompt"))
+    own = accept(federation.places["east"], submit(later, federation.path, "column"))
+    with pytest.raises(NeedsApproval, match="another kind of text"):
+        policy.check_terms(own, later)
 
 
 def test_an_error_tells_the_server_no_text(site, tmp_path):

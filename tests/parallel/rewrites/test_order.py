@@ -3,13 +3,7 @@
 import jax
 import jax.numpy as jnp
 import pytest
-from flax import nnx
 
-from research import ComputeConfig
-from research.hosts.group.log import warn_once
-from research.learner.rewrites import rewrite_settings
-from research.models.wrapping.any_module import Structure
-from research.models.wrapping.compute import build_computing
 from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.rewrites import order
 from research.parallel.rewrites.masks import constant
@@ -24,18 +18,6 @@ def find_sine(graph, equation):
 
 
 SETTINGS = order.RewriteSettings(False, False, attention=True, experts=False, max_logits=None)
-
-
-def test_a_former_version_gets_the_same_rewrites_and_a_notice(capsys):
-    def settings_of(version):
-        compute = ComputeConfig(rewrite_version=version)
-        return rewrite_settings(Structure(build_computing(nnx.Module, compute, trace=None)))
-
-    warn_once.cache_clear()
-    present = settings_of(2)
-    assert not capsys.readouterr().err
-    assert settings_of(1) == present
-    assert "--compute.rewrite-version 1 has no effect" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("has_kernels", "expected"), [(False, 0.0), (True, 1.0)])

@@ -16,17 +16,17 @@ def drawn_devices(array: jax.Array) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("schedule", "blocks", "in_order", "devices"),
+    ("schedule", "blocks"),
     [
-        ("1f1b", 4, False, 4),
-        ("interleaved", 4, False, 4),
-        ("zb-v", 7, False, 4),
-        ("1f1b", 3, True, 8),
+        ("1f1b", 4),
+        ("interleaved", 4),
+        ("zb-v", 7),
+        ("1f1b", 3),
     ],
 )
-def test_a_block_is_drawn_on_the_devices_that_have_its_numbers(schedule, blocks, in_order, devices):
+def test_a_block_is_drawn_on_the_devices_that_have_its_numbers(schedule, blocks):
     experiment = research.Experiment(Network((0,) * blocks), research.TableConfig(batch=16))
-    pipeline = research.PipelineConfig(schedule, stores_in_order=in_order)
+    pipeline = research.PipelineConfig(schedule)
     stepper = research.Stepper(experiment, mesh=MESH, pipeline=pipeline, microbatches=2)
     parameters, order = stepper.parameters(), [*MESH.build().devices.flat]
     shards = [s for w in jax.tree.leaves(stepper.state.parameters) for s in w.addressable_shards]
@@ -35,5 +35,5 @@ def test_a_block_is_drawn_on_the_devices_that_have_its_numbers(schedule, blocks,
     for kernel in kernels:
         # A few random numbers may also occur elsewhere, but a shard has hundreds of them.
         holders = {order.index(s.device) for s in shards if np.isin(s.data, kernel).sum() > 100}
-        assert drawn_devices(kernel) == sorted(holders) and len(holders) == devices
+        assert drawn_devices(kernel) == sorted(holders) and len(holders) == 4
     assert np.isfinite(sum(kernel.sum() for kernel in kernels))  # they can still be combined

@@ -22,15 +22,14 @@ from research.algorithms.asynchronous.engine.virtual_time import (
     LocalStepTimeline,
     MergePolicy,
 )
-from research.algorithms.sent_part import EVERYTHING, SentPart
+from research.algorithms.sent_part import SentPart
 from research.base.configuration import (
     NonNegativeFloat,
     NonNegativeInt,
     PositiveFloat,
     PositiveInt,
 )
-from research.base.meanings import KERNEL, STATE, declare
-from research.learner import Learner
+from research.base.meanings import STATE, declare
 from research.learner.stack import check_divides
 from research.optimizers import with_learning_rate
 
@@ -50,14 +49,6 @@ class AsynchronousAlgorithm(Algorithm):
 
     latency: NonNegativeFloat = 0.0
     """Latency between worker and server in each direction (virtual seconds)."""
-
-    sends_frozen: bool = field(
-        default=False, kw_only=True, metadata=declare(KERNEL, if_absent=True)
-    )
-    """Whether parameters with a rate factor of 0 are sent too, as in runs of earlier releases."""
-
-    def _sent_part(self, single: Learner) -> SentPart:
-        return EVERYTHING if self.sends_frozen else SentPart.of(single)
 
     def functions(self, setup: Setup) -> Functions:
         """Returns the compiled functions of the algorithm."""
@@ -105,7 +96,7 @@ class GradientAlgorithm(ParameterServerAlgorithm):
 
     def functions(self, setup: Setup) -> GradientFunctions:
         single, rule = setup.learner(), self.rule()
-        sent = self._sent_part(single)
+        sent = SentPart.of(single)
         arrivals = Arrivals(
             self.durations,
             self.workers,
@@ -135,7 +126,7 @@ class LocalStepAlgorithm(ParameterServerAlgorithm):
         # The learning rate depends on the step of the run, but a worker only counts its own steps.
         rate = with_learning_rate(setup.optimizer).learning_rate_schedule(setup.steps)
         single = setup.learner(rate=optax.constant_schedule(1.0))
-        sent = self._sent_part(single)
+        sent = SentPart.of(single)
         timeline = LocalStepTimeline(
             self.durations,
             self.workers,

@@ -477,18 +477,12 @@ class FederatedTraining(Training):
 
     @cached_property
     def warnings(self) -> tuple[str, ...]:  # type: ignore[override]
-        """Warnings about local steps that have no effect, or an unexpected learning rate."""
+        """Warnings about local steps that have no effect."""
         local, parameters = self.functions.round.local, self.functions.single.shards
         steps = self.algorithm.optimizer_steps(self.batches)
         if not steps.any():
             return ()
         warnings = []
-        restarts = getattr(self.setup.optimizer, "restarts_schedules", False)
-        if restarts and local.has_inner_schedule(parameters):
-            warnings.append(
-                "the clients start the schedule of their optimizer again in each round: with "
-                "--optimizer.restarts-schedules False, it follows the rounds"
-            )
         unused = local.unused_batches(parameters, steps)
         if unused.any():
             idle = np.sum((unused == steps) & (steps > 0))

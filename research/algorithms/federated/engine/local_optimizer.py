@@ -48,10 +48,6 @@ class LocalOptimizer(NamedTuple):
 
         return optax.GradientTransformationExtraArgs(optimizer.init, update)
 
-    def has_inner_schedule(self, parameters: Tree) -> bool:
-        """Returns whether a schedule counts steps in the state for these abstract `parameters`."""
-        return bool(_nodes(jax.eval_shape(self.transformation.init, parameters), _is_schedule))
-
     def unused_batches(self, parameters: Tree, steps: np.ndarray) -> np.ndarray:
         """Returns the number of batches that `optax.MultiSteps` still holds when each client has
         taken its `steps` [clients]. It reads no data, so it may also describe a private run."""
@@ -85,7 +81,7 @@ def local_optimizer(optimizer: Optimizer, model: Learner, rounds: int) -> LocalO
         schedule=schedule or optax.constant_schedule(1.0),
         peak_learning_rate=getattr(local, "learning_rate", 1.0),
         momentum=getattr(local, "momentum", 0.0),
-        counts_rounds=schedule is None and not getattr(local, "restarts_schedules", False),
+        counts_rounds=schedule is None,
     )
 
 

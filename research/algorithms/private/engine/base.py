@@ -135,7 +135,7 @@ class PrivateFunctions(Functions):
         super().__init__(single)
         self.mechanism, self.microbatches = mechanism, microbatches
         parameters = single.abstract_state.parameters
-        self._lists = NO_LISTS if single.lists.joins else single.lists
+        self._lists = single.lists
         self._clipped_apart = self._lists if mechanism.clip_by_layer else NO_LISTS
         self.groups = Groups.of(self._clipped_apart.listed(parameters), mechanism.clip_by_layer)
         self.noise_multiplier = noise_of_sum(

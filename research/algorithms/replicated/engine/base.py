@@ -28,16 +28,15 @@ from research.algorithms.replicated.engine.rule import Rule, on_part
 from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.base.configuration import PositiveInt, option_name
-from research.base.meanings import KERNEL, STATE, TRAINING, declare
+from research.base.meanings import STATE, declare
 from research.communication import Collective, Exchange, Mean, Replicas, StepContext
 from research.data import Partition, federate
 from research.data.federated.partition import Division
 from research.data.federated.replica_batches import ReplicaBatches
 from research.errors import UserError
-from research.hosts.group.log import warn_once
 from research.learner import Learner
 from research.learner.stack import check_divides
-from research.models.parameters import Describe, by_name_alone, without_model
+from research.models.parameters import without_model
 from research.optimizers import Optimizer, ScheduledOptimizer
 from research.optimizers.groups import with_rate_factors
 from research.optimizers.mup.running import clipped_by_mup
@@ -59,17 +58,6 @@ class ReplicatedAlgorithm(Algorithm):
 
     not_finite: Literal["stop", "drop"] = "stop"
     """What happens if a gradient is not finite: stop the run, or drop its replica from the step."""
-
-    find_layers: Literal["auto", "names"] = field(
-        default="auto", kw_only=True, metadata=declare(TRAINING, if_absent="names")
-    )
-    """How exchanges find the arrays that stack layers: from the model (auto), or by the name
-    `blocks`, with which runs of version 0.6 or earlier continue."""
-
-    sends_frozen: bool = field(
-        default=False, kw_only=True, metadata=declare(KERNEL, if_absent=True)
-    )
-    """Whether parameters with a rate factor of 0 are sent too, as in runs of earlier releases."""
 
     partition: Partition | None = field(default=None, kw_only=True, metadata=declare(STATE))
     """How the training examples are divided among the replicas, such as dirichlet or natural. Each
@@ -113,7 +101,7 @@ class ReplicatedAlgorithm(Algorithm):
         replicas = Replicas(
             devices,
             count // devices,
-            describe=self._describe(single),
+            describe=partial(_described, single),
             lists=single.lists,
             shapes=single.shards,
             build_optimizer=partial(_fitted_optimizer, single),
@@ -138,23 +126,7 @@ class ReplicatedAlgorithm(Algorithm):
         return training
 
     def _sends_everything(self) -> bool:
-        return self.sends_frozen
-
-    def _describe(self, single: Learner) -> Describe:
-        described, by_names = single.descriptions, self.find_layers == "names"
-
-        def describe(name: str) -> Parameter:
-            # A user's rule may also exchange a tree of its own.
-            true = described.get(name) or without_model(name)
-            if by_names and (true.listed or true.layers != by_name_alone(name).layers):
-                warn_once(
-                    "--algorithm.find-layers names, as in runs of version 0.6 or earlier, mistakes "
-                    "which arrays of this model stack layers, and that can change what replicas "
-                    "exchange: correct it with `research branch RUN --algorithm.find-layers auto`"
-                )
-            return by_name_alone(name) if by_names else true
-
-        return describe
+        return False
 
     def clips_before_exchange(self) -> bool:
         """Returns whether --optimizer.clip acts before the rule's `on_gradients`."""
@@ -197,7 +169,7 @@ class AveragingAlgorithm(ReplicatedAlgorithm):
 
     def _sends_everything(self) -> bool:
         # An attack draws its noise for the whole model, so that stacked layers get the same noise.
-        return self.sends_frozen or self.attack is not None
+        return self.attack is not None
 
     @property
     def averages_parameters(self) -> bool:
@@ -224,6 +196,11 @@ class PartitionedTraining(Training):
     def summary(self) -> str:
         sizes = [len(shard) for shard in self.batches.shards]
         return f"Each replica has its own examples, between {min(sizes):,} and {max(sizes):,}."
+
+
+def _described(single: Learner, name: str) -> Parameter:
+    # A user's rule may also exchange a tree of its own.
+    return single.descriptions.get(name) or without_model(name)
 
 
 def _fitted_optimizer(

@@ -426,11 +426,11 @@ def _new_columns(folder: FederationFolder, experiment: Experiment) -> list[str]:
 
 def _reads_anew(folder: FederationFolder) -> bool:
     """Returns whether no approved experiment has the same kind of data, unit of privacy and
-    column of documents. As a verbatim text, a table would show all its columns."""
+    column of documents."""
 
     def reading(experiment: FederationFolder) -> list[object]:
         data = experiment.run.read("config")["data"]
-        return [data.get(name) for name in ("type", "person", "unit", "column", "verbatim")]
+        return [data.get(name) for name in ("type", "person", "unit", "column")]
 
     approved = filter(decision, folder.experiments().values())
     return reading(folder) not in map(reading, approved)
