@@ -65,11 +65,12 @@ def worded(message: str) -> str:
             return f"{name}={word!r}" if word in CHOICES else f"{name}={word}"
         return f"{name} {word}" if word else name
 
+    def resume_call(found: re.Match[str]) -> str:
+        return f"`research.resume({found[1]!r})`"
+
     message = message.replace("`research evaluate RUN FILE`", "`research.evaluate(run, file=...)`")
     message = re.sub(r"`research (train|resume|evaluate|export)`", r"`research.\1`", message)
-    message = re.sub(
-        r"`research resume ([^`]+)`", lambda m: f"`research.resume({m[1]!r})`", message
-    )
+    message = re.sub(r"`research resume '?([^`]+?)'?`", resume_call, message)
     return _OPTION.sub(argument, message)
 
 

@@ -6,6 +6,7 @@
 
 import contextlib
 import os
+import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -124,6 +125,8 @@ def opened_for_loop(settings: formats.Json) -> Iterator[LoopOpening]:
     """Locks the folder of a user's own loop, which is new unless it holds a run."""
     place = settings["directory"]
     print_summary(run_folder=working_folder(place))
+    if not is_address(place):
+        place = str(Path(place).absolute())  # the loop may change the current folder
     with contextlib.ExitStack() as lock:
         folder = None
         if not on_process_0(lambda: has_begun(place)):
@@ -135,7 +138,7 @@ def opened_for_loop(settings: formats.Json) -> Iterator[LoopOpening]:
             if not folder.is_of_own_loop:
                 raise UserError(
                     f"{place} holds a run of `train`: continue it with `research resume "
-                    f"{folder.place}`, or give `open_run` another directory"
+                    f"{shlex.quote(folder.place)}`, or give `open_run` another directory"
                 )
             restore_threads(folder)
             lock.enter_context(locked(folder, address_in(folder.path)))
@@ -194,6 +197,8 @@ def locked(folder: RunFolder, place: str | None = None, is_new: bool = False) ->
     patience = max(outages.patience(), ORPHAN_SECONDS + 10.0 if is_elastic() else 0.0)
 
     def lock() -> None:
+        if not is_new and folder.is_read_only and not folder.is_in_use():
+            return  # a finished run needs no lock, and any other one is refused before its steps
         locks.enter_context(folder.locked(patience, is_new))
         folder.free_abandoned()
         if is_new and is_first():

@@ -52,6 +52,11 @@ from research.run_folder.storage.translation import Descriptions
 WORKERS_FIRST_SECONDS = 0.5
 """Time for which a loop that has failed waits for a signal, if it has a loader with workers."""
 
+STUCK_SECONDS = 30.0
+"""Least time that the user's step gets after a signal. Our job templates give three minutes."""
+
+STUCK_STEPS = 3
+"""The same as a multiple of the longest step so far, which may have had an evaluation."""
 
 FirstStep = int | Callable[[Tree], int]
 """The number of steps that a created state has had, or a function that finds it there."""
@@ -112,13 +117,15 @@ def running(
             if loop.is_over:
                 yield loop
             else:
+                on_process_0(folder.check_writable)
                 if loop.step and on_process_0(opening.changed_hyperparameters):
                     loop.keep_before_change()
                 on_process_0(lambda: opening.record_start(loop.step))
                 with loop.taking_steps(was_finished=False):
                     loop.begin()
                     try:
-                        yield loop
+                        with stop.ending_if_stuck(loop.is_stuck):
+                            yield loop
                     except (Exception, Preempted) as error:
                         if not loop.stops_after(error):
                             raise
@@ -312,6 +319,8 @@ class OwnLoop(OpenRun):
         self._lengths: dict[str, int] | None = {}  # of the registered objects, until a warning
         self._open_metrics: dict[str, ArrayLike] | None = None  # of a step that is not finished
         self._wants_save = False
+        self._recorded_at = time.monotonic()
+        self._longest_step = 0.0  # seconds
         self._has_warned_of_repetition = False
         self._is_candidate = False  # whether the current step has the metric of `keep_best`
         self._thread = threading.current_thread()
@@ -423,6 +432,9 @@ class OwnLoop(OpenRun):
 
     def finish_step(self) -> None:
         """Logs and saves the last recorded step, when these are due."""
+        now = time.monotonic()
+        self._longest_step = max(self._longest_step, now - self._recorded_at)
+        self._recorded_at = now
         metrics = self._open_metrics or {}
         self._open_metrics = None
         self._names.add(self.step, metrics)
@@ -445,6 +457,12 @@ class OwnLoop(OpenRun):
             self._save_recorded()
         self.stop.signal_name = reason
         self.is_over = True
+
+    def is_stuck(self, seconds: float) -> bool:
+        """Returns whether the user's code is overdue, `seconds` after a signal. Our own saves are
+        never overdue, and neither is the code after the last step."""
+        is_in_user_code = self.is_in_step or not self.has_begun
+        return is_in_user_code and seconds > max(STUCK_SECONDS, STUCK_STEPS * self._longest_step)
 
     def stops_after(self, error: BaseException) -> bool:
         """Returns whether a signal has caused an `error` in the user's loop, and the last recorded

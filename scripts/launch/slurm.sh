@@ -40,7 +40,7 @@ done
 # set RUN to an address such as s3://BUCKET/run.
 export RUN=${RUN:-runs/slurm-$SLURM_JOB_ID}
 # A script names its folder itself, and can read RUN for that.
-[[ ${1:-} == python ]] || set -- train "$@" --run.directory "$RUN" --resume
+[[ ${1:-} =~ (^|/)python[0-9.]*$ ]] || set -- train "$@" --run.directory "$RUN" --resume
 
 # The nodes of this job prove to each other that they belong to it.
 RESEARCH_SECRET=$(openssl rand -hex 32)

@@ -8,6 +8,7 @@ pushes.jsonl                                   all pushes that were applied, in 
 """
 
 import json
+import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -185,7 +186,7 @@ class _ServerLoop(ActiveRun):
         return _SentProgress(self.step, self.end, self.setup.data.unit)
 
     def resume_command(self) -> str:
-        return f"research launch --engine ray -- resume {self.folder.place}"
+        return f"research launch --engine ray -- resume {shlex.quote(self.folder.place)}"
 
 
 class ServerRun:

@@ -8,6 +8,7 @@ The controller may start later or restart, so the agent searches for it.
 """
 
 import contextlib
+import shlex
 import signal
 import socket
 import ssl
@@ -381,7 +382,10 @@ class Agent:
         self._signals.append(number)
         if self._signals.count(signal.SIGINT) > 1:
             run = self._snapshots.run.folder if self._snapshots.run else "RUN"
-            self._log(f"interrupted: continue from the last save with `research resume {run}`")
+            self._log(
+                f"interrupted: continue from the last save with `research resume "
+                f"{shlex.quote(str(run))}`"
+            )
             self._exit_status = 1
             return
         self._slots.close()

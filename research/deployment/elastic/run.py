@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import json
 import os
+import shlex
 import threading
 import time
 from argparse import ArgumentParser
@@ -157,7 +158,7 @@ class Run:
         if self._is_script:
             return "continue with the same command"
         size = f"{self._options.min_processes}:{self._options.max_processes}"
-        folder = self.folder or "RUN"
+        folder = shlex.quote(self.folder or "RUN")
         return f"continue with `research launch --elastic {size} ... -- resume {folder}`"
 
 

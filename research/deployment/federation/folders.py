@@ -17,6 +17,7 @@ replace the owner's keys, policy or records.
 """
 
 import hashlib
+import shlex
 import shutil
 import tempfile
 from collections.abc import Sequence
@@ -189,7 +190,8 @@ class FederationFolder:
         if (path / REQUEST).exists() and not (path / FILES["certificate"]).exists():
             raise UserError(
                 f"{path} has keys, but no certificate: send {REQUEST} to the coordinator, and run "
-                f"`research federate accept {path} RECEIVED` with the folder that comes back"
+                f"`research federate accept "
+                f"{shlex.quote(str(path))} RECEIVED` with the folder that comes back"
             )
         command = "prepare CONFIG --sites a b --to FOLDER"
         if not (path / "federation.json").is_file():

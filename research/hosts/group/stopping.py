@@ -3,15 +3,18 @@
 import contextlib
 import itertools
 import json
+import math
 import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from types import FrameType
 from typing import NamedTuple
 
+from research.errors import Interrupted, Preempted
 from research.hosts.group import processes
 from research.hosts.launcher.signals import SIGNALS, WARNINGS, handled
 from research.hosts.launcher.supervision import GROWTH, dumps_stacks
@@ -27,6 +30,9 @@ AGREEMENT_SECONDS = 60
 
 WORKER_CHECK_SECONDS = 0.5
 """Time between two checks for dead workers, while a run that has got a signal waits for a batch."""
+
+STUCK_CHECK_SECONDS = 0.5
+"""Time between two checks whether the work that a signal waits for is stuck."""
 
 
 class PhaseStopped(BaseException):
@@ -183,6 +189,8 @@ class StopRequest:
         self._agreement: _Agreement | None = None
         self._handlers = contextlib.ExitStack()
         self._batches = itertools.count(1)
+        self._signaled_at = math.inf
+        self._check_stuck: Callable[[], None] = lambda: None
 
     def __enter__(self) -> "StopRequest":
         self._previous = self._handlers.enter_context(_Listeners.joined(self._on_signal))
@@ -244,6 +252,42 @@ class StopRequest:
         finally:
             _check_phase.reset(token)
 
+    @contextlib.contextmanager
+    def ending_if_stuck(self, is_stuck: Callable[[float], bool]) -> Iterator[None]:
+        """Raises Preempted in the user's code if that does not return after a signal.
+
+        `is_stuck` gets the seconds since the first signal, in any thread. Does nothing with several
+        processes, which can only stop together, and whose launcher ends a step that hangs.
+        """
+        if processes.count() > 1 or threading.current_thread() is not threading.main_thread():
+            yield
+            return
+        is_over = threading.Event()
+        main_thread = threading.get_ident()
+
+        def is_due() -> bool:
+            return bool(self.signals) and is_stuck(time.monotonic() - self._signaled_at)
+
+        def check() -> None:
+            if not is_over.is_set() and is_due():
+                is_over.set()  # the user's `finally` clauses may take their time
+                kind = Interrupted if self.signal_name == "SIGINT" else Preempted
+                raise kind(f"{self.signal_name} has ended a loop that was stuck")
+
+        def watch() -> None:
+            while not is_over.wait(STUCK_CHECK_SECONDS):
+                if is_due():  # only a signal wakes a thread that waits for a lock or a pipe
+                    signal.pthread_kill(main_thread, signal.SIGTERM)
+
+        self._check_stuck = check
+        thread = threading.Thread(target=watch, name="stuck loop", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+            thread.join()
+
     def _reason_at(self, point: _Point) -> str | None:
         if self._agreement is None:
             return self._reason
@@ -263,8 +307,10 @@ class StopRequest:
     def _on_signal(self, number: int) -> None:
         if self._reason is not None and number == signal.SIGINT:
             raise KeyboardInterrupt
+        self._signaled_at = min(self._signaled_at, time.monotonic())
         self.signals.append(number)
         self.ask(signal.Signals(number).name)
+        self._check_stuck()
 
 
 class _Agreement:

@@ -355,7 +355,7 @@ class RunFolder:
         if (self.path / "config.json").exists():
             raise HoldsRun(
                 f"{self.path} already holds a run: continue it with `research resume "
-                f"{self.place}`, or choose another --run.directory"
+                f"{shlex.quote(self.place)}`, or choose another --run.directory"
             )
         _create(self.path, exist_ok=True)
         try:
@@ -426,8 +426,22 @@ class RunFolder:
                 reason = os.strerror(errno.ENOENT)
         return reason and (
             f"{self.path} is no longer the folder that this run has locked ({reason}): if it was "
-            "moved, give its new path to `research resume`"
+            "moved, continue it at its new path"
         )
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether this user cannot change the folder, as in an archive."""
+        is_effective = os.access in os.supports_effective_ids
+        return self.path.is_dir() and not os.access(self.path, os.W_OK, effective_ids=is_effective)
+
+    def check_writable(self) -> None:
+        """Raises UserError if a run that has steps left is read-only."""
+        if self.is_read_only:
+            raise UserError(
+                f"{self.path} is read-only, but its run has steps left: make it writable, or "
+                "continue a copy"
+            )
 
     def check_owned(self) -> None:
         """Raises RunError after a `loss`. Call it before writing or deleting anything."""

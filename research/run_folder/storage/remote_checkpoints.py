@@ -236,8 +236,8 @@ class _Upload:
         if self._writers and self._store.read(WRITER) not in (None, *self._writers):
             address = self._store.address
             raise UserError(
-                f"another process has continued the run at {address}: stop one of them, and use "
-                f"`research resume {address}`"
+                f"another process has continued the run at {address}: stop one of them, and "
+                f"{self._folder.how_to_continue()}"
             )
 
     def _copy_files(self) -> None:
@@ -307,10 +307,10 @@ class _Copy(_Upload):
             self._update()
             _on_first(lambda: self._copy_file(OUTCOME))  # it holds only now at the address
         except (UserError, RunError, OSError) as error:
-            hosts = "this machine" if count() == 1 else "the same hosts, in the same order,"
+            hosts = "this machine," if count() == 1 else "the same hosts, in the same order,"
             raise RunError(
-                f"{error}; the run is in {self._folder.path}, and `research resume {address}` on "
-                f"{hosts} copies the rest"
+                f"{error}; the run is in {self._folder.path}: {self._folder.how_to_continue()} on "
+                f"{hosts} which copies the rest"
             ) from error
         share(self._folder.path)
         log(f"copied this run to {address}")

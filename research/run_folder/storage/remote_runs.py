@@ -32,6 +32,7 @@ import os
 import posixpath
 import random
 import secrets
+import shlex
 import shutil
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -89,7 +90,7 @@ def check_new(place: str) -> None:
     if store.read("config.json") is not None:
         raise HoldsRun(
             f"{store.address} already holds a run: continue it with `research resume "
-            f"{store.address}`, or choose another --run.directory"
+            f"{shlex.quote(store.address)}`, or choose another --run.directory"
         )
     folder = working_folder(place)
     if address_in(folder) and not _has_trained(folder):

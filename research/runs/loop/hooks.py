@@ -5,6 +5,7 @@
 
 import math
 import re
+import shlex
 import time
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack
@@ -539,7 +540,10 @@ def _sample_text(run: ActiveRun) -> None:
                 stop_point()
                 [text] = texts_of(run.training.functions, run.state, tokenizer, [""], tokens, key)
         except PhaseStopped:
-            run.warn(f"the sample is left out: `research sample {run.folder.place}` prints one")
+            run.warn(
+                f"the sample is left out: `research sample "
+                f"{shlex.quote(run.folder.place)}` prints one"
+            )
             return
         run.progress.line(f"\nsample of {tokens} tokens:\n{text.strip()}\n")
         if is_first():

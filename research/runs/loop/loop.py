@@ -11,6 +11,7 @@ Everything else is attached to the loop as a hook (see `research.runs.loop.hooks
 
 import json
 import math
+import shlex
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -234,13 +235,13 @@ class Loop(Steps, OpenRun):
             f"{metric.replace('_', ' ')} is {values[metric]} at step {step}, on the batch of "
             f"examples {examples} (all in {report}); {finding}{self._what_is_kept()}: lower "
             "the learning rate or look at the examples, then continue with "
-            f"`research resume {self.folder.place}`"
+            f"`research resume {shlex.quote(self.folder.place)}`"
         )
 
     def _fix_for(self, flaw: NotFinite) -> str:
         return (
             "lower the learning rate or look at what updates this array, then continue with "
-            f"`research resume {self.folder.place}`"
+            f"`research resume {shlex.quote(self.folder.place)}`"
         )
 
 

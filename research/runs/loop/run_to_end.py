@@ -65,6 +65,7 @@ def running(
         if opening.is_repeated and on_process_0(lambda: was_finished):  # maybe with its stream
             run.end_here()
         if has_work := not restoring or start < run.end or run.unlogged is not None:
+            on_process_0(folder.check_writable)
             run.on_restore(run)
             _compile(run, opening)
             with run.taking_steps(was_finished):

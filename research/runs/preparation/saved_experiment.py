@@ -15,6 +15,7 @@ import contextlib
 import functools
 import json
 import os
+import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import fields, replace
 from pathlib import Path
@@ -445,7 +446,7 @@ def resume_command(folder: RunFolder, experiment: Experiment) -> str:
     """Returns what continues a run: a command, or Python code if only a program has its data."""
     if lost_fields(experiment) and not (folder.source / CONFIG_FILE).exists():
         return f"research.resume({folder.place!r}, data=...)"
-    return f"research resume {folder.place}"
+    return f"research resume {shlex.quote(folder.place)}"
 
 
 def _is_in_memory(data: InMemory) -> bool:

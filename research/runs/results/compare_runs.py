@@ -11,6 +11,7 @@ import json
 import math
 import os
 import re
+import shlex
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -481,7 +482,7 @@ def _check_tested(runs: list[dict[str, Any]], folder: Any) -> None:
         path = untested[0].get("path") or Path(folder, untested[0]["name"])
         problem = (
             f"{len(untested)} of {len(runs)} runs have no test scores: if the data have a test "
-            f"split, compute them as in `research evaluate {path}`"
+            f"split, compute them as in `research evaluate {shlex.quote(str(path))}`"
         )
         if len(untested) == len(runs):
             raise UserError(problem)

@@ -12,6 +12,7 @@ import ast
 import contextlib
 import json
 import os
+import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -105,7 +106,10 @@ def evaluate(command: str, parser: Parser, rest: list[str]) -> int:
     with site_model(target, options) as model:
         if model is not None:
             if options.file is None or fields:
-                raise UserError(f"a site evaluates a file: use research evaluate {target} FILE")
+                raise UserError(
+                    f"a site evaluates a file: use research evaluate "
+                    f"{shlex.quote(str(target))} FILE"
+                )
             guarantee = site_guarantee(target, model, options)
             evaluate_file(model, options.file, reading_options(options), guarantee=guarantee)
         elif tasks:
@@ -425,7 +429,9 @@ def predict(command: str, parser: Parser, rest: list[str]) -> int:
     if fields:
         raise UserError(f"unknown option {fields[0]} (see research predict --help)")
     if options.file is None:
-        raise UserError(f"give the new records after the run: research predict {target} FILE")
+        raise UserError(
+            f"give the new records after the run: research predict {shlex.quote(str(target))} FILE"
+        )
     if options.to is not None and options.to.resolve() == options.file.resolve():
         raise UserError(f"--to {options.to} is the file of the records: choose another one")
     from research.hosts.group.processes import on_process_0

@@ -3,6 +3,7 @@
 Its commands prepare and run a federation, manage keys and members, and show what a site agrees to.
 """
 
+import shlex
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -111,7 +112,7 @@ def _prepare(parser: Parser, rest: list[str]) -> int:
     server, *sites = prepare(
         experiment, options.sites, options.to, options.address, options.days, requests
     )
-    print(f"server      research federate server {server}")
+    print(f"server      research federate server {shlex.quote(str(server))}")
     for site in sites:
         print_next_step(site, [each for each in requests if each.name == site.name])
     if getattr(experiment.data, "tokenizer", "byte") != "byte":
@@ -353,9 +354,9 @@ def print_next_step(site: Path, requests: Sequence[Any]) -> None:
     from research.deployment.federation.members import fingerprint
 
     if not requests:
-        print(f"{site.name:<10}  research federate join {site} --data FILE")
+        print(f"{site.name:<10}  research federate join {shlex.quote(str(site))} --data FILE")
         return
-    print(f"{site.name:<10}  research federate accept FOLDER_WITH_KEYS {site}")
+    print(f"{site.name:<10}  research federate accept FOLDER_WITH_KEYS {shlex.quote(str(site))}")
     print(f"{'':<10}  its own key has the fingerprint {fingerprint(requests[0].signing_key)}")
 
 
@@ -381,7 +382,10 @@ def request(parser: Parser, rest: list[str]) -> int:
     key = write_request(options.name, options.to).signing_key
     print(f"Send {options.to / REQUEST} to the coordinator. It has no secret.")
     print(f"Tell the coordinator and the other sites your fingerprint: {fingerprint(key)}")
-    print(f"When your folder arrives, run `research federate accept {options.to} RECEIVED`.")
+    print(
+        f"When your folder arrives, run `research federate accept "
+        f"{shlex.quote(str(options.to))} RECEIVED`."
+    )
     return 0
 
 

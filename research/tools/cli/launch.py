@@ -4,6 +4,8 @@ import argparse
 import os
 import platform
 import re
+import shutil
+import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +13,7 @@ from research.base.configuration import NonNegativeFloat, PositiveInt, Range
 from research.base.paths import expand_home
 from research.errors import UserError
 from research.hosts.launcher.launch import COMMANDS, SCRIPT, resumed_folder
+from research.hosts.launcher.program import module_command
 from research.hosts.launcher.watchdog import (
     HANG_SECONDS,
     HEARTBEAT_SECONDS,
@@ -95,6 +98,10 @@ def launch(command: str, parser: Parser, rest: list[str]) -> int:
         )
     options = parser.parse_args(rest[:end])
     words = rest[end + 1 :]
+    if words and words[0] != SCRIPT and re.fullmatch(r"python[\d.]*t?", os.path.basename(words[0])):
+        python = expand_home(words[0])
+        words[0] = SCRIPT
+        _continue_with(python, [command, *rest[: end + 1], *words])
     words[1:2] = map(expand_home, words[1:2])  # a config or a run folder
     if options.host is not None and not re.fullmatch(r"[\w.:-]{1,255}", options.host):
         raise UserError(
@@ -143,6 +150,17 @@ def launch(command: str, parser: Parser, rest: list[str]) -> int:
         ),
         read_secret(options.secret_file),
     )
+
+
+def _continue_with(python: str, arguments: list[str]) -> None:
+    """Replaces this process by `research` with these `arguments`, if `python` is another
+    interpreter. All processes of a launch have that of their launcher."""
+    if (found := shutil.which(python)) is None:
+        raise UserError(f"{python} is no program: give the path of Python, or write `python`")
+    # Virtual environments link to the same file, so their folders tell them apart.
+    folder = os.path.dirname(os.path.abspath(found))
+    if not (folder == os.path.dirname(sys.executable) and os.path.samefile(found, sys.executable)):
+        os.execv(found, [found, *module_command("research")[1:], *arguments])
 
 
 def _launch_engine(options: argparse.Namespace, words: list[str]) -> int:

@@ -5,6 +5,7 @@ research tokenize   turns documents into files of tokens, for corpora of any siz
 research data       shows how the data of a config become arrays, and writes their schema
 """
 
+import shlex
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -42,7 +43,7 @@ def new(command: str, parser: Parser, rest: list[str]) -> int:
         print(f"edit the settings in {options.file}, then start it as its first lines say")
         return 0
     write_config(options.file, options.like)
-    print(f"edit {options.file}, then train it: research train {options.file}")
+    print(f"edit {options.file}, then train it: research train {shlex.quote(str(options.file))}")
     return 0
 
 
@@ -133,7 +134,9 @@ def tokenize(command: str, parser: Parser, rest: list[str]) -> int:
     origins = origins_of_pretrained(expand_home(options.tokenizer), tokenizer, origins_of)
     write_origins(options.to, origins)
     print(f"{count:,} tokens in {options.to}, written in {time.monotonic() - start:.0f} s")
-    print(f"next: research train CONFIG --data tokens --data.sources {options.to}")
+    print(
+        f"next: research train CONFIG --data tokens --data.sources {shlex.quote(str(options.to))}"
+    )
     return 0
 
 

@@ -5,6 +5,7 @@
 
 import json
 import re
+import shlex
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -58,7 +59,10 @@ class NotAccepted(UserError):
 def refusal_of(folder: FederationFolder) -> NotAccepted | None:
     """Returns the error for an experiment that is cancelled, has failed, or that too many sites
     have declined. Returns None for any other."""
-    again = f"`research federate server {folder.home} --experiment {folder.name}` tries it again"
+    again = (
+        f"`research federate server "
+        f"{shlex.quote(str(folder.home))} --experiment {folder.name}` tries it again"
+    )
     ends = (CANCELLED, "is cancelled", "submit a new one"), (FAILED, "has failed", again)
     for file, state, fix in ends:
         if end := read_json(folder.path / file, fix="delete it"):

@@ -8,6 +8,7 @@ model.
 """
 
 import json
+import shlex
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import replace
@@ -195,7 +196,10 @@ def _serve(
                 experiment = with_agreed_schema(experiment, folder.path)
                 listener.max_bytes = _largest_answer(experiment, folder.sites)
             if is_finished:
-                log(f"this run is finished: `research federate verify {folder.path}` checks it")
+                log(
+                    f"this run is finished: `research federate verify "
+                    f"{shlex.quote(str(folder.path))}` checks it"
+                )
                 if not (folder.path / MODEL).exists():
                     _write_model(folder, LoadedRun(run).state)
                 deliver(folder, sites, round_seconds, round_seconds)
@@ -209,7 +213,7 @@ def _serve(
                     page=f"{run.path / 'index.html'} (for a browser)",
                 )
             else:
-                log(f"continue with `research federate server {folder.home}`")
+                log(f"continue with `research federate server {shlex.quote(str(folder.home))}`")
                 return False
             return True
     except NotAccepted:
@@ -262,7 +266,7 @@ def _train(
         if complete_steps(run.checkpoints)[-1:] != [experiment.run.steps]:
             return False
     except Preempted:
-        log(f"continue with `research federate server {folder.home}`")
+        log(f"continue with `research federate server {shlex.quote(str(folder.home))}`")
         raise
     except (BudgetReached, BudgetSpent) as end:
         if not complete_steps(run.checkpoints):

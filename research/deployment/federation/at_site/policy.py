@@ -15,6 +15,7 @@ import hashlib
 import json
 import math
 import re
+import shlex
 import tomllib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields
@@ -469,8 +470,8 @@ def has_fixed_test_split(folder: FederationFolder) -> bool:
 def _needs_approval(folder: FederationFolder, reason: str) -> NeedsApproval:
     return NeedsApproval(
         f"the experiment {folder.name} {reason}, and needs the approval of this site's owner: read "
-        f"`research federate show {folder.path}`, and run `research federate approve {folder.home} "
-        f"{folder.name}`, or the same with `decline`"
+        f"`research federate show {shlex.quote(str(folder.path))}`, and run `research federate "
+        f"approve {shlex.quote(str(folder.home))} {folder.name}`, or the same with `decline`"
     )
 
 
