@@ -20,7 +20,6 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.algorithms.own_state import Leaf, Role, leaves_of, may_be_legacy_key
 from research.base import Tree
-from research.hosts.group.log import warn_once
 from research.optimizers.mup.dependencies import ALL_CALLS, follow
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import DRAWS
@@ -90,12 +89,20 @@ class _Origin(NamedTuple):
     """Whether it also depends on the batch or on a key, which differ between replicas."""
 
 
-def find_seeds(loss: Callable[[Tree], jax.Array], trees: Tree) -> set[str]:
-    """Returns the names of the pairs of integers in `trees` from which `loss(trees)` draws random
-    numbers, without any key. Warns of other such integers, which it may also use as counters."""
+class Seeds(NamedTuple):
+    """The names of the integers from which a loss draws random numbers, without any key."""
+
+    pairs: set[str]
+    """Those that look like a key, so that an offset can renew them."""
+    others: set[str]
+    """Those that the loss may also use as counters, so that they must keep their values."""
+
+
+def find_seeds(loss: Callable[[Tree], jax.Array], trees: Tree) -> Seeds:
+    """Returns the integers in `trees` that `loss(trees)` uses as seeds."""
     integers = [x for x in leaves_of(trees) if x.role is Role.LOCAL and is_integer(x.value)]
     if not integers:
-        return set()
+        return Seeds(set(), set())
 
     def of_integers(values: dict[str, jax.Array]) -> jax.Array:
         return loss(_with_values(trees, lambda leaf: values.get(leaf.name, leaf.value)))
@@ -105,13 +112,8 @@ def find_seeds(loss: Callable[[Tree], jax.Array], trees: Tree) -> set[str]:
     constants = zip(program.jaxpr.constvars, program.consts, strict=True)
     traced = {variable for variable, value in constants if isinstance(value, jax.core.Tracer)}
     drawn_from = _sources_of_draws(program.jaxpr, sorted(values), traced)
-    seeds = {name for name in drawn_from if may_be_legacy_key(name, values[name])}
-    for name in sorted(drawn_from - seeds):
-        warn_once(
-            f"the loss uses the integers of `{name}` as a seed, so all replicas and clients draw "
-            "the same random numbers: add the argument `key` to the loss, and draw from that"
-        )
-    return seeds
+    pairs = {name for name in drawn_from if may_be_legacy_key(name, values[name])}
+    return Seeds(pairs, drawn_from - pairs)
 
 
 def _sources_of_draws(jaxpr: Jaxpr, names: Sequence[str], varying: Collection[Var]) -> set[str]:

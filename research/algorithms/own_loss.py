@@ -31,7 +31,7 @@ from flax.nnx.traversals import flatten_mapping
 from jax.tree_util import PyTreeDef
 
 from research.algorithms.algorithm import Functions
-from research.algorithms.integer_state import find_seeds, with_offset
+from research.algorithms.integer_state import Seeds, find_seeds, with_offset
 from research.algorithms.own_state import Leaf, Role, is_float, leaves_of, with_folded_keys
 from research.algorithms.own_trees import free_paths, generator_of, restored, stored
 from research.base import Tree
@@ -446,7 +446,7 @@ class SummedLoss:
     loss: TreeLoss
     _findings: dict[bool, dict[str, Finding]] = field(default_factory=dict, compare=False)
     """What the program shows about each mean, in training and in evaluation."""
-    _seeds: dict[bool, set[str]] = field(default_factory=dict, compare=False)
+    _seeds: dict[bool, Seeds] = field(default_factory=dict, compare=False)
     """The names of the seeds among the integers of the trees, in training and in evaluation."""
 
     @property
@@ -494,7 +494,7 @@ class SummedLoss:
 
         if training not in self._seeds:
             self._seeds[training] = find_seeds(mean_loss, trees)
-        return self._seeds[training]
+        return self._seeds[training].pairs
 
     def _sums(self, call: Call, results: Results, context: Context) -> Summed:
         """Returns each mean times its count. The mean 2 over 7 unmasked tokens gives 14 and 7."""
@@ -561,6 +561,14 @@ def has_count_of_kind(objective: Objective, kind: Count) -> bool:
     """Returns whether `objective` is a loss of `from_loss` with this `kind` of count."""
     function = objective.function if isinstance(objective, FunctionObjective) else None
     return isinstance(function, SummedLoss) and kind in function.kinds_of_count
+
+
+def shared_seeds(objective: Objective) -> set[str]:
+    """Returns the integers of `from_loss` from which all replicas draw the same random numbers."""
+    function = objective.function if isinstance(objective, FunctionObjective) else None
+    if not isinstance(function, SummedLoss) or True not in function._seeds:
+        return set()
+    return function._seeds[True].others
 
 
 def is_sum_of_examples(objective: Objective) -> bool:

@@ -1,5 +1,7 @@
 """Integers in a state stay exact, and seeds among them give each replica its own random numbers."""
 
+from contextlib import nullcontext
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -10,7 +12,7 @@ from research import SGD, Experiment, Stepper
 from research.algorithms import FedAvg, LocalSGD
 from research.algorithms.integer_state import as_summand, from_mean, mean_of_rows
 from research.data import IID
-from research.hosts.group.log import warn_once
+from research.errors import UserError
 
 X = np.ones((2, 64), "float32")
 W = np.zeros(64, "float32")
@@ -47,14 +49,15 @@ def test_each_model_draws_its_own_mask_and_the_state_is_that_of_plain_jax(family
 
 
 @pytest.mark.parametrize("has_key", [False, True])
-def test_a_counter_that_is_the_only_seed_gets_a_warning(has_key, capsys):
+def test_a_counter_that_is_the_only_seed_is_refused_for_replicas(has_key):
     def loss(w, x, state, key):
         own = jax.random.fold_in(key if has_key else jax.random.key(0), state["step"])
         return (x * w * jax.random.normal(own, x.shape)).mean(), {"step": state["step"] + 1}
 
-    warn_once.cache_clear()
-    Stepper(Experiment.from_loss(loss, W, X, state={"step": np.int32(0)}, mesh=ONE))
-    assert ("`state.step` as a seed" in capsys.readouterr().err) != has_key
+    experiment = Experiment.from_loss(loss, W, X, state={"step": np.int32(0)}, mesh=ONE)
+    Stepper(experiment)
+    with nullcontext() if has_key else pytest.raises(UserError, match="`state.step` as a seed"):
+        Stepper(experiment, algorithm=TWO_MODELS["replicas"])
 
 
 @pytest.mark.parametrize("dtype", ["int8", "uint8", "int32", "uint32"])

@@ -107,15 +107,16 @@ def test_an_exported_file_without_an_origin_is_named(run, tmp_path, monkeypatch)
 
 
 def test_an_exported_function_brings_its_arrays_along(run, tmp_path, capsys):
-    def verdict(function):
-        return read_json(research.export(run, tmp_path, function=function) / "guarantee.json")
+    def verdict(function, name="first"):
+        folder = research.export(run, tmp_path / name, function=function)
+        return read_json(folder / "guarantee.json")
 
     assert verdict(lambda module, x: module(2 * x))["holds"]
     [doubt] = verdict(lambda module, x: module(x - MEAN))["violations"]
     assert "the array `MEAN` in the exported function" in doubt
     assert f"ε may not hold, because {doubt}" in capsys.readouterr().err
     research.resume(run, public_weights=True)
-    assert verdict(lambda module, x: module(x - MEAN))["holds"]
+    assert verdict(lambda module, x: module(x - MEAN), "resumed")["holds"]
 
 
 GOOD = {"kind": "weights", "name": "the weights", "source": "seed"}

@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from types import SimpleNamespace
 
 import jax
@@ -299,3 +300,11 @@ def test_a_branch_keeps_its_place_in_a_stream():
     same = branch(run, step=2, algorithm=DiLoCo(replicas=1, period=100))
     np.testing.assert_allclose(column(same), column(run), rtol=1e-5)  # another program
     assert (same / "checkpoints/2/stream.json").exists()
+
+
+def test_a_branch_with_another_share_of_the_same_table_is_a_risk(tmp_path):
+    data = replace(write_table(tmp_path / "a.csv", 0), validation=0.3)
+    first = research.train(EXPERIMENT, data=data, steps=1)
+    with pytest.raises(UserError, match="the parent has trained: keep 0.3, .* changed-examples"):
+        branch(first, {"data.validation": 0.2}, steps=2)
+    branch(first, {"data.validation": 0.2}, steps=2, accept="changed-examples")

@@ -53,6 +53,10 @@ if TYPE_CHECKING:
     from research.models.specification import Specification
 
 
+SIZE = 32
+"""Height and width of images if nothing states them, in pixels."""
+
+
 @dataclass(frozen=True)
 class ImageFolderConfig:
     """A folder of your own images, with one folder for each class."""
@@ -60,8 +64,9 @@ class ImageFolderConfig:
     path: FilePath = field(default="", metadata=declare(LOCATION))
     """Path of the folder, or of Parquet files with images. This option is required."""
 
-    size: PositiveInt = 32
-    """Height and width to which images are scaled (pixels). The longer side is cropped."""
+    size: PositiveInt | None = None
+    """Height and width to which images are scaled, in pixels. The longer side is cropped (None:
+    the size of the schema or of a pretrained model, or else 32)."""
 
     color: Color = "color"
     """Whether images have three channels or a single one."""
@@ -136,7 +141,7 @@ class ImageFolderConfig:
     def _load_folder(self) -> Dataset:
         stated, notes = stated_schema(self), list[str]()
         images, names, splits = self._find(stated, notes)
-        inputs: Any = stated.inputs or ImageInputs(self.size, self.color)
+        inputs: Any = stated.inputs or ImageInputs(self.size or SIZE, self.color)
         changes = Augmentation(self.augmentation, self.smallest_crop, value_of(self.transform))
         is_augmented = changes.kind != "none" or changes.transform is not None
         sources, inputs = read_images(splits, inputs, changes if is_augmented else None)
@@ -234,7 +239,7 @@ class ImageFolderConfig:
         privacy."""
         stated = stated_schema(self)
         check_kind(stated.inputs, ImageInputs)
-        inputs: Any = stated.inputs or ImageInputs(self.size, self.color)
+        inputs: Any = stated.inputs or ImageInputs(self.size or SIZE, self.color)
         if inputs.is_open:
             channels = inputs.shape[-1]
             scale = {"mean": (0.5,) * channels, "deviation": (0.25,) * channels}
@@ -251,7 +256,9 @@ class ImageFolderConfig:
             options |= {"size": stated.inputs.size, "color": stated.inputs.color}
         if isinstance(stated.targets, Classes) and stated.targets.names:
             options["classes"] = stated.targets.names
-        return with_stated_options(self, **options)
+        # A run stores the usual size also beside the schema of its pretrained model.
+        given = replace(self, size=None) if self.size == SIZE and self.schema_text else self
+        return with_stated_options(given, **options)
 
     def of_client(self, path: str) -> "ImageFolderConfig":
         """Returns the settings of a single client, whose images are in `path`."""
@@ -271,7 +278,7 @@ class ImageFolderConfig:
     def _specification(self, num_classes: int) -> "Specification":
         from research.models.specification import Specification  # imports JAX
 
-        return Specification(ImageInputs(self.size, self.color).shape, num_classes)
+        return Specification(ImageInputs(self.size or SIZE, self.color).shape, num_classes)
 
     def _load_by_client(self) -> Dataset:
         self.specification_of_clients()
@@ -288,7 +295,7 @@ class ImageFolderConfig:
     def _digests(self, splits: list[LabeledFiles]) -> tuple[str, str]:
         """Returns the SHA-256 of the names and contents of all files, and of the settings. The
         second digest is that of versions up to 0.5, which lacks the contents."""
-        digest = hashlib.sha256(f"{self.size} {self.color}\n".encode())
+        digest = hashlib.sha256(f"{self.size or SIZE} {self.color}\n".encode())
         digest.update(for_digest(stated_schema(self)))
         if self.class_weights != "none":
             digest.update(repr(self.class_weights).encode())

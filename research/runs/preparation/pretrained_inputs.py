@@ -15,6 +15,7 @@ from research.data import (
     load_data,
     read_rows,
 )
+from research.data.images.config import SIZE
 from research.data.schema import ArrayInputs, ImageInputs, Schema, TableInputs, TextInputs
 from research.data.schema.encoding import tokenizer_of
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
@@ -161,7 +162,11 @@ def _check_tokens(place: str, data: Dataset, size: int | None) -> None:
 def with_data_for_model(experiment: Experiment) -> Experiment:
     """Returns `experiment` with data that are read as its classifier needs them."""
     classifier = _classifier_of(experiment)
-    return experiment if classifier is None else classifier.with_data(experiment)
+    if classifier is not None:
+        experiment = classifier.with_data(experiment)
+    if isinstance(experiment.data, ImageFolderConfig) and experiment.data.size is None:
+        return replace(experiment, data=replace(experiment.data, size=SIZE))
+    return experiment
 
 
 def with_model_for_data(experiment: Experiment, data: Dataset) -> Experiment:
@@ -191,7 +196,7 @@ class _ImageClassifier(NamedTuple):
         if stated.inputs is not None:
             return experiment
         model: Any = self.config
-        if data.size != ImageFolderConfig.size:  # the user has chosen it
+        if data.size is not None:
             model = replace(model, size=data.size)
         inputs = ImageInputs(
             model.size,

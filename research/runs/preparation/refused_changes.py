@@ -16,11 +16,11 @@ from research.algorithms.own_loss import TreeModel
 from research.base.configuration import Json, check, check_type, field_types, to_json
 from research.base.meanings import ENCODING, EXAMPLES, HELD_OUT_SHARE, LOCATION, Kind
 from research.base.plain_text import listed
+from research.base.risks import refuse_unless_accepted
 from research.data import DataConfig, Dataset, TokensConfig
 from research.data.files.file_digests import PARTIAL
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import warn
 from research.run_folder.storage.checkpoint_reader import OtherState
 from research.run_folder.storage.folder import RunFolder
 from research.runs.migrations.data_digest import read_with_digest
@@ -99,8 +99,8 @@ def check_held_out(saved: DataConfig, changed: DataConfig, data: Dataset, run: R
     """Raises UserError if the `changed` config divides the data of a `run` at another place than
     the `saved` one. The digest of token files does not show that.
 
-    A branch can have new `data`. It is refused only if it holds out more of the same examples, and
-    gets a warning if it has some of the run's files.
+    A branch can have new `data`. It is refused if it holds out more of the same examples, and must
+    accept a risk if it has some of the run's files.
     """
     for name in names_with(HELD_OUT_SHARE, "data"):
         before = getattr(saved, name, None)
@@ -124,9 +124,11 @@ def check_held_out(saved: DataConfig, changed: DataConfig, data: Dataset, run: R
             )
         files = {*data.raw_digest.split()} - {PARTIAL}
         if files.intersection(stored.get("raw_digest", "").split()):
-            warn(
-                f"{option} is {after}, but was {before}: evaluations may now have examples on "
-                "which the parent has trained"
+            refuse_unless_accepted(
+                "changed-examples",
+                f"{option} is {after}, but was {before}, so evaluations may have examples on "
+                "which the parent has trained",
+                f"keep {before}",
             )
     if isinstance(saved, TokensConfig) and isinstance(changed, TokensConfig):
         is_same_data = run.read("data")["digest"] == data.digest

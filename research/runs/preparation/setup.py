@@ -28,6 +28,7 @@ from research.algorithms.own_loss import (
     TreeModule,
     has_count_of_kind,
     is_sum_of_examples,
+    shared_seeds,
 )
 from research.algorithms.own_optimizer import on_user_tree
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
@@ -285,6 +286,13 @@ def check_trainable(training: Training) -> None:
     such a model still opens."""
     learner, optimizer = training.functions.single, training.setup.optimizer
     check_module(learner)
+    seeds = shared_seeds(learner.loss)
+    if seeds and not isinstance(training.functions, SynchronousFunctions):
+        raise UserError(
+            f"the loss uses the integers of `{min(seeds)}` as a seed, so all replicas and clients "
+            "would draw the same random numbers: add the argument `key` to the loss, and draw "
+            "from that"
+        )
     if isinstance(learner.shapes, TreeModule) and isinstance(training.data, FederatedDataset):
         warn_of_short_batches(training, training.data.train_clients.sizes)
     is_own = learner.has_own_objective or isinstance(learner.loss, FunctionLoss)

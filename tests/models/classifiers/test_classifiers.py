@@ -22,6 +22,7 @@ from research.models.specification import ArrayType, Specification
 from research.models.wrapping.any_module import Structure, forward
 from research.models.wrapping.building import abstract_module
 from research.runs.preparation.prepare import prepare
+from research.runs.preparation.pretrained_inputs import with_data_for_model
 from research.runs.results.export import export
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed")
@@ -235,3 +236,10 @@ def test_real_weights_give_the_original_outputs(name):
     parameters = jax.tree.map_with_path(parameter, nnx.to_pure_dict(structure.parameters))
     result = jax.jit(lambda p, x: forward(structure.merge(p, {}), x)[0])(parameters, inputs)
     np.testing.assert_allclose(result, expected.detach(), atol=1e-3)
+
+
+@pytest.mark.parametrize(("stated", "expected"), [(None, 224), (32, 32), (64, 64)])
+def test_a_stated_size_of_images_is_kept(stated, expected):
+    data = research.ImageFolderConfig("photos", size=stated)
+    experiment = with_data_for_model(Experiment(ImageNetResNetConfig(size=224), data))
+    assert experiment.model.size == experiment.data._completed().size == expected
