@@ -83,7 +83,8 @@ def site_tokenizer(config: Texts) -> Tokenizer:
 def _specification_of_texts(config: Texts) -> "Specification":
     from research.models.specification import ArrayType, Specification  # imports JAX
 
-    shape, size = (config.context,), site_tokenizer(config).size
+    shape = (config.length if isinstance(config, ChatConfig) else config.context,)
+    size = site_tokenizer(config).size
     if isinstance(config, TextConfig):
         return Specification(shape, size, ignored=None if config.unit is None else IGNORED)
     names = ["inputs", "targets"]

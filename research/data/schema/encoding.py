@@ -245,6 +245,11 @@ def encode_texts(table: Table, inputs: TextInputs) -> tuple[np.ndarray, np.ndarr
     return np.concatenate(tokens), np.concatenate(lengths)
 
 
+def context_for(tokens: int) -> int:
+    """Returns a context that holds so many `tokens`, and that meshes and kernels can divide."""
+    return -(-tokens // 128) * 128
+
+
 def cut_sentence(lengths: np.ndarray | Counter[int], context: int) -> list[str]:
     """Returns a sentence about the texts that are longer than `context`, if there are any."""
     counts = lengths if isinstance(lengths, Counter) else Counter(lengths.tolist())

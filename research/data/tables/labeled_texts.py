@@ -28,6 +28,7 @@ from research.data.schema import Classes, Schema, TextInputs
 from research.data.schema.dates import Order, has_dates
 from research.data.schema.encoding import (
     UNKNOWN,
+    context_for,
     cut_sentence,
     encode_targets,
     encode_texts,
@@ -79,8 +80,9 @@ class LabeledTextConfig:
     """Treatment of a row that lacks a value. fill: reads a missing text as an empty one."""
     tokenizer: PretrainedModel | None = field(default=None, metadata=declare(ENCODING))
     """Tokenizer: a Hugging Face folder, or a name on its Hub (None: that of --model hf:NAME)."""
-    context: PositiveInt = 128
-    """Number of tokens per example. Longer texts are cut, and counted."""
+    context: PositiveInt | None = None
+    """Number of tokens per example. Longer texts are cut, and counted (None: enough for all texts,
+    and at least 128; in a private run, 128)."""
     validation: InnerShare = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Share of the rows that is held out for validation."""
     test: Decay = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
@@ -108,6 +110,11 @@ class LabeledTextConfig:
     date_order: Order | None = field(default=None, kw_only=True)
     """Order of day, month and year in dates such as 01/02/2024 (None: what the dates show)."""
 
+    @property
+    def length(self) -> int:
+        """The `context`, or else the least one."""
+        return self.context or 128
+
     def load(self) -> Dataset:
         """Returns the tokens and targets. A fixed shuffle splits the rows.
 
@@ -120,8 +127,10 @@ class LabeledTextConfig:
             dropped += [f"{is_rare.sum():,} rows {RARE_CLASSES}"] if is_rare.any() else []
             table = table.without(is_rare, "have a rare class")
         tokenizer = pretrained_tokenizer(self.tokenizer or "")
-        inputs = TextInputs(columns, self.context, tokenizer.to_json(), self.missing)
+        inputs = TextInputs(columns, self.length, tokenizer.to_json(), self.missing)
         tokens, lengths = encode_texts(table, inputs)
+        if self.context is None and lengths.max() > self.length:
+            return replace(self, context=context_for(int(lengths.max()))).load()
         names: Any = ()
         owners = None
         if self.client:
@@ -162,7 +171,7 @@ class LabeledTextConfig:
             else NaturalClients(tuple(names), *(owners[s] for s in splits)),
             couplings=(*schema.couplings(), *couplings),
             schema=schema,
-            dropped=(*dropped, *cut_sentence(lengths, self.context)),
+            dropped=(*dropped, *cut_sentence(lengths, self.length)),
             notes=tuple(notes),
             units=units,
             account=table.counts(),

@@ -41,6 +41,7 @@ from research.data.privacy_units import (
     hashes_of_persons,
     numbered,
 )
+from research.data.schema.encoding import context_for
 from research.data.source import Example, RowSource
 from research.data.splits import shared_persons, split_by_unit
 from research.data.texts.conversations import (
@@ -111,8 +112,9 @@ class ChatConfig:
     """Tokenizer: a Hugging Face folder, or a name on its Hub. --model hf:NAME sets it."""
     template: FilePath | None = field(default=None, metadata=declare(LOCATION))
     """Jinja file that turns messages into text (None: the template of the tokenizer)."""
-    context: PositiveInt = field(default=512, metadata=declare(TRAINING))
-    """Number of tokens per sequence. Longer conversations are cut, and counted."""
+    context: PositiveInt | None = field(default=None, metadata=declare(TRAINING))
+    """Number of tokens per sequence. Longer conversations are cut, and counted (None: enough for
+    all answers, and at least 512; in a private run or a federation, 512)."""
     batch: PositiveInt = field(default=8, metadata=declare(TRAINING))
     """Global batch size: the number of sequences in one step, on all devices together."""
     validation_fraction: InnerShare = field(default=0.05, metadata=declare(HELD_OUT_SHARE))
@@ -139,6 +141,11 @@ class ChatConfig:
     max_bytes: PositiveInt | None = field(default=2**21, kw_only=True, metadata=declare(EXAMPLES))
     """Largest text of a conversation. A tokenizer needs hundreds of times as much memory."""
 
+    @property
+    def length(self) -> int:
+        """The `context`, or else the least one."""
+        return self.context or 512
+
     def load(self) -> Dataset:
         """Reads all conversations, and counts everything that training will not see.
 
@@ -158,6 +165,8 @@ class ChatConfig:
         records, dropped = Count(noun="conversations"), list[str]()
         account = {"files": listing.count(found), "records": records}
         by_split, persons, digest = self._read(found, ChatTemplate(tokenizer), account, dropped)
+        if self.context is None and (needed := _last_answer(by_split)) > self.length:
+            return replace(self, context=context_for(needed)).load()
         by_split = {s: self._with_answers(own, s, records, dropped) for s, own in by_split.items()}
         dropped += self._drop_shared_persons(by_split, persons, records)
         records.used = sum(len(own) for groups in by_split.values() for own in groups.values())
@@ -174,7 +183,7 @@ class ChatConfig:
         train.owners, validation.owners = numbers[train.owners], numbers[validation.owners]
         given = {
             split: PackedConversations(
-                [by_split[split].get(client, []) for client in names], self.context, train.is_packed
+                [by_split[split].get(client, []) for client in names], self.length, train.is_packed
             )
             for split in HELD_OUT
             if split in by_split
@@ -184,19 +193,19 @@ class ChatConfig:
         if units is None and self.batch > len(train):
             raise UserError(
                 f"--data.batch {self.batch} is more than the {len(train)} sequences of "
-                f"{self.context} tokens that the training conversations fill: use a smaller "
+                f"{self.length} tokens that the training conversations fill: use a smaller "
                 "batch, or a smaller --data.context"
             )
         if self.files_are_clients or self.client is not None:
             couplings = [coupling.within_clients() for coupling in couplings]
             clients = NaturalClients(tuple(names), train.owners, validation.owners, test.owners)
-        example = dict.fromkeys(train[0], ArrayType((self.context,), "int32"))
+        example = dict.fromkeys(train[0], ArrayType((self.length,), "int32"))
         return Dataset(
             name=name,
             train=train,
             validation=validation,
             test=test,
-            specification=Specification((self.context,), tokenizer.size, example, IGNORED),
+            specification=Specification((self.length,), tokenizer.size, example, IGNORED),
             unit="tokens",
             tokenizer=tokenizer,
             digest=digest,
@@ -310,7 +319,7 @@ class ChatConfig:
         """Returns the conversations with an answer inside the context, and counts the others."""
 
         def is_kept(is_answer: np.ndarray) -> bool:
-            return bool(is_answer[1 : self.context + 1].any())
+            return bool(is_answer[1 : self.length + 1].any())
 
         masks = [is_answer for group in groups.values() for _, is_answer in group]
         answered = [mask for mask in masks if mask[1:].any()]
@@ -323,7 +332,7 @@ class ChatConfig:
         kept = [mask for mask in answered if is_kept(mask)]
         if not kept:
             raise UserError(
-                f"no conversation has an answer in its first {self.context} tokens: use a longer "
+                f"no conversation has an answer in its first {self.length} tokens: use a longer "
                 f"--data.context, up to {longest}"
             )
         kind = "conversations" if split == "train" else f"{split} conversations"
@@ -331,13 +340,13 @@ class ChatConfig:
             dropped.append(
                 f"{count} of {len(masks)} {kind} are left out: they have no answer to learn"
             )
-        late, cut = len(answered) - len(kept), sum(m[self.context + 1 :].any() for m in kept)
+        late, cut = len(answered) - len(kept), sum(m[self.length + 1 :].any() for m in kept)
         records.leave_out("have no answer to learn", count)
         records.leave_out("have their answers beyond --data.context", late)
         if late or cut:
             dropped.append(
                 f"of {len(masks)} {kind}, {late} are left out and {cut} are cut, because "
-                f"answers lie beyond --data.context {self.context}: use {longest} to keep all"
+                f"answers lie beyond --data.context {self.length}: use {longest} to keep all"
             )
         groups = {name: [c for c in group if is_kept(c[1])] for name, group in groups.items()}
         if empty := sum(not group for group in groups.values()):
@@ -363,8 +372,8 @@ class ChatConfig:
                 "validation: add more"
             )
         return (
-            PackedConversations(train, self.context, self.pack),
-            PackedConversations(validation, self.context, self.pack),
+            PackedConversations(train, self.length, self.pack),
+            PackedConversations(validation, self.length, self.pack),
         )
 
     def _split_units(
@@ -376,15 +385,20 @@ class ChatConfig:
         found = chat_units(groups, None if self.person is None else persons)
         pack, sources, hashes = self.pack and self.person is not None, [], []
         for split in split_by_unit(found.hashes, fraction, 0.0, notes)[:2]:
-            source = PackedConversations(
-                [found.conversations[i] for i in split], self.context, pack
-            )
+            source = PackedConversations([found.conversations[i] for i in split], self.length, pack)
             hashes.append(found.hashes[split[source.owners]])
             source.owners = found.clients[split[source.owners]]
             sources.append(source)
         if self.person is None:
             return sources[0], sources[1], Units("conversation", "a line of the file", hashes[0])
         return sources[0], sources[1], Units.of_persons(self.person, hashes[0])
+
+
+def _last_answer(by_split: dict[str, Groups]) -> int:
+    """Returns the last position at which any conversation has a token of an answer."""
+    groups = (group for split in by_split.values() for group in split.values())
+    masks = (is_answer for group in groups for _, is_answer in group)
+    return max((int(np.flatnonzero(mask).max(initial=0)) for mask in masks), default=0)
 
 
 def _moved(by_split: dict[str, Groups], stated: Mapping[int, str]) -> dict[str, Groups]:

@@ -11,9 +11,10 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from research.base.paths import with_absolute_paths
-from research.data import DataConfig, SoftLabels, load_data
+from research.data import DataConfig, Dataset, LabeledTextConfig, SoftLabels, load_data
 from research.data.arrays import refuse_stream
 from research.data.corpus import TokensConfig
+from research.data.distillation import PATE
 from research.data.loading import check_splits, known_labels
 from research.data.overlap import held_out_in_training
 from research.data.schema.stated import without_schema_file
@@ -77,8 +78,12 @@ def prepare(
     if mesh is None and experiment.sharding.plan is None:
         mesh = experiment.mesh.build()
     secret = secret or RunSecret.random()
+    if experiment.algorithm.privacy_needs() != "none" or isinstance(experiment.distillation, PATE):
+        # The length of the longest text must stay secret.
+        experiment = _with_context(experiment)
     given, experiment = experiment.data, with_private_schema(experiment, secret)
     loaded = load_data(experiment.data)
+    experiment = _with_context(experiment, loaded)
     data = label_data(loaded, experiment.distillation, secret.labels)
     experiment = with_model_for_data(experiment, data)
     prepared = experiment.algorithm.prepare_data(data, experiment.run.seed)
@@ -123,6 +128,15 @@ def prepare(
         for sentence in held_out_in_training(loaded):
             warn_once(sentence)
     return run_setup
+
+
+def _with_context(experiment: Experiment, loaded: Dataset | None = None) -> Experiment:
+    """Returns `experiment`, whose open context is that of its `loaded` texts, or else the least."""
+    data = experiment.data
+    if not isinstance(data, ChatConfig | LabeledTextConfig) or data.context is not None:
+        return experiment
+    context = data.length if loaded is None else loaded.specification.shape[0]
+    return replace(experiment, data=replace(data, context=context))
 
 
 def _check_pairs(experiment: Experiment) -> None:

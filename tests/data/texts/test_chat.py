@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from research import SGD, TransformerConfig, load, prepare
+from research import SGD, LabeledTextConfig, MeshConfig, TransformerConfig, load, prepare
 from research.algorithms import FedAvg
 from research.data import load_data
 from research.data.federated.partition import Natural
@@ -273,3 +273,21 @@ def test_only_a_model_that_reads_documents_gets_packed_conversations(config, nam
     setup = prepare(Experiment(model=Own(name), data=replace(config, batch=8)))
     is_packed = bool(setup.data.train.documents.max() > 1)  # padding is a further document
     assert is_packed == setup.experiment.data.pack == (name == "ReadsDocuments")
+
+
+def test_only_a_stated_context_cuts_conversations(config, tmp_path):
+    rows = [{"messages": conversation(number, 1 + 60 * (number == 3))} for number in range(20)]
+    data = replace(config, source=write(tmp_path / "long.jsonl", rows), context=None, batch=1)
+    setup = prepare(Experiment(model=Own("ReadsDocuments"), data=data, mesh=MeshConfig(data=1)))
+    assert setup.experiment.data.context == setup.data.specification.shape[0] > 512
+    assert not setup.data.dropped
+    assert "1 are cut" in replace(data, context=512).load().dropped[0]
+
+
+def test_only_a_stated_context_cuts_labeled_texts(tokenizer, tmp_path):
+    settings = json.loads((path := tokenizer / "tokenizer_config.json").read_text())
+    path.write_text(json.dumps(settings | {"pad_token": "<end>"}))
+    rows = [{"text": "It is " * (1 + 5 * number), "y": number % 2} for number in range(40)]
+    data = LabeledTextConfig(write(tmp_path / "texts.jsonl", rows), "y", tokenizer=str(tokenizer))
+    assert not data.load().dropped
+    assert "texts are cut" in replace(data, context=128).load().dropped[0]
