@@ -562,6 +562,8 @@ def store_staged_runs() -> dict[str, dict[str, Any]]:
 def store_run(name: str, experiment: Experiment) -> dict[str, Any]:
     """Trains a run, and returns what the release computes from a copy of it."""
     run = replace(RUN, directory=f"runs/{name}", initialize_from=experiment.run.initialize_from)
+    if name == "private-tokenizer" and hasattr(run, "accept"):  # its ε is meant not to hold
+        run = replace(run, accept=("simulated-privacy",))
     copy = Path(shutil.copytree(train(replace(experiment, run=run)), "copy"))
     metrics = evaluate(copy)
     expected: dict[str, Any] = {

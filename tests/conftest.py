@@ -47,12 +47,14 @@ import jax
 from hypothesis.internal.conjecture import providers
 
 from research.__main__ import collect_garbage_rarely
+from research.base import risks
 from research.base.cache import cache_folder
 from research.base.paths import PACKAGE
 from research.hosts.system.cpu import create_virtual_devices
 from research.models.wrapping import concrete_values
 from research.parallel.spmd.compilation import optimizations
 from research.parallel.weight_rules import hooks
+from research.runs.preparation import privacy_guarantee
 from research.runs.storage.metric_names import metric
 
 ROOT = Path(__file__).parents[1]
@@ -66,6 +68,10 @@ pytest.register_assert_rewrite(*(f"tests.{path.stem}" for path in TESTS.glob("*"
 # hundreds of tests would count among them.
 USUAL_INSTALLED = hooks.INSTALLED
 hooks.INSTALLED = concrete_values.INSTALLED = (*USUAL_INSTALLED, str(PACKAGE), str(TESTS))
+
+# Most tests of private runs fix the noise, or plant a leak to read its verdict. So they only
+# simulate privacy, and need not each say so. The fixture `privacy_as_for_users` undoes this.
+privacy_guarantee.refuse_unless_accepted = lambda name, cause, fix: None
 
 collect_garbage_rarely()
 create_virtual_devices(8)
@@ -132,6 +138,12 @@ def config(tmp_path: Path) -> Path:
     path = tmp_path / "tiny.py"
     path.write_text(CONFIG.format(text=str(ROOT / "LICENSE")))
     return path
+
+
+@pytest.fixture
+def privacy_as_for_users(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Refuses a private run whose ε does not hold, unless its settings accept that."""
+    monkeypatch.setattr(privacy_guarantee, "refuse_unless_accepted", risks.refuse_unless_accepted)
 
 
 @pytest.fixture

@@ -139,6 +139,9 @@ def run(steps: int) -> RunConfig:
     )
 
 
+SIMULATED = ("simulated-privacy",)
+
+
 def abadi(epsilon: float, noise: float, projection_noise: float) -> Experiment:
     """Returns a setting of the paper. Each layer is clipped at 4, and has noise of 4·σ."""
     return Experiment(
@@ -155,7 +158,8 @@ def abadi(epsilon: float, noise: float, projection_noise: float) -> Experiment:
         optimizer=SGD(
             0.1, schedule="linear", decay_steps=1000, final_learning_rate=0.052, clip=None
         ),
-        run=run(steps_within(epsilon, noise, projection_noise)),
+        # The noise of the projection has a fixed seed, so that all runs get the same inputs.
+        run=replace(run(steps_within(epsilon, noise, projection_noise)), accept=SIMULATED),
     )
 
 

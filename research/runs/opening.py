@@ -94,6 +94,7 @@ from research.runs.preparation.initial_weights import Fit
 from research.runs.preparation.kernels import choose_kernels, record_kernels
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
 from research.runs.preparation.privacy_faults import check_influence
+from research.runs.preparation.privacy_guarantee import check_guarantee, violations_of_new_run
 from research.runs.preparation.privacy_releases import load_secret, with_noise_for_rest
 from research.runs.preparation.private_schema import (
     has_private_preparation,
@@ -192,10 +193,10 @@ class Opening:
         setup = new_setup(self.given, prepare)
         if self.config is not None and self.config.name == "config.json":
             _check_repeated_data(setup, RunFolder(self.config.parent))
-        if is_first():
-            self.record_new(setup, parent_of_weights(setup), gather_origins(self.given, setup))
-        else:
-            self.record_new(setup, Parent(), [])
+        parent = parent_of_weights(setup) if is_first() else Parent()
+        origins = gather_origins(self.given, setup) if is_first() else []
+        check_guarantee(violations_of_new_run(setup, origins), setup.experiment)
+        self.record_new(setup, parent, origins)
         if self.config is not None and jax.process_count() == 1 and not self.launch:
             again = f"`research resume {shlex.quote(str(self.given.run.directory))}`"
             print_summary(to_stop=f"Ctrl-C or `kill -9 {os.getpid()}`, and continue with {again}")

@@ -8,9 +8,7 @@ import atexit
 import contextlib
 import copy
 import functools
-import json
 import math
-import tempfile
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -64,7 +62,13 @@ from research.runs.plots.placement import with_places
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.prepare import prepare
-from research.runs.preparation.privacy_guarantee import record_guarantee, report_guarantee
+from research.runs.preparation.privacy_guarantee import (
+    check_guarantee,
+    draft_folder,
+    record_guarantee,
+    report_guarantee,
+    violations_of_new_run,
+)
 from research.runs.preparation.privacy_releases import begin, write_secret
 from research.runs.preparation.saved_experiment import (
     own_source,
@@ -73,7 +77,6 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import Run, chosen_step, run_at
 from research.runs.results.trained_model import TrainedModel
-from research.runs.storage.origin_list import write_origins
 from research.runs.storage.parent import Parent
 
 if TYPE_CHECKING:
@@ -173,6 +176,7 @@ class Stepper:
         self._parent: RunFolder | None = None
         self._consumed: Consumed | None = None
         self._has_lost_epsilon = False
+        self._violations: list[str] = []  # of the ε, until a step has checked them
         self._guard = StateGuard()
         if isinstance(experiment, Experiment):
             self._start(experiment.replace(**settings))
@@ -198,19 +202,13 @@ class Stepper:
         if is_first():
             self._parent_record = parent_of_weights(self._setup)
             self._origins = gather_origins(experiment, self._setup)
+        self._violations = violations_of_new_run(self._setup, self._origins)
         with jax.set_mesh(self._setup.mesh):
             self._state, self._step = new_state(self._setup), 0
             if (account := self._setup.training.account) is not None:
                 self._first_history = account.history(self._state)
-                with tempfile.TemporaryDirectory() as empty:
-                    folder = RunFolder(Path(empty))
+                with draft_folder(self._setup, self._origins) as folder:
                     self._state, _ = begin(self._setup, folder, self._state, 0)
-                    # A finished optimizer of optax has no form in JSON.
-                    config = json.dumps(self._setup.experiment.to_json(), default=repr)
-                    files = {"config": json.loads(config)}
-                    write_origins(folder.path, self._origins)
-                    for name, content in (files | self._setup.data.files()).items():
-                        folder.write(name, content)
                     report_guarantee(account, folder, self._setup.experiment)
                 if not isinstance(experiment.objective, TreeLoss):  # own batches need no budget
                     _ = self._end
@@ -351,6 +349,11 @@ class Stepper:
             with jax.set_mesh(self._setup.mesh):
                 batch = self._batch(batch)
             self._note_unknown_data()
+        if self._violations and not self._has_lost_epsilon:  # steps with own batches state no ε
+            with accepting(config.accept) as met:
+                check_guarantee(self._violations, self.experiment)
+            self._risks += met
+            self._violations = []
         if training.account is not None and step > self._end:
             raise BudgetReached(
                 f"the privacy budget is planned for {self._end} steps: save the run"

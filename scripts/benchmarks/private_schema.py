@@ -36,7 +36,7 @@ def auroc(data: CSVConfig, seed: int) -> float:
             optimizer=Adam(learning_rate=0.02),
             run=RunConfig(steps=200, seed=seed, directory=f"{folder}/run", tensorboard=False),
         )
-        result = research.evaluate(research.train(experiment))
+        result = research.evaluate(research.train(experiment, accept="simulated-privacy"))
     violations = result["guarantee"]["violations"]  # the seed makes the result repeatable
     assert violations == [PUBLIC_SEED], f"the run says that its ε does not hold: {violations}"
     return result["auroc"]

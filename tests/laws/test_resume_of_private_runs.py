@@ -19,7 +19,10 @@ experiment = Experiment(
     data=ImagesConfig(name="digits", batch=40),
     algorithm=ALGORITHM,
     optimizer=AdamW(learning_rate=0.01, clip=None, schedule="constant"),
-    run=RunConfig(steps=8, log_every=1, checkpoint_every=2, evaluate_every=4, tensorboard=False),
+    run=RunConfig(
+        steps=8, log_every=1, checkpoint_every=2, evaluate_every=4, tensorboard=False,
+        accept="simulated-privacy",
+    ),
 )
 """
 BUDGET = "epsilon=8.0, delta=1e-4, noise_multiplier=1.0, microbatch=8"
@@ -95,7 +98,10 @@ experiment = Experiment(
         partition=IID(num_clients=30), clients_per_round=6, sampling="poisson", weighting="uniform",
         privacy=ClientPrivacy(epsilon=20.0, delta=1e-3, seed=2**63 + 1),
     ),
-    run=RunConfig(steps=8, log_every=1, checkpoint_every=2, evaluate_every=4, tensorboard=False),
+    run=RunConfig(
+        steps=8, log_every=1, checkpoint_every=2, evaluate_every=4, tensorboard=False,
+        accept="simulated-privacy",
+    ),
 )
 """
 

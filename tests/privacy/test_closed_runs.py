@@ -1,6 +1,7 @@
 """What ε leaves uncovered stays in a folder that only the user can open."""
 
 import gc
+import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +13,10 @@ import research
 from research.errors import UserError
 from research.run_folder.storage.metrics import WeightsAndBiases
 from research.runs.pages.index_page import write_index
+from research.tools.cli.main import main
 from tests.run_folder.storage.test_wandb_ids import wandb  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("privacy_as_for_users")
 
 
 @pytest.fixture(autouse=True)
@@ -70,3 +74,55 @@ def test_wandb_gets_only_the_budget(tmp_path: Path) -> None:
     assert b"epsilon" in sent
     for secret in (b"validation_loss", b"of-the-records", b"a-private-text"):
         assert secret not in sent
+
+
+def simulation(directory: Path, **settings: object) -> research.Experiment:
+    algorithm = research.algorithms.DPSGD(epsilon=9.0, noise_multiplier=2.0, seed=0)
+    experiment = research.Experiment(research.LinearConfig(), records(), algorithm=algorithm)
+    return experiment.replace(steps=2, directory=str(directory), tensorboard=False, **settings)
+
+
+REFUSAL = "ε does not hold, because .*seed.*: .* --run.accept simulated-privacy"
+
+
+def test_a_run_trains_only_if_its_epsilon_holds(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=REFUSAL):
+        research.train(simulation(tmp_path / "run"))
+    assert not (tmp_path / "run").exists()
+    with pytest.raises(UserError, match=REFUSAL):
+        research.Stepper(simulation(tmp_path / "run")).step()
+    run = train_privately(tmp_path / "run")
+    for continued in (research.resume, research.branch):
+        with pytest.raises(UserError, match=REFUSAL):
+            continued(run, {"algorithm.seed": 0}, steps=3, directory=str(tmp_path / "next"))
+    with pytest.raises(UserError, match=REFUSAL):
+        research.resume(run, {"algorithm.seed": 0}, steps=3)
+    assert not (tmp_path / "next").exists()
+    assert research.evaluate(run)["guarantee"]["holds"]  # the refusals have changed nothing
+
+
+def test_reports_repeat_an_accepted_simulation(tmp_path: Path, capsys) -> None:
+    run = research.train(simulation(tmp_path / "run", accept="simulated-privacy"))
+    research.resume(run, steps=3)
+    [risk] = research.evaluate(run)["risks"]
+    assert (risk["name"], risk["step"]) == ("simulated-privacy", 0)
+    assert "simulated-privacy at step 0: ε does not hold" in capsys.readouterr().out
+    exported = research.export(run, tmp_path / "model")
+    assert json.loads((exported / "risks.json").read_text()) == {"risks": [risk]}
+    table = research.compare_runs(tmp_path)
+    for text in (repr(table), table.to_markdown(), table.to_latex(), table.to_csv()):
+        assert "has accepted the risk simulated-privacy" in text
+
+
+def test_a_model_is_exported_only_if_its_epsilon_holds(tmp_path: Path, mistake) -> None:
+    algorithm = research.algorithms.DPSGD(epsilon=9.0, noise_multiplier=2.0)
+    run = research.train(simulation(tmp_path / "run", algorithm=algorithm, keep_best="loss"))
+    command = "export", run, "--to", tmp_path / "model", "--step", "best"
+    assert "--run.accept simulated-privacy" in mistake(*command)
+    assert not (tmp_path / "model").exists()
+    assert main([*map(str, command), "--run.accept", "simulated-privacy"]) == 0
+    assert (tmp_path / "model" / "risks.json").exists()
+    table = np.random.default_rng(0).normal(size=2)
+    with pytest.raises(UserError, match="ε may not hold"):
+        research.export(run, tmp_path / "other", function=lambda module, x: module(x) + table)
+    assert not [*(tmp_path / "other").iterdir()]

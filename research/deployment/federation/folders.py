@@ -113,6 +113,8 @@ class FederationFolder:
     """The list of members, as the authority has signed it."""
     policy: Path | None = None
     """File with the demands of a site, if it is not `policy.toml` in its folder."""
+    accept: tuple[str, ...] = ()
+    """Names of the risks that the owner's command accepts, beside those of the experiment."""
 
     @property
     def home(self) -> Path:
@@ -243,9 +245,8 @@ class FederationFolder:
 
     def reread(self) -> "FederationFolder":
         """Returns the folder with the members and the certificate that it has now."""
-        return replace(
-            self.read(self.path, connects=False), address=self.address, policy=self.policy
-        )
+        current = self.read(self.path, connects=False)
+        return replace(current, address=self.address, policy=self.policy, accept=self.accept)
 
     def at(self, address: str | None) -> "FederationFolder":
         """Returns the folder with another `address` of the server (None: the same)."""

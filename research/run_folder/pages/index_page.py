@@ -107,7 +107,7 @@ def _version(folder: Path) -> list[int]:
     """Returns numbers that change with the files of a run."""
     numbers = [FORMAT]
     names = ["config", "format", "environment", "data", "step", "identity", "history", "parent"]
-    names += ["guarantee", "outcome", "evaluation"]
+    names += ["guarantee", "outcome", "evaluation", "risks"]
     for name in ("metrics.jsonl", *(f"{name}.json" for name in names)):
         try:
             status = os.stat(f"{folder}/{name}")
@@ -127,6 +127,7 @@ def entry_of(run: LoggedRun, metrics: Iterable[str]) -> Json:
         "has_begun": run.has_begun,
         "state": run.state,
         "error": run.error,
+        "risks": run.risks,
         "started": run.started,
         "step": run.step,
         "steps": run.steps,

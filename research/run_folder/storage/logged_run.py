@@ -30,6 +30,7 @@ from research.run_folder.storage.kept_steps import (
 )
 from research.run_folder.storage.metrics import read_columns
 from research.run_folder.storage.remote_runs import read_file
+from research.run_folder.storage.risk_records import read_risks
 
 
 class LoggedRun:
@@ -105,6 +106,11 @@ class LoggedRun:
         if keep_best not in (None, AUTO):
             return Criterion.of_own_loop(keep_best)
         return VALIDATION_LOSS if "validation_loss" in self.columns else TRAINING_LOSS
+
+    @property
+    def risks(self) -> str:
+        """Names of the accepted risks that the run has met, with commas between them."""
+        return ", ".join(sorted({record.name for record in read_risks(self.folder.path)}))
 
     def evaluation(self, at: str = "best") -> dict[str, float]:
         """Returns the record with the lowest validation loss, or the `last` one that has any."""

@@ -5,10 +5,14 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import NamedTuple
 
+from research.base.formats import Json
 from research.base.risks import Risk, accepting
 from research.errors import UserError
+from research.hosts.group.log import print_summary
 from research.hosts.group.processes import is_first
 from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
+
+RISKS = "risks.json"
 
 
 class RiskRecord(NamedTuple):
@@ -26,7 +30,7 @@ class RiskRecord(NamedTuple):
 
 def read_risks(folder: Path) -> list[RiskRecord]:
     """Returns the risks of a run or an export. Raises UserError if their file is damaged."""
-    path = folder / "risks.json"
+    path = folder / RISKS
     try:
         entries = read_json(path).get("risks", ())
         return [RiskRecord(each["name"], int(each["step"]), each["cause"]) for each in entries]
@@ -49,3 +53,18 @@ def record_risks(folder: RunFolder, met: list[Risk], step: int) -> None:
     if new:
         records += [RiskRecord(risk.name, step, risk.cause) for risk in new]
         folder.write("risks", {"risks": [record._asdict() for record in records]})
+
+
+def risks_of_model(folder: Path, step: int, met: Iterable[Risk] = ()) -> list[RiskRecord]:
+    """Returns the risks that concern a run's model of `step`, with those that the present command
+    has `met`. A risk from a later resume has not touched that model."""
+    records = [each for each in read_risks(folder) if each.step < step or each.step == 0]
+    known = {record.risk for record in records}
+    return records + [RiskRecord(risk.name, step, risk.cause) for risk in met if risk not in known]
+
+
+def report_risks(records: list[RiskRecord]) -> Json:
+    """Prints the risks beside a command's numbers, and returns the entry for its result, if any."""
+    for record in records:
+        print_summary(accepted=f"{record.name} at step {record.step}: {record.cause}")
+    return {"risks": [record._asdict() for record in records]} if records else {}

@@ -29,7 +29,11 @@ from research.runs.pages.run_page import record_step
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.prepare import check_devices
 from research.runs.preparation.privacy_faults import note_faults_of_model
-from research.runs.preparation.privacy_guarantee import report_guarantee
+from research.runs.preparation.privacy_guarantee import (
+    check_guarantee,
+    report_guarantee,
+    violations_of_run,
+)
 from research.runs.preparation.refused_changes import naming_changed_state
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import (
@@ -55,6 +59,9 @@ def running(
         if restoring:
             complete_origins(folder, setup)
             note_faults_of_model(setup, folder)
+        violations = []
+        if restoring and setup.needs_secret:
+            violations = on_process_0(lambda: violations_of_run(setup, folder))
         report_guarantee(setup.training.account, folder, setup.experiment)
         with naming_changed_state(opening.saved, setup.experiment):
             _restore(run, restoring)
@@ -66,6 +73,7 @@ def running(
             run.end_here()
         if has_work := not restoring or start < run.end or run.unlogged is not None:
             on_process_0(folder.check_writable)
+            check_guarantee(violations, setup.experiment)  # `Opening.prepare` checks a new run
             run.on_restore(run)
             _compile(run, opening)
             with run.taking_steps(was_finished):

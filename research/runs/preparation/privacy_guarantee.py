@@ -1,18 +1,24 @@
 """Tells the user what the ε of a private run covers, and records whether it holds.
 
-`judge` gives the verdict, and `fix_for` names the changes with which the ε holds.
+`judge` gives the verdict, and `fix_for` names the changes with which the ε holds. A run whose ε
+does not hold neither trains nor exports, unless the user accepts that it only simulates privacy.
 """
 
-from collections.abc import Mapping, Sequence
+import contextlib
+import json
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
+from research.base.risks import refuse_unless_accepted
 from research.data import Dataset, Natural, TableConfig, privacy_units
 from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, print_summary, warn
-from research.hosts.group.processes import is_first
+from research.hosts.group.processes import is_first, on_process_0
 from research.privacy.accounting import (
     CANARIES,
     CHOSEN_PARENT,
@@ -45,6 +51,7 @@ from research.runs.preparation.privacy_releases import lost_releases
 from research.runs.preparation.private_schema import has_private_preparation
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import SCHEMA, saved_experiment, stored_schema
+from research.runs.preparation.setup import RunSetup
 from research.runs.storage.guarantee import (
     NEVER_CHECKED,
     as_clause,
@@ -55,6 +62,7 @@ from research.runs.storage.guarantee import (
     violations_of_teacher,
     warning_for,
 )
+from research.runs.storage.origin_list import write_origins
 from research.runs.storage.privacy_records import GUARANTEE, chosen_steps, recorded_guarantee
 
 RECORDS = {
@@ -65,6 +73,68 @@ RECORDS = {
     "tokens": "a sequence of tokens",
 }
 """Description of an example, by the kind of inputs in the schema."""
+
+
+SIMULATED = "simulated-privacy"
+MISSING_PROOF = "give the missing proof"
+
+
+def require_guarantee(violations: Sequence[str], fix: str) -> None:
+    """Raises UserError if an ε has `violations`, unless the user accepts that risk."""
+    if violations:
+        refuse_unless_accepted(SIMULATED, does_not_hold(violations), fix)
+
+
+def advice(violations: Sequence[str], experiment: Experiment, where: str = "in a new run") -> str:
+    """Returns what a user can do about these `violations`."""
+    if {*violations} <= {*OF_STEPS}:
+        return "publish a step that was fixed before the run, such as --run.steps"
+    # The sentence about an unknown thing has its own fix, if there is one.
+    faults = [each for each in violations if each in FIXES_OF_SETTINGS or not is_unproven(each)]
+    return f"{where}, {fix_for(faults, experiment)}" if faults else MISSING_PROOF
+
+
+def check_guarantee(violations: Sequence[str], experiment: Experiment) -> None:
+    """Refuses to train an `experiment` whose ε has `violations`."""
+    where = "in a new run" if experiment.distillation is None else "for the teacher and its student"
+    require_guarantee(violations, advice(violations, experiment, where))
+
+
+def violations_of_run(setup: RunSetup, folder: RunFolder) -> list[str]:
+    """Returns why the ε of a run's next steps would not hold. It writes nothing."""
+    config = setup.experiment.to_json()
+    if (account := setup.training.account) is None:
+        return list(judge_student(folder, config).get("violations", ()))
+    return list(judge(folder, found=_found_violations(account, config)))
+
+
+def violations_of_new_run(setup: RunSetup, origins: Sequence[Origin]) -> list[str]:
+    """Returns `violations_of_run` before there is a folder, which a refusal would leave behind.
+    All processes call it, and process 0 knows the `origins`."""
+
+    def verdict() -> list[str]:
+        with draft_folder(setup, origins) as folder:
+            return violations_of_run(setup, folder)
+
+    return on_process_0(verdict) if setup.needs_secret else []
+
+
+@contextlib.contextmanager
+def draft_folder(setup: RunSetup, origins: Sequence[Origin]) -> Iterator[RunFolder]:
+    """Yields a temporary folder with the files that `judge` reads."""
+    with tempfile.TemporaryDirectory() as empty:
+        folder = RunFolder(Path(empty))
+        # A finished Optax optimizer has no form in JSON.
+        config = json.loads(json.dumps(setup.experiment.to_json(), default=repr))
+        write_origins(folder.path, list(origins))
+        for name, content in ({"config": config} | setup.data.files()).items():
+            folder.write(name, content)
+        yield folder
+
+
+def _found_violations(account: Account, config: Mapping[str, Any]) -> list[str]:
+    found = [*account.violations, *([PUBLIC_SEED] if account.is_simulation else [])]
+    return found + violations_of_settings(config)
 
 
 def report_guarantee(
@@ -83,8 +153,7 @@ def report_guarantee(
             print_guarantee(votes)
         return
     of_data, budget = account.violations, account.budget
-    found = [*of_data, *([PUBLIC_SEED] if account.is_simulation else [])]
-    found += violations_of_settings({} if experiment is None else experiment.to_json())
+    found = _found_violations(account, {} if experiment is None else experiment.to_json())
     account.violations = judge(folder, step, is_best, found)
     verdict = as_clause(warning_for(account.violations))
     inputs = read_json(folder.path / "schema.json").get("inputs", {})
@@ -201,12 +270,9 @@ def warn_about_votes(
 
 
 def _warn(violations: Sequence[str], experiment: Experiment | None, where: str) -> None:
-    # The sentence about an unknown thing has its own fix, if there is one.
-    faults = [each for each in violations if each in FIXES_OF_SETTINGS or not is_unproven(each)]
-    fix = "" if experiment is None or not faults else f": {where}, {fix_for(faults, experiment)}"
-    if {*violations} <= {*OF_STEPS}:
-        fix = ": publish a step that was fixed before the run, such as --run.steps"
-    warn(does_not_hold(violations) + fix)
+    fix = "" if experiment is None else advice(violations, experiment, where)
+    has_fix = fix not in ("", MISSING_PROOF)
+    warn(does_not_hold(violations) + (f": {fix}" if has_fix else ""))
 
 
 def _update_page(folder: RunFolder) -> None:

@@ -244,7 +244,7 @@ def loaded_beside(
 READ_OPTIONS = (
     *("--run.seed", "--run.evaluate-batches", "--run.keep-best", "--run.initialize-from"),
     *("--run.compilation-cache", "--run.deterministic", "--optimizer.average-decay"),
-    "--optimizer.microbatches",
+    *("--optimizer.microbatches", "--run.accept"),
 )
 """The options of the run and its optimizer that matter after the training."""
 

@@ -425,7 +425,17 @@ def compare_runs(
     if is_folder:
         groups.sort(key=lambda group: (group.data, _mean_cost(group, order)))
     columns = [*dict.fromkeys(columns), *(c for c in TO_TARGET if c in numbers)]
-    return RunGroups(groups, columns, caption_of(columns, at, tuned, criterion), tuned)
+    caption = caption_of(columns, at, tuned, criterion) + _accepted_risks(groups)
+    return RunGroups(groups, columns, caption, tuned)
+
+
+def _accepted_risks(groups: list[RunGroup]) -> list[str]:
+    """Returns a sentence for each group whose runs have met a risk. Every format has a caption."""
+    sentences = []
+    for group in groups:
+        if names := sorted({run["risks"] for run in group.runs if run.get("risks")}):
+            sentences.append(f"{group.name} has accepted the risk {', '.join(names)}")
+    return sentences
 
 
 def caption_of(

@@ -29,7 +29,7 @@ from research.losses import Loss
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.kept_steps import Step
 from research.run_folder.storage.metrics import MEDIA, MediaFiles
-from research.run_folder.storage.risk_records import accepting_in
+from research.run_folder.storage.risk_records import accepting_in, report_risks, risks_of_model
 from research.runs.loop.hooks import results_of
 from research.runs.migrations.data_digest import read_with_digest
 from research.runs.origins.gathering import complete_origins
@@ -110,7 +110,7 @@ def evaluate(
     if file is not None:
         model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
         return evaluate_file(model, file, reading, folder, guarantee_of(folder, loaded, step))
-    with accepting_in(folder.path, loaded.experiment.run.accept):
+    with accepting_in(folder.path, loaded.experiment.run.accept) as met:
         run = _setup_with_same_data(loaded, folder)
     training, dataset, limit = run.training, run.data, run.experiment.run.evaluate_batches
     split = dataset.final_split
@@ -153,6 +153,7 @@ def evaluate(
         **metrics,
         **{name: score for name, score in scores.items() if name not in metrics},
         **final_metrics,
+        **report_risks(risks_of_model(folder.path, loaded.step, met)),
     }
     if is_first():
         with errors_as_warnings("the figures were not stored in the run folder"):
@@ -229,6 +230,8 @@ def evaluate_file(
         result |= {"epsilon": guarantee["epsilon"], "delta": guarantee["delta"]}
         result |= {} if guarantee["holds"] else {"epsilon_holds": 0.0}
         result["guarantee"] = guarantee
+    if folder is not None:
+        result |= report_risks(risks_of_model(folder.path, model.step))
     if is_file and folder is not None and is_first():
         with errors_as_warnings("the results were not stored in the run folder"):
             folder.write("evaluation-" + re.sub(r"[^\w.-]", "_", name)[:50], result)

@@ -21,7 +21,7 @@ import contextlib
 import inspect
 import json
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -33,6 +33,8 @@ from flax import nnx
 
 from research.base.configuration import nearest, to_json
 from research.base.destinations import writing
+from research.base.risks import accepting
+from research.base.run_config import RunConfig
 from research.base.user_code.modules import find
 from research.data.federated.one_site import Texts, site_tokenizer
 from research.data.schema import TokenInputs
@@ -68,13 +70,25 @@ from research.privacy.origins import (
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
 from research.run_folder.storage.kept_steps import Step
+from research.run_folder.storage.risk_records import (
+    RISKS,
+    RiskRecord,
+    accepting_in,
+    report_risks,
+    risks_of_model,
+)
 from research.run_folder.storage.translation import as_key, is_key
 from research.runs.origins.arrays import Program, origins_in_programs
 from research.runs.origins.gathering import examined_if_private
 from research.runs.origins.inheritance import origins_of_model
 from research.runs.origins.settings import EXPORTED_FILES, content_of_file, undeclared_exports
 from research.runs.preparation.pretrained import is_hugging_face
-from research.runs.preparation.privacy_guarantee import guarantee_of, print_guarantee
+from research.runs.preparation.privacy_guarantee import (
+    advice,
+    guarantee_of,
+    print_guarantee,
+    require_guarantee,
+)
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.preparation.saved_experiment import SCHEMA, stored_schema, with_own_source
 from research.runs.results.load import ChosenMesh, chosen_step, on_mesh
@@ -99,6 +113,7 @@ def export(
     function: str | Function | None = None,
     inputs: Any = None,
     mesh: ChosenMesh = None,
+    accept: str | Sequence[str] = (),
 ) -> Path:
     """Writes the model of a run and its schema into the folder `destination`.
 
@@ -117,6 +132,8 @@ def export(
         inputs: examples [batch, ...] of that function's inputs: an array, a tuple, a dict, or their
             place (None: those of the data).
         mesh: the devices onto which the weights are read, as in `load`.
+        accept: the names of risks to accept, beside those in the run's settings. A private model
+            whose ε does not hold needs `simulated-privacy`.
 
     Returns:
         The folder `destination`.
@@ -139,6 +156,7 @@ def export(
     """
     is_named, problem = function is not None or inputs is not None, None
     _check_options(is_named, only_adapter, format)
+    accept = RunConfig(accept=accept).accept  # type: ignore[arg-type]
     destination, step = Path(destination), chosen_step(path, step)
     folder = RunFolder.existing(path)
     loaded = LoadedRun(folder, on_mesh(path, mesh), step, only_weights=True)
@@ -150,7 +168,10 @@ def export(
     is_free = format == "auto" and not is_named
     experiment = loaded.experiment
     model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
-    with _exporting(destination, folder, f"step {loaded.step}"):
+    with (
+        accepting_in(folder.path, [*experiment.run.accept, *accept]) as met,
+        _exporting(destination, folder, f"step {loaded.step}", guarantee, experiment),
+    ):
         if (
             only_adapter
             or format == "huggingface"
@@ -173,12 +194,15 @@ def export(
             if added:
                 origins = with_declarations([*origins, *added], declarations_in(origins))
                 guarantee = guarantee_of(folder, loaded, step, origins)
+                _check_written(guarantee, experiment, destination, earlier_files)
+        risks = risks_of_model(folder.path, loaded.step, met)
         on_process_0(lambda: _write_guarantee(guarantee, destination))
         # A private run from these weights is judged by their origins.
         origins = origins_of_model(folder, origins, loaded.step, step == "best")
         if guarantee is not None:
             origins = without_digests(origins, protected_data(folder))
         on_process_0(lambda: _publish_origins(origins, destination))
+        _write_risks(risks, destination)
     log(f"exported step {loaded.step} of {folder.path} to {destination}")
     print_guarantee(guarantee)
     _report(problem, is_named)
@@ -233,6 +257,29 @@ def _report(problem: str | None, is_named: bool) -> None:
         warn(f"{problem}: name a method or FILE.py:NAME with --function (in Python, `function=`)")
 
 
+def _check_guarantee(guarantee: dict[str, Any] | None, experiment: Experiment) -> None:
+    if guarantee is not None:
+        require_guarantee(guarantee["violations"], advice(guarantee["violations"], experiment))
+
+
+def _check_written(
+    guarantee: dict[str, Any] | None, experiment: Experiment, destination: Path, earlier: set[str]
+) -> None:
+    """Checks the verdict that includes the written files, and removes these after a refusal."""
+    try:
+        _check_guarantee(guarantee, experiment)
+    except UserError:
+        for name in (_files_in(destination) - earlier) | {FUNCTION}:
+            (destination / name).unlink(missing_ok=True)
+        raise
+
+
+def _write_risks(risks: list[RiskRecord], destination: Path) -> None:
+    if content := report_risks(risks):
+        text = json.dumps(content, indent=2, ensure_ascii=False) + "\n"
+        on_process_0(lambda: write_atomically(destination / RISKS, text))
+
+
 def _write_guarantee(guarantee: dict[str, Any] | None, destination: Path) -> None:
     if guarantee is not None:
         text = json.dumps(guarantee, indent=2, ensure_ascii=False) + "\n"
@@ -241,7 +288,7 @@ def _write_guarantee(guarantee: dict[str, Any] | None, destination: Path) -> Non
 
 def _files_in(destination: Path) -> set[str]:
     """Returns the names of an export's files, without the records of its verdict."""
-    records = {f"{GUARANTEE}.json", f"{ORIGINS}.json"}
+    records = {f"{GUARANTEE}.json", f"{ORIGINS}.json", RISKS}
     return {path.name for path in matching(destination, "*")} - records
 
 
@@ -281,6 +328,7 @@ def export_site_model(
     guarantee: dict[str, Any] | None = None,
     function: str | Function | None = None,
     inputs: Any = None,
+    accept: Sequence[str] = (),
 ) -> None:
     """Writes the final or personal model of a site with its `guarantee`, as `export` does."""
     is_named, problem = function is not None or inputs is not None, None
@@ -289,7 +337,11 @@ def export_site_model(
     is_free = format == "auto" and not is_named
     tokenizer = site_tokenizer(experiment.data) if isinstance(experiment.data, Texts) else None
     kind = "personal" if is_personal else "shared"
-    with _exporting(destination, site, f"the {kind} model of step {model.step}"):
+    name = f"the {kind} model of step {model.step}"
+    with (
+        accepting([*experiment.run.accept, *accept]) as met,
+        _exporting(destination, site, name, guarantee, experiment),
+    ):
         if only_adapter:
             _export_adapter(model, experiment, tokenizer, destination, format)
         elif format == "huggingface" or (is_free and _fits_hugging_face(model, experiment)):
@@ -304,17 +356,27 @@ def export_site_model(
             reasons = violations_of(replace(origin, declaration="") for origin in added)
             violations = [*guarantee["violations"], *reasons]
             guarantee = guarantee | {"holds": not violations, "violations": violations}
+            _check_written(guarantee, experiment, destination, earlier_files)
         _write_guarantee(guarantee, destination)
+        _write_risks(risks_of_model(site.path, model.step, met), destination)
     log(f"exported the site's model of step {model.step} to {destination}")
     print_guarantee(guarantee)
     _report(problem, is_named)
 
 
 @contextlib.contextmanager
-def _exporting(destination: Path, run: RunFolder, model: str) -> Iterator[None]:
-    """Raises UserError if `destination` has files of any model but this `model` of the `run`."""
+def _exporting(
+    destination: Path,
+    run: RunFolder,
+    model: str,
+    guarantee: dict[str, Any] | None,
+    experiment: Experiment,
+) -> Iterator[None]:
+    """Raises UserError if the ε of a private model does not hold, or if `destination` has files of
+    any model but this `model` of the `run`."""
+    _check_guarantee(guarantee, experiment)
     writer = f"an export of {model} of the run {run.known_identity() or run.path.resolve()}"
-    patterns = [*EXPORTED_FILES, f"{GUARANTEE}.json", f"{ORIGINS}.json", "parent.json"]
+    patterns = [*EXPORTED_FILES, f"{GUARANTEE}.json", f"{ORIGINS}.json", "parent.json", RISKS]
     with contextlib.ExitStack() as stack:
         on_process_0(lambda: stack.enter_context(writing(destination, writer, patterns)))
         yield

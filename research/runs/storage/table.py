@@ -201,6 +201,8 @@ class StoredRun(LoggedRun):
         }
         if self.privacy_warning:
             row["privacy_warning"] = self.privacy_warning
+        if self.risks:
+            row["risks"] = self.risks
         settings = {"loss.type" if n == "loss" else n: value for n, value in self.settings.items()}
         settings.pop("run", None)  # the class of this section
         taken = row.keys() | settings.keys()

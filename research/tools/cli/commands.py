@@ -21,6 +21,7 @@ from typing import Annotated, Any
 from research.base.configuration import NonNegativeFloat, PositiveInt, PositiveShare, Range, Seed
 from research.base.destinations import writing
 from research.base.paths import expand_home, is_address, shipped_configs
+from research.base.risks import NAMES
 from research.errors import UserError
 from research.hosts.group.log import spinner
 from research.tools.cli.options import Parser, change, number, override, path, place
@@ -202,6 +203,7 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
     for axis in (axes := ("replica", "stage", "data", "fsdp", "expert", "context", "tensor")):
         parser.add_argument(f"--mesh.{axis}", type=int, metavar="N", help="devices (the run's)")
     add_step(parser)
+    add_accept(parser)
     target, options, fields = connected_target(command, parser, rest)
     from research.run_folder.storage.folder import RunFolder
     from research.runs.results.export import export, export_site_model
@@ -210,9 +212,10 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
         raise UserError(f"unknown option {fields[0]} (see research export --help)")
     mesh = {axis: size for axis in axes if (size := vars(options)[f"mesh.{axis}"]) is not None}
     form = options.to, options.only_adapter, options.format
+    call = options.function, options.inputs
     with site_model(target, options) as model:
         if model is None:
-            export(target, *form, options.step, options.function, options.inputs, mesh)
+            export(target, *form, options.step, *call, mesh, options.accept)
         elif mesh:
             raise UserError(f"{target} is a site, whose model takes no --mesh: leave it out")
         else:
@@ -220,8 +223,8 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
 
             agreed = FederationFolder.read(target, connects=False).experiment()
             guarantee = site_guarantee(target, model, options)
-            site, call = RunFolder(target), (options.function, options.inputs)
-            export_site_model(site, options.personal, model, agreed, *form, guarantee, *call)
+            site = RunFolder(target), options.personal
+            export_site_model(*site, model, agreed, *form, guarantee, *call, options.accept)
     return 0
 
 
@@ -286,6 +289,19 @@ def _inspect(experiment: Any, profile: dict[str, Any] | None, options: argparse.
     if profile is not None:
         print_profile(profile, inspection)
     return 0
+
+
+def add_accept(parser: Parser) -> None:
+    """Adds `--run.accept` to a command that takes no other settings of an experiment."""
+    parser.add_argument(
+        "--run.accept",
+        dest="accept",
+        nargs="+",
+        default=(),
+        choices=NAMES,
+        metavar="NAME",
+        help="names of risks to accept, as a refusal prints them",
+    )
 
 
 def add_step(parser: Parser) -> None:

@@ -5,14 +5,16 @@ Its commands prepare and run a federation, manage keys and members, and show wha
 
 import shlex
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from research.base.configuration import PositiveInt, nearest
 from research.base.paths import expand_home
+from research.base.risks import accepting
 from research.errors import UserError
-from research.tools.cli.commands import add_cpu_devices
+from research.tools.cli.commands import add_accept, add_cpu_devices
 from research.tools.cli.launch import SECONDS
 from research.tools.cli.options import Parser, number, override, path
 
@@ -98,17 +100,22 @@ def _prepare(parser: Parser, rest: list[str]) -> int:
         help="request.json of each site that has made its own keys",
     )
     options, fields = parser.parse_known_args(rest)
-    from research.deployment.federation.at_site.policy import has_public_seed, violations_of_schema
+    from research.deployment.federation.at_site.policy import known_violations
     from research.deployment.federation.deployable import deployable, federated
-    from research.deployment.federation.folders import prepare
+    from research.deployment.federation.folders import MIN_SITES, prepare
     from research.deployment.federation.keys import read_request
     from research.deployment.federation.secure_sums import secure_stage
     from research.experiment import Experiment
     from research.privacy.accounting import does_not_hold
-    from research.runs.preparation.privacy_guarantee import STATE_SCHEMA
+    from research.runs.preparation.privacy_guarantee import check_guarantee
 
     experiment = override(Experiment.load(options.config), fields, parser.prog)
     requests = [read_request(file) for file in options.requests]
+    violations = []
+    if len(options.sites) >= MIN_SITES:  # `prepare` refuses fewer
+        violations = known_violations(deployable(experiment, len(options.sites)))
+    with accepting(experiment.run.accept):
+        check_guarantee(violations, experiment)
     server, *sites = prepare(
         experiment, options.sites, options.to, options.address, options.days, requests
     )
@@ -119,10 +126,8 @@ def _prepare(parser: Parser, rest: list[str]) -> int:
         print("Each site adds --base MODEL: the pretrained model's name, or its own copy of it.")
     print("Send each folder only to its owner, in a way that nobody else can read: it has a key.")
     print(f"Keep {options.to / 'authority'} away from the server: its key adds and revokes sites.")
-    if has_public_seed(experiment):
-        print("warning: every owner gets --algorithm.privacy.seed, so this run protects nobody.")
-    if violations := violations_of_schema(deployable(experiment, len(sites))):
-        print(f"warning: {does_not_hold(violations)}: {STATE_SCHEMA}")
+    if violations:
+        print(f"warning: {does_not_hold(violations)}")
     if options.address.startswith("localhost:"):
         print(f"Only this machine reaches {options.address}: set --address if sites are elsewhere.")
     if secure_stage(federated(experiment)) is None:
@@ -216,6 +221,7 @@ def _server(parser: Parser, rest: list[str]) -> int:
     )
     parser.add_argument("--stay", action="store_true", help="wait for later experiments")
     parser.add_argument("--experiment", metavar="NAME", help="run only this one (all open ones)")
+    add_accept(parser)
     _add_base(parser)
     options = parser.parse_args(rest)
     from research.hosts.group import processes
@@ -226,7 +232,7 @@ def _server(parser: Parser, rest: list[str]) -> int:
 
     if options.listen is not None:
         check_address(options.listen, "--listen")
-    folder = FederationFolder.read(options.folder, True)
+    folder = replace(FederationFolder.read(options.folder, True), accept=tuple(options.accept))
     _keep_bases(folder, options.base)
     serve(
         folder,
@@ -255,6 +261,7 @@ def _join(parser: Parser, rest: list[str]) -> int:
         help="your own function for the local steps, for example with PyTorch",
     )
     add_policy(parser)
+    add_accept(parser)
     parser.add_argument("--stay", action="store_true", help="take part in later experiments too")
     parser.add_argument("--address", metavar="HOST:PORT", help="address of the server, if it moved")
     parser.add_argument(
@@ -276,6 +283,7 @@ def _join(parser: Parser, rest: list[str]) -> int:
     from research.parallel.spmd.mesh import MeshConfig
 
     folder = FederationFolder.read(options.folder, False).at(options.address)
+    folder = replace(folder, accept=tuple(options.accept))
     _keep_bases(folder, options.base)
     sizes = {axis: vars(options)[f"mesh.{axis}"] for axis in SITE_AXES}
     given = {axis: size for axis, size in sizes.items() if size is not None}

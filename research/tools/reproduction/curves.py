@@ -67,6 +67,8 @@ def first_steps(experiment: Experiment, steps: int) -> Curve:
     settings = deciding_settings(experiment)
     secret = [name for name in SECRET_SEEDS if name in settings and settings[name] is None]
     simulated = experiment.replace(dict.fromkeys(secret, experiment.run.seed), evaluate_batches=1)
+    if secret:
+        simulated = simulated.replace(accept=(*experiment.run.accept, "simulated-privacy"))
     stepper = Stepper(simulated)
     steps = min(steps, stepper.experiment.run.steps)
     kept = _kept_steps(steps)

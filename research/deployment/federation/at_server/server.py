@@ -166,7 +166,9 @@ def _serve(
     if not (folder.path / RECEIPT).exists() and (refusal := refusal_of(folder)):
         raise refusal
     run, experiment = RunFolder(folder.path / "run"), folder.experiment()
-    experiment = replace(experiment, run=replace(experiment.run, directory=str(run.path)))
+    accept = (*experiment.run.accept, *folder.accept)
+    settings = replace(experiment.run, directory=str(run.path), accept=accept)
+    experiment = replace(experiment, run=settings)
     is_new = not (run.path / "config.json").exists()
     is_finished = (folder.evaluates or not is_new) and (folder.path / RECEIPT).exists()
     record_connected(run, folder.sites, [])
@@ -262,7 +264,7 @@ def _train(
         if is_new:
             train(experiment, prepare=prepare)
         else:
-            resume(run.path, prepare=prepare)
+            resume(run.path, prepare=prepare, accept=experiment.run.accept)
         if complete_steps(run.checkpoints)[-1:] != [experiment.run.steps]:
             return False
     except Preempted:

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
+from research.base.risks import accepting
 from research.base.user_code.modules import find
 from research.data.federated.one_site import Texts, read_site
 from research.deployment.federation.at_server.admit_or_refuse import OTHER_EXPERIMENT, introduction
@@ -37,6 +38,7 @@ from research.deployment.federation.at_site.policy import (
     describe_code,
     has_fixed_test_split,
     has_public_seed,
+    known_violations,
     planned_releases,
     privacy_of,
     protected_unit,
@@ -81,6 +83,8 @@ from research.learner.evaluation.totals import means
 from research.parallel.spmd.mesh import describe
 from research.privacy.accounting import does_not_hold
 from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.risk_records import record_risks
+from research.runs.preparation.privacy_guarantee import require_guarantee
 from research.runs.preparation.saved_experiment import SCHEMA, own_source, saved_experiment
 from research.runs.preparation.setup import tune_process
 from research.runs.results.evaluate import metrics_text
@@ -321,12 +325,23 @@ class Site:
         if isinstance(algorithm, ExamplePrivacy):
             algorithm.check_delta(self.examples["train"])
             self._ledger = ledger_of(folder.path, self._experiment)
+        self._check_guarantee()
         tune_process(self._experiment)
         self._mesh = mesh or default_mesh(self._experiment)
         if (devices := self._mesh.build()).size > 1:
             log(f"this site trains on the mesh {describe(devices)}")
             if self._data.has_schema:  # a mistake shows before the server waits for this site
                 self._new_model(self.examples["train"]).check_mesh()
+
+    def _check_guarantee(self) -> None:
+        """Refuses a private experiment whose ε would not hold, before the site sends anything."""
+        experiment, folder = self._experiment, self._folder
+        violations = known_violations(experiment)
+        if self._ledger is not None:
+            violations += self._data.violations
+        with accepting([*experiment.run.accept, *folder.accept]) as met:
+            require_guarantee(violations, "ask the coordinator for another experiment")
+        record_risks(folder.run, met, 0)
 
     @property
     def examples(self) -> dict[str, int]:
@@ -444,6 +459,7 @@ class Site:
             self._data.take_schema(text_of(question))
         except ValueError as error:
             raise broken(str(error)) from None
+        self._check_guarantee()
         return self._record(SiteMessage("thanks", {}, {}), "nothing: the schema has arrived")
 
     def _train(self, question: SiteMessage) -> bytes:

@@ -44,7 +44,7 @@ from research.deployment.federation.submissions import FIRST, home_of
 from research.errors import UserError
 from research.experiment import Experiment
 from research.privacy import Budget, Event
-from research.privacy.accounting import COARSE, Spent, does_not_hold, epsilon_of
+from research.privacy.accounting import COARSE, PUBLIC_SEED, Spent, does_not_hold, epsilon_of
 from research.run_folder.storage.folder import read_json
 from research.runs.preparation.saved_experiment import SCHEMA
 from research.runs.storage.trust import approve_code, is_approved
@@ -75,6 +75,12 @@ def violations_of_schema(experiment: Experiment) -> tuple[str, ...]:
     return tuple(
         each.reason for each in schema.couplings() + schema.couplings_of_estimates("client")
     )
+
+
+def known_violations(experiment: Experiment) -> list[str]:
+    """Returns the reasons why ε does not hold, as far as the coordinator can know them."""
+    seed = [PUBLIC_SEED] if has_public_seed(experiment) else []
+    return [*seed, *violations_of_schema(experiment)]
 
 
 def agreed_release(experiment: Experiment, sites: int) -> tuple[Budget, Event] | None:
