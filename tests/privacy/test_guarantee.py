@@ -1,6 +1,7 @@
 """A private run says that ε holds if, and only if, nothing else reveals a unit in its model."""
 
 import json
+import tempfile
 from collections import Counter
 from dataclasses import replace
 
@@ -227,7 +228,7 @@ def as_of_version_0_5(path):
 
 
 def exported(path, step=None):
-    return verdict(export(path, path.with_name(f"model-{step}"), step=step))
+    return verdict(export(path, tempfile.mkdtemp(dir=path.parent), step=step))
 
 
 @pytest.mark.parametrize(

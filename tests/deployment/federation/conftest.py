@@ -14,10 +14,6 @@ from research.algorithms import FedAvg
 from research.data import Natural
 from research.experiment import *
 
-# Deep paths of version 0.5, on purpose: they must work in a federation.
-from research.models.mlp import MLPConfig
-from research.training.configuration import RunConfig
-
 experiment = Experiment(
     model=MLPConfig(widths=(8,)),
     data=CSVConfig(
