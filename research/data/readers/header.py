@@ -93,7 +93,16 @@ def _titles(rows: list[Row], reading: Reading) -> int:
     [(usual, _)] = Counter(widths[start:]).most_common(1)
     full = next(i for i in range(start, len(rows)) if widths[i] >= usual)
     has_numbers = [any(map(parse_number, values)) for _, values in rows[full : full + 2]]
-    return full if has_numbers == [False, True] else start
+    if has_numbers == [False, True]:
+        return full
+    # Notes can be as wide as the table, but leave more cells empty than the header above numbers.
+    first_numbers = next((i for i, row in enumerate(rows) if any(map(parse_number, row[1]))), 0)
+    counts = [sum(map(bool, values)) for _, values in rows[:first_numbers]]
+    # A header may lack one name, as that of an index.
+    has_notes = len(counts) > start + 1 and counts[start] < usual - 1
+    if has_notes and counts[-1] >= usual > max(counts[:-1]):
+        return first_numbers - 1
+    return start
 
 
 def _has_names(cells: list[str], body: list[list[str]], reading: Reading) -> bool:

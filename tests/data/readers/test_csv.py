@@ -250,3 +250,9 @@ def test_chunks_are_read_one_after_another(tmp_path):
     with pytest.raises(UserError, match="line 1500002"):
         for _ in chunks:
             pass
+
+
+def test_notes_that_are_as_wide_as_the_table_are_no_header(tmp_path):
+    notes = "Many people,,,\nwrite,,,notes\nat,the,,top\n"
+    table = read(tmp_path, notes + "name,job,age,city\n" + "Ann,cook,50,Bonn\nBo,vet,40,Kiel\n" * 3)
+    assert list(table.columns) == ["name", "job", "age", "city"] and len(table) == 6
