@@ -10,6 +10,7 @@ import pytest
 
 import research
 from research.algorithms import FedAvg, FedAvgDPSGD
+from research.errors import UserError
 from research.optimizers import SGD, OwnOptimizer
 from tests.algorithms.federated import tiny
 
@@ -58,28 +59,34 @@ def test_all_local_steps_have_the_rate_of_their_round(
 
 
 def test_updates_of_zero_are_reported_ever_more_rarely(capsys: pytest.CaptureFixture[str]) -> None:
-    assert positions(accumulating, 5) == [0] * 5
+    assert positions(optax.set_to_zero, 5) == [0] * 5
     said = capsys.readouterr().err
     assert said.count(ZERO) == 3
     assert "step 4 (4 such steps so far)" in said
-    assert "loses 4 of the clients' 4 local batches, and 2 of 2 clients send" in said
+
+
+def test_a_run_refuses_to_lose_batches() -> None:
+    with pytest.raises(UserError, match="would lose 4 of the clients' 4 local batches"):
+        positions(accumulating, 1)
 
 
 def test_batches_that_multi_steps_loses_are_counted_by_client() -> None:
     """The mean update would not show them, since the larger clients move."""
     steps = -(-np.bincount(tiny.OWNERS) // tiny.BATCH)
     assert 0 < np.sum(steps < 3) < tiny.CLIENTS
-    [warning] = tiny.build(FedAvg(**tiny.ROUND), local=OwnOptimizer(function=accumulating)).warnings
-    assert f"loses {np.sum(steps % 3)} of the clients' {steps.sum()} local batches" in warning
-    assert f"{np.sum(steps < 3)} of 6 clients" in warning
+    training = tiny.build(FedAvg(**tiny.ROUND), local=OwnOptimizer(function=accumulating))
+    with pytest.raises(UserError, match=f"lose {np.sum(steps % 3)} of the clients' {steps.sum()} "):
+        training.check_local_steps()
 
 
-@pytest.mark.parametrize(("local_steps", "count"), [(2, 1), (3, 0)])
-def test_private_clients_are_warned_by_their_own_number_of_steps(
-    local_steps: int, count: int
-) -> None:
-    algorithm = FedAvgDPSGD(**tiny.ROUND, local_steps=local_steps, noise_multiplier=5.0)
-    assert len(tiny.build(algorithm, local=OwnOptimizer(function=accumulating)).warnings) == count
+def test_private_clients_are_refused_by_their_own_number_of_steps() -> None:
+    def check(local_steps: int) -> None:
+        algorithm = FedAvgDPSGD(**tiny.ROUND, local_steps=local_steps, noise_multiplier=5.0)
+        tiny.build(algorithm, local=OwnOptimizer(function=accumulating)).check_local_steps()
+
+    check(3)
+    with pytest.raises(UserError, match="MultiSteps would lose"):
+        check(2)
 
 
 def test_fine_tuning_with_a_rate_of_zero_is_reported() -> None:

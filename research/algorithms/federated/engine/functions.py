@@ -475,29 +475,31 @@ class FederatedTraining(Training):
         """Local steps in a round, averaged over all clients."""
         return self.batches.mean_steps
 
+    def check_local_steps(self) -> None:
+        """Raises UserError if the clients' optimizer would end a round with unused batches."""
+        steps = self.algorithm.optimizer_steps(self.batches)
+        if not steps.any():
+            return
+        unused = self.functions.round.local.unused_batches(self.functions.single.shards, steps)
+        if unused.any():
+            raise UserError(
+                "the optimizer starts anew in each round, so optax.MultiSteps would lose "
+                f"{unused.sum():,} of the clients' {steps.sum():,} local batches: use a larger "
+                "batch with --optimizer.microbatches instead"
+            )
+
     @cached_property
     def warnings(self) -> tuple[str, ...]:  # type: ignore[override]
         """Warnings about local steps that have no effect."""
-        local, parameters = self.functions.round.local, self.functions.single.shards
-        steps = self.algorithm.optimizer_steps(self.batches)
-        if not steps.any():
+        schedule = self.functions.round.local.schedule
+        if not self.algorithm.fine_tuning_steps or schedule(self.setup.steps) != 0:
             return ()
-        warnings = []
-        unused = local.unused_batches(parameters, steps)
-        if unused.any():
-            idle = np.sum((unused == steps) & (steps > 0))
-            warnings.append(
-                "the optimizer starts anew in each round, so optax.MultiSteps loses "
-                f"{unused.sum():,} of the clients' {steps.sum():,} local batches, and {idle:,} of "
-                f"{len(steps):,} clients send an update of zero: use a larger batch with "
-                "--optimizer.microbatches instead"
-            )
-        if self.algorithm.fine_tuning_steps and local.schedule(self.setup.steps) == 0:
-            warnings.append(
-                "the learning rate is 0 after the last round, so --algorithm.fine-tuning-steps "
-                "changes nothing in the last evaluation: set --optimizer.final-learning-rate"
-            )
-        return tuple(warnings)
+        if not self.algorithm.optimizer_steps(self.batches).any():
+            return ()
+        return (
+            "the learning rate is 0 after the last round, so --algorithm.fine-tuning-steps "
+            "changes nothing in the last evaluation: set --optimizer.final-learning-rate",
+        )
 
     def _describe_rounds(self) -> str:
         return self.batches.summary()
