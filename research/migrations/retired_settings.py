@@ -60,7 +60,8 @@ def may_change_layout(retired: Collection[Retired], array: str) -> bool:
     parts = array.split(".")
     if {"parameters", "buffers", "ledger", "step"} & {*parts[:2]}:
         return False
-    state = "optimizer" if "optimizer" in array else "algorithm"
+    # DP-SGD has one of its `bounds` for each layer that it clips, so they follow the layers too.
+    state = "optimizer" if "optimizer" in array or array == "bounds" else "algorithm"
     return any(setting.changes == state for setting in retired)
 
 

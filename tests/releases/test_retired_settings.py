@@ -69,6 +69,13 @@ def test_no_migration_drops_weights_or_a_ledger():
         assert not may_change_layout(retired, name)
 
 
+def test_clipping_by_layer_may_get_other_bounds_but_keeps_its_noise():
+    config = research.Experiment(algorithm=DPSGD()).replace({"pipeline.blocks": "layers"}).to_json()
+    retired = retired_in(config, 7)
+    assert may_change_layout(retired, "bounds")
+    assert not may_change_layout(retired, "past_noise.layers.kernel")
+
+
 # Other steps --------------------------------------------------------------------------------------
 
 
