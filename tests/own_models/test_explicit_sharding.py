@@ -13,6 +13,7 @@ from jax.sharding import reshard
 
 import research
 from research.algorithms import DiLoCo
+from research.errors import UserError
 from research.parallel.jaxprs.rewriting import equations_of
 from tests.own_models.axes import (
     LENGTH,
@@ -210,3 +211,26 @@ def test_a_run_resumes_and_loads_like_one_without_sharding(model, mesh, parts, t
     with jax.set_mesh(jax.make_mesh((1, 2), (model.batch, "tp"), devices=jax.devices()[:2])):
         logits = run.module(jnp.asarray(tokens))
     np.testing.assert_allclose(logits, expected.model(tokens), atol=1e-5)
+
+
+class Pooling(nnx.Module):
+    def __init__(self, rngs):
+        self.stem = nnx.Conv(1, 2, (1, 1), rngs=rngs)
+
+    def __call__(self, images):
+        images = jax.sharding.reshard(images, jax.P("data", "context"))
+        return nnx.max_pool(self.stem(images), (5, 5), (1, 1), "SAME").mean(axis=(1, 2))
+
+
+@dataclass(frozen=True)
+class PoolingConfig:
+    def build(self, specification, rngs):
+        return Pooling(rngs)
+
+
+def test_overlapping_pooling_of_explicitly_split_rows_is_refused():
+    examples = np.ones((4, 16, 16, 1), np.float32), np.arange(4) % 2
+    data = research.ArraysConfig(train=examples, validation=examples, batch=4)
+    experiment = research.Experiment(PoolingConfig(), data)
+    with pytest.raises(UserError, match="explicit axes split axis 1 of the input of reduce_window"):
+        research.Stepper(experiment, mesh={"data": 2, "context": 2}).step()
