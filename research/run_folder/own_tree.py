@@ -354,7 +354,13 @@ def read_own_state(folder: RunFolder, step: Step, like: Tree = None) -> Tree:
     It takes no lock, and changes no file.
     """
     if not folder.is_of_own_loop:
-        raise UserError(f"{folder.place} is a run of `train`: use its `model` or its `module`")
+        if like is not None:
+            raise UserError(
+                f"{folder.place} is a run of `train`: call `restore()` without a tree, or use its "
+                "`model` or its `module`"
+            )
+        arrays, _ = _read(folder, step, tree=None)
+        return Outline.from_names(arrays, root=None).filled(arrays)
     if like is None:
         return _in_outline(*_read(folder, step, tree=None))
 

@@ -6,6 +6,7 @@ import math
 import runpy
 from pathlib import Path
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -22,6 +23,7 @@ from research.run_folder.storage.metrics import read
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.evaluate import evaluate
 from research.runs.results.sample import read_tokenizer, sample
+from research.runs.storage.trust import approve_code
 from research.runs.train import branch, resume
 from research.tools.cli.main import main
 from tests.releases.stored import contents, unpack, use_one_device, with_run
@@ -202,6 +204,25 @@ def test_a_run_of_two_stages_evaluates_on_one_device(name, tmp_path):
     assert any(order != list(range(len(order))) for order in orders.values())
     loss = evaluate(run, {"mesh.stage": 1})["loss"]
     assert loss == pytest.approx(expected["evaluation"]["loss"], **CLOSE)
+
+
+def test_a_run_whose_code_imports_a_deleted_path_opens_without_it(tmp_path, monkeypatch):
+    use_one_device(monkeypatch)
+    expected, run = unpack("df62713a", tmp_path)["own-model"], tmp_path / "runs/own-model"
+    [source] = run.glob("source/**/normalized.py")
+    code = source.read_text()
+    source.write_text("from research.models.mlp import MLPConfig\n" + code)
+    approve_code(RunFolder(run))
+    with pytest.raises(UserError, match=f"{source}:1: ModuleNotFoundError"):
+        evaluate(run)
+
+    assert research.load(run).metrics["loss"] == pytest.approx(expected["losses"][:2])
+    state = research.load(run).restore()
+    assert state["step"] == 2 and jax.tree.leaves(state["optimizer"])
+    source.write_text(code)
+    approve_code(RunFolder(run))
+    kernel = research.load(run).module.layers[0].kernel[...]
+    np.testing.assert_array_equal(state["parameters"]["layers"][0]["kernel"], kernel)
 
 
 def test_the_vocabulary_of_an_early_run_is_its_tokenizer(tmp_path):

@@ -32,7 +32,7 @@ from typing import Any
 
 from research.base.configuration import module_name, nearest, record_named
 from research.base.paths import PACKAGE, expand_home
-from research.errors import UserError
+from research.errors import UserError, place_of_error
 
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 BLOCKS = ("body", "handlers", "cases", "orelse", "finalbody")
@@ -630,18 +630,17 @@ def _load_owner(owner: str, place: str) -> ModuleType:
     add_folder(Path.cwd())
     try:
         return importlib.import_module(owner)
-    except ModuleNotFoundError as error:
-        if error.name is None or not f"{owner}.".startswith(f"{error.name}."):
-            raise UserError(f"{owner} cannot be imported for `{place}`: {error}") from error
-        raise UserError(
-            f"there is no module {owner} for `{place}`: write the path of a file, as in "
-            "my_models.py:TwoTower, or install the package"
-        ) from None
     except UserError:
         raise
     except Exception as error:
+        if isinstance(error, ModuleNotFoundError) and f"{owner}.".startswith(f"{error.name}."):
+            raise UserError(
+                f"there is no module {owner} for `{place}`: write the path of a file, as in "
+                "my_models.py:TwoTower, or install the package"
+            ) from None
+        line = place_of_error(error) or owner
         reason = f"{type(error).__name__}: {error}"
-        raise UserError(f"{owner} cannot be imported for `{place}`: {reason}") from error
+        raise UserError(f"{owner} cannot be imported for `{place}`: {line}: {reason}") from error
 
 
 def _is_loaded_from(module: ModuleType, path: Path) -> bool:

@@ -33,22 +33,22 @@ class Outline(NamedTuple):
     """The generator of each typed random key."""
 
     @classmethod
-    def from_names(cls, names: Collection[str]) -> "Outline":
-        """Returns the outline for a checkpoint of an earlier release, which has only `names`.
+    def from_names(cls, names: Collection[str], root: str | None = "state") -> "Outline":
+        """Returns the outline of the arrays below `root`, for a checkpoint that has only `names`.
 
         Each dot begins a level. A level whose keys count from 0 becomes a list.
         """
-        root: dict[str, Tree] = {}
+        tree: dict[str, Tree] = {}
         for name in names:
             *parents, last = name.split(".")
-            level = root
+            level = tree
             for parent in parents:
                 level = level.setdefault(parent, {})
                 if not isinstance(level, dict):  # as with the keys "a" and "a.b"
                     return cls({name: name for name in names})
             if level.setdefault(last, name) != name:
                 return cls({name: name for name in names})
-        return cls(_with_lists(root["state"]))
+        return cls(_with_lists(tree[root] if root else tree))
 
     def filled(self, values: Mapping[str, Tree]) -> Tree:
         """Returns the tree with these `values` of its leaves."""

@@ -147,9 +147,12 @@ class Run(PosixPath):
         return self.model.module
 
     def restore(self, like: Tree = None) -> Tree:
-        """Reads the state that your own loop has saved with `open_run`.
+        """Reads the saved state, without running any code of the run.
 
-        It reads the step that `research.load` has chosen, and changes nothing in the folder.
+        It reads the step that `research.load` has chosen, and changes nothing in the folder. A run
+        of `research.train` gives the arrays of its checkpoint as they are stored: `parameters`,
+        `optimizer` and the algorithm's state. A pipeline's stacked layers then have the order that
+        the checkpoint lists in `layer_orders.json`.
 
         Args:
             like: a template of the state, as arrays or shapes, with the classes and shardings that
@@ -161,7 +164,7 @@ class Run(PosixPath):
             tuples, and a `TrainState` or a module becomes a dict of its fields.
 
         Raises:
-            UserError: if `like` has another structure than the state, or if the run is one of
+            UserError: if `like` has another structure than the state, or is given for a run of
                 `research.train`.
         """
         return read_own_state(self._folder, self._step, like)
