@@ -222,7 +222,7 @@ def test_a_run_whose_code_imports_a_deleted_path_opens_without_it(tmp_path, monk
     source.write_text(code)
     approve_code(RunFolder(run))
     kernel = research.load(run).module.layers[0].kernel[...]
-    np.testing.assert_array_equal(state["parameters"]["layers"][0]["kernel"], kernel)
+    np.testing.assert_array_equal(state["parameters"]["layers"]["0"]["kernel"], kernel)
 
 
 def test_the_vocabulary_of_an_early_run_is_its_tokenizer(tmp_path):

@@ -34,7 +34,7 @@ from research.parallel.dimensions.rules import (
 from research.parallel.dimensions.tokens import Tokens
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import CUSTOM
-from research.parallel.jaxprs.rewriting import PACKAGE, is_from
+from research.parallel.jaxprs.rewriting import PACKAGE, equations_of, is_from
 from research.parallel.spmd.layout import LAYOUT
 
 Condition = Callable[[JaxprEqn, int, int], bool]
@@ -247,6 +247,26 @@ class Crossing(NamedTuple):
         if condition is None or is_kernel:
             return False
         return condition(self.equation, self.axis, parts)
+
+
+def window_axes(equation: JaxprEqn) -> list[tuple[int, int]]:
+    """Returns the axes along which a convolution or a pooling moves, in input and result."""
+    if equation.primitive.name == "conv_general_dilated":
+        of_input, _, of_result = equation.params["dimension_numbers"]
+        return [*zip(of_input[2:], of_result[2:], strict=True)]
+    if equation.primitive.name.startswith("reduce_window"):
+        sizes = equation.params["window_dimensions"]
+        return [(axis, axis) for axis, size in enumerate(sizes) if size > 1]
+    return []
+
+
+def has_unknown_window(program: Jaxpr, parts: int) -> bool:
+    """Returns whether XLA may compute a window wrongly if so many devices split an image's rows."""
+    return parts > 1 and any(
+        not Crossing(equation, 0, axis).is_known(parts)
+        for equation in equations_of(program)
+        for axis, _ in window_axes(equation)
+    )
 
 
 def crossings_in(program: Jaxpr, tokens: Tokens, places: Places) -> Iterator[Crossing]:

@@ -30,6 +30,7 @@ from research.parallel.compiling.checked_programs import (
     Compilation,
     Returned,
     is_inner,
+    is_traced,
 )
 from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
 from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
@@ -183,7 +184,7 @@ class MeshStep:
         self._local_arguments = cache(LocalArguments)
         self._known: dict[Signature, _Prepared] = {}
         self._started: set[Signature] = set()
-        self._shortcuts = Shortcuts[_Prepared](self._hidden)
+        self._shortcuts = Shortcuts[_Prepared](self.hidden)
         self._has_static_results = False
         self._calls_python = False
         self.last_plan: StepPlan | None = None
@@ -201,7 +202,9 @@ class MeshStep:
         if OUTERMOST.value.is_reference:
             return self._function(*arguments, **named)
         returned = self.by_shortcut(arguments, named)
-        return returned.result if returned else self.in_full(arguments, named)
+        if returned:
+            return returned.result
+        return self.in_full(self.flat(arguments, named), arguments, named)
 
     def by_shortcut(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Returned | None:
         """Runs a call only if it is like an earlier one."""
@@ -226,9 +229,8 @@ class MeshStep:
         self.last_plan = plan
         return Returned(restore_static(returned.result)) if self._has_static_results else returned
 
-    def in_full(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
+    def in_full(self, flat: Flat, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         """Runs any call. It looks at each leaf, and may plan and compile."""
-        flat = self.flat(arguments, named)
         if flat.signature in self._started or is_tracing():
             return self._run(flat, arguments, named)
         with phase("compiling"):
@@ -269,17 +271,23 @@ class MeshStep:
 
     def check(self, /, *arguments: Tree, **named: Tree) -> bool:
         """Compares all results with those of plain JAX on one device, and donates no argument."""
-        call = arguments, named
-        pair = Pair(self._function, self._function, call, self.options, updates_state=True)
+        return self.compare(self._function, (arguments, named))
+
+    def compare(self, reference: Function, call: Call) -> bool:
+        """Is `check`, with another function on the one device."""
+        pair = Pair(self._function, reference, call, self.options, updates_state=True)
         return agrees(pair, self._plan_for(self.flat(*call)), self._hide)
 
     # The arguments ------------------------------------------------------------------------------
 
     def flat(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Flat:
         """Returns the arrays of a call. Its static values are in the signature."""
-        return Flat.of(self._hidden((arguments, named)))
+        return Flat.of(self.hidden((arguments, named)))
 
-    def _hidden(self, call: Call) -> Call:
+    def hidden(self, call: Call, hide: Hide | None = None) -> Call:
+        """Returns a `call` without its static arguments, and without what `hide` takes from the
+        others (None: their static leaves)."""
+        hide = hide or self._hide
         arguments, named = call
         static = self._static
 
@@ -289,7 +297,7 @@ class MeshStep:
             kinds = {*map(type, jax.tree.leaves(argument))}
             if all(issubclass(kind, ARRAYS) for kind in kinds):  # this saves most of the time
                 return argument
-            return with_contents(self._hide(argument))
+            return with_contents(hide(argument))
 
         count = len(arguments)
         positional = tuple(hidden(each, n, n - count) for n, each in enumerate(arguments))
@@ -381,7 +389,8 @@ class MeshStep:
         def finished(program: ClosedJaxpr) -> ClosedJaxpr:
             names = {equation.primitive.name for equation in equations_of(program)}
             self._calls_python |= not names.isdisjoint(CALLBACKS)
-            return with_owners(shards, program)
+            constants = [_without_other_mesh(array, plan.mesh) for array in program.consts]
+            return with_owners(shards, ClosedJaxpr(program.jaxpr, constants))
 
         @wraps(self._function)
         def traced(*arguments: Tree, **named: Tree) -> Tree:
@@ -420,6 +429,16 @@ def _on_mesh(mesh: Mesh, method: Function, call: Call) -> Tree:
     arguments, named = call
     with spelled_as_arguments(), mesh_context(mesh):
         return method(*arguments, **named)
+
+
+def _without_other_mesh(constant: Tree, mesh: Mesh) -> Tree:
+    """Returns a global array, such as a teacher that another step has trained, without a sharding
+    that XLA would spread to arrays on our `mesh`."""
+    sharding = None if is_traced(constant) else getattr(constant, "sharding", None)
+    is_elsewhere = isinstance(sharding, NamedSharding) and sharding.mesh != mesh
+    if is_elsewhere and constant.is_fully_addressable:
+        return jax.device_get(constant)
+    return constant
 
 
 def _constrained(array: jax.Array, sharding: NamedSharding | None) -> jax.Array:

@@ -37,7 +37,7 @@ from research.parallel.weight_rules.derived_rules import (
     Unplaced,
     as_rules,
     unnamed_axes,
-    window_dimensions,
+    whole_dimensions,
     with_derived_axes,
 )
 from research.parallel.weight_rules.sharding_rules import (
@@ -204,7 +204,7 @@ class Placement:
         columns = [column for layers in lists for column in layers.columns]
         in_first_layer = {number: column[0] for column in columns for number in column}
         listed = {number for layers in lists if not layers.is_stacked for number in layers.leaves}
-        windows = window_dimensions(self.jaxpr)
+        windows = whole_dimensions(self.jaxpr, self.mesh.size)
         arrays: dict[Path, Annotated] = {}
         as_one_layer: dict[Path, Annotated] = {}
         for number in numbers:

@@ -18,14 +18,14 @@ from research.parallel.jaxprs.rewriting import equations_of, with_rewrites
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.library.mesh_step import Flat
 from research.parallel.library.settings import Settings
-from research.parallel.library.trees import hide_static, names_of, restore_static
+from research.parallel.library.trees import EVERYWHERE, hide_static, names_of, restore_static
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.layout import Annotated, array_shardings
 from research.parallel.steps.examples import Examples, find_examples
 from research.parallel.steps.gradient import Objective, by_jax
 from research.parallel.steps.survey import Survey
-from research.parallel.weight_rules.derived_rules import window_dimensions
+from research.parallel.weight_rules.derived_rules import whole_dimensions
 
 
 def in_stated_dtype(settings: Settings, objective: Objective, weights: Tree) -> Tree:
@@ -41,7 +41,8 @@ def in_stated_dtype(settings: Settings, objective: Objective, weights: Tree) -> 
     )
 
     def without_static_results(weights: Tree) -> Tree:
-        return hide_static(objective(weights))
+        loss, aux = objective(weights)
+        return loss, hide_static(aux, EVERYWHERE)
 
     def rewritten(weights: Tree) -> Tree:
         loss = partial(without_static_results, weights)
@@ -89,7 +90,7 @@ def shards_by_shape(
     shapes: set[Shape], step: Jaxpr, call: Flat, mesh: Mesh
 ) -> dict[Shape, NamedSharding]:
     """Returns the sharding over `fsdp` of the arguments with these `shapes`."""
-    windows = window_dimensions(step)
+    windows = whole_dimensions(step, mesh.size)
     arrays: dict[Path, Annotated] = {}
     for (keys, _), array in zip(jax.tree.leaves_with_path(call.call()), step.invars, strict=True):
         if shape(array) in shapes:

@@ -6,43 +6,47 @@ from contextlib import contextmanager
 from dataclasses import fields
 from functools import partial, update_wrapper, wraps
 from types import MethodType
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import jax
-from jax.sharding import Mesh, use_abstract_mesh
+import jax.numpy as jnp
+from jax.sharding import Mesh
 from jax.stages import Lowered, Traced
 
 from research.base import Tree
-from research.errors import UserError, located
-from research.hosts.system.jax_internals import is_tracing, without_devices
+from research.errors import UserError, located, place_of_caller, place_of_error
+from research.hosts.group.log import warn_once
+from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import Returned, is_traced
-from research.parallel.compiling.phases import phase
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST
-from research.parallel.library.comparison import Function
+from research.parallel.library.around_loss import static_positions
+from research.parallel.library.comparison import Call, Function
 from research.parallel.library.mesh_step import Flat, MeshStep, StepPlan
-from research.parallel.library.meshes import as_mesh, create_on, with_axes
+from research.parallel.library.meshes import as_mesh, create_on
 from research.parallel.library.options import Options
 from research.parallel.library.shard import options_of
-from research.parallel.library.trees import EVERYWHERE, hide_static, restore_static
+from research.parallel.library.trees import ARRAYS, restore_static
 from research.parallel.library.user_loss import user_constraints
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.mesh import AXES, describe
+from research.parallel.steps import replaced_jits
+from research.parallel.steps.initial_state import creation_of
+from research.parallel.steps.lowered import LoweredStep
 from research.parallel.steps.modules import (
     after_update_of,
-    has_equinox_modules,
+    equinox_modules,
     has_modules,
     hide_settings,
     merge_modules,
     modules_of,
     returning_variables,
     shapes_on_no_mesh,
-    split_modules,
 )
 from research.parallel.steps.planner import Planned, Planner
-from research.parallel.weight_rules.own_meshes import NO_MESH, with_names
+from research.parallel.steps.scalars import SCALARS, Scalars
+from research.parallel.weight_rules.own_meshes import is_about_own_mesh
 
-OPTIONS_OF_JAX = [*inspect.signature(jax.jit).parameters][1:]
 OPTIONS_OF_SHARD = [field.name for field in fields(Options)]
 
 
@@ -62,9 +66,9 @@ def jit(fun: Function | None = None, /, **options: Tree) -> "Jit":
 
     Args:
         fun: the training step. Leave it out to get a decorator, as in `@research.jit(mesh=...)`.
-        **options: any option of `jax.jit`, such as `static_argnums` or `donate_argnums`, and any
-            option of `research.shard`, such as `mesh`, `microbatches`, `remat` or `dtype`. If you
-            leave out `mesh`, Reigen chooses one.
+        **options: any option of the function that it replaces, such as `static_argnums`,
+            `donate_argnums` or Equinox's `donate`, and any option of `research.shard`, such as
+            `mesh`, `microbatches`, `remat` or `dtype`. If you leave out `mesh`, Reigen chooses one.
 
     Returns:
         The step, which you call like `fun`. Its method `check` compares it with plain JAX, and
@@ -86,19 +90,18 @@ def jit(fun: Function | None = None, /, **options: Tree) -> "Jit":
         >>> float(value)
         1.0
     """
-    if unknown := options.keys() - {*OPTIONS_OF_JAX, *OPTIONS_OF_SHARD}:
+    if unknown := options.keys() - {*replaced_jits.OPTIONS, *OPTIONS_OF_SHARD}:
         name = min(unknown)
         fix = "give it to `research.value_and_grad`"
         if name not in ("has_aux", "argnums"):
             fix = "use those of `jax.jit` or of `research.shard`"
         raise UserError(f"`research.jit` has no option `{name}`: {fix}")
-    if options.get("device") or options.get("backend"):
-        raise UserError("`research.jit` runs on a mesh: give it `mesh`, not `device` or `backend`")
+    replaced_jits.check_options(options)
     of_shard = options_of(**{name: options[name] for name in options if name in OPTIONS_OF_SHARD})
-    of_jax = {name: options[name] for name in options if name in OPTIONS_OF_JAX}
     if fun is None:
         return partial(jit, **options)  # type: ignore[return-value]
-    return Jit(fun, of_jax, of_shard)
+    stated = {name: options[name] for name in options if name in replaced_jits.OPTIONS}
+    return Jit(fun, stated, of_shard)
 
 
 class PureCall(NamedTuple):
@@ -115,17 +118,22 @@ class Jit:
     def __init__(
         self,
         function: Function,
-        of_jax: dict[str, Tree],
+        stated: dict[str, Tree],
         of_shard: Options,
         devices: Sequence[jax.Device] | None = None,
     ):
+        """The `stated` options are those of the replaced `jit`."""
+        of_jax = replaced_jits.as_options_of_jax(function, stated)
         update_wrapper(self, function, updated=())
         self._function = function
+        self._stated = stated
         self._of_jax = of_jax
         self._of_shard = of_shard
         self._devices = devices
         self._planner = Planner(of_shard, devices)
-        self._has_static_numbers = False
+        self._scalars = Scalars(had_filter_jit="donate" in stated)
+        self._on_own_mesh: Function | None = None
+        """The replaced `jit`, if the script has turned out to shard the step itself."""
         self._had_modules = True
         """Whether the last call had NNX modules, or there was none."""
 
@@ -134,6 +142,7 @@ class Jit:
             with user_constraints():
                 return with_user_flags(function)(*arguments, **named)
 
+        self._plain = step
         self._functional = self._mesh_step(step, of_jax)
         if "out_shardings" in of_jax:  # the modules come before the results
             of_jax = of_jax | {"out_shardings": (None, of_jax["out_shardings"])}
@@ -143,11 +152,12 @@ class Jit:
         def plan_for(call: Flat) -> StepPlan:
             return self._planner.planned(step.as_written, call).plan
 
-        step = MeshStep(function, options, plan_for, self._hide)
+        step = MeshStep(function, options, plan_for, self._scalars.hide)
         return step
 
-    def _hide(self, tree: Tree) -> Tree:
-        return hide_static(tree, EVERYWHERE) if self._has_static_numbers else hide_settings(tree)
+    def __deepcopy__(self, memo: dict[int, object]) -> "Jit":
+        """Returns the step itself, as Python does for any function."""
+        return self
 
     def __get__(self, instance: object, owner: type | None = None) -> Function:
         """Makes the step a method, if it is defined in a class."""
@@ -156,6 +166,8 @@ class Jit:
     def __repr__(self) -> str:
         """Returns the plan of the last call."""
         planned = self._planner.last
+        if self._on_own_mesh is not None:
+            return "a step on the script's own mesh"
         if planned is None:
             return "a step of `research.jit`, whose first call makes its plan"
         if planned.main is None:
@@ -164,9 +176,38 @@ class Jit:
 
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
         """Runs the step. As in JAX, a call with new shapes or static values compiles it first."""
-        if _is_inside_step() or jax.config.jax_disable_jit:
+        if jax.config.jax_disable_jit:
             return self._function(*arguments, **named)
-        return self._run(arguments, named)
+        if OUTERMOST.value.is_reference:
+            return self._reference((arguments, named))(*arguments, **named)
+        if _is_inside_step():
+            return self._run_inside(arguments, named)
+        is_first = self._planner.last is None and self._on_own_mesh is None
+        if is_first and _is_on_explicit_mesh((arguments, named)):
+            self._leave_to_script((arguments, named), place_of_caller())
+        if self._on_own_mesh is None:
+            try:
+                return self._run(arguments, named)
+            except ValueError as error:
+                if not is_about_own_mesh(error):
+                    raise
+                self._leave_to_script((arguments, named), place_of_error(error))
+        assert self._on_own_mesh is not None
+        return self._on_own_mesh(*arguments, **named)
+
+    def _leave_to_script(self, call: Call, place: str | None) -> None:
+        """Lets the replaced `jit` run a step that needs the script's mesh at this `place`."""
+        place = place or "an unknown line"
+        if self._of_shard != options_of():
+            raise UserError(
+                f"{place}: the step needs the script's own mesh, on which the options of "
+                "`research.shard` have no effect: leave out either that mesh or these options"
+            )
+        warn_once(
+            f"{place}: the step needs the script's own mesh, so it runs as you have sharded it, "
+            "without a plan, kernels or remat"
+        )
+        self._on_own_mesh = replaced_jits.replaced_jit(self._function, call, self._stated)
 
     @lifting_flags
     def _run(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
@@ -176,13 +217,28 @@ class Jit:
             returned = self._by_shortcut(self._functional, arguments, named)
         if returned:
             return returned.result
-        with self._pure_call(arguments, named) as call:
+        with self._split(arguments, named) as call:
             self._had_modules = call.step is self._in_place
             returned = self._by_shortcut(*call) if self._had_modules else None
-            result = returned.result if returned else call.step.in_full(call.arguments, call.named)
-            if call.step is self._functional:
-                return result
-            return after_update_of((call.arguments, call.named), result)
+            if returned is None:
+                returned = Returned(call.step.in_full(self._flat(call), call.arguments, call.named))
+            return self._written_back(call, returned.result)
+
+    @lifting_flags
+    def _run_inside(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
+        """Runs the step as a part of another one, whose plan holds for both. As under `jax.jit`, it
+        gets containers of its own, and arrays for its numbers."""
+        with self._split(arguments, named) as call:
+            flat = self._scalars.flat(call.step, (call.arguments, call.named))
+            arrays = [leaf if is_traced(leaf) else jnp.asarray(leaf) for leaf in flat.leaves]
+            result = call.step.as_written(flat.call(arrays))
+            return self._written_back(call, restore_static(result))
+
+    def _written_back(self, call: PureCall, result: Tree) -> Tree:
+        """Returns the user's result, and updates the caller's NNX objects."""
+        if call.step is self._functional:
+            return result
+        return after_update_of((call.arguments, call.named), result)
 
     def _by_shortcut(
         self, step: MeshStep, arguments: tuple[Tree, ...], named: dict[str, Tree]
@@ -201,7 +257,9 @@ class Jit:
             **named: its keyword arguments.
         """
         with self._pure_call(arguments, named) as call:
-            return call.step.lower(*call.arguments, **call.named)
+            lowered = call.step.lower(*call.arguments, **call.named)
+        static = static_positions(self._function, self._of_jax)
+        return cast(Lowered, LoweredStep(lowered, self, (arguments, named), static))
 
     @lifting_flags
     def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
@@ -218,9 +276,9 @@ class Jit:
     def check(self, /, *arguments: Tree, **named: Tree) -> bool:
         """Checks that the sharded step computes the same as plain JAX on one device.
 
-        It runs the step in both ways, and compares all results. Your arguments are neither changed
-        nor donated. In 16-bit dtypes and on accelerators, rounding could hide a fault, so there it
-        also runs both programs at full precision.
+        It also runs the step under `jax.jit`, `nnx.jit` or `equinox.filter_jit`, and compares all
+        results. Your arguments are neither changed nor donated. In 16-bit dtypes and on
+        accelerators, rounding could hide a fault, so there it also runs both at full precision.
 
         Args:
             *arguments: the arguments of the step. They must be small enough for one device.
@@ -234,7 +292,19 @@ class Jit:
             RunError: if a result differs by more than rounding explains. It names the first one.
         """
         with self._pure_call(arguments, named) as call:
-            return call.step.check(*call.arguments, **call.named)
+            reference = self._reference((arguments, named))
+            if call.step is self._in_place:
+                reference = returning_variables(reference)
+            return call.step.compare(reference, (call.arguments, call.named))
+
+    def _reference(self, call: Call) -> Function:
+        """Returns the step under the `jit` that it replaces, if any of them takes this `call`."""
+        if not equinox_modules(call) and "donate" not in self._stated:
+            traced = self._functional.hidden(call, hide=lambda argument: argument)
+            has_objects = not all(isinstance(x, ARRAYS | SCALARS) for x in jax.tree.leaves(traced))
+            if has_objects or self._scalars.shows_static_flags:
+                return self._plain
+        return replaced_jits.as_reference(self._plain, call, self._stated)
 
     @lifting_flags
     def init(self, create: Callable[[], Tree], /, *arguments: Tree, **named: Tree) -> Tree:
@@ -256,7 +326,7 @@ class Jit:
         """
         prepare_own_loop()
         one_device = as_mesh({}, (self._devices or jax.local_devices())[:1])
-        creation = _creation_of(with_user_flags(create), one_device)
+        creation = creation_of(with_user_flags(create), one_device)
         state = shapes_on_no_mesh(merge_modules(creation.shapes))
         is_spread = isinstance(state, tuple) and not self._binds(state, *arguments, **named)
         first = state if is_spread else (state,)
@@ -278,32 +348,31 @@ class Jit:
 
     @contextmanager
     def _pure_call(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Iterator[PureCall]:
-        """Yields a call whose NNX modules are pytrees."""
+        """Yields a call whose NNX modules are pytrees, and whose scalars have a rule."""
+        with self._split(arguments, named) as call:
+            self._flat(call)
+            yield call
+
+    @contextmanager
+    def _split(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Iterator[PureCall]:
+        if self._on_own_mesh is not None:
+            raise UserError("this step runs on the script's own mesh: compile it with `jax.jit`")
         with located():
             if has_modules((arguments, named)):
                 with modules_of((arguments, named)) as pure:
-                    yield self._first_planned(PureCall(self._in_place, *pure))
+                    yield PureCall(self._in_place, *pure)
             else:
-                yield self._first_planned(PureCall(self._functional, arguments, named))
+                yield PureCall(self._functional, arguments, named)
 
-    def _first_planned(self, call: PureCall) -> PureCall:
-        """Makes the step's first plan, and learns whether it needs Python's numbers as they are.
-
-        `jax.jit` traces a number, and `equinox.filter_jit` does not. A script does not say which of
-        them it had, but a number that is used as a size fails to trace.
-        """
-        if self._planner.last is not None:
-            return call
-        prepare_own_loop()
-        try:
-            planned = self._planned(call)
-        except (TypeError, IndexError):
-            if self._has_static_numbers or not has_equinox_modules((call.arguments, call.named)):
-                raise
-            self._has_static_numbers = True
-            planned = self._planned(call)
-        _check_refs(call, planned.plan.mesh)
-        return call
+    def _flat(self, call: PureCall) -> Flat:
+        """Returns the traced leaves of a `call`. The first call also makes the first plan."""
+        is_first = self._planner.last is None
+        if is_first:
+            prepare_own_loop()
+        flat = self._scalars.flat(call.step, (call.arguments, call.named))
+        if is_first:
+            _check_refs(call, self._planner.planned(call.step.as_written, flat).plan.mesh)
+        return flat
 
     def _planned(self, call: PureCall) -> Planned:
         """Returns the plan for the shapes of a `call`."""
@@ -312,38 +381,7 @@ class Jit:
 
     def _on_devices(self, devices: Sequence[jax.Device], options: Options | None = None) -> "Jit":
         """Returns the same step for other `devices`, which may be absent."""
-        return Jit(self._function, self._of_jax, options or self._of_shard, devices)
-
-
-class _Creation(NamedTuple):
-    """A function that returns a state with split modules, and what a trace of it has shown."""
-
-    function: Callable[[], Tree]
-    shapes: Tree
-    names: list[str]
-    """The mesh axes that its annotations need."""
-
-
-def _creation_of(create: Callable[[], Tree], mesh: Mesh) -> _Creation:
-    """Returns `create` in a form that Flax accepts on a `mesh` of ours."""
-
-    def on_our_mesh() -> Tree:
-        return split_modules(create())
-
-    def on_no_mesh() -> Tree:
-        with use_abstract_mesh(NO_MESH), without_devices():
-            return on_our_mesh()
-
-    def traced(function: Callable[[], Tree], names: list[str]) -> _Creation:
-        with use_abstract_mesh(NO_MESH), use_abstract_mesh(with_axes(mesh, names).abstract_mesh):
-            shapes = jax.eval_shape(lambda: hide_settings(function()))
-        return _Creation(function, restore_static(shapes), names)
-
-    with phase("initializing"), user_constraints():
-        try:
-            return with_names(partial(traced, on_our_mesh), names=[])
-        except AssertionError:  # Flax's, if an annotation holds the script's own mesh
-            return traced(on_no_mesh, names=[])
+        return Jit(self._function, self._stated, options or self._of_shard, devices)
 
 
 def _check_refs(call: PureCall, mesh: Mesh) -> None:
@@ -357,7 +395,16 @@ def _check_refs(call: PureCall, mesh: Mesh) -> None:
             )
 
 
+def _is_on_explicit_mesh(call: Call) -> bool:
+    """Returns whether the script has set a mesh with explicit axes, and split an argument on it.
+    JAX could not compute there with results from our mesh."""
+    if not jax.sharding.get_abstract_mesh().explicit_axes:
+        return False
+    arrays = [leaf for leaf in jax.tree.leaves(call) if isinstance(leaf, jax.Array)]
+    return any(any(jax.typeof(array).sharding.spec) for array in arrays)
+
+
 def _is_inside_step() -> bool:
     """Returns whether another step or a sharded loss is being traced. It plans for both."""
     has_our_axes = {*AXES} <= {*jax.sharding.get_abstract_mesh().axis_names}
-    return (has_our_axes and is_tracing()) or OUTERMOST.value.is_reference
+    return has_our_axes and is_tracing()

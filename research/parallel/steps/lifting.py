@@ -33,7 +33,7 @@ from research.parallel.jaxprs.rewriting import (
 )
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.explicit_axes import ON_OUR_MESH, call_with_explicit_axes
-from research.parallel.library.trees import abstract_value, hide_static, restore_static
+from research.parallel.library.trees import EVERYWHERE, abstract_value, hide_static, restore_static
 from research.parallel.steps.examples import Examples, find_examples
 from research.parallel.steps.gradient import DIFFERENTIATE, Objective
 
@@ -70,13 +70,14 @@ class TracedLoss:
         def traced(weights: Tree) -> tuple[jax.Array, Tree]:
             loss, aux = objective(weights)
             _check_scalar(loss)
-            return loss, hide_static(aux)
+            return loss, hide_static(aux, EVERYWHERE)  # a number may be a size, as in JAX
 
         # The loss may take derivatives of its own. They are part of its program.
         with DIFFERENTIATE(None):
             explicit = partial(call_with_explicit_axes, traced, names=[])
             program, (_, aux) = make_jaxpr(lambda *w: explicit(w), return_shape=True)(weights)
         self._program = without_closures(program)
+        self._objective = objective
         self._aux_structure = jax.tree.structure(aux)
         self.weights = weights
         self.closure: list[Tree] = [*self._program.consts]
@@ -110,6 +111,17 @@ class TracedLoss:
             return True
         return is_traced(gradient.consts)
 
+    def as_objective(self) -> Objective:
+        """Returns the objective without its Python code, whose effects must happen only once."""
+        if self.has_rule_with_closure():
+            return self._objective
+
+        def objective(weights: Tree) -> tuple[jax.Array, Tree]:
+            loss, *aux = jaxpr_as_fun(self._program)(*jax.tree.leaves(weights))
+            return loss, restore_static(jax.tree.unflatten(self._aux_structure, aux))
+
+        return objective
+
     def without_tracers(self) -> "TracedLoss":
         """Returns a copy with shapes in the place of traced arrays, which may outlive the trace."""
 
@@ -117,6 +129,7 @@ class TracedLoss:
             return abstract_value(array) if is_traced(array) else array
 
         other = copy.copy(self)
+        del other._objective
         other.weights = jax.tree.map(abstract_value, self.weights)
         other.closure = [*map(as_shape, self.closure)]
         other._program = ClosedJaxpr(self.jaxpr, other.closure)

@@ -18,6 +18,7 @@ from itertools import starmap
 from typing import NamedTuple
 
 import jax
+import numpy as np
 from jax.tree_util import DictKey, KeyPath
 
 from research.base import Tree
@@ -69,8 +70,9 @@ def _is_variable(node: object) -> bool:
     return isinstance(node, _nnx().Variable)
 
 
-def _changes_in_place(node: object) -> bool:
-    return isinstance(node, (_nnx().Pytree, _nnx().Variable))
+def changes_in_place(node: object) -> bool:
+    """Returns whether `node` is a module or a variable of NNX."""
+    return _nnx() is not None and isinstance(node, (_nnx().Pytree, _nnx().Variable))
 
 
 def has_modules(tree: Tree) -> bool:
@@ -92,7 +94,7 @@ def split_modules(tree: Tree, tag: str | None = None) -> Tree:
         def split(node: Tree) -> Tree:
             return SplitModule(*context.split(node)) if _is_module(node) else node
 
-        return jax.tree.map(split, tree, is_leaf=_changes_in_place)
+        return jax.tree.map(split, tree, is_leaf=changes_in_place)
 
 
 def merge_modules(tree: Tree, tag: str | None = None, is_inner: bool | None = None) -> Tree:
@@ -122,7 +124,7 @@ def returning_modules(function: Callable[..., Tree]) -> Callable[..., Tree]:
     def pure(*arguments: Tree, **named: Tree) -> Tree:
         arguments, named = merge_modules((arguments, named), _TAG, is_inner=True)
         # The modules keep their paths, from which their shardings follow.
-        nodes, structure = jax.tree.flatten((arguments, named), is_leaf=_changes_in_place)
+        nodes, structure = jax.tree.flatten((arguments, named), is_leaf=changes_in_place)
         before = {id(node): jax.tree.leaves(node) for node in filter(_is_variable, nodes)}
         result = function(*arguments, **named)
 
@@ -231,11 +233,12 @@ def _is_equinox_module(node: object) -> bool:
     return isinstance(node, sys.modules["equinox"].Module)
 
 
-def has_equinox_modules(tree: Tree) -> bool:
-    """Returns whether `tree` holds a module of Equinox."""
+def equinox_modules(tree: Tree) -> list[KeyPath]:
+    """Returns the paths of the outermost Equinox modules in `tree`."""
     if "equinox" not in sys.modules:
-        return False
-    return any(map(_is_equinox_module, jax.tree.leaves(tree, is_leaf=_is_equinox_module)))
+        return []
+    nodes = jax.tree.leaves_with_path(tree, is_leaf=_is_equinox_module)
+    return [path for path, node in nodes if _is_equinox_module(node)]
 
 
 def hide_settings(tree: Tree) -> Tree:
@@ -247,3 +250,13 @@ def hide_settings(tree: Tree) -> Tree:
         return hide_static(node, EVERYWHERE) if _is_equinox_module(node) else node
 
     return hide_static(jax.tree.map(hide, tree, is_leaf=_is_equinox_module))
+
+
+def with_flags_as_arrays(tree: Tree) -> Tree:
+    """Returns `tree` with NumPy's flags for Python's, except for those in Equinox modules."""
+
+    def as_array(leaf: Tree) -> Tree:
+        return np.bool_(leaf) if isinstance(leaf, bool) else leaf
+
+    is_module = _is_equinox_module if "equinox" in sys.modules else None
+    return jax.tree.map(as_array, tree, is_leaf=is_module)

@@ -123,7 +123,14 @@ class Planner:
         for loss in found.losses.values():
             if loss.obstacle is not None and loss.work:
                 _warn_of_obstacle(loss.place, loss.obstacle)
-        if not found.losses and (place := _plain_gradient(found.program)):
+        if found.leaking_loss is not None:
+            cause = "it stores an array that the step reads later: return that with `has_aux`"
+            _warn_of_obstacle(found.leaking_loss, cause)
+        elif (
+            not found.losses
+            and planned.shards_weights
+            and (place := _plain_gradient(found.program))
+        ):
             warn_once(
                 f"{place}: a gradient from JAX gets no kernels, microbatches, remat, dtype or "
                 "stages: use `research.value_and_grad` or `research.grad` in the step"
@@ -257,10 +264,10 @@ class _OnMesh:
         loss = TracedLoss(objective, weights)
         key = key_of(loss)
         if key in self._unsharded:
-            return self._as_written(objective, weights)
+            return self._as_written(loss.as_objective(), weights)
         if obstacle := obstacle_of(loss):  # the survey had another mesh, and did not see it
             _warn_of_obstacle(place_of_caller() or "an unknown line", obstacle)
-            return self._as_written(objective, weights)
+            return self._as_written(loss.as_objective(), weights)
         site = self._sites.get(key)
         batch = loss.batch()
         others = loss.others(site.closure if site else Closure())

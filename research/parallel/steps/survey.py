@@ -14,11 +14,13 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
-from jax.extend.core import Jaxpr, JaxprEqn, Var
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
 from research.base import Tree
 from research.errors import place_of_caller
+from research.hosts.system.jax_internals import is_tracing
+from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import bodies_of
@@ -29,8 +31,9 @@ from research.parallel.library.comparison import Call
 from research.parallel.library.mesh_step import Flat
 from research.parallel.library.step_shardings import Form
 from research.parallel.library.trees import abstract_value
-from research.parallel.steps.gradient import DIFFERENTIATE, Objective, by_jax
+from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective, by_jax
 from research.parallel.steps.lifting import Closure, Origin, TracedLoss
+from research.parallel.weight_rules.own_meshes import NO_MESH
 
 
 @dataclass
@@ -58,6 +61,8 @@ class Survey(NamedTuple):
     results: list[Form]
     losses: dict[Hashable, Loss]
     """The losses by their `key_of`."""
+    leaking_loss: str | None = None
+    """The line of the first loss, if one stores an array for the step. JAX differentiates all."""
 
 
 def key_of(loss: TracedLoss) -> Hashable:
@@ -94,9 +99,20 @@ def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Surv
         jax.ShapeDtypeStruct(form.shape, form.dtype, weak_type=form.weak_type)
         for form in call.signature.forms
     ]
-    # A mesh can only replace one of its own size, or none.
-    with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh), DIFFERENTIATE(recorder):
-        program = make_jaxpr(lambda *leaves: step(call.call(leaves)))(*shapes).jaxpr
+
+    def traced(differentiate: Differentiate | None) -> ClosedJaxpr:
+        # A mesh can only replace one of its own size, or none.
+        with use_abstract_mesh(NO_MESH), use_abstract_mesh(mesh), DIFFERENTIATE(differentiate):
+            return make_jaxpr(lambda *leaves: step(call.call(leaves)))(*shapes)
+
+    closed = traced(recorder)
+    if recorder.losses and is_traced(closed.consts) and not is_tracing():
+        # An array has escaped from the trace of a loss, as through `batch["x"] = flip(x)`. That is
+        # allowed under `jax.grad`, which traces only what depends on the weights.
+        program = traced(None).jaxpr
+        first, *_ = recorder.losses.values()
+        return Survey(program, _results_of(program), losses={}, leaking_loss=first.place)
+    program = closed.jaxpr
 
     structures: list[Tree] = [*map(jax.tree.structure, call.trees())]
     inputs = [
@@ -109,8 +125,11 @@ def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Surv
     for number, loss in enumerate(recorder.losses.values()):
         origins = [marks.get(_mark(number, n)) for n in range(len(loss.traced.closure))]
         loss.closure = Closure(origins, structures)
-    results = [Form(each.shape, each.dtype) for each in map(shape_of, program.outvars)]
-    return Survey(program, results, recorder.losses)
+    return Survey(program, _results_of(program), recorder.losses)
+
+
+def _results_of(program: Jaxpr) -> list[Form]:
+    return [Form(each.shape, each.dtype) for each in map(shape_of, program.outvars)]
 
 
 class _Recorder:
@@ -129,7 +148,7 @@ class _Recorder:
             self.losses[key] = Loss(traced.without_tracers(), place, obstacle, batch)
         loss = self.losses[key]
         if loss.obstacle is not None:
-            return by_jax(objective, weights)
+            return by_jax(traced.as_objective(), weights)
 
         number = [*self.losses].index(key)
         inputs = [

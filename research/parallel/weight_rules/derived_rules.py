@@ -29,6 +29,7 @@ from jax.sharding import Mesh
 from research.base.plain_text import listed
 from research.base.spelling import setting
 from research.errors import UserError
+from research.parallel.dimensions.known_splits import has_unknown_window, window_axes
 from research.parallel.dimensions.rules import Dimension, Rule, rule_of, shape
 from research.parallel.jaxprs.bodies import Body, bodies_of
 from research.parallel.jaxprs.primitives import WITH_BODIES
@@ -113,7 +114,22 @@ def _tensor_dimensions(
     return split
 
 
-def window_dimensions(jaxpr: Jaxpr) -> dict[Var, set[int]]:
+def whole_dimensions(jaxpr: Jaxpr, devices: int) -> dict[Var, set[int]]:
+    """Returns the dimensions of each input that `devices` should not split, counted from the end.
+
+    These are the windows of kernels, and the dimensions that lead to `_Groups.image_rows`.
+    """
+    whole = _window_dimensions(jaxpr)
+    if has_unknown_window(jaxpr, devices):
+        groups = _Groups(jaxpr, len(jaxpr.invars), devices)
+        rows = groups.of_all(groups.image_rows)
+        for variable, array in zip(jaxpr.invars, groups.weights, strict=True):
+            axes = enumerate(array, start=-len(array))
+            whole[variable] |= {axis for axis, dimension in axes if groups.of(dimension) in rows}
+    return whole
+
+
+def _window_dimensions(jaxpr: Jaxpr) -> dict[Var, set[int]]:
     """Returns the dimensions of a program's values that become the window of a convolution.
 
     They count from the end, so that they also hold for a stack of kernels.
@@ -131,7 +147,7 @@ def _windows_of_operands(
 ) -> Iterator[tuple[Atom, set[int]]]:
     name = equation.primitive.name
     for body in bodies_of(equation):
-        inner = window_dimensions(body.jaxpr)
+        inner = _window_dimensions(body.jaxpr)
         for operand, variable in zip(body.inputs(equation.invars), body.jaxpr.invars, strict=True):
             yield operand, inner[variable]
     if name == "conv_general_dilated":
@@ -366,6 +382,10 @@ class _Groups:
         """The operands of matmuls that are weights with three or more dimensions."""
         self.choices: list[int] = []
         """The dimensions that count experts, if such weights have them."""
+        self._has_unknown_window = has_unknown_window(jaxpr, devices)
+        self.image_rows: list[int] = []
+        """The rows and columns of images, if XLA may split a window wrongly. Our own steps guard
+        against that, but the weights also steer XLA in the user's other functions."""
         self.weights = [self._new_array(variable) for variable in jaxpr.invars[:count]]
         self.stored = [dimension for weight in self.weights for dimension in weight]
         """The dimensions of all parameters."""
@@ -515,6 +535,8 @@ class _Groups:
             array or self._new_array(atom)
             for array, atom in zip(followed, equation.invars, strict=True)
         ]
+        for input_axis, result_axis in window_axes(equation) if self._has_unknown_window else ():
+            self.image_rows += [operands[0][input_axis], results[0][result_axis]]
         rule = rule_of(equation)
         if rule is None:
             # A guess, which changes only the cost: dimensions keep their places.
@@ -672,7 +694,7 @@ def _choose_groups(groups: _Groups, taken: set[int]) -> set[int]:
     """Returns the groups to split, of those that are not `taken`."""
     dimensions = range(len(groups.sizes))
     indivisible = (dimension for dimension in dimensions if not groups.is_divisible(dimension))
-    barred = taken | groups.of_all(indivisible)
+    barred = taken | groups.of_all(indivisible) | groups.of_all(groups.image_rows)
     neighbors = _neighbors(groups)
     chosen: set[int] = set()
     for group in (*_worthwhile(_merits(groups, barred)), *map(groups.of, groups.tables)):

@@ -58,6 +58,14 @@ def needs_mesh(error: BaseException) -> bool:
     return is_of_axes and any(frame.filename.endswith("shard_map.py") for frame in frames)
 
 
+def is_about_own_mesh(error: ValueError) -> bool:
+    """Returns whether JAX has refused our mesh for code that names another one, or its axes."""
+    if isinstance(error, UserError):
+        return False
+    causes = ("context mesh", "is not found in mesh", "an axis marked as manual")
+    return any(cause in str(error) for cause in causes)
+
+
 def with_names(attempt: Callable[[list[str]], Result], names: list[str]) -> Result:
     """Returns `attempt(names)`. Adds to `names` those that JAX misses."""
     while True:
