@@ -13,13 +13,8 @@ import numpy as np
 from research.base import Tree
 from research.base.configuration import IMPORT
 from research.base.formats import Json
+from research.base.masking import MASK, SECRET_NAME
 from research.errors import UserError
-
-SECRET = re.compile(
-    r"secret|password|credential|(api|access|wandb)_?key|(^|\.|(hf|hub|auth|access|api)_)token$",
-    re.IGNORECASE,
-)
-"""Names of texts that must not get into a run folder. Scripts pass all their arguments."""
 
 FOLDER = re.compile(r"dir|path|folder|out|run", re.IGNORECASE)
 """Names of arguments that may give the run's directory."""
@@ -91,8 +86,8 @@ def _flattened(config: object, prefix: str) -> Json:
         name = f"{prefix}{key}"
         if _fields_of(value):
             values |= _flattened(value, prefix=f"{name}.")
-        elif isinstance(value, str) and SECRET.search(name):
-            values[name] = "(secret)"
+        elif isinstance(value, str) and SECRET_NAME.search(name):
+            values[name] = MASK  # scripts pass all their arguments
         else:
             values[name] = _stored(value)
     return values

@@ -25,6 +25,7 @@ from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.base.formats import Json
+from research.base.masking import masked_command
 from research.base.run_config import RunConfig
 from research.base.step_calls import StepCall, listening_to_steps
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
@@ -618,7 +619,7 @@ class OwnLoop(OpenRun):
         return f"lower the learning rate and start the script again, {_or_on_purpose(flaw)}"
 
     def resume_command(self) -> str:
-        return "open_run" if is_interactive() else shlex.join(["python", *sys.argv])
+        return "open_run" if is_interactive() else shlex.join(["python", *masked_command(sys.argv)])
 
     def resume_call(self) -> str:
         return f"research.open_run({self.folder.place!r}, ...)"

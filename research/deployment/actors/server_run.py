@@ -19,6 +19,7 @@ from typing import Any
 import jax
 
 from research.algorithms.asynchronous.engine.parameter_server import ServerFunctions
+from research.base.masking import masked_command
 from research.base.paths import with_absolute_paths
 from research.deployment.actors import (
     AppliedPush,
@@ -60,7 +61,7 @@ class SentOpening:
         self._config = read_file(folder.path / "config.json")
         self._lock = (folder.path / ".lock").stat().st_ino
         self._parent, self._current = opening.parent, Path.cwd()
-        self._launch = {"engine": "ray", "command": sys.argv}
+        self._launch = {"engine": "ray", "command": masked_command(sys.argv)}
 
     def load(self) -> Opening:
         """Returns the opening. A restarted server resumes what the first one has recorded."""

@@ -1,6 +1,7 @@
 """The environment in which a run starts: its versions, its devices and the commits of its code."""
 
 import contextlib
+import inspect
 import os
 import platform
 import subprocess
@@ -12,6 +13,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 from research.base.formats import Json
+from research.base.masking import masked_command, masked_text
 from research.hosts.group.processes import count
 from research.hosts.system.cpu import num_threads
 from research.run_folder.storage.folder import RunFolder
@@ -37,7 +39,7 @@ def environment(seed: int | None) -> Json:
     devices = jax.devices()
     return {
         "started": datetime.now().astimezone().isoformat(timespec="seconds"),
-        "command": sys.argv,
+        "command": masked_command(sys.argv),
         "versions": versions(),
         "platform": platform.platform(),
         "host": platform.node(),
@@ -92,12 +94,13 @@ PATCH = "uncommitted.patch"
 
 
 CODE = ("*.py", "*.toml", "*.yaml", "*.yml", "*.sh", "*.c", "*.cc", "*.cpp", "*.cu", "*.h")
-"""Files whose changes a run keeps. Other files may have private data, or be large."""
+"""New files whose names a run keeps. Those of other files may be private, or very many."""
 
 
 def record_repository(folder: RunFolder, places: Iterable[Path]) -> Json | None:
     """Returns the commit and the changed files of the user's repository, which is the first one
-    with one of these folders. Writes the changes of its code to `uncommitted.patch`."""
+    with one of these folders. Writes the changes of the modules that this program has imported
+    to `uncommitted.patch`. Other files, such as a launch script, often have secrets."""
     for place in dict.fromkeys(places):
         with contextlib.suppress(OSError, subprocess.SubprocessError):
             top = Path(os.fsdecode(_git(place, "rev-parse", "--show-toplevel").rstrip(b"\n")))
@@ -112,11 +115,22 @@ def record_repository(folder: RunFolder, places: Iterable[Path]) -> Json | None:
                 "--dst-prefix=b/",
             )
             (folder.path / PATCH).unlink(missing_ok=True)
-            if edited and (patch := _git(top, "diff", *plain, "HEAD", "--", *CODE)):
-                (folder.path / PATCH).write_bytes(patch)
+            if imported := _imported(top, os.fsdecode(edited).split("\0")[:-1]):
+                patch = _git(top, "--literal-pathspecs", "diff", *plain, "HEAD", "--", *imported)
+                (folder.path / PATCH).write_bytes(os.fsencode(masked_text(os.fsdecode(patch))))
             names = (edited + new).decode(errors="replace").split("\0")[:-1]
             return {"path": str(top), "commit": commit, "changed": names}
     return None
+
+
+def _imported(top: Path, names: list[str]) -> list[str]:
+    """Returns those files of the repository `top` from which this program has a module."""
+    # `getattr` would load a lazy module.
+    files = {inspect.getattr_static(module, "__file__", None) for module in [*sys.modules.values()]}
+    endings = tuple(Path(name).name for name in names)
+    candidates = [file for file in files if isinstance(file, str) and file.endswith(endings)]
+    loaded = set(map(os.path.realpath, candidates))
+    return [name for name in names if os.path.realpath(top / name) in loaded]
 
 
 def _git(folder: Path, *arguments: str) -> bytes:

@@ -4,7 +4,7 @@ config.json        the resolved experiment, or the arguments of `open_run`
 history.json       the settings of earlier checkpoints, if a resume has changed them
 parent.json        the run and the step from which this run starts, if it has a parent
 identity.json      the digest of the user's code, and the settings as they were given
-uncommitted.patch  the changes of the code in the user's repository since its commit
+uncommitted.patch  the changes of the user's imported modules since their commit, without tokens
 format.json        the number of the folder's format
 environment.json   each start's versions, devices, git commit, command, `Segment` and `Evaluated`
 kernels.json       on accelerators: the kernels that have failed their trial

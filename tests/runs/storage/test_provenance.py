@@ -5,6 +5,7 @@ import json
 import subprocess
 import sys
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -164,7 +165,7 @@ def test_the_code_of_a_notebook_has_its_cells_and_its_reloaded_files(tmp_path):
     assert texts == ("sin(x)",) * 3 + ("cos(x)",)
 
 
-def test_a_run_has_the_commit_and_the_uncommitted_code_of_its_repository(tmp_path):
+def test_a_run_has_the_commit_and_the_uncommitted_code_of_its_repository(tmp_path, monkeypatch):
     def git(*words):
         command = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", *words]
         return subprocess.run(
@@ -175,13 +176,19 @@ def test_a_run_has_the_commit_and_the_uncommitted_code_of_its_repository(tmp_pat
     for text in ("before\n", "after\n"):
         (tmp_path / "model.py").write_text(f"# {text}")
         (tmp_path / "patients.csv").write_text(f"secret {text}")
+        (tmp_path / "launch.sh").write_text(f"secret {text}")
+        (tmp_path / "login.py").write_text(f"API_KEY = 'key-{text.strip()}'\n")
         if text == "before\n":
             git("add", "."), git("commit", "-m", "Begin")
+    for name in ("model", "login"):
+        module = SimpleNamespace(__file__=str(tmp_path / f"{name}.py"))
+        monkeypatch.setitem(sys.modules, name, module)
     (folder := RunFolder(tmp_path / "run")).create()
     recorded = record_repository(folder, [tmp_path / "missing", folder.path])
     assert recorded["commit"] == git("rev-parse", "HEAD").strip()
-    assert recorded["changed"] == ["model.py", "patients.csv"]
+    assert recorded["changed"] == ["launch.sh", "login.py", "model.py", "patients.csv"]
     git("checkout", ".")
-    git("apply", "run/uncommitted.patch")
+    git("apply", "--include=model.py", "run/uncommitted.patch")
     assert (tmp_path / "model.py").read_text() == "# after\n"
-    assert "secret" not in (folder.path / "uncommitted.patch").read_text()
+    patch = (folder.path / "uncommitted.patch").read_text()
+    assert "login.py" in patch and "secret after" not in patch and "key-" not in patch
