@@ -39,7 +39,14 @@ from research.hosts.launcher.watchdog import SLOW_PHASE_SECONDS, heartbeat_secon
 from research.hosts.system import accelerators, cpu, jax_internals
 from research.hosts.system.cpu import create_virtual_devices
 from research.hosts.system.jax_internals import connect_client, set_address
-from research.hosts.system.network import PrivateSocket, host_name, is_loopback, is_unix, route_to
+from research.hosts.system.network import (
+    PrivateSocket,
+    host_name,
+    is_loopback,
+    is_unix,
+    own_address,
+    route_to,
+)
 
 RENDEZVOUS_SECONDS = 300
 """Time that a process waits for the others to connect to the coordinator."""
@@ -69,8 +76,12 @@ def connect(coordinator: str, processes: int, process: int, seconds: int) -> Non
         direct = os.environ.get("no_grpc_proxy") or os.environ.get("no_proxy")  # noqa: SIM112
         os.environ.update(no_grpc_proxy=",".join(filter(None, [direct, host.strip("[]")])))
     jax.config.update("jax_check_proxy_envs", False)
+    bound = coordinator
     if process == 0 and not is_unix(coordinator):
         _check_port(host if is_local else "", int(port))
+        if not is_local:
+            address = own_address(host) or "::"
+            bound = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
     outcome: list[Exception | None] = []
 
     def initialize_jax() -> None:
@@ -82,9 +93,8 @@ def connect(coordinator: str, processes: int, process: int, seconds: int) -> Non
                 cluster_detection_method="deactivate",
                 initialization_timeout=seconds + 3600,
                 heartbeat_timeout_seconds=heartbeat_seconds(),
-                # The coordinator has no authentication. If all processes run on this machine,
-                # other machines must not reach it.
-                coordinator_bind_address=coordinator if is_local else f"[::]:{port}",
+                # The coordinator has no authentication, so other networks must not reach it.
+                coordinator_bind_address=bound,
             )
             outcome.append(None)
         except Exception as error:

@@ -63,6 +63,19 @@ def route_to(host: str) -> tuple[str, str] | None:
     return None if is_loopback(own) else (own, str(address[0]))
 
 
+def own_address(name: str) -> str | None:
+    """Returns the address of `name`, if this host has it and other hosts can use it.
+
+    Returns None for a name that leads to the loopback here, or to a router that forwards the port.
+    The other hosts then arrive at an address that this host cannot know.
+    """
+    route = route_to(name)
+    if route is None:
+        return None
+    own, named = route
+    return own if own == named and not ipaddress.ip_address(own).is_link_local else None
+
+
 PREFIX = "research-socket-"
 
 MAX_FOLDER_LENGTH = 60

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from research.base.private_folders import write_private
 from research.deployment.elastic.channel import HANDSHAKE_SECONDS, Channel, Credentials, Listener
 from research.hosts.group.ranks import Placement
-from research.hosts.system.network import is_loopback, is_unix
+from research.hosts.system.network import is_loopback, is_unix, own_address
 from research.tools.doctor.probe import reason, within
 from research.tools.doctor.report import FORMAT, Report, named
 
@@ -219,13 +219,14 @@ def _admit(group: Group, coordinator: str, secret: bytes, seconds: float) -> Non
     name, port = ("127.0.0.1", 0) if is_unix(coordinator) else _address(coordinator)
     deadline = time.monotonic() + seconds
     with contextlib.ExitStack() as stack:
-        listener = Listener((name if is_loopback(name) else "", port), group.credentials, greet)
+        address = name if is_loopback(name) else own_address(name)  # as a run's coordinator
+        listener = Listener((address or "", port), group.credentials, greet)
         stack.callback(listener.close)
         if is_unix(coordinator):
             content = json.dumps([listener.port, secret.hex()]).encode()
             write_private(_port_file(coordinator), content)
             stack.callback(_port_file(coordinator).unlink)
-        elif not is_loopback(name):
+        elif address is None:
             with contextlib.suppress(OSError):  # this host has no IPv6
                 stack.callback(Listener(("::", port), group.credentials, greet).close)
         while len(group.members) < group.expected and (left := deadline - time.monotonic()) > 0:

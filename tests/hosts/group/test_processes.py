@@ -166,3 +166,22 @@ def test_a_stop_can_be_requested_without_a_signal() -> None:
         stop.ask("8 hours are over")
         assert stop.reached(3)
         assert stop.signal_name == "8 hours are over"
+
+
+@pytest.mark.parametrize(
+    ("route", "expected"),
+    [
+        (("192.0.2.1", "192.0.2.1"), "192.0.2.1:7000"),
+        (("2001:db8::1", "2001:db8::1"), "[2001:db8::1]:7000"),
+        (("192.0.2.1", "192.0.2.9"), "[::]:7000"),  # a router forwards the port
+        (None, "[::]:7000"),  # the name leads to the loopback
+    ],
+)
+def test_the_coordinator_listens_on_its_named_address(route, expected, monkeypatch) -> None:
+    options = {}
+    monkeypatch.setenv("no_grpc_proxy", "")
+    monkeypatch.setattr("research.hosts.system.network.route_to", lambda name: route)
+    monkeypatch.setattr(processes, "_check_port", lambda host, port: None)
+    monkeypatch.setattr("jax.distributed.initialize", options.update)
+    processes.connect("first:7000", 2, 0, 10)
+    assert options["coordinator_bind_address"] == expected
