@@ -98,6 +98,7 @@ from research.runs.preparation.privacy_faults import check_influence
 from research.runs.preparation.privacy_guarantee import check_guarantee, violations_of_new_run
 from research.runs.preparation.privacy_releases import load_secret, with_noise_for_rest
 from research.runs.preparation.private_schema import (
+    check_no_rare_classes,
     has_private_preparation,
     without_private_preparation,
 )
@@ -407,6 +408,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
     with spinner("reading data"):
         setup = prepare(with_fixed_start(experiment))
     choose_kernels(setup)
+    check_no_rare_classes(setup.data)
     check_trainable(setup.training)
     check_evaluation(setup)
     if isinstance(setup.training, FederatedTraining):

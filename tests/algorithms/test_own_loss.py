@@ -161,9 +161,9 @@ def test_dp_sgd_refuses_a_loss_that_learns_nothing_from_one_example(loss):
         check_trainable(private(loss))
 
 
-def test_dp_sgd_warns_of_a_contrastive_term_and_refuses_to_call_it_independent(capsys):
-    check_trainable(private(partly_contrastive))
-    assert "a term that compares examples" in capsys.readouterr().err
+def test_dp_sgd_refuses_a_contrastive_term():
+    with pytest.raises(UserError, match="a term that compares examples"):
+        check_trainable(private(partly_contrastive))
     with pytest.raises(UserError, match="needs a loss of single examples"):
         check_trainable(private(partly_contrastive, independent_examples=True))
 

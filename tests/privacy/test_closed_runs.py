@@ -126,3 +126,18 @@ def test_a_model_is_exported_only_if_its_epsilon_holds(tmp_path: Path, mistake) 
     with pytest.raises(UserError, match="ε may not hold"):
         research.export(run, tmp_path / "other", function=lambda module, x: module(x) + table)
     assert not [*(tmp_path / "other").iterdir()]
+
+
+@pytest.mark.parametrize("kind", ["table", "arrays"])
+def test_no_record_is_dropped_for_its_rare_class(kind: str, tmp_path: Path, fixed_secrets) -> None:
+    x = np.random.default_rng(0).normal(size=(4000, 1)).astype("float32")
+    y = np.append(np.arange(3997) % 2, [2, 2, 2])
+    data = research.ArraysConfig(train=(x, y))
+    if kind == "table":
+        rows = [f"{value[0]},{'abc'[label]}" for value, label in zip(x, y, strict=True)]
+        (tmp_path / "t.csv").write_text("\n".join(["x,y", *rows]))
+        data = research.CSVConfig(str(tmp_path / "t.csv"), target="y")
+    algorithm = research.algorithms.DPSGD(epsilon=3.0, noise_multiplier=2.0)
+    experiment = research.Experiment(research.LinearConfig(), data, algorithm=algorithm)
+    with pytest.raises(UserError, match=r"3 \w+ have classes that are too rare .*--data.classes"):
+        research.train(experiment, steps=1, directory=str(tmp_path / "run"))

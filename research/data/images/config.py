@@ -216,7 +216,7 @@ class ImageFolderConfig:
         numbers = {name: number for number, name in enumerate(self.classes)}
         kept = [[(f, numbers[names[i]]) for f, i in own if names[i] in numbers] for own in splits]
         if rare := sum(map(len, splits)) - sum(map(len, kept)):
-            notes.append(f"{rare:,} images are dropped: they {RARE_CLASSES}")
+            notes.append(f"{rare:,} images {RARE_CLASSES}")
             images.account["records"].used -= rare
             images.account["records"].leave_out("have a rare class", rare)
         return images, list(self.classes), kept

@@ -37,7 +37,9 @@ SHARE_OF_CLASSES = 0.3
 UNSEEN = 0.02
 """Largest expected share of the records whose classes the public examples lack."""
 
-RARE_CLASSES = "have classes that are too rare to be found privately: name all in --data.classes"
+TOO_RARE = "have classes that are too rare to be found privately"
+RARE_CLASSES = f"{TOO_RARE}: name all in --data.classes"
+"""End of the sentence about such records. Only stored runs may continue without them."""
 
 
 @dataclass(frozen=True)

@@ -16,12 +16,12 @@ import numpy as np
 
 from research.base.configuration import type_name
 from research.base.paths import map_paths
-from research.data import Natural, load_data
+from research.data import Dataset, Natural, load_data
 from research.data.class_weights import balanced_weights
 from research.data.distillation import PATE
 from research.data.files.download import local_data
 from research.data.schema import Classes, Number
-from research.data.schema.private import Noise
+from research.data.schema.private import TOO_RARE, Noise
 from research.data.schema.stated import (
     stated_schema,
     takes_schema,
@@ -175,6 +175,13 @@ def _with_private_weights(config: Any, release: Release) -> Any:
     schema = noise.recorded(stated_schema(config), *columns)
     rounded = tuple(float(f"{weight:.2g}") for weight in weights)  # hides the low bits of the noise
     return replace(with_schema(config, schema), class_weights=rounded)
+
+
+def check_no_rare_classes(data: Dataset) -> None:
+    """Raises UserError if the estimated classes leave out some records."""
+    for sentence in (*data.dropped, *data.notes):
+        if TOO_RARE in sentence:
+            raise UserError(sentence)
 
 
 def warn_about_choices(given: Any, experiment: Experiment) -> None:

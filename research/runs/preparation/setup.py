@@ -339,10 +339,12 @@ def _check_single_examples(training: Training) -> None:
     is_stated = learner.analysis.independent_examples
     if not is_of_trees or (is_stated and not has_count_of_kind(learner.loss, Count.UNKNOWN)):
         raise UserError(f"{problem}: private training needs a loss of single examples")
-    warn_once(
-        f"private training calls {name} for each example alone, and the mean of these losses "
-        "differs from that of a batch: a term that compares examples would have no effect"
-    )
+    if not is_stated:
+        raise UserError(
+            f"private training calls {name} for each example alone, and the mean of these losses "
+            "differs from that of a batch, so a term that compares examples would have no effect: "
+            "remove it, or state independent_examples=True if the loss has none"
+        )
 
 
 def _summed_gradient(learner: Learner, state: TrainState, batch: Batch) -> Tree:

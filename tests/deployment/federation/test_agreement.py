@@ -168,7 +168,7 @@ from pathlib import Path
 from research.algorithms import FedAvg
 
 # A deep path of version 0.5, on purpose: a site imports its own copy of this file.
-from research.algorithms.federated.federated import FederatedAlgorithm
+from research.algorithms.federated.engine.base import FederatedAlgorithm
 
 Path(os.environ["TRACE"]).touch()
 
