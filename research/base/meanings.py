@@ -24,9 +24,6 @@ from enum import Enum, auto
 MEANING = "meaning"
 """Key in the metadata of a field, for the `Meaning` of a change."""
 
-SINCE = "since"
-"""Key in the metadata of a field, for the release that has brought it."""
-
 
 class Kind(Enum):
     """The response of a run to a changed setting."""
@@ -115,11 +112,6 @@ SHAPES = Meaning(Kind.REFUSED, Kind.REFUSED)
 """The names and shapes of a model's parameters."""
 
 
-def declare(meaning: Meaning, *, since: str | None = None) -> dict[str, object]:
-    """Returns the metadata of a setting's field.
-
-    Args:
-        meaning: what a change of the setting means for a run that has begun.
-        since: the first release with this setting, such as "0.12".
-    """
-    return {MEANING: meaning, SINCE: since}
+def declare(meaning: Meaning) -> dict[str, object]:
+    """Returns the metadata of a setting whose change has this `meaning` for a run."""
+    return {MEANING: meaning}

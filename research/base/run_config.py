@@ -151,24 +151,22 @@ class RunConfig:
     """Number of examples to score from the beginning of each of the `tasks`. By default, all are
     scored."""
 
-    tokens_per_parameter: PositiveFloat | None = field(
-        default=None, metadata=declare(BUDGET, since="0.10")
-    )
+    tokens_per_parameter: PositiveFloat | None = field(default=None, metadata=declare(BUDGET))
     """Length of the run in tokens for each parameter of the model, such as 20, as an alternative to
     `steps`. Embeddings and frozen weights count as parameters. The run computes `tokens` from
     it."""
 
-    public_weights: bool = field(default=False, metadata=declare(OPERATION, since="0.11"))
+    public_weights: bool = field(default=False, metadata=declare(OPERATION))
     """Whether you declare, for differential privacy, that no weights were made from the private
     data. This covers the initial weights, a teacher, arrays given to `from_loss`, and arrays that
     your own code loads. Models from the Hugging Face Hub need no declaration."""
 
-    public_tokenizer: bool = field(default=False, metadata=declare(OPERATION, since="0.12"))
+    public_tokenizer: bool = field(default=False, metadata=declare(OPERATION))
     """Whether you declare, for differential privacy, that your tokenizer folder and chat template
     were made without the private data. The byte tokenizer, one from the Hugging Face Hub, and that
     of the initial weights need no declaration."""
 
-    accept: tuple[str, ...] = field(default=(), metadata=declare(OPERATION, since="0.13"))
+    accept: tuple[str, ...] = field(default=(), metadata=declare(OPERATION))
     """Names of risks with which the run continues, although its results may be wrong. A refusal
     prints the name. The run's folder records each risk that it meets, and reports repeat it."""
 

@@ -30,9 +30,9 @@ from research.data.federated.partition import (
     Similarity,
 )
 from research.data.federated.poisoning import add_trigger, flip_labels, insert_backdoor
-from research.data.images import ImagesConfig
 from research.data.images.config import ImageFolderConfig
 from research.data.images.out_of_distribution import ood_examples
+from research.data.images.published import ImagesConfig
 from research.data.loading import load_data
 from research.data.own_dataset import own_dataset
 from research.data.sampling.batches import Batches, evaluated_examples, evaluation_batches
@@ -41,9 +41,9 @@ from research.data.sampling.poisson import CyclicBatches, PoissonBatches
 from research.data.shapes import shapes_of_run, shapes_only
 from research.data.source import Source, read_rows
 from research.data.synthetic import SyntheticConfig
-from research.data.tables import TableConfig
 from research.data.tables.config import CSVConfig, ParquetConfig
 from research.data.tables.labeled_texts import LabeledTextConfig
+from research.data.tables.published import TableConfig
 from research.data.texts.chat import ChatConfig
 from research.data.texts.text import TextConfig, TokenWindows
 from research.data.tokenizers.tokenizer import (

@@ -14,8 +14,6 @@ from jax.typing import ArrayLike
 from research.base import Tree
 from research.learner.state import StepMetrics, Sums
 from research.optimizers.optimizer import SKIPPED_IN_STEP, is_finite
-from research.parallel.gradients.accumulation import accumulated_gradient as accumulated_gradient
-from research.parallel.gradients.accumulation import batch_gradient as batch_gradient
 
 
 def without_gradients(parameters: Tree, fixed: Tree) -> Tree:

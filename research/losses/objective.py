@@ -33,10 +33,10 @@ from research.hosts.group.log import warn_once
 from research.hosts.group.stopping import stop_point
 from research.losses.loss import Batch, Objective, Totals, checked_totals, scaled
 from research.models.decoder.mixture import Mixture
-from research.models.model import CALL, Extras, Model
+from research.models.model import CALL, Extras, Model, Rows
 from research.models.specification import Specification, with_positions
 from research.models.wrapping.any_module import Structure, buffers_of, count_changes, ready_to_call
-from research.models.wrapping.batch_invariance import Rows, find_streams
+from research.models.wrapping.batch_invariance import find_streams
 from research.models.wrapping.building import has_linen
 from research.models.wrapping.effects import count_draws
 from research.models.wrapping.modes import may_switch_fields

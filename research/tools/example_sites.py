@@ -14,8 +14,7 @@ import numpy as np
 from PIL import Image, ImageFilter
 
 from research.data import ImagesConfig
-from research.data.tables import CREDIT_COLUMNS
-from research.data.tables.published import HOSPITALS, credit_table, hospital_files
+from research.data.tables.published import CREDIT_COLUMNS, HOSPITALS, credit_table, hospital_files
 from research.errors import UserError
 
 BANKS = {"basic": 50_000, "classic": 140_000, "gold": 300_000, "platinum": np.inf}

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import pytest
 
 from research.cost.topology import devices_of
-from research.parallel.compiling.collectives import Collective, collectives, without_slices
+from research.parallel.compiling.collectives import Collective, collectives
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
 from research.parallel.spmd.compilation import compile_program
@@ -47,12 +47,6 @@ def test_a_gather_and_a_scatter_in_a_loop(version: str) -> None:
     assert (scatter.kind, scatter.axes, scatter.calls) == ("reduce-scatter", ("fsdp",), 3)
     assert (scatter.payload, scatter.wire) == (matrix * 4, matrix * 2)
     assert scatter.printed == "all-reduce"
-    as_printed = without_slices([scatter])[0]
-    assert (as_printed.kind, as_printed.wire, as_printed.total) == (
-        "all-reduce",
-        matrix * 4,
-        3 * matrix * 4,
-    )
 
 
 @pytest.mark.parametrize("version", RECORDED)

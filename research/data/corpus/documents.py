@@ -43,11 +43,6 @@ class Part:
     """Whether it contains the end of the file."""
 
 
-def find_parts(sources: list[str]) -> list[Part]:
-    """Returns all parts of the files of `find_documents`, in order."""
-    return [part for found in find_documents(sources) for f in found.files for part in parts_of(f)]
-
-
 def find_documents(sources: list[str]) -> list[Found]:
     """Returns the files of each of the `sources`, which are files, folders and patterns. A file of
     several sources belongs to the first one.

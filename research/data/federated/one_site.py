@@ -20,10 +20,10 @@ from research.data.schema import Classes, Number, Schema, Values
 from research.data.schema.stated import stated_schema, takes_schema
 from research.data.shapes import Zeros
 from research.data.source import Example, map_arrays
-from research.data.tables import TableConfig
 from research.data.tables.published import (
     DIAGNOSES,
     HOSPITAL_COLUMNS,
+    TableConfig,
     check_patients,
     hospital_inputs,
     hospital_splits,

@@ -10,7 +10,7 @@ from typing import Literal
 import numpy as np
 
 from research.data.dataset import LabeledArrays
-from research.data.images import ImagesConfig
+from research.data.images.published import ImagesConfig
 from research.data.source import Example, RowSource, Source, read_rows
 from research.errors import UserError
 

@@ -2,7 +2,3 @@
 
 `research.data.readers` parses the files.
 """
-
-from research.data.tables.published import CREDIT_COLUMNS, TableConfig
-
-__all__ = ["CREDIT_COLUMNS", "TableConfig"]

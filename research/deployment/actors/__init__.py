@@ -5,30 +5,3 @@ die and return.
 pushes, with the pure functions of `research.algorithms.asynchronous`. `ray_engine.py` runs the
 server and its workers as Ray actors. Their programs are in `programs.py`.
 """
-
-from research.deployment.actors.server import (
-    Answer,
-    AppliedPush,
-    Lease,
-    ParameterServer,
-    Push,
-    SequentialStepQueue,
-    ServerModel,
-    StepQueue,
-)
-from research.deployment.actors.worker import Worker
-
-Server = ParameterServer  # its name in released programs
-
-__all__ = [
-    "Answer",
-    "AppliedPush",
-    "Lease",
-    "ParameterServer",
-    "Push",
-    "SequentialStepQueue",
-    "Server",
-    "ServerModel",
-    "StepQueue",
-    "Worker",
-]

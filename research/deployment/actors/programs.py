@@ -22,8 +22,9 @@ from safetensors.numpy import load, save
 from research.algorithms.asynchronous.engine.base import ParameterServerAlgorithm
 from research.algorithms.asynchronous.engine.parameter_server import ServerFunctions
 from research.base import Tree
-from research.deployment.actors import Answer, Lease, Push, Worker
+from research.deployment.actors.server import Answer, Lease, Push
 from research.deployment.actors.server_run import SentOpening, ServerRun
+from research.deployment.actors.worker import Worker
 from research.errors import RunError, UserError, in_one_line
 from research.hosts.group import processes
 from research.runs.preparation.consumed import Consumed

@@ -21,7 +21,7 @@ import jax
 from research.algorithms.asynchronous.engine.parameter_server import ServerFunctions
 from research.base.masking import masked_command
 from research.base.paths import with_absolute_paths
-from research.deployment.actors import (
+from research.deployment.actors.server import (
     AppliedPush,
     ParameterServer,
     SequentialStepQueue,

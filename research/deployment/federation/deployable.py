@@ -38,7 +38,7 @@ from research.deployment.federation.messages import (
     to_arrays,
     to_tree,
 )
-from research.deployment.federation.submissions import START, SUBMISSION
+from research.deployment.federation.submissions import SUBMISSION
 from research.errors import UserError
 from research.experiment import ChatConfig, Experiment, MeshConfig, PipelineConfig
 from research.hosts.group.log import warn
@@ -48,6 +48,7 @@ from research.runs.preparation.prepare import without_separator
 from research.runs.preparation.pretrained import find_start
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source
+from research.runs.storage.privacy_records import START
 
 
 def deployable(experiment: Experiment, sites: int) -> Experiment:

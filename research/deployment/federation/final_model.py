@@ -25,7 +25,6 @@ from research.deployment.federation.at_site.policy import Policy
 from research.deployment.federation.deployable import MODEL, PERSONAL, federated
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.messages import SiteMessage, encode, read_file, to_tree
-from research.deployment.federation.receipt import PERSONAL_MODEL as PERSONAL_MODEL
 from research.deployment.federation.receipt import (
     RECEIPT,
     changed_files,

@@ -29,8 +29,8 @@ from research.base.plain_text import printable
 from research.base.user_code.source import source_of
 from research.deployment.federation.at_server.admit_or_refuse import OTHER_VERSIONS
 from research.deployment.federation.at_server.rounds import read_rounds
-from research.deployment.federation.at_site.ledger import SENT as SENT
 from research.deployment.federation.at_site.ledger import (
+    SENT,
     TotalLedger,
     ledger_of,
     read_sent,

@@ -21,7 +21,7 @@ from research.base.private_folders import write_private
 from research.deployment.federation.members import Authority, is_signed_by
 from research.errors import UserError
 from research.run_folder.storage.folder import read_json
-from research.runs.storage.privacy_records import START as START
+from research.runs.storage.privacy_records import START
 
 EXPERIMENTS, SUBMISSION, FIRST = "experiments", "submission.json", "first"
 PURPOSE = b"experiment of a federation\n"

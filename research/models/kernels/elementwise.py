@@ -23,7 +23,6 @@ import jax.numpy as jnp
 
 from research.models.frozen import is_frozen
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
-from research.parallel.layer_stacks.remat import REMAT_POLICIES as REMAT_POLICIES
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.mesh import platform
 

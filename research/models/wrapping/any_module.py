@@ -25,13 +25,9 @@ from research.errors import UserError, place_of_error
 from research.hosts.system.jax_internals import without_devices
 from research.models.decoder.layers import MixtureOfExperts
 from research.models.frozen import FrozenWeights, is_frozen
-from research.models.model import Extras, Model, add_extras, collect_extras
+from research.models.model import Extras, Model, Rows, add_extras, collect_extras
 from research.models.specification import by_position
-from research.models.wrapping.batch_invariance import (
-    Rows,
-    aware_of_rows,
-    drops_by_example,
-)
+from research.models.wrapping.batch_invariance import aware_of_rows, drops_by_example
 from research.models.wrapping.compute import compute_of, in_precision
 from research.models.wrapping.modes import (
     call_arguments,

@@ -20,8 +20,7 @@ import jax.numpy as jnp
 from flax import linen, nnx
 from flax.errors import InvalidRngError, TraceContextError
 
-from research.models.model import CALL
-from research.models.model import Rows as Rows
+from research.models.model import CALL, Rows
 from research.parallel.spmd.mesh import AXES
 
 

@@ -21,7 +21,7 @@ from research.base.configuration import is_shipped
 from research.base.scoped import Scoped
 from research.errors import UserError
 from research.models.frozen import with_frozen_parameters
-from research.models.model import Model, inputs_of
+from research.models.model import Model, Rows, inputs_of
 from research.models.specification import Specification
 from research.models.stacks.blocks import arrays_as_data, find_blocks
 from research.models.wrapping.any_module import (
@@ -32,11 +32,7 @@ from research.models.wrapping.any_module import (
     forward,
     linen_collections,
 )
-from research.models.wrapping.batch_invariance import (
-    Rows,
-    aware_of_rows,
-    find_streams,
-)
+from research.models.wrapping.batch_invariance import aware_of_rows, find_streams
 from research.models.wrapping.compute import ComputeConfig, build_computing
 from research.models.wrapping.concrete_values import (
     NeedsValues,

@@ -65,9 +65,7 @@ class ComputeConfig:
     and dots_without_batch only those of matmuls with weights. full:12,dots gives the first 12
     blocks the policy full, and the others dots. By default, the model runs as you wrote it."""
 
-    memory_gb: PositiveFloat | None = field(
-        default=None, kw_only=True, metadata=declare(TRAINING, since="0.10")
-    )
+    memory_gb: PositiveFloat | None = field(default=None, kw_only=True, metadata=declare(TRAINING))
     """Memory budget of a training step on each device, in GB. The run compiles up to six programs
     to find the --compute.remat policy that fits with the least recomputation. That policy overrides
     a stated or stored one, and the run stores it instead of the budget. So give the budget again if

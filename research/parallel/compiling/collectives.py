@@ -17,7 +17,7 @@ order.
 import math
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -165,16 +165,6 @@ def collectives_of(
             instruction.name,
             () if is_permute else tuple(groups[0].tolist()),
         )
-
-
-def without_slices(found: list[Collective]) -> list[Collective]:
-    """Returns the collectives with the kinds that the program prints.
-
-    These differ for reduce-scatters that are printed as all-reduces, which send twice the bytes.
-    """
-    return [
-        replace(c, kind=c.printed, wire=2 * c.wire, printed="") if c.printed else c for c in found
-    ]
 
 
 # Slices of a sum: whether an all-reduce is really a reduce-scatter -------------------------------

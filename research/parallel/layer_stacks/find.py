@@ -207,11 +207,6 @@ def _take_turns(lists: list[Repeated], jaxpr: Jaxpr) -> bool:
     return by_times(dict(reversed(uses))) or by_times(dict(uses))
 
 
-def outer_lists(paths: list[Path], shapes: Shapes) -> list[Repeated]:
-    """Returns all lists of equal layers among some leaves, without those inside of others."""
-    return _outer(_by_size(_lists(paths, shapes), shapes))
-
-
 def large_layers(found: Iterable[Repeated], shapes: Shapes) -> list[Repeated]:
     """Returns the candidates for the setting `blocks`, largest first. It leaves out layers inside
     of others, and those with less than a tenth of the largest one's weights. Stages that divided

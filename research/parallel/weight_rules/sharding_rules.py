@@ -39,19 +39,17 @@ class ShardingConfig:
     Stage 2 shards them, and all-gathers them once per step. Stage 3 all-gathers them in every
     forward and backward pass, and needs the least memory."""
 
-    shard_over_context: bool | None = field(default=None, metadata=declare(PLACEMENT, since="0.11"))
+    shard_over_context: bool | None = field(default=None, metadata=declare(PLACEMENT))
     """Whether --mesh.context also shards the weights, the gradients and the optimizer state, as
     --mesh.fsdp does. By default, it shards only the tokens."""
 
-    plan: Literal["estimated", "timed"] | None = field(
-        default=None, metadata=declare(PLACEMENT, since="0.11")
-    )
+    plan: Literal["estimated", "timed"] | None = field(default=None, metadata=declare(PLACEMENT))
     """Method by which the run chooses its own mesh, microbatches, ZeRO stage and activation
     checkpointing. It keeps any of these that you have changed from its default. estimated ranks all
     plans with a cost model, and timed also measures the best few on your devices. By default, the
     run chooses nothing."""
 
-    chosen: str | None = field(default=None, metadata=declare(COUNTER, since="0.11"))
+    chosen: str | None = field(default=None, metadata=declare(COUNTER))
     """Record of the options that --sharding.plan has chosen. You need not set it. The run writes
     it, and chooses again if it resumes on other devices."""
 

@@ -3,7 +3,3 @@
 `Loop` runs the step function of any algorithm. `research.run_folder` has the checkpoints,
 snapshots and logs from which a run can be resumed.
 """
-
-from research.base.run_config import RunConfig
-
-__all__ = ["RunConfig"]

@@ -51,9 +51,9 @@ from research.models.huggingface import find_model
 from research.models.huggingface.classifier_weights import export_classifier
 from research.models.huggingface.families import write_config
 from research.models.huggingface.tensors import SHARD_BYTES, write_files
+from research.models.model import Rows
 from research.models.specification import by_position
 from research.models.wrapping.any_module import forward, linen_streams, predicted, ready_to_call
-from research.models.wrapping.batch_invariance import Rows
 from research.models.wrapping.effects import methods_of
 from research.models.wrapping.lora import LoRA, unmerged
 from research.models.wrapping.modes import FLAGS, name_of, wrapped_linen

@@ -91,8 +91,6 @@ __all__ = [
     "reproduce",
 ]
 
-FIGURE = DEFAULT.figure
-
 
 def reproduce(
     name: str,

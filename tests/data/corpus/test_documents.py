@@ -7,7 +7,7 @@ import json
 import pandas
 import pytest
 
-from research.data.corpus.documents import find_parts, read_documents
+from research.data.corpus.documents import find_documents, parts_of, read_documents
 from research.data.readers.read import read_table
 from research.data.texts.conversations import read_records
 from research.errors import UserError
@@ -18,7 +18,9 @@ LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
 
 
 def read(path):
-    return [piece for part in find_parts([str(path)]) for piece in read_documents(part, "text")]
+    [found] = find_documents([str(path)])
+    parts = [part for file in found.files for part in parts_of(file)]
+    return [piece for part in parts for piece in read_documents(part, "text")]
 
 
 def zstd_frame(content, window_bits):

@@ -5,10 +5,10 @@ import os
 import numpy as np
 import pytest
 
-from research.data.tables import TableConfig
 from research.data.tables.published import (
     FILE_COLUMNS,
     HOSPITAL_COLUMNS,
+    TableConfig,
     hospital_features,
     read_patients,
     split_by_label,

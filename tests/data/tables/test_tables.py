@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from research.data.tables import TableConfig
+from research.data.tables.published import TableConfig
 from research.errors import UserError
 
 needs_data = pytest.mark.skipif(

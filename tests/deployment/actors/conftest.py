@@ -12,14 +12,14 @@ from research.algorithms import Setup
 from research.algorithms.asynchronous.engine.base import ParameterServerAlgorithm
 from research.algorithms.asynchronous.engine.parameter_server import ServerFunctions
 from research.data import shapes_only
-from research.deployment.actors import (
+from research.deployment.actors.server import (
     Lease,
     ParameterServer,
     Push,
     SequentialStepQueue,
     ServerModel,
-    Worker,
 )
+from research.deployment.actors.worker import Worker
 from research.models import MLPConfig, Specification
 from research.optimizers import SGD
 from research.parallel.spmd.layout import batch_sharding, place_batch

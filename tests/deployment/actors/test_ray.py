@@ -13,7 +13,8 @@ import jax
 import numpy as np
 import pytest
 
-from research.deployment.actors import Lease, ServerModel, Worker
+from research.deployment.actors.server import Lease, ServerModel
+from research.deployment.actors.worker import Worker
 from research.parallel.spmd.mesh import MeshConfig
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from research.algorithms import DelayCompensatedSGD
 from research.algorithms.asynchronous.engine.virtual_time import MergePolicy
-from research.deployment.actors import Push, SequentialStepQueue
+from research.deployment.actors.server import Push, SequentialStepQueue
 
 EACH = MergePolicy("each")
 
@@ -181,7 +181,7 @@ def test_every_step_counts_once_if_messages_arrive_twice_late_or_never(
     """Messages arrive in any order, with lost workers and restarts from a checkpoint between them.
     Then the run ends without failures. Step s adds 2^s, so the server's sum shows that each step
     counts once."""
-    from research.deployment.actors import ParameterServer
+    from research.deployment.actors.server import ParameterServer
     from tests.deployment.actors.conftest import Counting
 
     total = 25

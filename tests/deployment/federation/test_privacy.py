@@ -18,10 +18,10 @@ pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=fede
 from research.deployment.federation.at_server import server
 from research.deployment.federation.at_server.rounds import read_rounds
 from research.deployment.federation.at_site.join import Site
-from research.deployment.federation.final_model import PERSONAL_MODEL, guarantee_of_site
+from research.deployment.federation.final_model import guarantee_of_site
 from research.deployment.federation.folders import FederationFolder, prepare
 from research.deployment.federation.messages import SiteMessage
-from research.deployment.federation.receipt import verify
+from research.deployment.federation.receipt import PERSONAL_MODEL, verify
 from research.errors import UserError
 from research.run_folder.storage.folder import read_lines
 from research.runs.preparation.saved_experiment import saved_experiment

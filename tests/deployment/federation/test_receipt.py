@@ -10,8 +10,9 @@ import numpy as np
 import pytest
 
 from research.deployment.federation.at_server.rounds import Rounds
+from research.deployment.federation.at_site.ledger import SENT
 from research.deployment.federation.folders import FederationFolder, prepare
-from research.deployment.federation.receipt import SENT, make_receipt, verify, write_receipt
+from research.deployment.federation.receipt import make_receipt, verify, write_receipt
 from research.errors import UserError
 from research.experiment import Experiment
 
