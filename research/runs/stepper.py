@@ -38,6 +38,7 @@ from research.run_folder.recorder import MetricsLogger, first_not_finite
 from research.run_folder.storage.checkpoint_reader import CheckpointReader
 from research.run_folder.storage.checkpoint_writer import Attachments
 from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
+from research.run_folder.storage.ledger import Entry, Reason
 from research.run_folder.storage.metrics import JsonLines, Record, read
 from research.run_folder.storage.remote_checkpoints import copied
 from research.run_folder.storage.remote_runs import working_folder
@@ -546,6 +547,8 @@ class Stepper:
             elif is_first():  # a student of PATE has an ε too
                 report_guarantee(None, folder, setup.experiment)
             checkpoints, _ = open_checkpoints(folder, setup.experiment.run, stack)
+            if self._training.account is None:  # a private run keeps no old checkpoint
+                checkpoints.keep(Entry(self._step, Reason.FINAL))
             position = getattr(self._training.batches, "position", lambda: "")()
             orders = self._training.functions.single.orders
             checkpoints.save(self._step, self._state, Attachments(position, orders))

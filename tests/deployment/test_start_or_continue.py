@@ -88,7 +88,7 @@ experiment = research.Experiment(
 
 def test_a_repeated_command_applies_a_change_or_refuses_it(tmp_path, monkeypatch, mistake):
     monkeypatch.chdir(tmp_path)
-    rows = "".join(f"{number},{number % 3},{number % 2}\n" for number in range(40))
+    rows = "".join(f"{number % 7},{number % 3},{number % 2}\n" for number in range(40))
     Path("pumps.csv").write_text("age,load,broken\n" + rows)
     config, run = Path("pumps.py"), RunFolder(Path("run"))
     words = ["train", "pumps.py", "--run.directory", "run", "--resume"]

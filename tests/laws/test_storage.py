@@ -77,7 +77,6 @@ def test_the_disk_meets_the_shards_of_the_second_host(trials_of):
     [
         ("branch", "kill", "create branch/.consumed.json.*.part", 1),  # has the parent's settings
         ("export", "full", "write export/weights.safetensors.part", 1),  # is no user's mistake
-        ("export", "error", "stat run/checkpoints/3", 1),  # hides the newest step from Orbax
         ("resume", "full", "write run/metrics.jsonl", 2),  # the last evaluation
         ("resume", "error", f"stat run/{UNNAMED}", 3),  # has no errno
         ("branch", "full", f"write branch/{UNNAMED}/_CHECKPOINT_METADATA", 1),  # fails at `close`

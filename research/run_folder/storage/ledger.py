@@ -10,6 +10,7 @@ complete, so a kill between the entry and its checkpoint loses nothing.
 """
 
 import json
+import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -71,6 +72,8 @@ class Entry(NamedTuple):
         if stored := content.get("score"):
             metric, examples = str(stored["metric"]), stored["examples"]
             score = Score(metric, int(stored["sign"]), examples, float(stored["value"]))
+            if not math.isfinite(score.value):  # it could displace the true best checkpoint
+                raise ValueError(f"a score is {score.value}")
         return cls(int(content["step"]), Reason(content["reason"]), score)
 
 

@@ -87,9 +87,9 @@ def test_a_best_step_goes_only_when_a_better_one_is_complete():
     assert ledger.kept([2, 4, 5]) == {2, 5}
 
 
-@pytest.mark.parametrize("content", ["{", "[]", '{"format": 12, "checkpoints": [{"step": "x"}]}'])
-def test_a_damaged_ledger_deletes_nothing(run, content):
-    (run / LEDGER).write_text(content)
+@pytest.mark.parametrize(("old", "new"), [("]", ""), ('"step": 2', '"step": "x"'), ("-0.0", "NaN")])
+def test_a_damaged_ledger_deletes_nothing(run, old, new):
+    (run / LEDGER).write_text((run / LEDGER).read_text().replace(old, new))
     with pytest.raises(UserError, match="checkpoints.json .* or delete it"):
         train(run, 7)
     assert saved(run) == [2, 3, 5]
