@@ -167,6 +167,20 @@ def test_a_second_forward_pass_is_named(warned, finish, is_linear):
     assert (warning is None) == is_linear
 
 
+def test_edges_that_look_up_the_nodes_of_a_batch_are_not_split_like_it(warned):
+    def of_edges(weights, graph):
+        return plain(weights, graph["nodes"][graph["senders"]])
+
+    def mixed_up(weights, x):
+        return plain(weights, x[::-1][np.arange(len(x)) // 2])
+
+    research.shard(mixed_up, W, X, mesh={"data": 4})
+    assert not warned()
+    graph = {"nodes": X, "senders": jax.ShapeDtypeStruct((3 * X.shape[0],), "int32")}
+    research.shard(of_edges, W, graph, mesh={"data": 4})
+    assert "`jax.vmap` over the packs" in warned()
+
+
 def test_packed_graphs_are_led_to_a_form_that_divides_the_work(warned):
     @jax.jit
     def of_pack(weights, labels, nodes):

@@ -5,7 +5,7 @@ The step's own arguments may exist already too, but they are a part of the step'
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import jax
@@ -49,17 +49,19 @@ def smallest_limit(devices: Iterable[jax.Device]) -> float:
     return min((memory.limit for memory in _read(devices).values()), default=math.inf)
 
 
-def fullest_device(devices: Iterable[jax.Device], arguments: Tree = ()) -> DeviceMemory | None:
+def fullest_device(
+    devices: Iterable[jax.Device], arguments: Tree = (), arrays: Sequence[Tree] = ()
+) -> DeviceMemory | None:
     """Returns the memory of this process's device with the least room for a step on `devices`.
 
-    `arguments` are the step's arguments, or their shapes. The result is None if the memory is
-    unknown, as on CPUs and on absent devices.
+    The step's memory includes its own `arrays`, and all that are shaped like its `arguments`. The
+    result is None if the memory is unknown, as on CPUs and on absent devices.
     """
     all_devices = set(devices)
     memories = _read(all_devices)
     if not memories:
         return None
-    of_step = _buffers_like(arguments, all_devices)
+    of_step = _buffers_of_step(arguments, arrays, all_devices)
     for device, memory in memories.items():
         held = memory.held - sum(of_step[device].values())
         memories[device] = memory._replace(held=max(held, 0))
@@ -76,16 +78,21 @@ def _read(devices: Iterable[jax.Device]) -> dict[jax.Device, DeviceMemory]:
     return memories
 
 
-def _buffers_like(arguments: Tree, devices: set[jax.Device]) -> dict[jax.Device, dict[int, int]]:
+def _buffers_of_step(
+    arguments: Tree, arrays: Sequence[Tree], devices: set[jax.Device]
+) -> dict[jax.Device, dict[int, int]]:
     """Returns the size of each buffer of the step's arguments, by its device and its address.
 
-    An array counts as an argument if it is on all `devices`, and has the shape of one. That also
-    finds the optimizer's state, and the state that a notebook's cell is about to replace.
+    An array counts only if it is on all `devices`, since the step would get a copy of any other.
+    The shapes also find the optimizer's state, and the state that a notebook's cell will replace.
     """
     shapes = {getattr(leaf, "shape", None) for leaf in jax.tree.leaves(arguments)}
+    given = {*map(id, arrays)}
     buffers: dict[jax.Device, dict[int, int]] = {device: {} for device in devices}
     for array in jax.live_arrays():
-        if array.shape in shapes and array.sharding.device_set == devices:
+        is_of_step = id(array) in given or array.shape in shapes
+        is_on_host = array.sharding.memory_kind == "pinned_host"
+        if is_of_step and not is_on_host and array.sharding.device_set == devices:
             for shard in array.addressable_shards:  # several arrays may share a buffer
                 buffers[shard.device][shard.data.unsafe_buffer_pointer()] = shard.data.nbytes
     return buffers

@@ -35,21 +35,25 @@ from research.parallel.library.trial_step import TrialStep
 
 
 def with_chosen_plan(
-    problem: Problem, devices: Sequence[jax.Device], timed_batch: Tree | None = None
+    problem: Problem,
+    devices: Sequence[jax.Device],
+    timed_batch: Tree | None = None,
+    arrays: Sequence[Tree] = (),
 ) -> Sharded:
     """Returns the loss with the best plan: by the formulas, or by its time on a `timed_batch`.
 
-    An open run keeps the plan that it has had before.
+    An open run keeps the plan that it has had before. The `arrays` are the leaves of the call of a
+    step, if they are known.
     """
+    machine = _machine_for(problem, devices, arrays)
     stored = current_plans()
     question = _digest_of(problem, devices, is_timed=timed_batch is not None)
     if plan := _as_plan(stored.content.get(question)):
         try:
-            return _with_stored_plan(problem, plan, devices)
+            return _with_stored_plan(problem, plan, devices, machine)
         except UserError as error:
             warn(f"this run had {plan}, but must choose again, so its rounding changes: {error}")
-    arguments = problem.parameters, problem.batch, problem.others
-    choice = Choice(problem, Machine.of(devices, arguments))
+    choice = Choice(problem, machine)
     devices = devices[: choice.machine.size]
     estimates = {estimate.plan: estimate for estimate in choice.ranking}
 
@@ -71,6 +75,18 @@ def with_chosen_plan(
     log(f"{_caller(problem)} chose {best} for {choice.machine}: {reason}")
     stored.put(question, best._asdict())
     return sharded
+
+
+def _machine_for(
+    problem: Problem, devices: Sequence[jax.Device], arrays: Sequence[Tree]
+) -> Machine:
+    """Returns the machine, on which the memory of the step's arguments counts as free.
+
+    `shard` and `step.init` know the state only by its shapes. The shape of the batch would also
+    match a list of further batches.
+    """
+    has_state = arrays and not any(isinstance(leaf, jax.ShapeDtypeStruct) for leaf in arrays)
+    return Machine.of(devices, () if has_state else (problem.parameters, problem.others), arrays)
 
 
 def _digest_of(problem: Problem, devices: Sequence[jax.Device], is_timed: bool) -> str:
@@ -96,9 +112,10 @@ def _as_plan(fields: object) -> Plan | None:
     return plan if has_sizes and isinstance(plan.remat, str | None) else None
 
 
-def _with_stored_plan(problem: Problem, plan: Plan, devices: Sequence[jax.Device]) -> Sharded:
+def _with_stored_plan(
+    problem: Problem, plan: Plan, devices: Sequence[jax.Device], machine: Machine
+) -> Sharded:
     """Returns the loss with a `plan`. It searches only if the compiled step needs more memory."""
-    machine = Machine.of(devices, (problem.parameters, problem.batch, problem.others))
     used = devices[: math.prod(plan.mesh.values())]
 
     def attempts() -> Iterator[Attempt]:

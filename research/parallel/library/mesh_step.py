@@ -8,6 +8,7 @@ A call like an earlier one takes a shortcut.
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial, update_wrapper, wraps
+from itertools import chain
 from types import MethodType
 from typing import NamedTuple
 
@@ -62,8 +63,9 @@ from research.parallel.library.meshes import (
     mesh_context,
     onto_devices,
 )
+from research.parallel.library.placed_copies import PlacedCopies
 from research.parallel.library.shortcuts import Shortcuts
-from research.parallel.library.step_shardings import Form, StepShardings
+from research.parallel.library.step_shardings import PINNED_HOST, Form, StepShardings
 from research.parallel.library.trees import (
     ARRAYS,
     as_static,
@@ -184,7 +186,8 @@ class MeshStep:
         self._local_arguments = cache(LocalArguments)
         self._known: dict[Signature, _Prepared] = {}
         self._started: set[Signature] = set()
-        self._shortcuts = Shortcuts[_Prepared](self.hidden)
+        self._copies = PlacedCopies()
+        self._shortcuts = Shortcuts[_Prepared](self.hidden, self._copies)
         self._has_static_results = False
         self._calls_python = False
         self.last_plan: StepPlan | None = None
@@ -249,7 +252,8 @@ class MeshStep:
             call = onto_devices(flat.call(), plan.mesh)
         else:
             self._local_arguments(plan.mesh).check(*flat.call())
-            call = flat.call([*map(plan.shardings.place, flat.leaves, targets)])
+            moves = map(plan.shardings.needed_by, flat.leaves, targets)
+            call = flat.call(self._copies.placed(flat.leaves, moves))
         result = _on_mesh(plan.mesh, program, call)
         is_slow = self._count(flat.signature)
         # A shortcut counts no slow calls, and forbids a callback in this thread to use `jax.jit`.
@@ -312,7 +316,8 @@ class MeshStep:
         plan = self._plan_for(flat)
         prepared = self._known.get(flat.signature)
         if prepared is None or prepared.plan is not plan:
-            targets = [target for tree in flat.trees() for target in plan.shardings.targets(tree)]
+            of_arguments = map(plan.shardings.targets_of_argument, flat.trees())
+            targets = [*chain.from_iterable(of_arguments)]
             prepared = _Prepared(plan, self._program_of(plan), targets)
             self._known[flat.signature] = prepared
             self._warn_of_many_programs(flat.signature)
@@ -444,6 +449,8 @@ def _without_other_mesh(constant: Tree, mesh: Mesh) -> Tree:
 def _constrained(array: jax.Array, sharding: NamedSharding | None) -> jax.Array:
     if sharding is None:  # XLA chooses, as for per-example outputs
         return array
+    if jax.typeof(array).memory_space == jax.memory.Space.Host:
+        return jax.device_put(array, sharding.with_memory_kind(PINNED_HOST))
     return jax.lax.with_sharding_constraint(array, sharding)
 
 

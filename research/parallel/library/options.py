@@ -145,15 +145,19 @@ class Options:
         )
 
     def sharded(
-        self, example: Example, devices: Sequence[jax.Device] | None, timed_batch: Tree = None
+        self,
+        example: Example,
+        devices: Sequence[jax.Device] | None,
+        timed_batch: Tree = None,
+        arrays: Sequence[Tree] = (),
     ) -> Sharded:
         """Returns the loss on these `devices` (None: the process's). Given a `timed_batch`, a
-        stopwatch chooses its plan."""
+        stopwatch chooses its plan. The `arrays` are the arguments of the step around it."""
         with phase("planning"), spelled_as_arguments(), no_strict_flags():
             if self.mesh is None:
                 devices = jax.devices() if devices is None else devices
                 problem = self.problem(example, devices[0])
-                sharded = with_chosen_plan(problem, devices, timed_batch)
+                sharded = with_chosen_plan(problem, devices, timed_batch, arrays)
             else:
                 settings = self.settings_on(as_mesh(self.mesh, devices))
                 sharded = example.sharded(settings, _limit_of(settings))

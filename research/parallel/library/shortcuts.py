@@ -22,11 +22,8 @@ from jax.tree_util import PyTreeDef
 from research.base import Tree
 from research.parallel.compiling.checked_programs import Dispatch
 from research.parallel.library.comparison import Call
-from research.parallel.library.tree_shardings import on_devices
-
-LARGE = 8
-"""Number of arrays from which an argument goes straight to JAX, such as weights. A batch or a key
-has fewer, and may have to be placed at each call."""
+from research.parallel.library.placed_copies import PlacedCopies
+from research.parallel.library.step_shardings import LARGE
 
 Plan = TypeVar("Plan")
 Place = int | str
@@ -45,9 +42,10 @@ class Shortcut(NamedTuple, Generic[Plan]):
 class Shortcuts(Generic[Plan]):
     """The shortcuts of one step."""
 
-    def __init__(self, hide: Callable[[Call], Call]):
+    def __init__(self, hide: Callable[[Call], Call], copies: PlacedCopies):
         """`hide` returns a call without its static leaves."""
         self._hide = hide
+        self._copies = copies
         self._large: set[Place] = set()
         self._known: dict[Hashable, Shortcut[Plan]] = {}
 
@@ -59,8 +57,7 @@ class Shortcuts(Generic[Plan]):
         shortcut = self._known.get(_key_of(leaves, structure))
         if shortcut is None:
             return None
-        pairs = zip(leaves, shortcut.moves, strict=True)
-        placed = [leaf if move is None else on_devices(leaf, move) for leaf, move in pairs]
+        placed = self._copies.placed(leaves, shortcut.moves)
         return shortcut, _mixed(call, structure.unflatten(placed), self._large)
 
     def add(self, given: Call, placed: Call, plan: Plan, dispatch: Dispatch) -> None:

@@ -2,7 +2,10 @@
 
 weights, and what is shaped like them    as the losses shard them
 other carried arrays, such as a key      by rows if they have one for each example, else whole
+a model that no loss reads               whole, if it lies nowhere yet
 all others, such as a batch              where they are, or where XLA wants them
+
+An array in pinned host memory gets its sharding there.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,12 +18,17 @@ from jax.sharding import Mesh, NamedSharding, Sharding
 from jax.tree_util import KeyPath
 
 from research.base import Tree
-from research.parallel.library.tree_shardings import TreeShardings, on_devices
+from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import names_of, shapes_of
 from research.parallel.spmd.layout import partition_spec
 
+LARGE = 8
+"""Number of arrays from which an argument may be a model or a state. A batch or a key has fewer,
+and may have to be placed at each call."""
 SMALL_VECTOR = 2**14
 """Number of entries up to which a vector is replicated, in case a step carries it."""
+PINNED_HOST = "pinned_host"
+"""The kind of memory to which a script offloads arrays, such as the optimizer's state."""
 
 
 class Form(NamedTuple):
@@ -54,6 +62,7 @@ class StepShardings:
         self.losses = losses
         self.unknown = NamedSharding(mesh, jax.P())
         """The replicated sharding of an array that belongs to no weight. Test for it with `is`."""
+        self._whole_if_unplaced = NamedSharding(mesh, jax.P())
         self._rows = rows
         self._carried = carried
         self._matrices = matrices or {
@@ -85,9 +94,19 @@ class StepShardings:
         """Returns the sharding of each leaf of an argument or a result, or None to leave it."""
         pairs = zip(jax.tree.leaves(shapes_of(tree)), jax.tree.leaves(self.of(tree)), strict=True)
         return [
-            self._if_carried(array) if sharding is self.unknown else sharding
+            self._if_carried(array) if sharding is self.unknown else _as_jax_spells(sharding)
             for array, sharding in pairs
         ]
+
+    def targets_of_argument(self, tree: Tree) -> list[NamedSharding | None]:
+        """Is `targets`, also for a model outside of the losses, which JAX would send at each call.
+        A model has many arrays, and unlike those of a batch, they differ in their first size."""
+        targets = self.targets(tree)
+        first_sizes = {array.shape[:1] for array in jax.tree.leaves(shapes_of(tree))} - {()}
+        is_model = len(targets) >= LARGE and len(first_sizes) > 1
+        if not is_model or self._carried is None or self.mesh.size == 1:
+            return targets
+        return [target or self._whole_if_unplaced for target in targets]
 
     def _if_carried(self, array: jax.ShapeDtypeStruct) -> NamedSharding | None:
         has_rows = array.shape[:1] == (self._rows,)
@@ -101,12 +120,22 @@ class StepShardings:
 
     def _by_rows(self, shape: tuple[int, ...]) -> NamedSharding:
         spec = partition_spec(("batch",), shape[:1], self.mesh, strict=False)
-        return NamedSharding(self.mesh, spec)
+        return _as_jax_spells(NamedSharding(self.mesh, spec))
 
     def needed_by(self, leaf: Tree, target: NamedSharding | None) -> NamedSharding | None:
         """Returns the sharding to which an argument must move before a call, if any."""
         is_placed = getattr(leaf, "committed", True)
+        if target is self._whole_if_unplaced and is_placed:
+            target = None
         present = getattr(leaf, "sharding", None) if is_placed else None
+        if present is None or present.memory_kind != PINNED_HOST:
+            return self._needed(leaf, present, target)
+        needed = self._needed(leaf, present, target and target.with_memory_kind(PINNED_HOST))
+        return needed and needed.with_memory_kind(PINNED_HOST)
+
+    def _needed(
+        self, leaf: Tree, present: Sharding | None, target: NamedSharding | None
+    ) -> NamedSharding | None:
         if present is None:
             return target
         if isinstance(present, NamedSharding) and present.mesh == self.mesh:
@@ -115,24 +144,28 @@ class StepShardings:
             return target if is_ours and present != target else None
         if target is not None:
             return target
-        is_named = isinstance(present, NamedSharding)
-        if self._carried is None and is_named and _is_compatible(present.mesh, self.mesh):
+        fits = isinstance(present, NamedSharding) and _is_compatible(present.mesh, self.mesh)
+        if self._carried is None and fits:
             return None  # a script of `shard` may have chosen any sharding on a mesh of its own
         has_rows = leaf.ndim > 0 and present.shard_shape(leaf.shape)[0] < leaf.shape[0]
         return self._by_rows(leaf.shape) if has_rows else self.unknown
 
-    def place(self, leaf: Tree, target: NamedSharding | None) -> Tree:
-        """Returns an argument where the step needs it."""
-        sharding = self.needed_by(leaf, target)
-        return leaf if sharding is None else on_devices(leaf, sharding)
-
     def place_shape(self, leaf: Tree, target: NamedSharding | None) -> Tree:
-        """Is `place` for a program that is only compiled. It moves no data."""
+        """Returns an argument, or its shape with the sharding to which a call would move it."""
         sharding = self.needed_by(leaf, target)
         if sharding is None:
             return leaf
         shape, dtype, weak_type = Form.of(leaf)
         return jax.ShapeDtypeStruct(shape, dtype, sharding=sharding, weak_type=weak_type)
+
+
+def _as_jax_spells(sharding: NamedSharding) -> NamedSharding:
+    """Returns the equal sharding without a trailing None, in which JAX returns an array. With
+    another spelling, each call would move the results of the last one."""
+    entries = [*sharding.spec]
+    while entries and entries[-1] is None:
+        entries.pop()
+    return sharding.update(spec=jax.P(*entries))
 
 
 @cache

@@ -38,6 +38,8 @@ def warning_of_undivided_work(loss: Jaxpr, num_weights: int, rows: int) -> str |
     undivided: list[JaxprEqn] = []
     for equation in equations:
         reads_batch = not of_batch.isdisjoint(variables(equation.invars))
+        if reads_batch and _looks_up_other_rows(equation, of_batch, rows):
+            reads_batch = False
         if reads_batch or _may_be_split(equation, rows):
             of_batch.update(equation.outvars)
         else:
@@ -72,6 +74,16 @@ def warning_of_idle_context(loss: Jaxpr, batch: Sequence[Var], mesh: Mesh, rows:
         f"`context` = {parts} splits only {share:.0%} of the FLOPs, because the other matmuls have "
         f"no axis of tokens, so its devices repeat their work: {fix}"
     )
+
+
+def _looks_up_other_rows(equation: JaxprEqn, of_batch: set[Var], rows: int) -> bool:
+    """Returns whether the batch is only a table for other rows, as in `nodes[senders]`."""
+    if equation.primitive.name != "gather":
+        return False
+    table, indices = equation.invars
+    is_by_row = 0 in equation.params["dimension_numbers"].start_index_map
+    has_other_rows = shape(table)[0] == rows and shape(equation.outvars[0])[:1] != (rows,)
+    return is_by_row and has_other_rows and of_batch.isdisjoint(variables([indices]))
 
 
 def _may_be_split(equation: JaxprEqn, rows: int) -> bool:

@@ -149,7 +149,7 @@ class Planner:
             example = example._replace(axes={axis: known.shape[axis] for axis in AXES[1:]})
         elif other_keys:  # `data` and `fsdp` suit every loss
             example = example._replace(axes=dict.fromkeys(MODEL_AXES, 1))
-        main = self._main(example, [examples[key] for key in other_keys], known)
+        main = self._main(example, [examples[key] for key in other_keys], known, call)
 
         sites = {main_key: _Site(main, losses[main_key].closure)}
         for key in other_keys:
@@ -168,7 +168,9 @@ class Planner:
         plan = replace(main._step_plan(), shardings=shardings, trace=on_mesh.trace)
         return Planned(plan, main, examples[main_key])
 
-    def _main(self, example: Example, others: Sequence[Example], known: Mesh | None) -> Sharded:
+    def _main(
+        self, example: Example, others: Sequence[Example], known: Mesh | None, call: Flat
+    ) -> Sharded:
         """Returns the largest loss. A model keeps its plan for batches of other shapes."""
         weights, structure = jax.tree.flatten(example.parameters)
         model = structure, tuple(weight.shape for weight in weights)
@@ -184,7 +186,8 @@ class Planner:
         devices = self._devices
         if known is not None and options.mesh is None:
             devices = sorted(known.devices.flat, key=lambda device: device.id)
-        sharded = options.sharded(example, devices, example.batch if options.timed else None)
+        timed_batch = example.batch if options.timed else None
+        sharded = options.sharded(example, devices, timed_batch, call.leaves)
         self._first_of_model[model] = sharded
         return sharded
 

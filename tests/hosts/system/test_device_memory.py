@@ -43,6 +43,23 @@ def test_only_arrays_that_are_no_arguments_take_room(monkeypatch):
     assert fullest_device(DEVICES).held == 500 + 500 + 1000 + 200
 
 
+@pytest.mark.parametrize("is_argument", [True, False])
+def test_data_on_the_device_count_once(is_argument, monkeypatch):
+    """The data take 60 % of the memory, either as one argument or as a list of other batches."""
+    batch = jnp.ones((100, 10))
+    data = [jnp.ones((15_000, 10))] if is_argument else [batch + n for n in range(150)]
+    report_memory(monkeypatch, 10**6, lambda device: bytes_of(data, device))
+    monkeypatch.setattr(jax, "devices", lambda: DEVICES[:1])
+
+    @research.jit
+    def step(weight, x):
+        return research.grad(loss)(weight, x[:100])
+
+    step(jnp.ones(WEIGHT.shape), data[0])
+    free_gb = step._planner.last.plan.limit.memory_gb
+    assert free_gb * 1e9 == (10**6 if is_argument else 400_000)
+
+
 @pytest.mark.parametrize(
     ("held", "usable"),
     [(0, 10_000), (100, 10_000), (101, 9500), (2100, 7500), (2400, 7500), (9900, 100)],

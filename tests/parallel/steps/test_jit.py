@@ -400,6 +400,29 @@ def test_arrays_from_other_devices_are_moved():
     assert_close(step(*arguments), sgd(jax, WEIGHTS, X))
 
 
+def test_a_state_in_pinned_host_memory_stays_there():
+    mesh = jax.sharding.Mesh(np.array(jax.devices()), ("fsdp",))
+    on_host = jax.NamedSharding(mesh, jax.P(), memory_kind="pinned_host")
+
+    def train(lib, weights, momentum, x):
+        momentum = jax.device_put(momentum, jax.memory.Space.Device)
+        momentum = jax.tree.map(jnp.add, momentum, lib.grad(loss)(weights, x))
+        return descend(weights, momentum), jax.device_put(momentum, jax.memory.Space.Host)
+
+    step = research.jit(partial(train, research), mesh={"fsdp": 4})
+    found = WEIGHTS, jax.device_put(WEIGHTS, on_host)
+    (_, momentum, _), _ = step.lower(*found, X).compile().input_shardings
+    assert {each.memory_kind for each in jax.tree.leaves(momentum)} == {"pinned_host"}
+    assert not any(each.is_fully_replicated for each in jax.tree.leaves(momentum))
+    expected = WEIGHTS, WEIGHTS
+    for _ in range(2):
+        found = step(*found, X)
+        expected = jax.jit(partial(train, jax))(*expected, X)
+    assert_close(found, expected)
+    kinds = [[x.sharding.memory_kind for x in jax.tree.leaves(each)] for each in (found, expected)]
+    assert kinds[0] == kinds[1]
+
+
 def test_a_method_has_static_arguments_as_in_jax(caplog):
     class Trainer:
         def __init__(self):

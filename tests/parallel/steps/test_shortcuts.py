@@ -1,5 +1,6 @@
 """A repeated call skips its large arguments in Python, and never runs a stale program."""
 
+import weakref
 from dataclasses import dataclass
 
 import jax
@@ -9,8 +10,10 @@ import pytest
 from flax import nnx, struct
 
 import research
+from research.hosts.group.log import warn_once
+from research.parallel.library import placed_copies
 from research.parallel.library.mesh_step import MeshStep
-from research.parallel.library.shortcuts import LARGE
+from research.parallel.library.step_shardings import LARGE
 
 X = np.ones((4, 2), np.float32)
 MESH = {"fsdp": 2}
@@ -95,6 +98,73 @@ def test_a_change_after_a_shortcut_runs_its_own_program(step):
     assert value_after_shortcut(in_place) == 7
     assert value_after_shortcut(lambda state: jax.device_put(state, jax.devices()[7])) == 7
     assert state.weights[0].sharding.device_set == {*jax.devices()[:2]}
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """Gets a weak reference to the result of each transfer."""
+    copies = []
+    device_put = jax.device_put
+
+    def counted(*arguments):
+        copies.append(weakref.ref(copy := device_put(*arguments)))
+        return copy
+
+    monkeypatch.setattr(jax, "device_put", counted)
+    return copies
+
+
+def distill(weights, teacher, x):
+    gradients = research.grad(lambda w: ((x @ sum(w) - x @ sum(teacher)) ** 2).mean())(weights)
+    return jax.tree.map(lambda weight, gradient: weight - gradient / 64, weights, gradients)
+
+
+@pytest.mark.parametrize("mesh", [{"data": 2}, {"fsdp": 2}], ids=str)
+@pytest.mark.parametrize("size", [1, LARGE])
+def test_weights_and_a_teacher_are_placed_once(mesh, size, sent):
+    step = research.jit(distill, mesh=mesh)
+    weights = [jnp.eye(2) for _ in range(LARGE)]
+    teacher = [jnp.eye(2) for _ in range(size)]
+    for _ in range(4):
+        weights = step(weights, teacher, X)
+    assert len(sent) == LARGE + size
+
+    teacher[0] = 2 * teacher[0]
+    expected = jax.jit(distill)(jax.device_get(weights), teacher, X)
+    np.testing.assert_allclose(step(weights, teacher, X), expected, rtol=1e-6)  # float32
+    del teacher
+    assert not any(copy() is not None for copy in sent)
+
+
+def test_a_teacher_outside_of_the_loss_is_placed_once(sent):
+    @research.jit(mesh=MESH)
+    def step(weights, teacher, x):
+        targets = x @ sum(teacher["layers"]) @ teacher["up"] @ teacher["down"]
+        return weights - research.grad(lambda w: ((x @ w - targets) ** 2).mean())(weights)
+
+    teacher = {"layers": new_state().weights, "up": jnp.ones((2, 3)), "down": jnp.ones((3, 2))}
+    weights = jnp.eye(2)
+    for _ in range(3):
+        weights = step(weights, teacher, X)
+    assert len(sent) == 1 + LARGE + 2  # JAX's own transfers at each call would not be among them
+
+
+def test_a_donated_copy_is_placed_again():
+    step = research.jit(distill, mesh=MESH, donate_argnums=0)
+    weights, teacher = [jnp.eye(2)], [jnp.ones((2, 2))]
+    np.testing.assert_array_equal(*[step(weights, teacher, X) for _ in range(2)])
+
+
+def test_a_large_teacher_in_numpy_may_change_in_place_and_gets_a_warning(monkeypatch, capsys):
+    monkeypatch.setattr(placed_copies, "LARGE_TRANSFER", 16)
+    warn_once.cache_clear()
+    step = research.jit(distill, mesh=MESH)
+    weights, teacher = [jnp.eye(2)], [np.eye(2, dtype="float32")]
+    step(weights, teacher, X)
+    assert not capsys.readouterr().err
+    teacher[0][...] = 0
+    np.testing.assert_allclose(step(weights, teacher, X), jax.jit(distill)(weights, teacher, X))
+    assert "jax.device_put" in capsys.readouterr().err
 
 
 def test_a_callback_may_compile_in_every_call():

@@ -33,10 +33,12 @@ class Machine(NamedTuple):
     """The free memory beyond `memory_gb`. A plan that an earlier start has chosen may use it."""
 
     @classmethod
-    def of(cls, devices: Sequence[jax.Device], arguments: Tree = ()) -> "Machine":
+    def of(
+        cls, devices: Sequence[jax.Device], arguments: Tree = (), arrays: Sequence[Tree] = ()
+    ) -> "Machine":
         """Returns the machine with these `devices`. All of their processes must call it.
 
-        `arguments` are the step's arguments, or their shapes. Their memory counts as free.
+        The step's own `arrays` count as free memory, and so do all shaped like its `arguments`.
         """
         first = devices[0]
         hardware = _with_links(_hardware_like(first), devices)
@@ -50,7 +52,7 @@ class Machine(NamedTuple):
         )
         if hardware.is_cpu:
             return machine
-        memory = _memory(devices, hardware, arguments)
+        memory = _memory(hardware, fullest_device(devices, arguments, arrays))
         rounded_off = memory.free - memory.usable
         return machine._replace(memory_gb=memory.usable / 1e9, rounded_off_gb=rounded_off / 1e9)
 
@@ -83,9 +85,8 @@ def _with_links(hardware: Hardware, devices: Sequence[jax.Device]) -> Hardware:
     return hardware
 
 
-def _memory(devices: Sequence[jax.Device], hardware: Hardware, arguments: Tree) -> DeviceMemory:
-    """Returns the memory of the fullest device of all processes."""
-    local = fullest_device(devices, arguments)
+def _memory(hardware: Hardware, local: DeviceMemory | None) -> DeviceMemory:
+    """Returns the memory of the fullest device of all processes, given the `local` one."""
     if local is None:
         return DeviceMemory(hardware.usable_memory)
     texts = gather_from_processes("memory of devices", json.dumps(local))
