@@ -46,7 +46,9 @@ def stages(model: str) -> dict[str, Tree]:
     shapes = problem.parameters, batch_shapes(problem.inputs, MICROBATCHES * problem.rows)
     with compiling_for(f"h100:{STAGES}") as devices, printed_warnings() as warnings:
         mesh = Mesh(np.array(devices), ("stage",))
-        sharded = research.shard(problem.loss, *shapes, mesh=mesh, microbatches=MICROBATCHES)
+        sharded = research.shard(
+            problem.loss, *shapes, mesh=mesh, microbatches=MICROBATCHES, independent_examples=True
+        )
         step = jax.make_jaxpr(sharded.value_and_grad)(*shapes)
     return {
         "flops": flops_by_stage(step, STAGES),
