@@ -39,9 +39,19 @@ def install_command(extra: str) -> str:
 
 def pip_install_command(packages: Sequence[str]) -> str:
     """Returns a shell command that installs these `packages` for the running interpreter."""
+    return _pip_command("install", packages)
+
+
+def pip_uninstall_command(packages: Sequence[str]) -> str:
+    """Returns a shell command that removes these `packages` of the running interpreter."""
+    return _pip_command("uninstall", packages)
+
+
+def _pip_command(verb: str, packages: Sequence[str]) -> str:
     if importlib.util.find_spec("pip") is None:  # uv creates environments without pip
-        return shlex.join(["uv", "pip", "install", "--python", sys.executable, *packages])
-    return shlex.join([sys.executable, "-m", "pip", "install", *packages])
+        return shlex.join(["uv", "pip", verb, "--python", sys.executable, *packages])
+    confirmation = ["-y"] if verb == "uninstall" else []  # a notebook cannot answer pip's question
+    return shlex.join([sys.executable, "-m", "pip", verb, *confirmation, *packages])
 
 
 def _requirements(extra: str) -> list[str]:

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from research.base import Tree
+from research.base.optional_packages import install_command
 from research.errors import UserError
 from research.models.wrapping.concrete_values import outside_of_traces
 from research.pytorch.capture import STRIDED_VIEW
@@ -25,6 +26,9 @@ from research.pytorch.twin import objects_of, tensors_of
 from research.pytorch.watch import refuse_backward_hooks
 from research.pytorch.weights import initial_values
 
+TESTED_VERSIONS = (2, 10), (2, 14)
+"""The oldest and the newest PyTorch that the extra `torch` allows."""
+
 
 def convert(
     module: torch.nn.Module,
@@ -35,6 +39,7 @@ def convert(
     check: bool,
 ) -> TorchModule:
     """Returns the NNX module for `research.from_torch`, which describes the arguments."""
+    _check_version()
     _refuse_other_objects(module)
     refuse_backward_hooks(module)
     refuse_overlaps(tensors_of(module))
@@ -58,6 +63,17 @@ def convert(
             example = [np.asarray(to_array(array)) for array in arrays]
             compare(Call(module, modes, signature, example), graph, rules)
     return model
+
+
+def _check_version() -> None:
+    oldest, newest = TESTED_VERSIONS
+    version = tuple(map(int, torch.__version__.split(".")[:2]))
+    untested = f"PyTorch {torch.__version__} is untested"
+    if version < oldest:  # with 2.8, a block under `no_grad` gets wrong gradients
+        raise UserError(f"{untested}, and too old: run `{install_command('torch')}`")
+    if version > newest:
+        advice = f"if the conversion fails, run `{install_command('torch')}`"
+        warnings.warn(f"{untested}: {advice}", stacklevel=4)
 
 
 def _refuse_other_objects(module: object) -> None:

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import torch
-from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec, use_abstract_mesh
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec, use_abstract_mesh
 
 from research.base import Tree
 from research.errors import UserError
@@ -154,7 +154,8 @@ def _read(files: WeightFiles, key: str, tensor: torch.Tensor) -> jax.Array:
         return in_dtype(np.asarray(read_part(key, part or ())), like.dtype)
 
     if not is_tracing():
-        mesh = jax.make_mesh((jax.device_count(),), ("fsdp",), (jax.sharding.AxisType.Auto,))
+        # `jax.make_mesh` refuses the GPUs of several hosts.
+        mesh = Mesh(np.array(jax.devices()), ("fsdp",), (jax.sharding.AxisType.Auto,))
         axis = _divided_axis(like.shape, mesh.size)
         spec = PartitionSpec() if axis is None else PartitionSpec(*[None] * axis, "fsdp")
         return jax.make_array_from_callback(like.shape, NamedSharding(mesh, spec), read)

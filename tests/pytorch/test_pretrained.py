@@ -119,6 +119,12 @@ def test_buffers_in_files_keep_their_values_or_are_refused(tmp_path):
         from_file(path, torch.tensor([2**40 + 1]))
 
 
+def test_files_are_read_without_make_mesh(tmp_path, monkeypatch):
+    monkeypatch.delattr(jax, "make_mesh")  # it refuses the GPUs of several hosts
+    table = from_file(tmp_path / "weights.safetensors", torch.arange(8.0))
+    np.testing.assert_array_equal(table, np.arange(8))
+
+
 def test_nobody_is_told_to_delete_a_checkpoint_of_another_format(tmp_path):
     module = torch.nn.Linear(2, 2)
     torch.save(module.state_dict(), tmp_path / "model.pt")

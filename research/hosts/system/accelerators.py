@@ -16,7 +16,11 @@ from collections.abc import Sequence
 from importlib import metadata
 from importlib.util import find_spec
 
-from research.base.optional_packages import install_command, pip_install_command
+from research.base.optional_packages import (
+    install_command,
+    pip_install_command,
+    pip_uninstall_command,
+)
 from research.errors import UserError
 from research.hosts.system.network import host_name
 
@@ -24,6 +28,10 @@ VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 JAX_MEMORY_SHARE, RAISED_SHARE = 0.75, 0.95
 """Shares of a GPU's memory that JAX takes: by default, and as we advise for a larger step."""
+
+TORCH_FOR = {"cuda12": "torch>=2.10,<2.11", "cuda13": "torch>=2.11,<2.15"}
+"""The tested releases of PyTorch whose default wheels have the CUDA of each of JAX's extras.
+If both plugins are installed, the first one counts, because it also serves old drivers."""
 
 
 def visible_gpus() -> list[str]:
@@ -148,21 +156,26 @@ def _way_to_gpus(visible: int) -> str:
         return "leave out --cpu-devices"
     if not visible:
         return f"check {VISIBLE} and `nvidia-smi`, which show none to this process"
-    if mismatch := mismatched_plugin():
-        return mismatch
+    if problem := broken_cuda_installation():
+        return problem
     if find_spec("jax_plugins") is None:
         command = install_command("cuda13")
         return f"install JAX's support for them with `{command}` (cuda12 for a V100)"
     return "set JAX_PLATFORMS=cuda, and JAX will say why it cannot use them"
 
 
-def mismatched_plugin() -> str | None:
-    """Returns a sentence if JAX may use a CUDA plugin whose version is not that of jaxlib.
+def broken_cuda_installation() -> str | None:
+    """Returns a sentence with the repair, if JAX may use GPUs and their packages do not fit."""
+    if not _may_use(sys.argv, "cuda", "gpu"):
+        return None
+    return _mismatched_plugin() or _overwritten_libraries()
+
+
+def _mismatched_plugin() -> str | None:
+    """Returns a sentence for a CUDA plugin whose version is not that of jaxlib.
 
     pip leaves such a plugin when it upgrades JAX without the extra for CUDA, as on Colab.
     """
-    if not _may_use(sys.argv, "cuda", "gpu"):
-        return None
     jaxlib = _release_of("jaxlib")
     for extra in ("cuda12", "cuda13"):
         plugin = _release_of(f"jax-{extra}-plugin")
@@ -174,6 +187,29 @@ def mismatched_plugin() -> str | None:
             f"run `{command}`, and restart Python"
         )
     return None
+
+
+def _overwritten_libraries() -> str | None:
+    """Returns a sentence if a library is installed for both CUDA 12 and 13.
+
+    Both packages have the same files, so the later one wins. PyTorch's wheels bring their own.
+    """
+    extra = next((extra for extra in TORCH_FOR if _release_of(f"jax-{extra}-plugin")), None)
+    clashing = []
+    for library in ("cudnn", "nccl", "nvshmem"):
+        pair = [f"nvidia-{library}-cu12", f"nvidia-{library}-cu13"]
+        if all(map(_release_of, pair)):
+            clashing += pair
+    if extra is None or not clashing:
+        return None
+    packages = [f"jax[{extra}]=={_release_of('jax')}"]
+    if _release_of("torch"):
+        packages.append(TORCH_FOR[extra])
+    return (
+        f"{clashing[0]} and {clashing[1]} overwrite each other's files, so JAX may load libraries "
+        f"for another CUDA: run `{pip_uninstall_command(clashing)}`, then "
+        f"`{pip_install_command(packages)}`, and restart Python"
+    )
 
 
 def _release_of(package: str) -> str | None:

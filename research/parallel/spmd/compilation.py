@@ -59,9 +59,9 @@ from research.hosts.group.processes import (
 )
 from research.hosts.system.accelerators import (
     RAISED_SHARE,
+    broken_cuda_installation,
     group_launches,
     memory_share,
-    mismatched_plugin,
 )
 from research.hosts.system.jax_internals import hash_devices_with
 from research.parallel.spmd import mesh
@@ -161,8 +161,8 @@ def prepare_own_loop() -> None:
 def prepare_process() -> None:
     """Makes the settings without which collectives can hang. Every entry point calls it after the
     processes have connected, and before its first collective. It starts JAX's devices."""
-    if mismatch := mismatched_plugin():  # first, because the start of the devices may fail by it
-        warn_once(mismatch)
+    if problem := broken_cuda_installation():  # first, because the devices may not start with it
+        warn_once(problem)
     group_launches(jax.default_backend(), jax.local_device_count())
     if _needs_equal_fingerprints():
         # CPU processes deadlock if one has a cached program, or its source files in another place.

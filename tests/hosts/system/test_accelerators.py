@@ -101,6 +101,29 @@ def test_a_run_on_cpus_names_its_unused_gpus(monkeypatch):
     assert "it has 8 GPUs" in accelerators.unused_gpus("cpu")
 
 
+def write_metadata(site, versions):
+    for package, version in versions.items():
+        folder = site / f"{package}-{version}.dist-info"
+        folder.mkdir()
+        (folder / "METADATA").write_text(f"Name: {package}\nVersion: {version}\n")
+
+
+@pytest.mark.parametrize(("extra", "torch"), [("cuda12", "<2.11"), ("cuda13", ">=2.11")])
+def test_libraries_for_two_cudas_are_named_with_their_repair(extra, torch, monkeypatch, tmp_path):
+    versions = {"jax": "0.12.1", "jaxlib": "0.12.1", f"jax_{extra}_plugin": "0.12.1"}
+    write_metadata(tmp_path, versions | {"torch": "2.13.0", "nvidia_nccl_cu12": "2.27.5"})
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.path", [str(tmp_path)])  # it hides the real installation
+        before = accelerators.broken_cuda_installation()
+        (later := tmp_path / "later").mkdir()
+        write_metadata(later, {"nvidia_nccl_cu13": "2.29.7"})
+        patch.setattr("sys.path", [str(tmp_path), str(later)])
+        sentence = accelerators.broken_cuda_installation()
+    assert before is None
+    assert re.search("uninstall .*nvidia-nccl-cu12 nvidia-nccl-cu13`", sentence)
+    assert re.search(rf"'jax\[{extra}]==0.12.1' 'torch[^']*{torch}", sentence)
+
+
 @pytest.mark.parametrize(
     ("extra", "plugin", "matches"),
     [("cuda12", "0.7.2", False), ("cuda13", "0.12.0", False), ("cuda12", "0.12.1.dev3", True)],
@@ -108,11 +131,7 @@ def test_a_run_on_cpus_names_its_unused_gpus(monkeypatch):
 def test_a_plugin_of_another_version_is_named_with_its_repair(
     extra, plugin, matches, monkeypatch, tmp_path, capsys
 ):
-    versions = {"jax": "0.12.1", "jaxlib": "0.12.1", f"jax_{extra}_plugin": plugin}
-    for package, version in versions.items():
-        folder = tmp_path / f"{package}-{version}.dist-info"
-        folder.mkdir()
-        (folder / "METADATA").write_text(f"Name: {package}\nVersion: {version}\n")
+    write_metadata(tmp_path, {"jax": "0.12.1", "jaxlib": "0.12.1", f"jax_{extra}_plugin": plugin})
     jax.devices()  # they start with the real installation
     warn_once.cache_clear()
     monkeypatch.syspath_prepend(tmp_path)
