@@ -3,6 +3,7 @@
     module ──► twin ──► torch.export ──► Graph ──► operations/ ──► JAX
                twin.py  capture.py       graph.py  a rule for each ATen operation
                         watch.py         simplify.py
+                        branches.py      guards.py
 
 `module.py` has the NNX module, which runs a graph for each mode and input shape. `weights.py` moves
 the weights in and out, and `check.py` compares the result with training in PyTorch.

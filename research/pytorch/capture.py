@@ -29,7 +29,9 @@ from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
 from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.pytorch import python_state
+from research.pytorch.branches import Decisions, branch_on_value, export_with_guards
 from research.pytorch.graph import Graph, Node, Origin, Reference, parameters_of, pruned, references
+from research.pytorch.guards import Guard, with_checks
 from research.pytorch.operations.table import Rule
 from research.pytorch.sharing import Tensors, ties_of
 from research.pytorch.simplify import simplified
@@ -67,21 +69,27 @@ ROOT = "module"
 
 def capture(twin: Twin, modes: Modes, signature: Signature, rules: Mapping[str, Rule]) -> Graph:
     """Returns the graph of a call in these `modes`. Raises UserError if it has none."""
-    module = twin.in_modes(modes)
-    call = _Call(module, signature)
     tensors = tuple(twin.fake(x.shape, torch_dtype(x.dtype)) for x in signature.shapes)
-    with _quiet(), torch.inference_mode(False), torch.enable_grad(), _explained(module):
-        with torch.random.fork_rng(devices=[]):
+
+    def export(decisions: Decisions) -> tuple[ExportedProgram, _Findings]:
+        module = twin.in_modes(modes)
+        call = _Call(module, signature, decisions)
+        with _explained(module), torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(UNUSUAL_SEED)
-            program = torch.export.export(call, tensors, strict=False)
+            return torch.export.export(call, tensors, strict=False), call.found
+
+    with _quiet(), torch.inference_mode(False), torch.enable_grad(), _explained(twin.module):
+        program, found = export_with_guards(export)
         program = program.run_decompositions(_decompositions(rules))
-    graph = _record(program, call.found.outputs, module)
-    outputs, carried = graph.outputs
-    _refuse_carried_tensors(graph, carried, module, rules)
-    graph = pruned(replace(graph, outputs=outputs))
+    graph = _record(program, found.outputs, twin.module)
+    outputs, carried, conditions = graph.outputs
+    _refuse_carried_tensors(graph, carried, twin.module, rules)
+    graph = pruned(replace(graph, outputs=(outputs, conditions)))
     _refuse_unknown_operations(graph, rules)
     _refuse_other_arguments(graph, rules)
-    return simplified(graph, rules)
+    guards = [guard._replace(holds=x) for guard, x in zip(found.guards, conditions, strict=True)]
+    graph = replace(simplified(graph, rules), outputs=outputs)
+    return with_checks(graph, guards, signature.shapes)
 
 
 # The export ---------------------------------------------------------------------------------------
@@ -91,8 +99,9 @@ class _Findings:
     """What a traced call shows beside its graph. The export resets attributes of modules."""
 
     outputs: Tree = None
-    """What the module has returned, and its `carried_tensors`, with a `_Position` for each
-    tensor."""
+    """What the module has returned, its `carried_tensors` and the conditions of its guards, with
+    a `_Position` for each tensor."""
+    guards: Sequence[Guard] = ()
 
 
 class _Position:
@@ -105,25 +114,28 @@ class _Position:
 class _Call(torch.nn.Module):
     """The user's module as a function from tensors to tensors, under a `Watcher`."""
 
-    def __init__(self, module: torch.nn.Module, signature: Signature):
+    def __init__(self, module: torch.nn.Module, signature: Signature, decisions: Decisions):
         super().__init__()
         self.add_module(ROOT, module)
         self.signature = signature
+        self.decisions = decisions
         self.found = _Findings()
 
     def forward(self, *tensors: torch.Tensor) -> list[torch.Tensor]:
         module = self.get_submodule(ROOT)
         variables = first_names(module)
         before = python_state.state_of(module, variables)
-        outputs, _ = self._watch(module, tensors, buffers={})
+        outputs, watcher = self._watch(module, tensors, buffers={})
+        self.found.guards = watcher.branches.guards
+        conditions = [guard.holds for guard in self.found.guards]
         first = python_state.state_of(module, variables)
         carried = {}
         if python_state.changes(before, first):
             # The second call gets copies of what it may write into, so it leaves no trace.
             buffers = {name: x.clone() for name, x in module.named_buffers() if name in variables}
-            _, read = self._watch(module, [tensor.clone() for tensor in tensors], buffers)
+            _, watcher = self._watch(module, [tensor.clone() for tensor in tensors], buffers)
             second = python_state.state_of(module, variables)
-            carried = python_state.carried_tensors(before, first, second, read)
+            carried = python_state.carried_tensors(before, first, second, watcher.read)
 
         flat: list[torch.Tensor] = []
 
@@ -135,23 +147,23 @@ class _Call(torch.nn.Module):
             flat.append(leaf)
             return _Position(len(flat) - 1)
 
-        self.found.outputs = jax.tree.map(numbered, (outputs, carried))
+        self.found.outputs = jax.tree.map(numbered, (outputs, carried, conditions))
         return flat
 
     def _watch(
         self, module: torch.nn.Module, tensors: Sequence[torch.Tensor], buffers: Tensors
-    ) -> tuple[Tree, Mapping[int, torch.Tensor]]:
-        """Calls `module` with these `buffers`. Returns its outputs and the tensors it has read."""
+    ) -> tuple[Tree, Watcher]:
+        """Calls `module` with these `buffers`. Returns its outputs, and what has watched it."""
 
         def call(*inputs: Tree, **keywords: Tree) -> Tree:
             return torch.func.functional_call(module, dict(buffers), inputs, keywords)
 
-        watcher = Watcher(module)
+        watcher = Watcher(module, self.decisions)
         # Errors are explained in here, because the export would print its whole graph with them.
         with _explained(module), watcher:
             outputs = self.signature.call(call if buffers else module, tensors)
         watcher.refuse_forgotten_history(jax.tree.leaves(outputs))
-        return outputs, watcher.read
+        return outputs, watcher
 
 
 def _decompositions(rules: Mapping[str, Rule]) -> Tree:
@@ -186,19 +198,17 @@ def _explained(module: torch.nn.Module) -> Iterator[None]:
     except Exception as error:  # the user's code can raise any
         origin = origin_of(list(traceback.walk_tb(error.__traceback__))[::-1], module)
         if isinstance(error, GuardOnDataDependentSymNode):
-            raise UserError(
-                f"{origin} branches on the value of a tensor, which is unknown while it is traced: "
-                "select with `torch.where`, or choose a setting of the model that avoids the branch"
-            ) from error
+            raise UserError(branch_on_value(origin)) from error
         if isinstance(error, TorchDynamoException):  # only these functions run Dynamo in an export
-            raise UserError(
-                f"{origin} calls `torch.cond`, `flex_attention` or another function of functions, "
-                "which is not converted: select with `torch.where`, loop in Python, and attend "
-                "with `scaled_dot_product_attention`"
-            ) from error
+            problem = (
+                "calls `torch.cond`, `flex_attention` or another function of functions, which is "
+                "not converted"
+            )
+            edit = "select with `torch.where`, and attend with `scaled_dot_product_attention`"
+            raise UserError(origin.sentence(problem, edit)) from error
         raise UserError(
             f"torch.export fails in {origin} ({in_one_line(error)}): make sure that PyTorch can "
-            "call the module with these inputs, and that this line computes only with tensors"
+            "call the module with these inputs, and that it needs no tensor's value in Python"
         ) from error
 
 
@@ -376,11 +386,12 @@ def _refuse_carried_tensors(
 def _refuse_unknown_operations(graph: Graph, rules: Mapping[str, Rule]) -> None:
     for node in graph.nodes:
         if node.result is None:
-            raise UserError(
-                f"{node.origin} takes a size or a Python number from the values of a tensor "
-                f"({node.operation}), but JAX needs fixed shapes: keep numbers in tensors, and "
-                "mask with `torch.where` instead of selecting elements"
+            problem = (
+                f"takes a size or a Python number from the values of a tensor ({node.operation}), "
+                "but JAX needs fixed shapes"
             )
+            edit = "keep numbers in tensors, and mask with `torch.where` instead of selecting"
+            raise UserError(node.origin.sentence(problem, edit))
     unknown: dict[str, Origin] = {}
     for node in graph.nodes:
         if node.operation not in rules:

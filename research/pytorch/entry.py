@@ -46,7 +46,7 @@ def from_torch(
         The NNX module.
 
     Raises:
-        UserError: for an unknown operation, a branch on data or on random numbers, a backward hook,
+        UserError: for an unknown operation, a branch on values that is no guard, a backward hook,
             an `autograd.Function`, state in Python, or a result that differs from PyTorch's.
 
     Example:

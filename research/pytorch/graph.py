@@ -9,6 +9,7 @@ For `relu(self.layer(x))`, the graph has the input `x`, two variables and two no
 """
 
 import inspect
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
@@ -21,7 +22,7 @@ import numpy as np
 from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.pytorch.operations.random import Draws
-from research.pytorch.operations.table import Rule, Unsupported
+from research.pytorch.operations.table import BadInput, Rule, Unsupported
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,15 @@ class Origin(NamedTuple):
     def __str__(self) -> str:
         submodule = f"`{self.submodule}`" if self.submodule else "the module's `forward`"
         return f"{submodule} ({self.line})" if self.line else submodule
+
+    def sentence(self, problem: str, edit: str) -> str:
+        """Returns a refusal, which advises this `edit` only if the line is the user's own."""
+        if self.line and re.search(r"\b(site|dist)-packages\b", self.line):
+            edit = (
+                "this line is in a library, so choose a setting of the model or inputs that avoid "
+                "it, or replace that submodule with one of your own"
+            )
+        return f"{self} {problem}: {edit}"
 
 
 @dataclass(frozen=True)
@@ -90,7 +100,7 @@ def needed_nodes(nodes: Sequence[Node], wanted: Iterable[Reference]) -> tuple[No
 
 
 def pruned(graph: Graph) -> Graph:
-    """Returns `graph` without the nodes that nothing reads, such as assertions."""
+    """Returns `graph` without the nodes that nothing reads, such as a second call."""
     wanted = references((graph.outputs, graph.updates))
     return replace(graph, nodes=needed_nodes(graph.nodes, wanted))
 
@@ -145,6 +155,8 @@ def _apply(rule: Rule, node: Node, arguments: dict[str, Tree], draw: Draws | Non
         result = rule(**arguments)
     except Unsupported as error:
         raise _refusal(node, str(error)) from None
+    except BadInput as error:
+        raise UserError(f"{node.origin} {error}: correct the inputs of this call") from None
     except OverflowError as error:
         raise UserError(
             f"{node.operation} in {node.origin} has a number that is too large for its dtype "
@@ -156,8 +168,8 @@ def _apply(rule: Rule, node: Node, arguments: dict[str, Tree], draw: Draws | Non
 
 def _refusal(node: Node, feature: str) -> UserError:
     return UserError(
-        f"{node.operation} in {node.origin} is not converted with {feature}: change that call, or "
-        f'give `from_torch` your own rule as operations={{"{node.operation}": function}}'
+        f"{node.operation} in {node.origin} is not converted with {feature}: give `from_torch` "
+        f'your own rule as operations={{"{node.operation}": function}}'
     )
 
 

@@ -5,8 +5,8 @@ The graph keeps `detach`, so `.data` and `no_grad` are written with it:
     with torch.no_grad():               y = x.detach().exp()
         y = x.exp()
 
-All else is refused: backward hooks, the backward pass of an `autograd.Function`, writes that
-autograd does not see, and branches on random numbers.
+`branches.py` decides each branch on a tensor. All else is refused: backward hooks, the backward
+pass of an `autograd.Function`, writes that autograd does not see, and other random generators.
 """
 
 import inspect
@@ -14,7 +14,7 @@ import os
 import random
 import traceback
 from collections.abc import Callable, Iterable, Sequence
-from types import FrameType
+from types import CodeType, FrameType
 
 import numpy as np
 import torch
@@ -24,14 +24,14 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from research.base import Tree
 from research.errors import UserError
+from research.pytorch import ctc
+from research.pytorch.branches import ASSERTIONS, Branches, Decisions, Site
 from research.pytorch.graph import Origin
 
-_NOT_THE_MODEL = (os.path.dirname(torch.__file__) + os.sep, os.path.dirname(__file__) + os.sep, "<")
-_APPLY = torch.autograd.Function.apply.__func__.__code__  # type: ignore[attr-defined]
+_PACKAGES = (os.path.dirname(torch.__file__) + os.sep, os.path.dirname(__file__) + os.sep)
+_NOT_THE_MODEL = (*_PACKAGES, "<")
 _INSTEAD_OF_HOOKS = "remove it, and change the gradients in your JAX step instead"
 _STRAIGHT_THROUGH = "`x + (new - x).detach()`, which passes the gradient through"
-_AT_RATE_0 = {"lt": False, "le": False, "gt": True, "ge": True}
-"""The result of each comparison of a uniform number with 0."""
 _WRITES = ("__setitem__", "__iand__", "__ior__", "__ixor__", "__ipow__", "__imod__", "__idiv__")
 
 
@@ -47,6 +47,13 @@ def origin_of(frames: Sequence[tuple[FrameType, int]], root: torch.nn.Module) ->
     callers = (id(frame.f_locals.get("self")) for frame, _ in frames)
     submodule = next((names[caller] for caller in callers if caller in names), "")
     return Origin(submodule, line_of((frame.f_code.co_filename, line) for frame, line in frames))
+
+
+def _running_site() -> Site:
+    """Returns the innermost instruction that is running in the model, and not in PyTorch."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    frame = next(frame for frame in frames if not frame.f_code.co_filename.startswith(_PACKAGES))
+    return Site(frame.f_code, frame.f_lasti)
 
 
 def refuse_backward_hooks(module: torch.nn.Module) -> None:
@@ -65,6 +72,16 @@ def refuse_backward_hooks(module: torch.nn.Module) -> None:
         raise UserError(
             f"a backward hook on {hooked[0]}{others} would be lost: {_INSTEAD_OF_HOOKS}"
         )
+
+
+def _by_forward(base: type[torch.autograd.Function]) -> dict[CodeType, type]:
+    """Returns all classes below `base` by the code of their `forward`, which a frame shows."""
+    classes: dict[CodeType, type] = {}
+    for subclass in base.__subclasses__():
+        classes |= _by_forward(subclass)
+        if code := getattr(inspect.unwrap(subclass.forward), "__code__", None):
+            classes[code] = subclass
+    return classes
 
 
 def _tensors(tree: Tree) -> list[torch.Tensor]:
@@ -87,7 +104,7 @@ def _is_in_place(name: str, keywords: dict[str, Tree]) -> bool:
 class Watcher(torch.overrides.TorchFunctionMode):
     """A mode that sees each call of a function of PyTorch while `module` runs."""
 
-    def __init__(self, module: torch.nn.Module):
+    def __init__(self, module: torch.nn.Module, decisions: Decisions):
         super().__init__()
         self._module = module
         # These keep their tensors alive, so that no other tensor gets the same number.
@@ -95,10 +112,10 @@ class Watcher(torch.overrides.TorchFunctionMode):
         """The results of `detach` and `.data` and their views, by `id`."""
         self._overwritten: dict[int, tuple[torch.Tensor, Origin]] = {}
         """The writes that autograd has not seen, by their `_memory`."""
-        self._uniform: dict[int, torch.Tensor] = {}
-        """The results of `torch.rand`, by `id`."""
-        self._coins: dict[int, tuple[torch.Tensor, bool | None]] = {}
-        """The comparisons of these with a number, by `id`, and their results if certain."""
+        self._selections: dict[int, tuple[torch.Tensor, ...]] = {}
+        """The results of `masked_select` and their arguments, by `id`."""
+        self._functions = _by_forward(torch.autograd.Function)
+        self.branches = Branches(decisions, self.origin)
         self._generators = _states_of_generators()
         self.read: dict[int, torch.Tensor] = {}
         """The tensors that the module has computed with or returned, by `id`."""
@@ -119,10 +136,14 @@ class Watcher(torch.overrides.TorchFunctionMode):
             if is_view:
                 self.read[id(arguments[0])] = arguments[0]
             return result.detach() if is_view and not torch.is_grad_enabled() else result
-        if name == "__bool__" and id(arguments[0]) in self._coins:
-            return self._branch_on_coin(arguments[0])
         self._refuse_forgotten_call(function, name, keywords)
         self.refuse_forgotten_history((arguments, keywords))
+        if name == "__bool__":
+            return self.branches.decide(arguments[0], _running_site())
+        if name in ASSERTIONS and isinstance(arguments[0], torch.Tensor):
+            return self.branches.assume(name, *arguments, **keywords)
+        if function is torch.nn.functional.ctc_loss:
+            function, arguments = self._with_padded_labels(*arguments)
 
         target = arguments[0] if arguments and isinstance(arguments[0], torch.Tensor) else None
         writes = target is not None and _is_in_place(name, keywords)
@@ -138,29 +159,48 @@ class Watcher(torch.overrides.TorchFunctionMode):
         if target is not None and (name == "detach" or id(target) in self._detached):
             views = (x for x in _tensors(result) if _memory(x) == _memory(target))
             self._detached |= {id(view): view for view in views}
-        self._follow_random_numbers(name, arguments, result)
+        if name == "masked_select" and len(arguments) == 2:
+            self._selections[id(result)] = (result, *arguments)
+        self.branches.follow(name, arguments, result)
         return result
 
     def origin(self) -> Origin:
         """Returns the place in the module that is running."""
         return origin_of(list(traceback.walk_stack(inspect.currentframe())), self._module)
 
+    def _with_padded_labels(
+        self, log_probs: torch.Tensor, targets: torch.Tensor, *lengths: ctc.Lengths
+    ) -> tuple[Callable[..., Tree], Tree]:
+        """Returns a CTC loss that can be exported, and its arguments."""
+        _, labels, mask = self._selections.get(id(targets), (None, targets, None))
+        if labels.ndim != 2 or log_probs.ndim != 3:
+            raise self._refusal(
+                "gives `ctc_loss` labels without a row for each example",
+                edit="pad them to the shape [batch, positions]",
+            )
+        if mask is not None:
+            is_by_row = mask.expand_as(labels).sum(1) == torch.as_tensor(lengths[1])
+            self.branches.assume("ctc_loss", is_by_row, "each row has the labels of its example")
+            labels = ctc.packed_rows(labels, mask.expand_as(labels))
+        return ctc.ctc_loss, (log_probs, labels, *lengths)
+
     # Gradients ------------------------------------------------------------------------------------
+
+    def _refusal(self, problem: str, edit: str) -> UserError:
+        return UserError(self.origin().sentence(problem, edit))
 
     def _refuse_forgotten_call(self, function: Tree, name: str, keywords: Tree) -> None:
         if keywords.get("generator") is not None:
-            raise UserError(
-                f"{self.origin()} draws from its own torch.Generator, whose numbers JAX cannot "
-                "repeat: leave out `generator`, or keep fixed numbers in a buffer"
+            raise self._refusal(
+                "draws from its own torch.Generator, whose numbers JAX cannot repeat",
+                edit="leave out `generator`, or keep fixed numbers in a buffer",
             )
         if name == "register_hook":
-            raise UserError(
-                f"a backward hook in {self.origin()} would be lost: {_INSTEAD_OF_HOOKS}"
-            )
+            raise self._refusal("adds a backward hook, which would be lost", _INSTEAD_OF_HOOKS)
         if function == torch.Tensor.data.__set__:  # type: ignore[attr-defined]
-            raise UserError(
-                f"{self.origin()} assigns to `.data`, which the graph would forget: use "
-                f"`buffer.copy_(new)`, or {_STRAIGHT_THROUGH}"
+            raise self._refusal(
+                "assigns to `.data`, which the graph would forget",
+                edit=f"use `buffer.copy_(new)`, or {_STRAIGHT_THROUGH}",
             )
 
     def refuse_forgotten_history(self, values: Tree) -> None:
@@ -169,7 +209,7 @@ class Watcher(torch.overrides.TorchFunctionMode):
             raise UserError(
                 f"{self.origin()} follows a random draw of Python or NumPy, or a new seed, which "
                 "the graph would fix for all steps: switch it off, as with "
-                "`apply_spec_augment=False`, or draw a tensor from PyTorch's own stream"
+                "`apply_spec_augment=False`, or pass the random numbers as an input"
             )
         for tensor in _tensors(values):
             self.read[id(tensor)] = tensor
@@ -177,47 +217,32 @@ class Watcher(torch.overrides.TorchFunctionMode):
                 self._refuse_function(tensor.grad_fn._forward_cls)  # type: ignore[attr-defined]
             if self._overwritten and tensor.requires_grad and _memory(tensor) in self._overwritten:
                 _, origin = self._overwritten[_memory(tensor)]
-                raise UserError(
-                    f"{origin} overwrites a tensor that has a gradient, unseen by autograd: change "
-                    f"weights in your training step, and else write {_STRAIGHT_THROUGH}"
-                )
+                problem = "overwrites a tensor that has a gradient, unseen by autograd"
+                edit = f"change weights in your training step, and else write {_STRAIGHT_THROUGH}"
+                raise UserError(origin.sentence(problem, edit))
 
     def _refuse_running_function(self) -> None:
         """Raises UserError inside the `forward` of an `autograd.Function`."""
         for frame, _ in traceback.walk_stack(inspect.currentframe()):
-            if frame.f_code is _APPLY:
-                self._refuse_function(frame.f_locals["cls"])
+            if frame.f_code in self._functions:
+                self._refuse_function(self._functions[frame.f_code])
 
     def _refuse_function(self, function: type) -> None:
         # The graph keeps a `torch.library.custom_op` as one operation, whose rule has its gradient.
         if function.__name__.startswith("GeneratedBackwardFor"):
             return
-        fix = "write it with plain operations and `detach`, or as a `custom_op` with your own rule"
-        if function.__name__ == "CheckpointFunction":
-            fix = "switch off gradient checkpointing, and use the option `remat` instead"
-        raise UserError(
-            f"{self.origin()} uses the autograd.Function {function.__name__}, whose backward pass "
-            f"the graph would forget: {fix}"
+        problem = (
+            f"uses the autograd.Function {function.__name__}, whose backward pass the graph would "
+            "forget"
         )
-
-    # Random branches ------------------------------------------------------------------------------
-
-    def _follow_random_numbers(self, name: str, arguments: Tree, result: Tree) -> None:
-        """Notes LayerDrop's `torch.rand([]) < rate`, which many models also test with rate 0."""
-        if name == "rand":
-            self._uniform[id(result)] = result
-        elif name.strip("_") in _AT_RATE_0 and id(arguments[0]) in self._uniform:
-            is_certain = isinstance(arguments[1], int | float) and arguments[1] <= 0
-            self._coins[id(result)] = (result, _AT_RATE_0[name.strip("_")] if is_certain else None)
-
-    def _branch_on_coin(self, coin: torch.Tensor) -> bool:
-        _, outcome = self._coins[id(coin)]
-        if outcome is None:
+        if function.__name__ == "CheckpointFunction":
             raise UserError(
-                f"{self.origin()} branches on a random number, which the graph would fix for all "
-                "steps: switch that off, as with `layerdrop=0`, or select with `torch.where`"
+                f"{self.origin()} {problem}: switch off gradient checkpointing, and use the option "
+                "`remat` instead"
             )
-        return outcome
+        raise self._refusal(
+            problem, "write it with plain operations and `detach`, or as a `custom_op` with a rule"
+        )
 
 
 def _states_of_generators() -> tuple[object, ...]:

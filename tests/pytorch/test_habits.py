@@ -286,6 +286,12 @@ def test_an_assignment_without_effect_is_refused(name):
         call(model)
 
 
+def test_a_variable_has_no_requires_grad_to_set():
+    model = research.from_torch(nn.Linear(4, 4), BATCHES[0], check=False)
+    with pytest.raises(AttributeError, match="requires_grad"):
+        model.weight.requires_grad = False
+
+
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_trained_weights_with_16_bits_keep_small_updates(dtype):
     module = nn.Linear(4, 1).to(getattr(torch, dtype))

@@ -5,6 +5,7 @@ import os
 import random
 from dataclasses import dataclass
 from functools import cache, partial
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -336,6 +337,20 @@ def test_a_skipped_check_is_reported():
         research.from_torch(nn.Tanh(), jax.ShapeDtypeStruct((2,), jnp.float32))
 
 
+def test_a_version_beyond_those_of_the_extra_is_named(monkeypatch):
+    from research.pytorch.convert import TESTED_VERSIONS
+
+    (_, oldest), (_, newest) = TESTED_VERSIONS
+    project = (Path(__file__).parents[2] / "pyproject.toml").read_text()
+    assert f'"torch>=2.{oldest},<2.{newest + 1}"' in project
+    monkeypatch.setattr(torch, "__version__", f"2.{newest + 1}.0+cpu")
+    with pytest.warns(UserWarning, match=rf"PyTorch 2.{newest + 1}.0\+cpu is untested"):
+        research.from_torch(nn.Tanh(), X, check=False)
+    monkeypatch.setattr(torch, "__version__", f"2.{oldest - 1}.1")
+    with pytest.raises(UserError, match="too old: run"):
+        research.from_torch(nn.Tanh(), X, check=False)
+
+
 class Reversal(torch.autograd.Function):
     @staticmethod
     def forward(context, x):
@@ -344,6 +359,12 @@ class Reversal(torch.autograd.Function):
     @staticmethod
     def backward(context, gradient):
         return -gradient
+
+
+class Rounding(Reversal):
+    @staticmethod
+    def forward(context, x):
+        return x.round()
 
 
 def tensor_hook(self, h):
@@ -382,7 +403,9 @@ REFUSALS = {
     "LayerDrop": (lambda self, h: h if torch.rand([]) < 0.1 else -h, "on a random number"),
     "Python's random": (lambda self, h: h if random.random() < 0.5 else -h, "draw of Python"),
     "Function": (lambda self, h: Reversal.apply(h), "autograd.Function Reversal"),
-    "hook": (tensor_hook, rf"backward hook in .*{HERE}"),
+    # An input has no gradient while it is traced, so the result does not show the function.
+    "running Function": (lambda self, h: Rounding.apply(h.detach()), "autograd.Function Rounding"),
+    "hook": (tensor_hook, rf"{HERE} adds a backward hook"),
     "counter": (count_calls, "changes the attribute `calls`"),
     "carried tensor": (carry_tensor, "changes the attribute `plain`"),
     "unseen write": (straight_through, "unseen by autograd"),

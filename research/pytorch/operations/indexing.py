@@ -1,4 +1,4 @@
-"""Gathers and scatters. An index out of range raises no error in JAX, unlike in PyTorch."""
+"""Gathers and scatters. A float that is read beyond the end is NaN, on which `guards.py` relies."""
 
 from collections.abc import Sequence
 
@@ -6,7 +6,17 @@ import jax.numpy as jnp
 from jax import lax
 
 from research.base import Tree
-from research.pytorch.operations.table import Array, Operand, Scalar, along, cast, require, rule
+from research.pytorch.operations.table import (
+    Array,
+    Operand,
+    Result,
+    Scalar,
+    along,
+    cast,
+    raise_unless,
+    require,
+    rule,
+)
 
 Indices = Sequence[Array | None]
 
@@ -34,12 +44,12 @@ def _embedding(
 @rule("index.Tensor", "_unsafe_index.Tensor")
 def _index(x: Array, indices: Indices) -> Array:
     require(not any(map(_is_mask, indices)), "a boolean index")
-    return x[_subscript(indices)]
+    return x.at[_subscript(indices)].get(mode="fill")
 
 
 @rule("index_select")
 def _index_select(x: Array, dim: int, index: Array) -> Array:
-    return x[along(dim, x, index.reshape(-1))] if x.ndim else x
+    return x.at[along(dim, x, index.reshape(-1))].get(mode="fill") if x.ndim else x
 
 
 @rule("index_put")
@@ -63,6 +73,11 @@ def _put_where(x: Array, indices: Indices, values: Array, accumulate: bool) -> A
     values = values.reshape(values.shape[leading:])
     mask = mask.reshape(*mask.shape, *[1] * trailing)
     return jnp.where(mask, x + values if accumulate else values, x)
+
+
+@rule("one_hot")
+def _one_hot(x: Array, num_classes: int, result: Result) -> Array:
+    return (x[..., None] == jnp.arange(num_classes)).astype(result.dtype)
 
 
 @rule("masked_scatter")
@@ -146,3 +161,36 @@ def _integer_limits(x: Array) -> tuple[int, int]:
 def _unsort(rows: Array, order: Array) -> Array:
     """Inverts `rows = x[order]`, in the form that the rewrite of experts knows."""
     return rows[jnp.argsort(order)]
+
+
+# Checks -------------------------------------------------------------------------------------------
+
+
+def _size(x: Array, dim: int) -> int:
+    return x.shape[dim] if x.ndim else 1
+
+
+def _is_valid(index: Array, x: Array, dim: int, wraps: bool) -> Array:
+    size = _size(x, dim)
+    lowest = -size if wraps else 0
+    is_valid = (lowest <= index) & (index < size)
+    raise_unless(is_valid, f"gets an index that is not between {lowest} and {size - 1}")
+    return is_valid
+
+
+rule("reigen.in_range.default")(lambda index, x, dim, wraps: _is_valid(index, x, dim, wraps).all())
+
+
+@rule("reigen.checked_index.default")
+def _checked_index(index: Array, x: Array, dim: int, wraps: bool) -> Array:
+    """Moves bad indices beyond the end. JAX would count a negative one from there."""
+    return jnp.where(_is_valid(index, x, dim, wraps), index, _size(x, dim))
+
+
+@rule("reigen.guarded.default")
+def _guarded(x: Array, holds: Array, complaint: str) -> Array:
+    """Returns `x`, or NaN. A product makes the gradient NaN too."""
+    raise_unless(holds, complaint)
+    if not jnp.issubdtype(x.dtype, jnp.inexact):
+        return x
+    return x * jnp.where(holds, 1, jnp.nan).astype(x.dtype)

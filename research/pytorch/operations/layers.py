@@ -1,4 +1,4 @@
-"""Matmuls, attention, normalization and the cross-entropy.
+"""Matmuls, attention, normalization and losses.
 
 Each is written as a JAX user would write it, because the compiler's rewrites look for these forms.
 """
@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax import lax
 
 from research.pytorch.operations.random import Draws, dropout
@@ -17,6 +18,7 @@ from research.pytorch.operations.table import (
     Result,
     Scalar,
     cast,
+    raise_unless,
     require,
     rule,
     wide_dtype,
@@ -284,6 +286,10 @@ def _losses_of_labels(
     labels = labels.reshape(logits.shape[:-1]).astype(int)
     counts = labels != ignore_index
     labels = jnp.where(counts, labels, 0)
+    num_classes = logits.shape[-1]
+    is_valid = (labels >= 0) & (labels < num_classes)
+    complaint = f"gets a label that is neither {ignore_index} nor between 0 and {num_classes - 1}"
+    raise_unless(is_valid, complaint)
     normalizer = jax.nn.logsumexp(logits, -1)
     losses = normalizer - jnp.take_along_axis(logits, labels[..., None], -1)[..., 0]
     if weight is not None:
@@ -291,5 +297,34 @@ def _losses_of_labels(
     if smoothing:
         uniform = _affine(normalizer[..., None] - logits, weight, None).mean(-1)
         losses = (1 - smoothing) * losses + smoothing * uniform
+    losses = losses * jnp.where(is_valid, 1, jnp.nan)  # a product makes the gradient NaN too
     shares = counts if weight is None else jnp.where(counts, weight[labels], 0)
     return jnp.where(counts, losses, 0), shares.sum()
+
+
+@rule("reigen.ctc_loss.default")
+def _ctc_loss(
+    log_probs: Array,
+    targets: Array,
+    input_lengths: Array,
+    target_lengths: Array,
+    blank: int,
+    zero_infinity: bool,
+) -> Array:
+    """Returns the loss of each example for normalized `log_probs` [frames, batch, classes]."""
+    num_frames, _, num_classes = log_probs.shape
+    is_frame = jnp.arange(num_frames) < input_lengths[:, None]  # [batch, frames]
+    is_label = jnp.arange(targets.shape[1]) < target_lengths[:, None]  # [batch, positions]
+    is_valid = (~is_label | ((targets >= 0) & (targets < num_classes))).all(1)
+    is_valid &= (is_frame.sum(1) == input_lengths) & (is_label.sum(1) == target_lengths)
+    raise_unless(is_valid, "gets a label or a length that is out of range")
+
+    paddings = [(~mask).astype(log_probs.dtype) for mask in (is_frame, is_label)]
+    logits = log_probs.swapaxes(0, 1)
+    with jax.default_matmul_precision("highest"):  # Optax looks up the labels with a matmul
+        losses = optax.ctc_loss(logits, paddings[0], targets, paddings[1], blank_id=blank)
+    # A label that repeats needs a blank between. Optax has a finite loss for too few frames.
+    repeats = (is_label[:, 1:] & (targets[:, 1:] == targets[:, :-1])).sum(1)
+    has_alignment = input_lengths >= target_lengths + repeats
+    losses = jnp.where(has_alignment, losses, 0 if zero_infinity else jnp.inf)
+    return losses * jnp.where(is_valid, 1, jnp.nan)

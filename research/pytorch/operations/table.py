@@ -38,6 +38,10 @@ class Unsupported(Exception):
     """An argument that a rule does not implement. The message names it."""
 
 
+class BadInput(Exception):
+    """Values that PyTorch would refuse. The message follows the name of a submodule."""
+
+
 def full_name(name: str) -> str:
     """Returns `aten.relu.default` for `relu`, and `aten.add.Tensor` for `add.Tensor`."""
     if name.count(".") == 2:
@@ -59,6 +63,12 @@ def require(condition: object, feature: str) -> None:
     """Refuses the operation unless `condition` holds. `feature` is what is not implemented."""
     if not condition:
         raise Unsupported(feature)
+
+
+def raise_unless(holds: Array, complaint: str) -> None:
+    """Raises BadInput if any element is known to be false. In a trace, none is known."""
+    if not isinstance(holds, jax.core.Tracer) and not np.all(holds):
+        raise BadInput(complaint)
 
 
 def cast(value: Operand, dtype: np.dtype | type) -> Array:

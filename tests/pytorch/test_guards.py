@@ -1,0 +1,142 @@
+"""Inputs that PyTorch refuses give an error, or NaN in a compiled step. Others train as usual."""
+
+import jax
+import numpy as np
+import pytest
+from flax import nnx
+
+import research
+from research.errors import UserError
+
+torch = pytest.importorskip("torch")
+nn = torch.nn
+F = nn.functional
+
+X = torch.linspace(-1, 2, 32).reshape(8, 4).sin().numpy()
+LABELS = np.arange(8, dtype=np.int32) % 4
+
+
+class Loss(nn.Module):
+    """Two layers, followed by `function(hidden, labels)`."""
+
+    def __init__(self, function):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+        self.function = function
+
+    def forward(self, x, labels):
+        return self.function(self.layers(x), labels).square().mean()
+
+
+def raises(h, labels):
+    if (labels < 0).any() or labels.max() >= 4:
+        raise ValueError("labels must be classes")
+    return h
+
+
+def asserts(h, labels):
+    assert labels.min() >= 0, "labels must be classes"
+    return h
+
+
+def asserts_in_torch(h, labels):
+    torch._assert(labels.min() >= 0, "labels must be classes")
+    return h
+
+
+def checks_all(h, labels):
+    torch._check_tensor_all(labels >= 0)
+    return h
+
+
+def clamps(h, labels):
+    h = h / (labels[:, None] + 1)
+    return h.clamp(-10, 10) if h.isinf().any() | ~h.isfinite().all() else h
+
+
+def smooths(h, labels):
+    return h * torch.full_like(h, 0.1).scatter(1, labels[:, None], 0.7)
+
+
+NEGATIVE = "gets an index that is not between 0 and 3"
+CHECKS = {
+    "label": (F.cross_entropy, -1, "gets a label that is neither -100 nor between 0 and 3"),
+    "nll_loss": (F.nll_loss, -1, NEGATIVE),
+    "embedding": (lambda h, labels: F.embedding(labels, h[:4]), -1, NEGATIVE),
+    "index_select": (lambda h, labels: h.index_select(1, labels), -1, NEGATIVE),
+    "subscript": (lambda h, labels: h[torch.arange(8), labels - 4], 8, "between -4 and 3"),
+    "integers": (lambda h, labels: h * torch.arange(4)[labels, None], 4, "between -4 and 3"),
+    "scatter": (smooths, -1, NEGATIVE),
+    "one_hot": (lambda h, labels: h * F.one_hot(labels, 4), -1, "between 0 and 3"),
+    "raise": (raises, 4, r"test_guards.py:\d+\) refuses .*ValueError: labels must be classes"),
+    "assert": (asserts, -1, "AssertionError: labels must be classes"),
+    "torch._assert": (asserts_in_torch, -1, "labels must be classes"),
+    "torch._check": (checks_all, -1, "fails an assertion"),
+    "finite": (clamps, -1, "numbers that are not finite"),
+}
+
+
+def with_label(label):
+    return np.array([*LABELS[:-1], label], np.int32)
+
+
+@pytest.mark.parametrize("name", CHECKS)
+def test_a_bad_input_is_refused_or_gives_nan(name):
+    function, bad_label, message = CHECKS[name]
+    model = research.from_torch(Loss(function), X, LABELS)  # it compares good inputs with PyTorch
+    with pytest.raises(UserError, match=message):
+        model(X, with_label(bad_label))
+    step = nnx.jit(nnx.value_and_grad(lambda model, labels: model(X, labels)))
+    assert np.isnan(step(model, with_label(bad_label))[0])
+
+
+def refuses_zeros(h, labels):
+    """The dummy values of an idle stage fail this guard, and must not reach a gradient."""
+    assert (labels + 1).all() and (h != 0).all() and labels.max() > 0
+    return h
+
+
+@pytest.mark.parametrize("function", [refuses_zeros, smooths])
+def test_a_guard_holds_for_microbatches_on_stages(function):
+    module = Loss(function)
+    model = research.from_torch(module, X, LABELS, check=False)
+
+    @research.jit(mesh={"data": 2, "stage": 2}, microbatches=2)
+    def step(model, x, labels):
+        return research.value_and_grad(lambda model: model(x, labels))(model)
+
+    module(torch.tensor(X), torch.tensor(LABELS).long()).backward()
+    _, gradients = step(model, X, LABELS)
+    expected = module.layers[0].weight.grad
+    # Both sides sum a few dozen float32 numbers below 1.
+    np.testing.assert_allclose(gradients.layers[0].weight[...], expected, atol=1e-6)
+    loss, gradients = step(model, X, with_label(-1))
+    assert np.isnan(loss) and np.isnan(jax.tree.leaves(gradients)[0]).all()
+
+
+@pytest.mark.parametrize("reduction", ["mean", "sum", "none"])
+def test_the_ctc_loss_is_that_of_pytorch(reduction):
+    def ctc(h, labels):
+        log_probs = h[:, None].expand(-1, len(labels), -1).log_softmax(-1)
+        mask = labels > 0
+        frames = torch.tensor([8, 5, 3, 4])
+        selected = labels if reduction == "none" else labels.masked_select(mask)
+        return F.ctc_loss(log_probs, selected, frames, mask.sum(1), 0, reduction, True)
+
+    # The third example has too few frames for its repeated label, and the last one has no label.
+    gap = [1, 3, -100] if reduction == "none" else [1, -100, 3]
+    labels = np.array([[1, 2, 2], gap, [3, 3, 1], [-100, -100, -100]])
+    model = research.from_torch(Loss(ctc), X, labels)  # it compares the loss and its gradients
+    assert np.isnan(nnx.jit(lambda model: model(X, np.where(labels == 2, 4, labels)))(model))
+
+
+def test_no_refusal_advises_an_edit_in_a_library():
+    import transformers
+
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "vocab_size": 8}
+    config = transformers.MixtralConfig(**sizes, num_hidden_layers=1, num_key_value_heads=2)
+    config._experts_implementation = "eager"  # it loops over the experts that have tokens
+    with pytest.raises(UserError, match="this line is in a library") as raised:
+        research.from_torch(transformers.MixtralModel(config), input_ids=LABELS[None])
+    assert "torch.where" not in str(raised.value)
