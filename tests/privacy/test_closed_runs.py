@@ -10,8 +10,11 @@ import numpy as np
 import pytest
 
 import research
+from research.base.risks import Risk
 from research.errors import UserError
+from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.metrics import WeightsAndBiases
+from research.run_folder.storage.risk_records import record_risks
 from research.runs.pages.index_page import write_index
 from research.tools.cli.main import main
 from tests.run_folder.storage.test_wandb_ids import wandb  # noqa: F401
@@ -109,9 +112,12 @@ def test_reports_repeat_an_accepted_simulation(tmp_path: Path, capsys) -> None:
     assert "simulated-privacy at step 0: ε does not hold" in capsys.readouterr().out
     exported = research.export(run, tmp_path / "model")
     assert json.loads((exported / "risks.json").read_text()) == {"risks": [risk]}
+    record_risks(RunFolder(run.path), [Risk("changed-examples", "their digest is 3f9a")], 1)
+    published = (research.export(run, tmp_path / "model") / "risks.json").read_text()
+    assert "changed-examples" in published and "3f9a" not in published
     table = research.compare_runs(tmp_path)
     for text in (repr(table), table.to_markdown(), table.to_latex(), table.to_csv()):
-        assert "has accepted the risk simulated-privacy" in text
+        assert "has accepted the risk changed-examples, simulated-privacy" in text
 
 
 def test_a_model_is_exported_only_if_its_epsilon_holds(tmp_path: Path, mistake) -> None:
@@ -141,3 +147,22 @@ def test_no_record_is_dropped_for_its_rare_class(kind: str, tmp_path: Path, fixe
     experiment = research.Experiment(research.LinearConfig(), data, algorithm=algorithm)
     with pytest.raises(UserError, match=r"3 \w+ have classes that are too rare .*--data.classes"):
         research.train(experiment, steps=1, directory=str(tmp_path / "run"))
+
+
+def test_an_export_has_no_scales_of_a_client(tmp_path: Path) -> None:
+    rows = [f"{1000 * (i % 3) + i},{'ab'[i % 2]},site-{i % 3}" for i in range(120)]
+    (tmp_path / "t.csv").write_text("\n".join(["x,y,site", *rows]))
+    table = {"target": "y", "classes": ("a", "b"), "client": "site", "scaling": "client"}
+    algorithm = research.algorithms.FedAvg(
+        partition=research.data.Natural(),
+        clients_per_round=3,
+        sampling="poisson",
+        weighting="uniform",
+        privacy=research.algorithms.ClientPrivacy(delta=0.01),
+    )
+    data = research.CSVConfig(str(tmp_path / "t.csv"), inputs=("x",), batch=8, **table)
+    experiment = research.Experiment(research.LinearConfig(), data, algorithm=algorithm)
+    run = research.train(experiment, steps=1, directory=str(tmp_path / "run"))
+    assert "site-0" in (run / "schema.json").read_text()
+    published = (research.export(run, tmp_path / "model") / "schema.json").read_text()
+    assert "site-0" not in published and "mean" not in published

@@ -36,8 +36,8 @@ from research.base.destinations import writing
 from research.base.risks import accepting
 from research.base.run_config import RunConfig
 from research.base.user_code.modules import find
-from research.data.federated.one_site import Texts, site_tokenizer
-from research.data.schema import TokenInputs
+from research.data.federated.one_site import Texts, site_schema, site_tokenizer
+from research.data.schema import TableInputs, TokenInputs
 from research.data.schema.encoding import decoded, uncertainty
 from research.data.tokenizers.tokenizer import Tokenizer, special_tokens, write_tokenizer
 from research.errors import UserError, in_one_line, place_of_error
@@ -84,6 +84,7 @@ from research.runs.origins.inheritance import origins_of_model
 from research.runs.origins.settings import EXPORTED_FILES, content_of_file, undeclared_exports
 from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.privacy_guarantee import (
+    SIMULATED,
     advice,
     guarantee_of,
     print_guarantee,
@@ -185,7 +186,8 @@ def export(
             if (folder.path / SCHEMA).exists():
                 on_process_0(lambda: stored_schema(folder, loaded.step).write(destination / SCHEMA))
         else:
-            problem = export_function(model, destination, function, inputs)
+            hides_scales = guarantee is not None and bool(model.schema.by_client)
+            problem = export_function(model, destination, function, inputs, hides_scales)
             if isinstance(model.schema.inputs, TokenInputs):
                 on_process_0(lambda: write_tokenizer(read_tokenizer(folder), destination))
         if guarantee is not None:
@@ -202,7 +204,7 @@ def export(
         if guarantee is not None:
             origins = without_digests(origins, protected_data(folder))
         on_process_0(lambda: _publish_origins(origins, destination))
-        _write_risks(risks, destination)
+        _write_risks(risks, destination, is_private=guarantee is not None)
     log(f"exported step {loaded.step} of {folder.path} to {destination}")
     print_guarantee(guarantee)
     _report(problem, is_named)
@@ -274,7 +276,11 @@ def _check_written(
         raise
 
 
-def _write_risks(risks: list[RiskRecord], destination: Path) -> None:
+def _write_risks(risks: list[RiskRecord], destination: Path, is_private: bool) -> None:
+    if is_private:  # the cause of another risk can have a digest of the data
+        risks = [
+            risk if risk.name == SIMULATED else risk._replace(cause="private") for risk in risks
+        ]
     if content := report_risks(risks):
         text = json.dumps(content, indent=2, ensure_ascii=False) + "\n"
         on_process_0(lambda: write_atomically(destination / RISKS, text))
@@ -347,7 +353,10 @@ def export_site_model(
         elif format == "huggingface" or (is_free and _fits_hugging_face(model, experiment)):
             _export_for_hugging_face(model, experiment, tokenizer, destination)
         else:
-            problem = export_function(model, destination, function, inputs)
+            is_table = isinstance(model.schema.inputs, TableInputs)
+            has_own_scales = is_table and not site_schema(experiment.data).is_complete
+            hides_scales = guarantee is not None and has_own_scales
+            problem = export_function(model, destination, function, inputs, hides_scales)
             if tokenizer is not None:
                 write_tokenizer(tokenizer, destination)
         if guarantee is not None:
@@ -358,7 +367,8 @@ def export_site_model(
             guarantee = guarantee | {"holds": not violations, "violations": violations}
             _check_written(guarantee, experiment, destination, earlier_files)
         _write_guarantee(guarantee, destination)
-        _write_risks(risks_of_model(site.path, model.step, met), destination)
+        risks = risks_of_model(site.path, model.step, met)
+        _write_risks(risks, destination, is_private=guarantee is not None)
     log(f"exported the site's model of step {model.step} to {destination}")
     print_guarantee(guarantee)
     _report(problem, is_named)
@@ -479,9 +489,16 @@ Weights = dict[str, Any]
 
 
 def export_function(
-    model: TrainedModel, folder: Path, function: str | Function | None = None, inputs: Any = None
+    model: TrainedModel,
+    folder: Path,
+    function: str | Function | None = None,
+    inputs: Any = None,
+    hides_scales: bool = False,
 ) -> str | None:
     """Writes the schema, the weights and the function of `model` into `folder`. See `export`.
+
+    If it `hides_scales`, the schema has no inputs. No ε covers the scales that each client has
+    computed from its own records.
 
     Returns the reason if there is no function. With several processes, all must call this.
     """
@@ -492,7 +509,10 @@ def export_function(
     _write_weights(folder / WEIGHTS, weights)
 
     def write() -> str | None:
-        model.schema.write(folder / SCHEMA)
+        schema = model.schema
+        if hides_scales:
+            schema = replace(schema, inputs=None, by_client=None)
+        schema.write(folder / SCHEMA)
         (folder / FUNCTION).unlink(missing_ok=True)  # an earlier one may not fit these weights
         try:
             serialized = _serialized(pure, weights, types)

@@ -26,7 +26,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from research.base.configuration import IMPORT, Json
-from research.base.private_folders import Trust, check_private, write_private
+from research.base.private_folders import Trust, check_private
 from research.base.user_code.source import read_source
 from research.errors import UserError
 from research.hosts.group.processes import is_first
@@ -87,7 +87,7 @@ def approve_code(folder: RunFolder, config: Json | None = None) -> None:
     _create_key()
     listed = sorted(code)
     content = {"sha256": listed, "signature": _signature(listed)}
-    write_private(folder.path / APPROVED, json.dumps(content, indent=2).encode())
+    write_atomically(folder.path / APPROVED, json.dumps(content, indent=2) + "\n", mode=0o644)
     write_atomically(folder.path / IN_PLACE, _place_of(folder.path / APPROVED))
 
 
