@@ -116,6 +116,7 @@ def copied_and_compiled_step(api):
     step = api.jit(lambda weights, x: weights - api.grad(loss)(weights, x))
     first = step(W, X)
     compiled = step.lower(W, X).compile()
+    assert step.eval_shape(W, X).shape == W.shape
     return copy.deepcopy(step)(first, X), compiled(compiled(W, X), X)
 
 
@@ -324,6 +325,18 @@ def first_gradient(api, model, x):
 def integer_arithmetic_of_python(api):
     step = api.jit(lambda model, x, level: first_gradient(api, model, x * 2**-level))
     return step(perceptron(), X, 0), step(perceptron(), X, 2)
+
+
+@script_for(EQUINOX)
+def difference_that_needs_64_bits(api):
+    step = api.jit(lambda model, x, decay: first_gradient(api, model, x) * (1 - decay) * 1e8)
+    return step(perceptron(), X, 1 - 1e-8)
+
+
+@script_for(EQUINOX)
+def number_for_a_nested_step(api):
+    inner = api.jit(lambda model, x, level: first_gradient(api, model, x) * 2**-level)
+    return api.jit(lambda model, x, level: inner(model, x, level))(perceptron(), X, 1)
 
 
 @script_for(EQUINOX)

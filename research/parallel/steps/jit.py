@@ -272,6 +272,20 @@ class Jit:
         with self._pure_call(arguments, named) as call:
             return call.step.trace(*call.arguments, **call.named)
 
+    @lifting_flags
+    def eval_shape(self, /, *arguments: Tree, **named: Tree) -> Tree:
+        """Returns the shapes of the step's results, as `jax.jit(step).eval_shape` does.
+
+        Args:
+            *arguments: the arguments of the step, as arrays or shapes.
+            **named: its keyword arguments.
+        """
+        with self._pure_call(arguments, named) as call:
+            shapes = restore_static(call.step.trace(*call.arguments, **call.named).out_info)
+        if call.step is self._in_place:
+            _, shapes = shapes  # the modules come before the results
+        return shapes
+
     @no_strict_flags()
     def check(self, /, *arguments: Tree, **named: Tree) -> bool:
         """Checks that the sharded step computes the same as plain JAX on one device.

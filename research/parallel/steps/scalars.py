@@ -13,7 +13,7 @@ tells whether both rules agree. Where they may not, the call is refused.
 
 import inspect
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Hashable
 from functools import partial
 from typing import NamedTuple, NoReturn
 
@@ -32,7 +32,7 @@ from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.comparison import Call
 from research.parallel.library.explicit_axes import call_with_explicit_axes
-from research.parallel.library.mesh_step import Flat, MeshStep, Signature
+from research.parallel.library.mesh_step import Flat, MeshStep
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.trees import ARRAYS, EVERYWHERE, hide_static
 from research.parallel.steps.gradient import DIFFERENTIATE, Objective
@@ -67,11 +67,10 @@ class Scalars:
 
     def __init__(self, had_filter_jit: bool):
         """The step `had_filter_jit` if it has an option that only that function has."""
-        self.rule = Rule()
-        self._had_filter_jit = had_filter_jit
+        self.rule = Rule(static_flags=had_filter_jit, static_numbers=had_filter_jit)
         self.shows_static_flags = False
         """Whether the step needs its flags in Python, so that `jax.jit` could not run it."""
-        self._judged: set[Signature] = set()
+        self._judged: set[Hashable] = set()
 
     def hide(self, tree: Tree) -> Tree:
         """Returns an argument or a result without the leaves that are not traced."""
@@ -82,20 +81,22 @@ class Scalars:
     def flat(self, step: MeshStep, call: Call) -> Flat:
         """Returns the traced leaves of a `call`. Raises UserError if its rule is in doubt."""
         flat = step.flat(*call)
-        if flat.signature not in self._judged:
+        if _key_of(flat) not in self._judged:
             self.rule = self._rule_for(_Trial(step, call))
             flat = step.flat(*call)
-            self._judged.add(flat.signature)
+            self._judged.add(_key_of(flat))
         return flat
 
     def _rule_for(self, trial: "_Trial") -> Rule:
         if self.rule.static_numbers:
             return self.rule
-        if not self._had_filter_jit and not equinox_modules(trial.call):
+        if not equinox_modules(trial.call):
             return self._rule_without_equinox(trial)
 
-        if trial.scalars and not self._had_filter_jit and not trial.shows_filter_jit():
+        had_filter_jit = trial.shows_filter_jit()
+        if trial.scalars and not had_filter_jit:
             program = trial.program(static=())
+            had_filter_jit = program is None
             if program is not None and (doubt := trial.doubt(program, static=())):
                 _refuse_between_libraries(doubt)
 
@@ -105,7 +106,7 @@ class Scalars:
         if static == {*trial.scalars}:
             return Rule(static_flags=True)
         program = trial.program(static)
-        if program is not None and trial.doubt(program, static) is None:
+        if program is not None and trial.doubt(program, static, is_exact=had_filter_jit) is None:
             return Rule(static_flags=True)
         trial.trace(static=trial.scalars)  # a mistake in the step must not change its rule
         return Rule(static_flags=True, static_numbers=True)
@@ -121,9 +122,14 @@ class Scalars:
         if doubt := trial.tested_by_python(program, trial.flags, static=()):
             raise UserError(
                 f"{doubt.value}, and the step computes something else if that flag is traced, as "
-                "`jax.jit` does: name it in `static_argnames`, or pass it as an array"
+                "`jax.jit` does: name it in `static_argnames` if Python should see its value"
             )
         return self.rule
+
+
+def _key_of(flat: Flat) -> Hashable:
+    """Returns what decides the rule. A signature takes a Python number for a weak array."""
+    return flat.signature, *map(type, flat.leaves)
 
 
 class _Doubt(NamedTuple):
@@ -132,14 +138,12 @@ class _Doubt(NamedTuple):
     value: str
     """Its name and its value."""
     cause: str
-    is_trained: bool = False
 
 
 def _refuse_between_libraries(doubt: _Doubt) -> NoReturn:
-    array = "make it an array to train it" if doubt.is_trained else "pass it as an array"
     raise UserError(
-        f"{doubt.value}, and {doubt.cause}: {array}, or give `research.jit` the option "
-        'donate="none" if the script had `eqx.filter_jit`'
+        f"{doubt.value}, and {doubt.cause}: if the script had `jax.jit`, make it an array, and if "
+        'it had `eqx.filter_jit`, give `research.jit` the option donate="none"'
     )
 
 
@@ -200,17 +204,22 @@ class _Trial:
         except Exception:  # the user's code may raise anything for a tracer
             return None
 
-    def doubt(self, program: Jaxpr, static: Collection[int]) -> _Doubt | None:
-        """Returns a traced scalar that may have another effect if it is left to Python."""
+    def doubt(
+        self, program: Jaxpr, static: Collection[int], is_exact: bool = False
+    ) -> _Doubt | None:
+        """Returns a traced scalar that may have another effect if it is left to Python. With
+        `is_exact`, that includes a difference of floats such as `1 - decay`, which loses digits."""
         traced = [number for number in self.scalars if number not in static]
         inputs = dict(zip(self._inputs, program.invars, strict=True))
-        found = _computed_by_python(program, {inputs[number]: number for number in traced})
+        found = _computed_by_python(
+            program, {inputs[number]: number for number in traced}, is_exact
+        )
         if found is None:
             return self.tested_by_python(program, traced, static)
         number, equation = found
         if _marks_a_weight(equation):
             cause = "`jax.grad` trains it, while `eqx.filter_grad` does not"
-            return _Doubt(self._describe(number), cause, is_trained=True)
+            return _Doubt(self._describe(number), cause)
         place = place_of(equation) or "the step"
         cause = f"{place} computes with it, which may differ between `jax.jit` and `eqx.filter_jit`"
         return _Doubt(self._describe(number), cause)
@@ -245,7 +254,9 @@ def _only_forward(objective: Objective, weights: Tree) -> Tree:
     return objective(weights), weights
 
 
-def _computed_by_python(program: Jaxpr, origins: Origins) -> tuple[int, JaxprEqn] | None:
+def _computed_by_python(
+    program: Jaxpr, origins: Origins, is_exact: bool
+) -> tuple[int, JaxprEqn] | None:
     """Returns the first equation that trains a scalar, or that Python might compute differently,
     with the number of that scalar. It adds the values that follow from scalars to the `origins`."""
     for equation in program.eqns:
@@ -262,7 +273,7 @@ def _computed_by_python(program: Jaxpr, origins: Origins) -> tuple[int, JaxprEqn
                     origins[inner] = None
                 elif outer in origins:
                     origins[inner] = origins[outer]
-            if found := _computed_by_python(body.jaxpr, origins):
+            if found := _computed_by_python(body.jaxpr, origins, is_exact):
                 return found
 
         if not all(operand in origins for operand in operands):
@@ -273,7 +284,9 @@ def _computed_by_python(program: Jaxpr, origins: Origins) -> tuple[int, JaxprEqn
             if not isinstance(aval, jax.core.ShapedArray) or aval.shape:
                 continue
             is_integral = jnp.issubdtype(aval.dtype, jnp.integer) or aval.dtype == bool
-            if origin is not None and is_integral and not is_known:
+            may_cancel = is_exact and equation.primitive.name in ("add", "sub")
+            may_differ = not is_known if is_integral else may_cancel
+            if origin is not None and may_differ:
                 return origin, equation
             if is_integral or jnp.issubdtype(aval.dtype, jnp.inexact):  # a random key is neither
                 origins[result] = origin
