@@ -18,10 +18,10 @@ from research.algorithms import (
     LogNormalDurations,
     Setup,
     StalenessAwareSGD,
-    Synchronous,
     UniformDurations,
 )
 from research.algorithms.asynchronous.engine.base import AsynchronousAlgorithm
+from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.data import Batches, Dataset, ImagesConfig, TableConfig, read_rows, shapes_only
 from research.errors import UserError
 from research.models import MLPConfig, Specification
@@ -65,7 +65,9 @@ def train(
     mesh = MeshConfig(data=1) if mesh is None else mesh
     built = mesh.build(jax.devices()[: mesh.replica * mesh.data])
     here = setup(built, optimizer)
-    functions: Any = (algorithm or Synchronous()).functions(here)
+    functions: Any = (
+        algorithm.functions(here) if algorithm else SynchronousFunctions(here.learner())
+    )
     metrics = []
     with jax.set_mesh(built):
         state = functions.init()
@@ -230,7 +232,9 @@ def final_loss(
     mesh = MeshConfig(data=1).build(jax.devices()[:1])
     optimizer = SGD(rate, schedule="constant", clip=None)
     here = Setup(MLPConfig(widths=(64,)), data, optimizer, mesh, steps, len(rows), seed)
-    functions: Any = (algorithm or Synchronous()).functions(here)
+    functions: Any = (
+        algorithm.functions(here) if algorithm else SynchronousFunctions(here.learner())
+    )
     feed = Batches(data.train, len(rows), seed)
     with jax.set_mesh(mesh):
         state = functions.init()

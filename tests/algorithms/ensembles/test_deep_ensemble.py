@@ -8,7 +8,7 @@ import jax
 import numpy as np
 import pytest
 
-from research.algorithms import DeepEnsemble, Setup, Synchronous
+from research.algorithms import DeepEnsemble, Setup
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.data import shapes_only
 from research.errors import UserError
@@ -35,7 +35,7 @@ def setup(model: Any = MODEL, optimizer: Optimizer = ADAM, mesh: MeshConfig | No
 
 @cache
 def single(model: Any = MODEL, optimizer: Optimizer = ADAM) -> SynchronousFunctions:
-    return Synchronous().functions(setup(model, optimizer))
+    return SynchronousFunctions(setup(model, optimizer).learner())
 
 
 @cache
@@ -195,7 +195,7 @@ def test_members_can_have_different_weight_decays_with_any_optax_optimizer() -> 
     functions = algorithm.build(setup(MODEL, optimizer)).functions
     state, _ = train(functions, batches())
     decaying = replace(optimizer, arguments={"weight_decay": 0.3})
-    alone = Synchronous().functions(setup(MODEL, decaying))
+    alone = SynchronousFunctions(setup(MODEL, decaying).learner())
     expected, _ = train_alone(start_of(functions, 2), 2, alone)
     assert_same(member_of(state, 2).parameters, expected)
 

@@ -2,6 +2,7 @@
 
 import json
 
+import huggingface_hub
 import numpy as np
 import pytest
 
@@ -117,7 +118,8 @@ def test_other_forms_of_a_line_have_the_same_tokens(template, tokenizers):
 
 
 def test_a_downloaded_model_is_found_without_asking_the_hub(tokenizers, monkeypatch):
-    monkeypatch.setattr(hub, "despite_outages", lambda *_: pytest.fail("the Hub was asked"))
+    client = type(huggingface_hub.get_session())
+    monkeypatch.setattr(client, "send", lambda *_, **__: pytest.fail("the Hub was asked"))
     assert (hub.find_model(SMOL, weights=False) / "config.json").exists()
 
 

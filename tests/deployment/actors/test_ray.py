@@ -32,8 +32,8 @@ from research.algorithms import DelayCompensatedSGD
 from research.experiment import *
 
 # Deep paths of version 0.5, on purpose. Each actor imports this file to find `Model`.
-from research.models.linear import LinearConfig
-from research.training.configuration import RunConfig
+from research import LinearConfig
+from research import RunConfig
 
 @dataclass(frozen=True)
 class Model(LinearConfig):

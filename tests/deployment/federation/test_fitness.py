@@ -65,7 +65,8 @@ def test_the_column_with_a_fault_is_named_and_no_other(tmp_path, fault, has_firs
         schema = pooled(agreed, sum(summand(agreed, each, 4) for each in own), False)
     (tmp_path / "schema.json").write_text(schema.to_text())
     config = replace(config, path=str(files.files[-1]), schema=str(tmp_path / "schema.json"))
-    assert set(differences(config.load(), own[-1])) == set(FAULTS[fault])
+    is_harmless = fault == "capitals" and not has_first_round  # a stated `f` also matches `F`
+    assert set(differences(config.load(), own[-1])) == set(() if is_harmless else FAULTS[fault])
 
 
 def test_a_policy_stops_a_site_whose_column_differs_before_it_sends_anything(tmp_path, capsys):
