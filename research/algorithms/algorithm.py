@@ -471,6 +471,9 @@ class Training:
         self._programs: dict[int, Any] = {}  # by the rows of their batch
         self._compiled: dict[Any, Any] = {}
 
+    def check_new_run(self) -> None:
+        """Raises UserError if a new run would lose some of its batches. A family may know that."""
+
     @property
     def deterministic(self) -> bool:
         """Whether programs for GPUs are compiled to give the same bits in every run."""

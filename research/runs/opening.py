@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 
 import jax
 
-from research.algorithms.federated.engine.functions import FederatedTraining
 from research.base import formats
 from research.base.configuration import check_storable
 from research.base.meanings import TRAINING
@@ -411,8 +410,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
     check_no_rare_classes(setup.data)
     check_trainable(setup.training)
     check_evaluation(setup)
-    if isinstance(setup.training, FederatedTraining):
-        setup.training.check_local_steps()
+    setup.training.check_new_run()
     setup = _checked(setup)
     _ = setup.training.batches  # raises UserError if the data is too small
     if isinstance(examples := setup.data.train, Stream):

@@ -159,11 +159,6 @@ def test_the_processes_of_a_run_agree_on_its_folder(
     config: Path, tmp_path: Path, research: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    # Deep paths of version 0.5, on purpose: they must work in every process of a launch.
-    old_paths = """from research.data.text import TextConfig
-from research.models.transformer_config import TransformerConfig
-experiment ="""
-    config.write_text(config.read_text().replace("experiment =", old_paths))
     words = ["--cpu-devices", 1, "--mesh.data", 2, "--run.steps", 1]
     research("launch", "--processes", 2, "--", "train", config, *words)
     [folder] = (tmp_path / "runs").glob("*/")

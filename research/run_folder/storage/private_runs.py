@@ -26,7 +26,7 @@ FOR_RESUME = (
     *("environment.json", "kernels.json", "step.json", "goodput.json", "wandb.json"),
     *("data.json", "schema.json", "tokenizer.json", "clients.json", "frozen.json"),
     *("consumed.json", "releases.json", "guarantee.json", "origins.json", "risks.json"),
-    *("approved.json", "source/"),
+    *("approved.json", "retired.json", "source/"),
 )
 """The files that a bucket gets as they are, beside the checkpoints."""
 

@@ -19,6 +19,7 @@ from research.hosts.group.processes import barrier, on_process_0
 from research.migrations.config_of_format_1 import convert_config
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, write_atomically
+from research.run_folder.storage.private_runs import MARK
 from research.runs.migrations import privacy
 from research.runs.migrations.data_digest import read_with_digest
 from research.runs.preparation.setup import RunSetup
@@ -81,7 +82,7 @@ def _keep_original(run: Path) -> Path:
     try:
         part.mkdir(mode=0o700)
         for entry in run.iterdir():
-            if entry.name.startswith((ORIGINAL, ".lock")) or entry.name == "wandb":
+            if entry.name.startswith((ORIGINAL, ".lock")) or entry.name in ("wandb", MARK):
                 continue
             if entry.is_dir():
                 shutil.copytree(entry, part / entry.name, symlinks=True, copy_function=copy)

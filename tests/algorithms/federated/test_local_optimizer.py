@@ -76,13 +76,13 @@ def test_batches_that_multi_steps_loses_are_counted_by_client() -> None:
     assert 0 < np.sum(steps < 3) < tiny.CLIENTS
     training = tiny.build(FedAvg(**tiny.ROUND), local=OwnOptimizer(function=accumulating))
     with pytest.raises(UserError, match=f"lose {np.sum(steps % 3)} of the clients' {steps.sum()} "):
-        training.check_local_steps()
+        training.check_new_run()
 
 
 def test_private_clients_are_refused_by_their_own_number_of_steps() -> None:
     def check(local_steps: int) -> None:
         algorithm = FedAvgDPSGD(**tiny.ROUND, local_steps=local_steps, noise_multiplier=5.0)
-        tiny.build(algorithm, local=OwnOptimizer(function=accumulating)).check_local_steps()
+        tiny.build(algorithm, local=OwnOptimizer(function=accumulating)).check_new_run()
 
     check(3)
     with pytest.raises(UserError, match="MultiSteps would lose"):

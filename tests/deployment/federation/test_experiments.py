@@ -34,6 +34,7 @@ from research.deployment.federation.receipt import make_receipt, verify, write_r
 from research.errors import UserError
 from research.privacy.accounting import OTHER_UNIT, UNKNOWN_WEIGHTS
 from research.privacy.origins import unknown_reason
+from research.runs.storage.trust import approve_code
 from research.tools.cli.main import main
 from tests.deployment.federation.running import NAMES, Federation, command
 from tests.deployment.federation.test_first_round import experiment_for, written
@@ -203,6 +204,7 @@ def test_a_site_vouches_for_no_weights_in_the_code_of_a_model(finished, tmp_path
     for name, expected in ("random", []), ("trained", [doubt]):
         changed = experiment.replace(model=OwnLinear(name == "trained"), public_weights=True)
         site = accept(copy / "sites/east", submit(changed, copy, name))
+        approve_code(site.run)  # as the site's owner does with --trust
         assert guarantee_of_site(site.path, 2)["violations"] == expected
 
 

@@ -475,7 +475,7 @@ class FederatedTraining(Training):
         """Local steps in a round, averaged over all clients."""
         return self.batches.mean_steps
 
-    def check_local_steps(self) -> None:
+    def check_new_run(self) -> None:
         """Raises UserError if the clients' optimizer would end a round with unused batches."""
         steps = self.algorithm.optimizer_steps(self.batches)
         if not steps.any():
