@@ -16,13 +16,13 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long]
 CHECKS = """
 import os, pathlib
 from research.errors import UserError
-from research.parallel import hosts, processes
+from research.hosts.group import consistency, processes
 processes.initialize()
 hosts.VISIBLE_SECONDS = 0
-print("shared:", hosts.folder_problems(pathlib.Path()))
-print(*hosts.folder_problems(pathlib.Path("/dev/shm")))
+print("shared:", consistency.folder_problems(pathlib.Path()))
+print(*consistency.folder_problems(pathlib.Path("/dev/shm")))
 try:
-    hosts.check_hosts(pathlib.Path())
+    consistency.check_hosts(pathlib.Path())
 except UserError as error:
     print(error)
 """

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 GPUS_OF_A_TASK = """
 import os, jax
-from research.parallel import processes
+from research.hosts.group import processes
 processes.initialize()
 gpus = os.environ["CUDA_VISIBLE_DEVICES"].split(",")
 own = jax.config.values["jax_cuda_visible_devices"]

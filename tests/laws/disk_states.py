@@ -32,6 +32,8 @@ def state_of(disk: Path, uploaded: dict[str, bytes]) -> Hashable:
     def content_of(name: str) -> Hashable:
         if not (content := files.get(name)) or TREE.search(name) or name.endswith("/.lock"):
             return bool(content)
+        if name.endswith("/.approved"):  # it has the inode and the time of another file
+            return True
         if name.endswith("/.writers"):  # they are only compared with the other files
             return tuple(sorted(owners.get(each, b"") for each in content.split()))
         if "tfevents" in name:

@@ -46,7 +46,7 @@ def test_a_random_order_has_the_gradients_of_one_device(model, axis, seed, capsy
 
 IN_PROCESSES = """
 import sys
-from research.parallel import processes
+from research.hosts.group import processes
 processes.initialize(cpu_devices=2)
 import numpy as np, research
 from tests.laws.test_structure import BASE

@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 PROGRAM = """
 import logging, sys
 from pathlib import Path
-from research.parallel import processes
+from research.hosts.group import processes
 processes.initialize(1)
 import jax, jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, PartitionSpec as P

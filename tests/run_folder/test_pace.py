@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 SLOW = """
 import json, pathlib, sys, time
-from research.parallel import processes
+from research.hosts.group import processes
 from research.run_folder.timing.pace import Pace
 processes.initialize(cpu_devices=1)
 import research.run_folder.timing.pace as module

@@ -175,7 +175,7 @@ ONE_FAILS = """
 import sys, time
 from research.tools.cli import main as command
 from research.errors import RunError, UserError
-from research.parallel import processes
+from research.hosts.group import processes
 
 def run(arguments):
     processes.initialize(cpu_devices=1)
@@ -224,7 +224,7 @@ def test_a_failure_after_the_last_collective_ends_a_process_that_is_exiting(tmp_
 
 HANGS = """
 import os, sys, time
-from research.parallel import supervision
+from research.hosts.launcher import supervision
 
 def wait_for_a_lock():
     time.sleep(600)

@@ -10,7 +10,7 @@ import pytest
 
 from research.experiment import Experiment
 from research.runs.preparation.prepare import prepare
-from scripts.example_sites import EXAMPLES
+from research.tools.example_sites import EXAMPLES
 
 pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
 

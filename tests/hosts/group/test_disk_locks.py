@@ -18,10 +18,10 @@ from research.run_folder.storage.folder import RunFolder
 
 HOLD = """
 import fcntl, sys
-from research.parallel import leases, locks
+from research.hosts.group import locks
 
 fcntl.flock = lambda *_: None  # a disk that grants it on every host
-leases.RENEW_SECONDS = 0.02
+locks.RENEW_SECONDS = 0.02
 lock = locks.try_lock(sys.argv[1])
 print(lock.method, flush=True)
 sys.stdin.read()

@@ -85,7 +85,7 @@ def test_fewer_than_one_cpu_device_is_rejected() -> None:
 def test_programs_for_thousands_of_devices_compile() -> None:
     result = python(
         """
-        from research.parallel import processes
+        from research.hosts.group import processes
         processes.initialize(2050)
         import jax, jax.numpy as jnp
         sharding = jax.NamedSharding(jax.make_mesh((2050,), ("x",)), jax.P("x"))
@@ -102,7 +102,7 @@ def test_simulated_devices_and_a_failing_connection() -> None:
     result = python(
         """
         from research.errors import RunError
-        from research.parallel import failures, processes
+        from research.hosts.group import failures, processes
         processes.RENDEZVOUS_SECONDS = 1
         try:
             processes.initialize(cpu_devices=3)
@@ -119,7 +119,7 @@ def test_simulated_devices_and_a_failing_connection() -> None:
 
     result = python(
         """
-        from research.parallel import processes
+        from research.hosts.group import processes
         processes.initialize(cpu_devices=3)
         import jax
         print(jax.device_count(), jax.default_backend())

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[3]
 
 CONNECT = """
 import json, os, pathlib, random, signal, sys, time
-from research.parallel import processes
+from research.hosts.group import processes
 from research.hosts.group.stopping import PhaseStopped, StopRequest, stop_point
 from research.hosts.launcher.supervision import report_phase
 
@@ -236,7 +236,7 @@ def test_all_processes_end_after_their_launcher_is_killed(tmp_path: Path) -> Non
 
 IGNORES_SIGINT = """
 import os, pathlib, signal, sys, time
-from research.parallel import supervision
+from research.hosts.launcher import supervision
 folder = pathlib.Path(sys.argv[1])
 signal.signal(signal.SIGINT, lambda *_: (folder / "interrupted").touch())
 supervision.take_pipes()

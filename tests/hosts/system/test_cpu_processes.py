@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 REPORT = """
 import json, os, pathlib, sys
 from research.hosts.system import cpu
-from research.parallel import processes
+from research.hosts.group import processes
 os.sched_setaffinity(0, json.loads(sys.argv[2]))
 os.environ.pop("NPROC", None)
 processes.initialize(cpu_devices=1)
@@ -41,7 +41,7 @@ def test_two_processes_divide_two_cores_and_have_one_thread_each(tmp_path):
 THREADS = """
 import os, pathlib, sys
 import research
-from research.parallel import processes
+from research.hosts.group import processes
 os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])
 os.environ.pop("NPROC", None)
 processes.initialize(cpu_devices=1)

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[3]
 
 SAVE = """
 import json, pathlib, sys
-from research.parallel import processes
+from research.hosts.group import processes
 
 processes.initialize(cpu_devices=1)
 
@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 from research.parallel.spmd.mesh import MeshConfig
-from research.runs.loop import digests
+from research.run_folder.storage import digests
 from research.run_folder.storage.checkpoints import Checkpoints
 
 read, digests_of = [], digests._digests_of

@@ -151,7 +151,7 @@ def test_a_run_keeps_the_schedule_as_if_it_had_been_given(
 
 AT_ODDS = """
 import itertools, pathlib, sys
-from research.parallel import processes
+from research.hosts.group import processes
 
 processes.initialize(cpu_devices=1)
 from research.experiment import *
