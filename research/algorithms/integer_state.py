@@ -93,9 +93,9 @@ class Seeds(NamedTuple):
     """The names of the integers from which a loss draws random numbers, without any key."""
 
     pairs: set[str]
-    """Those that look like a key, so that an offset can renew them."""
+    """The arrays that look like a key, so that an offset can renew them."""
     others: set[str]
-    """Those that the loss may also use as counters, so that they must keep their values."""
+    """The arrays that the loss may also use as counters, so that they must keep their values."""
 
 
 def find_seeds(loss: Callable[[Tree], jax.Array], trees: Tree) -> Seeds:

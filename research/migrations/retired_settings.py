@@ -24,7 +24,7 @@ class Retired(NamedTuple):
     """`matters(config, record)`: whether today's behavior may be another one for this run."""
     today: str
     changes: Literal["steps", "optimizer", "algorithm", "examples"] = "steps"
-    """What may differ: only the next steps, the layout of one of two states, or the examples."""
+    """The part that may differ: only the next steps, the layout of a state, or the examples."""
 
 
 def without_retired(config: Json) -> Json:

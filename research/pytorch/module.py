@@ -54,7 +54,7 @@ class Program:
         """The dtype in which PyTorch computes with each variable."""
         self.ties = ties_of(module)
         self.members: dict[Path, str] = {}
-        """What the converted module held at first, by `_members`."""
+        """The members that the converted module held at first, by `_members`."""
         self._twin = Twin(module)
         self._graphs: dict[tuple[Modes, Signature], Graph] = {}
 

@@ -18,7 +18,7 @@ import os, pathlib
 from research.errors import UserError
 from research.hosts.group import consistency, processes
 processes.initialize()
-hosts.VISIBLE_SECONDS = 0
+consistency.VISIBLE_SECONDS = 0
 print("shared:", consistency.folder_problems(pathlib.Path()))
 print(*consistency.folder_problems(pathlib.Path("/dev/shm")))
 try:

@@ -340,7 +340,8 @@ class ChatConfig:
             dropped.append(
                 f"{count} of {len(masks)} {kind} are left out: they have no answer to learn"
             )
-        late, cut = len(answered) - len(kept), sum(m[self.length + 1 :].any() for m in kept)
+        late = len(answered) - len(kept)
+        cut = sum(mask[self.length + 1 :].any() for mask in kept)
         records.leave_out("have no answer to learn", count)
         records.leave_out("have their answers beyond --data.context", late)
         if late or cut:

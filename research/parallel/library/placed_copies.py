@@ -33,9 +33,9 @@ class _Move(NamedTuple):
 
 class _Copy(NamedTuple):
     original: weakref.ref[jax.Array | np.ndarray]
-    """Its callback drops this copy, before another array can get the same `id`."""
+    """A reference whose callback drops this copy, before another array can get the same `id`."""
     placed: jax.Array | None
-    """None for a NumPy array, which may change in place."""
+    """The placed array, or None for a NumPy array, which may change in place."""
 
 
 class PlacedCopies:

@@ -1,4 +1,4 @@
-"""What a loss still gets if Reigen cannot rewrite it: mixed precision, and weights in shards.
+"""Gives mixed precision and sharded weights to a loss that Reigen cannot rewrite.
 
 A step with `jax.grad` names no weights. Its backward pass computes an array of each weight's shape,
 and the step returns that shape too. The optimizer's moments have the same shapes.

@@ -136,7 +136,7 @@ class _Doubt(NamedTuple):
     """A scalar for which the two rules may give different results."""
 
     value: str
-    """Its name and its value."""
+    """The scalar's name and value, as a clause."""
     cause: str
 
 

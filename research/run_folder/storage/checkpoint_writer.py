@@ -51,7 +51,7 @@ Kept = Callable[[Iterable[int]], set[int]]
 
 
 class Attachments(NamedTuple):
-    """What a checkpoint holds besides its arrays."""
+    """The contents of a checkpoint besides its arrays."""
 
     position: str = ""
     """The position in the data, as JSON."""
@@ -70,7 +70,7 @@ class _Save(NamedTuple):
 
 
 class _Saved(Protocol):
-    """What Orbax tells a preservation policy about a checkpoint."""
+    """The facts about a checkpoint that Orbax gives to a preservation policy."""
 
     step: int
 

@@ -49,7 +49,7 @@ class Score(NamedTuple):
 
     @property
     def contest(self) -> tuple[str, int, str | None]:
-        """What two scores must share to be compared."""
+        """The properties that two scores must share to be compared."""
         return self.metric, self.sign, self.examples
 
 
@@ -70,7 +70,8 @@ class Entry(NamedTuple):
     def from_json(cls, content: Json) -> "Entry":
         score = None
         if stored := content.get("score"):
-            metric, examples = str(stored["metric"]), stored["examples"]
+            metric = str(stored["metric"])
+            examples = stored["examples"]
             score = Score(metric, int(stored["sign"]), examples, float(stored["value"]))
             if not math.isfinite(score.value):  # it could displace the true best checkpoint
                 raise ValueError(f"a score is {score.value}")

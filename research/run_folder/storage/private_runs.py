@@ -1,4 +1,4 @@
-"""What leaves the folder of a run with private data.
+"""Decides what may leave the folder of a run with private data.
 
 ε covers only the trained model. Losses, scores and pictures come from the records without noise.
 So the folder is closed to other users, a bucket gets only what a resume needs, and Weights & Biases
