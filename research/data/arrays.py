@@ -45,6 +45,8 @@ class InMemory:
         self._read, self.digest, self.size = read, digest, size
         self._is_stored = False  # whether `read` needs a run folder
         _in_this_process[digest] = self
+        if digest in _held:  # this object has taken the place of the held one
+            _held[digest] = self
 
     @classmethod
     def of(cls, value: Any) -> "InMemory":
@@ -104,6 +106,8 @@ class InMemory:
 
 
 _in_this_process: WeakValueDictionary[str, InMemory] = WeakValueDictionary()
+_held: dict[str, InMemory] = {}
+"""The values of `hold_arrays`. These references keep them in `_in_this_process`."""
 
 
 def value_of(setting: Any) -> Any:
@@ -126,12 +130,21 @@ def _has_path(value: Any) -> bool:
 
 def save_arrays(config: Any, folder: Path) -> None:
     """Writes the arrays in the fields of `config` into a run folder, except for large ones."""
-    values = {field.name: getattr(config, field.name) for field in fields(config)}
-    in_memory = {name: value for name, value in values.items() if isinstance(value, InMemory)}
-    for value in in_memory.values():
+    for value in _small_arrays(config):
         file = _file(folder, value.digest)
-        if value.is_kept and not file.exists():
+        if not file.exists():
             _write_arrays(file, dict(flatten(value.value)))
+
+
+def hold_arrays(config: object) -> None:
+    """Keeps the arrays that `save_arrays` would write in this process. So it can evaluate or resume
+    their run, also after the program has dropped the config."""
+    _held.update({each.digest: each for each in _small_arrays(config) if not each._is_stored})
+
+
+def _small_arrays(config: Any) -> list[InMemory]:
+    values = (getattr(config, field.name) for field in fields(config))
+    return [value for value in values if isinstance(value, InMemory) and value.is_kept]
 
 
 # Arrays in files ----------------------------------------------------------------------------------

@@ -60,6 +60,8 @@ def test_a_private_run_is_closed_and_has_no_records(tmp_path: Path) -> None:
 
 def test_another_program_has_to_give_the_records(tmp_path, monkeypatch) -> None:
     run = train_privately(tmp_path / "run")
+    gc.collect()
+    assert "loss" in research.evaluate(run.path)  # this one has them, although its config is gone
     monkeypatch.setattr("research.data.arrays._in_this_process", {})
     with pytest.raises(UserError, match=r"evaluate\(folder, data=\.\.\.\)"):
         research.evaluate(run.path)
