@@ -2,7 +2,7 @@
 
 The state's shapes decide the plan, and the plan decides where the state is created. The user's
 function runs only for the first of these, since it may draw from NumPy or from an iterator. Its
-program is then repeated on the plan's mesh.
+program is then repeated on the plan's mesh, unless it depends on the mesh itself.
 """
 
 from collections.abc import Callable
@@ -10,7 +10,6 @@ from functools import partial
 from typing import NamedTuple
 
 import jax
-from jax.extend.core import jaxpr_as_fun
 from jax.sharding import Mesh, use_abstract_mesh
 
 from research.base import Tree
@@ -19,6 +18,7 @@ from research.hosts.system.jax_internals import without_devices
 from research.parallel.compiling.phases import phase
 from research.parallel.dimensions import execution
 from research.parallel.dimensions.proof import as_steps
+from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.explicit_axes import ON_OUR_MESH
 from research.parallel.library.meshes import with_axes
@@ -71,7 +71,11 @@ def _traced(function: Callable[[], Tree], mesh: Mesh, names: list[str]) -> Creat
 
     def repeated() -> Tree:
         steps = as_steps(program)
-        arrays = jaxpr_as_fun(program)() if steps is None else execution.run(steps, [], ON_OUR_MESH)
+        # A `shard_map` is written for the devices of its trace, as when `from_torch` reads shards.
+        names = {equation.primitive.name for equation in equations_of(program)}
+        if steps is None or "shard_map" in names:
+            return restore_static(function())
+        arrays = execution.run(steps, [], ON_OUR_MESH)
         return restore_static(jax.tree.unflatten(jax.tree.structure(shapes), arrays))
 
     return Creation(repeated, restore_static(shapes), names)
