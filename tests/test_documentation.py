@@ -11,7 +11,7 @@ import shlex
 import shutil
 import typing
 from collections.abc import Callable, Iterator
-from dataclasses import fields
+from dataclasses import dataclass, fields
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -130,6 +130,23 @@ class Stubs:
         return main(options.command)
 
 
+@dataclass
+class StubFolder:
+    """Replaces the folder of a federation's member."""
+
+    accept: tuple[str, ...] = ()
+    path = ""
+    version = 1
+    active = ()
+    submission = None
+
+    def at(self, address: str) -> "StubFolder":
+        return self
+
+    def named(self, name: str) -> SimpleNamespace:
+        return SimpleNamespace(name=name)
+
+
 @pytest.fixture
 def stubs(monkeypatch: pytest.MonkeyPatch) -> Stubs:
     monkeypatch.chdir(ROOT)
@@ -188,8 +205,7 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         place = "research.deployment.federation"
         for module in pkgutil.walk_packages(importlib.import_module(place).__path__, f"{place}."):
             importlib.import_module(module.name)  # or it would keep a stub
-        folder = SimpleNamespace(at=lambda address: None, path="", version=1, active=())
-        vars(folder).update(submission=None, named=lambda name: SimpleNamespace(name=name))
+        folder = StubFolder()
         request = SimpleNamespace(name="a", signing_key=b"")
         changes = {"add": lambda *_: Path(), "revoke": stubs.look, "renew": stubs.look}
         authority = contextlib.nullcontext(SimpleNamespace(path=Path(), **changes))

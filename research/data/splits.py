@@ -240,9 +240,11 @@ def draw_with_copies(
     if KEEPS_COPIES not in notes:
         notes.append(KEEPS_COPIES)
     distinct = np.unique(originals)
-    splits = draw_splits(
-        len(distinct), None if owners is None else owners[distinct], validation, test
-    )
+    their_owners = None if owners is None else owners[distinct]
+    try:
+        splits = draw_splits(len(distinct), their_owners, validation, test)
+    except UserError as error:
+        raise UserError(f"only {len(distinct)} examples are distinct, and {error}") from None
     return [np.flatnonzero(np.isin(originals, distinct[split])) for split in splits]
 
 

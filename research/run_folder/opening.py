@@ -197,7 +197,8 @@ def locked(folder: RunFolder, place: str | None = None, is_new: bool = False) ->
     patience = max(outages.patience(), ORPHAN_SECONDS + 10.0 if is_elastic() else 0.0)
 
     def lock() -> None:
-        if not is_new and folder.is_read_only and not folder.is_in_use():
+        is_archived = not is_new and folder.is_read_only and complete_steps(folder.checkpoints)
+        if is_archived and not folder.is_in_use():
             return  # a finished run needs no lock, and any other one is refused before its steps
         locks.enter_context(folder.locked(patience, is_new))
         folder.free_abandoned()

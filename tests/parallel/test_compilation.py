@@ -139,8 +139,8 @@ def test_processes_with_gpus_all_compile_and_do_so_together(monkeypatch, tmp_pat
     """XLA's autotuning in process 0 waits for the others, so they must not wait for process 0."""
     events = []
     second = SimpleNamespace(coordinator_address="127.0.0.1:1", process_id=1, num_processes=2)
-    for module in ("processes", "compilation"):
-        monkeypatch.setattr(f"research.parallel.{module}.rendezvous", lambda: second)
+    for module in ("hosts.group.processes", "parallel.spmd.compilation"):
+        monkeypatch.setattr(f"research.{module}.rendezvous", lambda: second)
     monkeypatch.setattr("research.parallel.spmd.mesh.platform", lambda: "gpu")
     monkeypatch.setattr(compilation, "barrier", lambda *_: events.append("wait"))
     monkeypatch.setattr(compilation, "gather_from_processes", lambda _, own: [own, own])

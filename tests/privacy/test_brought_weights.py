@@ -157,7 +157,7 @@ RANDOM = {
     ).replace(**SETTINGS),
     "our transformer": lambda: Experiment(
         model=research.TransformerConfig(layers=1, width=16, heads=2),
-        data=research.ArraysConfig(train=(np.arange(64).reshape(16, 4) % 5,) * 2),
+        data=research.ArraysConfig(train=(np.arange(64).reshape(16, 4),) * 2),
         loss=squared_logits,
     ).replace(**SETTINGS),
 }

@@ -77,7 +77,7 @@ def test_a_branch_that_is_refused_leaves_nothing_behind(run, tmp_path):
     assert not new.exists()
     new.mkdir()
     (new / "metrics.jsonl").write_text("mine")
-    check_refusal(r"already has metrics\.jsonl")
+    check_refusal(r"metrics\.jsonl exists, and was not written by a run")
     with RunFolder(new).locked():
         check_refusal("new is in use")
     assert (new / "metrics.jsonl").read_text() == "mine" and files_of(run) == before

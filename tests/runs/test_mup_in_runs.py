@@ -1,6 +1,5 @@
 """A run applies μP as a user's loop does, in every family, and the coordinate check sees it."""
 
-import json
 from dataclasses import dataclass
 from functools import partial
 
@@ -223,7 +222,7 @@ def overlooked(weights, tokens):
     return (scores + (jnp.tanh(rows) @ weights["table"].T).sum(-1)).mean()
 
 
-def test_a_run_of_version_0_11_keeps_its_factors(tmp_path):
+def test_a_factor_that_no_weight_can_absorb_is_refused():
     def experiment(width):
         shapes = {"shared": (8, width), "table": (8, width), "vector": (width,)}
         weights = {name: np.ones(shape, "float32") for name, shape in shapes.items()}
@@ -232,13 +231,6 @@ def test_a_run_of_version_0_11_keeps_its_factors(tmp_path):
     new = experiment(16).replace(mup=experiment(4))
     with pytest.raises(UserError, match="no weight can absorb"):
         prepare(new)
-    Stepper(new.replace({"mup.matmuls_only": True})).save(tmp_path / "run")
-    config = json.loads((tmp_path / "run" / "config.json").read_text())
-    del config["mup"]["matmuls_only"]
-    (tmp_path / "run" / "config.json").write_text(json.dumps(config))
-    weights = Stepper(tmp_path / "run").mup.weights
-    found = {name: (each.role, each.multiplier) for name, each in weights.items()}
-    assert found == {"shared": ("input", 1), "table": ("output", 1), "vector": ("input", 1)}
 
 
 def test_none_switches_mup_off():

@@ -33,11 +33,13 @@ class Saved:
     def __init__(self) -> None:
         self.steps: list[int] = []
 
-    def save(self, step: int, state: Any) -> None:
+    def save(self, step: int, state: Any, *others: Any) -> None:
         assert state == step  # the state after this step, not after a later one
         self.steps.append(step)
 
     def wait(self) -> None: ...
+
+    def keep(self, entry: Any) -> None: ...
 
     def latest(self) -> int | None:
         return max(self.steps, default=None)
@@ -107,6 +109,7 @@ def run(tmp_path: Path, saved: Saved, lines: list[str]) -> Run:
                 evaluate=lambda state, split, limit: {"loss": float(state)},
                 extra_metrics=extra_metrics,
                 warnings=(),
+                data=SimpleNamespace(has_held_out=True),
                 functions=SimpleNamespace(
                     metrics_before=lambda step, state: {},
                     step_warning=lambda values: None,
