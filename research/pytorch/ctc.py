@@ -7,10 +7,11 @@ removes the padding of the labels first, which makes their shape depend on the d
 """
 
 from collections.abc import Sequence
+from typing import TypeAlias
 
 import torch
 
-Lengths = torch.Tensor | Sequence[int]
+Lengths: TypeAlias = torch.Tensor | Sequence[int]
 
 
 @torch.library.custom_op("reigen::ctc_loss", mutates_args=())
