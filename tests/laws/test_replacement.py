@@ -448,6 +448,14 @@ def test_a_state_that_reads_a_value_is_refused():
         step.init(lambda: W / float(jnp.std(jnp.array(W))), X)
 
 
+def test_check_takes_a_variable_that_the_step_only_reads():
+    @research.jit
+    def step(model, scale, x):
+        descend(research, model, x * scale[...])
+
+    assert step.check(Network(), nnx.Variable(jnp.float32(2)), X)
+
+
 @pytest.mark.parametrize("library", ["jax", "equinox"])
 def test_check_finds_a_wrong_rule_for_the_arguments(library, monkeypatch):
     def of_jax(weights, x, sync):

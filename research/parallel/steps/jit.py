@@ -36,6 +36,7 @@ from research.parallel.steps.lowered import LoweredStep
 from research.parallel.steps.modules import (
     after_update_of,
     equinox_modules,
+    has_bare_variables,
     has_modules,
     hide_settings,
     merge_modules,
@@ -313,6 +314,8 @@ class Jit:
 
     def _reference(self, call: Call) -> Function:
         """Returns the step under the `jit` that it replaces, if any of them takes this `call`."""
+        if has_bare_variables(call):  # `nnx.jit` renews them all, which hides those that changed
+            return self._plain
         if not equinox_modules(call) and "donate" not in self._stated:
             traced = self._functional.hidden(call, hide=lambda argument: argument)
             has_objects = not all(isinstance(x, ARRAYS | SCALARS) for x in jax.tree.leaves(traced))

@@ -84,6 +84,12 @@ def has_modules(tree: Tree) -> bool:
     return any(issubclass(each, kind) for each in {*map(type, nodes)})
 
 
+def has_bare_variables(tree: Tree) -> bool:
+    """Returns whether `tree` holds an NNX variable outside of any module."""
+    nodes = jax.tree.leaves(tree, is_leaf=changes_in_place)
+    return _nnx() is not None and any(map(_is_variable, nodes))
+
+
 def split_modules(tree: Tree, tag: str | None = None) -> Tree:
     """Returns `tree` with a `SplitModule` for each NNX module. Other variables stay the same
     objects."""
