@@ -326,7 +326,7 @@ def test_float8_scales_become_their_largest_gradients(settings):
         return jax.device_get({k: nnx.to_pure_dict(nnx.state(module, kinds[k])) for k in kinds})
 
     stepper, parts = (
-        stepper_of(Built("float8"), settings),
+        stepper_of(Built("float8"), settings | {"run.accept": ("microbatch-statistics",)}),
         settings.get("optimizer.microbatches", 1),
     )
     gradient = jax.jit(jax.grad(lambda v, x, y: summed_loss(Float8().apply(v, x), y)))

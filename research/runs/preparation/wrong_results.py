@@ -18,9 +18,10 @@ def check_batch_statistics(setup: RunSetup) -> None:
         mixing = learner.analysis.mixing(True)  # as in a converted model of PyTorch
         if mixing is None or not mixing.is_certain:
             return
+    layer = "BatchNorm" if learner.traits.has_batch_norm else "a layer with statistics"
     refuse_unless_accepted(
         "microbatch-statistics",
-        f"BatchNorm would see each of {learner.microbatches} microbatches alone, which trains "
+        f"{layer} would see each of {learner.microbatches} microbatches alone, which trains "
         "another model than the whole batch",
         "use --optimizer.microbatches 1 and a mesh without stages",
     )
