@@ -109,27 +109,42 @@ def _dead_workers_end_only_a_fetch() -> Iterator[None]:
     a fetch needs that error: it would wait forever for the rest of a batch that was half written.
     """
     main_thread = threading.get_ident()
-    is_over = threading.Event()
 
     def on_child(number: int, frame: FrameType | None) -> None:
         if callable(check_workers) and _is_fetching(frame):
             check_workers(number, frame)
 
     def interrupt_fetches() -> None:  # a worker may have died before the fetch
-        while not is_over.wait(WORKER_CHECK_SECONDS):
-            if _is_fetching(sys._current_frames().get(main_thread)):
-                signal.pthread_kill(main_thread, signal.SIGCHLD)
+        if _is_fetching(sys._current_frames().get(main_thread)):
+            signal.pthread_kill(main_thread, signal.SIGCHLD)
 
     check_workers = signal.getsignal(signal.SIGCHLD)
     signal.signal(signal.SIGCHLD, on_child)
-    thread = threading.Thread(target=interrupt_fetches, name="loader workers", daemon=True)
+    is_over = threading.Event()
+    try:
+        with _repeating(interrupt_fetches, WORKER_CHECK_SECONDS, "loader workers", is_over):
+            yield
+    finally:
+        signal.signal(signal.SIGCHLD, check_workers)
+
+
+@contextlib.contextmanager
+def _repeating(
+    action: Callable[[], None], seconds: float, name: str, is_over: threading.Event
+) -> Iterator[None]:
+    """Calls `action` in a thread every few `seconds`, until the context ends or it `is_over`."""
+
+    def repeat() -> None:
+        while not is_over.wait(seconds):
+            action()
+
+    thread = threading.Thread(target=repeat, name=name, daemon=True)
     thread.start()
     try:
         yield
     finally:
         is_over.set()
         thread.join()
-        signal.signal(signal.SIGCHLD, check_workers)
 
 
 def _is_fetching(frame: FrameType | None) -> bool:
@@ -274,19 +289,13 @@ class StopRequest:
                 kind = Interrupted if self.signal_name == "SIGINT" else Preempted
                 raise kind(f"{self.signal_name} has ended a loop that was stuck")
 
-        def watch() -> None:
-            while not is_over.wait(STUCK_CHECK_SECONDS):
-                if is_due():  # only a signal wakes a thread that waits for a lock or a pipe
-                    signal.pthread_kill(main_thread, signal.SIGTERM)
+        def wake() -> None:
+            if is_due():  # only a signal wakes a thread that waits for a lock or a pipe
+                signal.pthread_kill(main_thread, signal.SIGTERM)
 
         self._check_stuck = check
-        thread = threading.Thread(target=watch, name="stuck loop", daemon=True)
-        thread.start()
-        try:
+        with _repeating(wake, STUCK_CHECK_SECONDS, "stuck loop", is_over):
             yield
-        finally:
-            is_over.set()
-            thread.join()
 
     def _reason_at(self, point: _Point) -> str | None:
         if self._agreement is None:
