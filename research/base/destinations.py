@@ -49,7 +49,8 @@ def check_destination(path: Path, writer: str, patterns: Collection[str] = ()) -
         return
     for name, stamp in stamps.items():
         if written.get(name) != stamp:
-            file, kind = (path / name, "folder") if patterns else (path, "name")
+            file = path / name if patterns else path
+            kind = "folder" if patterns else "name"
             raise UserError(
                 f"{file} exists, and was not written by {writer} or has changed since: choose "
                 f"another {kind}, or remove it"

@@ -99,8 +99,8 @@ class _Findings:
     """What a traced call shows beside its graph. The export resets attributes of modules."""
 
     outputs: Tree = None
-    """What the module has returned, its `carried_tensors` and the conditions of its guards, with
-    a `_Position` for each tensor."""
+    """The module's results, its `carried_tensors` and the conditions of its guards, with a
+    `_Position` for each tensor."""
     guards: Sequence[Guard] = ()
 
 

@@ -1,4 +1,4 @@
-"""What ε leaves uncovered stays in a folder that only the user can open."""
+"""A private run keeps all that ε leaves uncovered in a folder that only the user can open."""
 
 import gc
 import json

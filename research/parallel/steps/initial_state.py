@@ -72,8 +72,8 @@ def _traced(function: Callable[[], Tree], mesh: Mesh, names: list[str]) -> Creat
     def repeated() -> Tree:
         steps = as_steps(program)
         # A `shard_map` is written for the devices of its trace, as when `from_torch` reads shards.
-        names = {equation.primitive.name for equation in equations_of(program)}
-        if steps is None or "shard_map" in names:
+        primitives = {equation.primitive.name for equation in equations_of(program)}
+        if steps is None or "shard_map" in primitives:
             return restore_static(function())
         arrays = execution.run(steps, [], ON_OUR_MESH)
         return restore_static(jax.tree.unflatten(jax.tree.structure(shapes), arrays))

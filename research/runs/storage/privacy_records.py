@@ -77,7 +77,8 @@ def chosen_steps(folder: RunFolder) -> dict[str, str]:
     if isinstance(chosen := recorded_guarantee(folder.path).get("chosen_steps"), dict):
         return dict(chosen)
     # Versions up to 0.5 did not record why a run ended early.
-    config, steps = folder.read("config", missing_ok=True), complete_steps(folder.checkpoints)
+    config = folder.read("config", missing_ok=True)
+    steps = complete_steps(folder.checkpoints)
     if config.get("callbacks") and steps and steps[-1] < config["run"]["steps"]:
         return {str(steps[-1]): MAYBE_STOPPED_EARLY}
     return {}
