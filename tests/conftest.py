@@ -50,6 +50,7 @@ from research.__main__ import collect_garbage_rarely
 from research.base import risks
 from research.base.cache import cache_folder
 from research.base.paths import PACKAGE
+from research.hosts.group.log import forget_printed
 from research.hosts.system.cpu import create_virtual_devices
 from research.models.wrapping import concrete_values
 from research.parallel.spmd.compilation import optimizations
@@ -115,6 +116,12 @@ def _frozen_survivors() -> None:
         gc.unfreeze()  # cycles that have become garbage may hold compiled programs
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _unprinted_warnings() -> None:
+    """Lets a test see the lines that appear only once, whichever tests have run before it."""
+    forget_printed()
 
 
 CONFIG = """

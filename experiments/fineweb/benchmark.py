@@ -31,7 +31,7 @@ from research.base.plain_text import markdown_table
 from research.cost.topology import compiling_for
 from research.errors import Diverged, RunError, UserError
 from research.hosts.group import processes
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform, warn_of_cost, warn_of_failure
 from research.hosts.system.hardware import Hardware, hardware_of
 from research.run_folder.storage.folder import RunFolder
 from research.runs.planning.inspect import inspect_on
@@ -140,7 +140,7 @@ def planned(
     if options.quick and data.folder is None:
         data = with_library_shards(data)
     if steps > (available := (data.shards or 0) * data.batches_per_shard):
-        warn(f"the {data.shards} shards last {available:,} steps, and are then repeated")
+        inform(f"the {data.shards} shards last {available:,} steps, and are then repeated")
     experiment = on_devices(replace(experiment, data=data), devices, stated)
     experiment.check()
     if not options.cost:
@@ -149,11 +149,11 @@ def planned(
             data.check_tokens()
     changed = results.changes(options.recipe, experiment.to_json())
     if options.quick:
-        warn(
+        inform(
             "--quick has a small model and other data: the result will be marked as not comparable"
         )
     elif broken := results.violations(changed):
-        warn(
+        inform(
             f"the benchmark forbids changing {' or '.join(broken)}: the result will be marked as "
             "not comparable"
         )
@@ -272,11 +272,13 @@ def print_cost(experiment: Experiment, folders: dict[int, Path], devices: Sequen
     for name, folder, size in needs:
         print(f"disk     {size / GB:.1f} GB more for {name} in {folder}")
     if found.memory.total > usable:
-        warn(f"the step does not fit: use --optimizer.microbatches {2 * microbatches} or more")
+        warn_of_cost(
+            f"the step does not fit: use --optimizer.microbatches {2 * microbatches} or more"
+        )
     try:
         check_disk(needs)
     except UserError as error:
-        warn(str(error))
+        warn_of_cost(str(error))
 
 
 # Runs ---------------------------------------------------------------------------------------------
@@ -328,7 +330,7 @@ def with_gpt2_tokenizer(data: FineWeb) -> FineWeb:
     try:
         tokenized.load_tokenizer()
     except UserError:
-        warn(
+        warn_of_failure(
             f"the tokenizer of {GPT2} cannot be loaded, so new runs cannot be sampled or scored: "
             "give a folder with its files as --data.tokenizer"
         )

@@ -26,7 +26,7 @@ from research.data.source import Example, RowSource
 from research.data.texts.text import pretrained_tokenizer
 from research.data.tokenizers.tokenizer import ByteTokenizer
 from research.errors import RunError, UserError
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import log, warn_of_failure
 from research.models import Specification
 
 REPOSITORY = "kjj0/fineweb10B-gpt2"
@@ -223,7 +223,7 @@ def _fetch(path: Path) -> str:
         hf_hub_download(REPOSITORY, path.name, local_dir=path.parent, force_download=True, **place)
         if _digest(path) == published:
             return published
-        warn(f"{path.name} has arrived damaged")
+        warn_of_failure(f"{path.name} has arrived damaged")
         path.unlink()
     raise UserError(
         f"{path.name} has arrived twice with another SHA-256 than the Hub's {published}: check "
@@ -240,7 +240,9 @@ def _set_aside(path: Path) -> None:
             "--data.folder, or move this file away"
         )
     aside = path.rename(path.with_name(f"{path.name}.before-{secrets.token_hex(4)}"))
-    warn(f"{path} is cut short or has changed, so it is downloaded again; your file is now {aside}")
+    warn_of_failure(
+        f"{path} is cut short or has changed, so it is downloaded again; your file is now {aside}"
+    )
 
 
 def _is_cut_short(path: Path) -> bool:

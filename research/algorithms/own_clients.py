@@ -45,7 +45,7 @@ from research.algorithms.replicated.engine.rule import with_dtypes_of
 from research.base import Tree
 from research.base.plain_text import listed
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once, warn_once
 from research.hosts.group.processes import join
 from research.learner.placed_model import Compiler
 from research.parallel.compiling.checked_programs import is_traced
@@ -161,7 +161,7 @@ class FederatedLoop:
             jnp.array_equal(stored[n], first[n]) for n in first
         ):
             return server
-        warn_once(
+        inform_once(
             "this server has the averaged optimizer state of an earlier version: from now on, "
             "clients start each round from the one that `loop.init` has got"
         )

@@ -40,7 +40,7 @@ from research.base.plain_text import listed
 from research.data.arrays import InMemory
 from research.data.trees import as_tree
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once, warn_once
 from research.learner import Batch, Learner
 from research.losses.loss import OWN_COUNT, RESERVED, Objective, scaled
 from research.losses.means import Count, Finding, Formulas, find_counts
@@ -652,5 +652,5 @@ def _metrics(aux: Tree) -> dict[str, jax.Array]:
         else:
             metrics[name] = leaf
     if others:
-        warn_once(f"only scalars are logged, and not {listed(others, 3)}: return their means")
+        inform_once(f"only scalars are logged, and not {listed(others, 3)}: return their means")
     return metrics

@@ -53,7 +53,7 @@ from research.communication import Replicas, StepContext, sent
 from research.communication.collective import DEVICE, leaves_by_name
 from research.data import Partition
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once, warn_of_cost, warn_once
 from research.hosts.group.processes import join
 from research.learner.placed_model import Compiler, ModelProgram, shardings_of
 from research.learner.stack import check_divides, stacked_sharding
@@ -212,7 +212,7 @@ class ReplicatedLoop:
         rows = {array.shape[:1] for array in jax.tree.leaves(state.replicas)}
         if self._algorithm.replicas or count == self.replicas.count or rows != {(count,)}:
             return None
-        warn_once(
+        inform_once(
             f"this state continues with its {count} replicas, although a new one would have "
             f"{self.replicas.count} on this mesh: confirm that with replicas={count}"
         )
@@ -326,7 +326,7 @@ class ReplicatedLoop:
             if is_large and sharding.is_fully_replicated and leaf.role is not Role.OPTIMIZER:
                 names.append(f"state.{leaf.name}")
         if names:
-            warn_once(
+            warn_of_cost(
                 f"every device stores all of {listed(names, 3)}: shard frozen weights with "
                 "`sharded.place` or `jax.device_put` before your `init` returns them"
             )
@@ -576,7 +576,7 @@ def _check_algorithm(algorithm: ReplicatedAlgorithm) -> None:
                 check_range(annotation, value, f"experiment.algorithm.{name}")
         algorithm.check(MeshConfig(), Optimizer(), batch_size=1)
     if algorithm.schedule == "auto":
-        warn_once(
+        warn_of_cost(
             "ReplicatedLoop cannot time schedule='auto', and uses 'scan': choose it or 'vmap'"
         )
     if kind.build is not ReplicatedAlgorithm.build:

@@ -19,7 +19,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.learner.state import TrainState, with_weights
 from research.losses.objective import at_step
 from research.models.frozen import FrozenWeights
@@ -481,7 +481,7 @@ def _check_mesh(
     if unused := [axis for axis in unused_axes(shardings, mesh, splits) if axis not in outside]:
         raise _unused_axes_error(module, mesh, unused, unknown)
     if unknown and mesh.shape["tensor"] * mesh.shape["fsdp"] * mesh.shape["expert"] > 1:
-        warn_once(
+        warn_of_cost(
             f"the annotations {', '.join(unknown)} lead to no mesh axis: give each one with "
             f"--sharding.axes, such as {unknown[0]}=tensor or {unknown[0]}=None"
         )

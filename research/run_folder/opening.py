@@ -16,7 +16,7 @@ from research.base import formats, outages
 from research.base.paths import is_address
 from research.errors import HoldsRun, UserError
 from research.hosts.group.consistency import check_hosts
-from research.hosts.group.log import print_summary, warn
+from research.hosts.group.log import print_summary, warn_of_cost
 from research.hosts.group.processes import (
     barrier,
     count,
@@ -235,4 +235,6 @@ def restore_threads(folder: RunFolder) -> None:
         available = num_threads()
         keep_threads(threads)
         if num_threads() < available:
-            warn(f"this run keeps its former number of threads: set NPROC={available} for more")
+            warn_of_cost(
+                f"this run keeps its former number of threads: set NPROC={available} for more"
+            )

@@ -25,7 +25,7 @@ from research.base.paths import shown_path
 from research.data import Dataset, load_data
 from research.errors import Diverged, UserError
 from research.experiment import Experiment
-from research.hosts.group.log import print_summary, warn
+from research.hosts.group.log import inform, print_summary, warn_of_failure
 from research.hosts.group.processes import barrier, on_process_0
 from research.learner.state import as_weights
 from research.models.wrapping.any_module import buffers_of
@@ -146,7 +146,7 @@ def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fo
         )
     for left_out in (step for step in kept if step > first and step not in on_line):
         reason = parent.why_abandoned(parent.checkpoints / str(left_out))
-        warn(f"checkpoint {left_out} of {parent.path} is not used, because {reason}")
+        warn_of_failure(f"checkpoint {left_out} of {parent.path} is not used, because {reason}")
     if first >= (steps := end(first)):
         raise UserError(
             f"{parent.path} is at step {first} of {steps}, so {branch.path} has nothing to train: "
@@ -270,11 +270,11 @@ def with_privacy_of_branch(
             (folder.path / name).unlink(missing_ok=True)
 
     if account is None and is_private(folder.path):
-        warn(f"{parent.run} is private, but this branch is not: no ε holds for its model")
+        inform(f"{parent.run} is private, but this branch is not: no ε holds for its model")
     on_process_0(record)
     if not inherits:
         return with_noise_after(run_setup, changed, parent.step or 0)
-    warn(
+    inform(
         f"this run has new noise, and its ε includes the steps of {parent.run} up to "
         f"{parent.step}; if that run or another branch of it trains on, or has done so, their "
         "further ε adds to this one"
@@ -413,7 +413,7 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
     )
     with jax.set_mesh(old.mesh):
         if old.functions.is_ensemble:
-            warn("the parent is an ensemble, and this branch continues one of its members")
+            inform("the parent is an ensemble, and this branch continues one of its members")
             parameters = old.functions.parameters(old.state)
         else:
             parameters = _mean(old.functions, old.state.parameters)
@@ -454,7 +454,7 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
     has_outer = any({"velocity", "momentum"} & {*name.split(".")[:3]} for name in theirs)
     dropped = ["optimizer"] * (has_moments and not keeps_optimizer)
     for name in dropped + ["outer optimizer"] * (has_outer and not keeps_state):
-        warn(
+        inform(
             f"this branch drops the state of the parent's {name}, such as its momentum, because "
             "its own optimizer or algorithm cannot use it"
         )

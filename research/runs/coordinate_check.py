@@ -23,7 +23,7 @@ from research.base.plain_text import listed
 from research.data.source import read_rows
 from research.errors import UserError
 from research.experiment import Change, Experiment
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform
 from research.hosts.group.processes import to_host
 from research.losses import Loss
 from research.models.model import num_rows
@@ -206,7 +206,7 @@ def coordinate_check(
     given = [size if isinstance(size, Experiment) else experiment.replace(size) for size in sizes]
     has_mup = any(each.mup.is_on for each in given)
     if has_mup != experiment.mup.is_on:
-        warn(
+        inform(
             f"the check runs {'with' if has_mup else 'without'} μP, because the experiments in "
             "`sizes` keep their own `mup`: change it there too"
         )

@@ -27,7 +27,7 @@ from research.data.streams import Stream
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.consistency import check_hosts, check_same_run
-from research.hosts.group.log import log, print_summary, spinner, warn
+from research.hosts.group.log import inform, log, print_summary, spinner, warn
 from research.hosts.group.processes import (
     barrier,
     broadcast_from_process_0,
@@ -271,7 +271,7 @@ class Opening:
             )
         stored = Consumed.read(self.folder, saved)
         for after, _ in (skip for skip in stored.skips if skip[0] > step):
-            warn(f"from step {step}, this run no longer skips the batches after step {after}")
+            inform(f"from step {step}, this run no longer skips the batches after step {after}")
         (consumed := stored.continued(setup, saved, step)).move_data(setup, step)
         return consumed
 
@@ -437,7 +437,7 @@ def _warn_of_higher_rate(saved: Experiment, experiment: Experiment, step: int) -
     if step and new > old and experiment.optimizer == saved.optimizer and schedule(old) is not None:
         before, after = float(schedule(old)(step - 1)), float(schedule(new)(step))
         if after > 2 * max(before, float(schedule(old)(step))):
-            warn(
+            inform(
                 f"with {new} steps, the learning rate rises from {before:.2g} to {after:.2g} after "
                 f"step {step}: to avoid that, lower --optimizer.learning-rate, or use `research "
                 "branch` from a step before the decay"
@@ -538,7 +538,7 @@ def _apply(
         # A program may pass the whole experiment of a run to a copy of that run.
         if place != saved.run.directory or not (working_folder(place) / "config.json").exists():
             return saved, changed, place
-        warn(f"{place} holds the original of this run, so the copy continues in {folder.path}")
+        inform(f"{place} holds the original of this run, so the copy continues in {folder.path}")
     return saved, in_directory(changed, saved.run.directory), None
 
 

@@ -54,7 +54,7 @@ from research.errors import (
 )
 from research.experiment import Experiment
 from research.hosts.group.locks import Lock, try_lock
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 from research.hosts.group.processes import count, stay_alone
 from research.hosts.launcher.child import Child
 from research.hosts.launcher.launch import last_error
@@ -325,7 +325,7 @@ def check_settings(jobs: Sequence[Job]) -> None:
         check_storable(config := job.experiment.to_json(), f"{job.name}: experiment")
         other = first.setdefault(text := json.dumps(config), job)
         if other is not job and re.search("<locals>|<lambda>", text):
-            warn_once(
+            inform_once(
                 f"{other.name} and {job.name} store the same settings, so --best cannot tell them "
                 "apart: make the numbers inside your functions fields of a frozen dataclass"
             )

@@ -15,7 +15,7 @@ import research
 from research import Experiment, Stepper
 from research.algorithms import DiLoCo, GradientAveraging, PostLocalSGD
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.losses.means import Count, find_counts
 from research.runs.preparation import evaluated
 
@@ -27,7 +27,7 @@ close = partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6)  # float32
 
 @pytest.fixture(autouse=True)
 def new_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 def normalized(errors):

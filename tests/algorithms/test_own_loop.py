@@ -25,7 +25,7 @@ from research.algorithms import (
 from research.communication import Int8, PowerSGD
 from research.errors import UserError
 from research.experiment import SGD, MeshConfig
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from tests.laws.models import SMALL
 from tests.laws.run import Run
 
@@ -237,7 +237,7 @@ def test_a_loop_refuses_what_it_cannot_do(changes, message):
 
 @pytest.mark.parametrize("aggregate", [[], [Clip(100.0), Median()]], ids=["mean", "median"])
 def test_a_client_that_is_not_finite_is_left_out_and_named(aggregate, capsys):
-    warn_once.cache_clear()
+    forget_printed()
     loop = FederatedLoop(alone, move, aggregate, optax.sgd(1.0, momentum=0.5))
     server = loop.round(loop.init(jnp.zeros(())), jnp.array([[1], [jnp.nan], [3], [jnp.inf], [2]]))
     assert server.parameters == 2

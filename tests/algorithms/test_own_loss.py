@@ -19,7 +19,7 @@ from research import SGD, Experiment, Stepper
 from research.algorithms import DPSGD, DeepEnsemble, DiLoCo, Ditto, LocalSGD, Scaffold, Synchronous
 from research.data import Natural, arrays, trees
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.runs.preparation.setup import check_trainable
 
 RANDOM = np.random.default_rng(0)
@@ -64,7 +64,7 @@ def weights_of(model, *member):
 
 @pytest.fixture(autouse=True)
 def new_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 def test_diloco_follows_its_paper_on_a_mesh():

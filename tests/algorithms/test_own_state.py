@@ -21,7 +21,7 @@ from research.algorithms import (
 )
 from research.communication import Sign
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from tests.algorithms.test_own_loop import alone, move
 
 OPTIMIZER = optax.sgd(optax.constant_schedule(1.0), momentum=0.5)
@@ -32,7 +32,7 @@ TWO = LocalSGD(replicas=2)
 
 @pytest.fixture(autouse=True)
 def new_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 class TrainState(train_state.TrainState):

@@ -221,7 +221,7 @@ def _search_for_hooks() -> None:
 
 def _run(words: list[str]) -> int:
     """Runs a command. Its sweep is that of Python, which needs no further processes."""
-    from research.hosts.group.log import warn_once
+    from research.hosts.group.log import forget_printed
     from research.tools.cli import main
 
     def sweep(command: str, parser: object, rest: list[str]) -> int:
@@ -234,7 +234,7 @@ def _run(words: list[str]) -> int:
             raise RunError(error)
         return 0
 
-    warn_once.cache_clear()
+    forget_printed()
     main.sweep = sweep
     return main.main(words)
 

@@ -52,7 +52,7 @@ from flax import nnx
 
 import research
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.spmd.compilation import optimizations
 
@@ -541,7 +541,7 @@ def excess(drawn, found, parts):
 
 def judge(drawn, front_end="shard"):
     """Returns the verdict, and the details."""
-    warn_once.cache_clear()
+    forget_printed()
     try:
         with (
             contextlib.redirect_stderr(io.StringIO()) as printed,

@@ -31,7 +31,7 @@ from flax import nnx
 
 import research
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.rewrites import attention
 from tests.laws import random_models as models
 from tests.laws.random_models import depth_of
@@ -328,7 +328,7 @@ def judge_library(program, uses_jit=False):
     mesh.pop("context", None)  # the library lacks this axis
     options = {name.split(".")[1]: value for name, value in settings.items()} | {"blocks": "blocks"}
     options = ({"remat": "none"} if options.pop("scan", False) else {}) | options
-    warn_once.cache_clear()
+    forget_printed()
     try:
         with contextlib.redirect_stderr(io.StringIO()) as warnings:
             arguments = parameters, batch, statistics

@@ -13,7 +13,7 @@ from flax import linen, nnx
 import research
 from research.algorithms import BatchEnsemble
 from research.experiment import MeshConfig, PipelineConfig
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.hosts.launcher.launch import launch
 from research.models import MLPConfig
 from research.tools.cli.main import main
@@ -37,7 +37,7 @@ RARELY = pytest.mark.exhaustive
     ],
 )
 def test_a_random_order_has_the_gradients_of_one_device(model, axis, seed, capsys):
-    warn_once.cache_clear()
+    forget_printed()
     case, mesh = deep(model), MeshConfig(stage=2, data=1, **{axis: 2})
     config = PipelineConfig(RandomOrder(seed).__call__)
     assert_pipeline_learns(case, SimpleNamespace(mesh=mesh, microbatches=4, config=config))
@@ -224,7 +224,7 @@ def noisy(model, batch, context):
 
 
 def test_the_noise_of_an_objective_does_not_force_stages_into_lockstep(capsys):
-    warn_once.cache_clear()
+    forget_printed()
     place = STAGED | {"mesh": {"stage": 2, "data": 2}}
     assert_same_steps(place, objective=noisy, loss_by_microbatch=True)
     assert "in lockstep" not in capsys.readouterr().err

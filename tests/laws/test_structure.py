@@ -163,9 +163,7 @@ def test_a_branch_into_stages_keeps_the_state_of_adam(change, stages, parent, tm
 
 def test_a_branch_warns_if_it_drops_the_state_of_the_optimizer(parent, tmp_path, capsys):
     research.branch(parent, steps=3, optimizer=BASE.optimizer, directory=str(tmp_path / "run"))
-    assert (
-        "warning: this branch drops the state of the parent's optimizer" in capsys.readouterr().err
-    )
+    assert "note: this branch drops the state of the parent's optimizer" in capsys.readouterr().err
 
 
 LAMB = research.optimizers.LAMB(learning_rate=0.05, schedule="constant", microbatches=2)

@@ -6,7 +6,7 @@ import pytest
 from flax import linen, nnx
 
 from research import SGD, with_modes
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.learner.findings import check_module, findings
 
 # The models return X, so their squared error is 0. Dropout gives 0 or 2·X, with an error of 1.
@@ -102,7 +102,7 @@ def holding(module, rngs):
 
 def warnings_of(run, capsys):
     capsys.readouterr()  # these tiny data are also the validation examples
-    warn_once.cache_clear()
+    forget_printed()
     check_module(run.learner)
     return capsys.readouterr().err
 

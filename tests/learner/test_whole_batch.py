@@ -8,7 +8,7 @@ import pytest
 from flax import nnx
 
 import research
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.models import TransformerConfig
 from tests.own_models.axes import Built, experiment_of, token_batch
 from tests.own_models.test_pipelines import exhaustive
@@ -65,7 +65,7 @@ def assert_same_step(divided, whole):
     ],
 )
 def test_microbatches_change_no_loss(model, loss, settings, capsys):
-    warn_once.cache_clear()
+    forget_printed()
     optimizer = research.SGD(learning_rate=0.5, warmup_steps=0)
     whole = experiment_of(model, optimizer=optimizer, mesh=research.MeshConfig(data=1), **loss)
     divided = whole.replace({"optimizer.microbatches": 4} | settings)
@@ -154,7 +154,7 @@ def with_threshold(model, batch, context):
 
 @pytest.mark.exhaustive
 def test_a_network_that_needs_more_rows_than_a_microbatch_has_runs_whole(capsys):
-    warn_once.cache_clear()
+    forget_printed()
     optimizer = research.SGD(learning_rate=0.5, warmup_steps=0)
     whole = experiment_of(
         Built(Normalized),

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.losses import (
     AbsoluteError,
     BinaryCrossEntropy,
@@ -236,7 +236,7 @@ def test_only_a_proof_at_the_size_of_the_batch_spares_a_loss_its_warning(kept, i
         errors = kept(jnp.square(outputs - batch["targets"]).sum(1))
         return errors.sum(), len(errors), {}
 
-    warn_once.cache_clear()
+    forget_printed()
     fitting_loss(loss, Layers(), THREE_NUMBERS, is_independent=True, batch_size=32)
     assert capsys.readouterr().err == ""
     fitting_loss(loss, Layers(), THREE_NUMBERS, batch_size=32)

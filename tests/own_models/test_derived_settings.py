@@ -11,7 +11,7 @@ from flax import linen, nnx
 
 import research
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.learner.findings import unreached
 from research.models.wrapping.pipeline_stages import repeated_blocks
 from research.parallel.weight_rules.derived_rules import as_rules, split_dimensions
@@ -297,7 +297,7 @@ def test_both_front_ends_warn_of_a_rule_that_they_read_differently(names, is_sho
     def loss(weights, x):
         return jax.lax.scan(lambda x, w: (x @ w, None), x, weights["up"]["kernel"])[0].sum()
 
-    warn_once.cache_clear()
+    forget_printed()
     rules = {"up.kernel": names}
     stacks = {"up": {"kernel": np.ones((2, 4, 4))}}
     research.shard(loss, stacks, np.ones((8, 4)), mesh={"tensor": 2}, rules=rules)

@@ -9,7 +9,7 @@ import pytest
 
 import research
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.library import chosen
 from research.parallel.library.choice.plans import Plan
 
@@ -28,7 +28,7 @@ assert_close = partial(jax.tree.map, partial(np.testing.assert_allclose, rtol=1e
 
 @pytest.fixture(autouse=True)
 def all_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 def features(weights, tokens, train=False):

@@ -13,7 +13,7 @@ import pytest
 
 import research
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.hosts.system.hardware import GPUS, HOP
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
@@ -57,7 +57,7 @@ def sizes(sharded):
 def use_devices(monkeypatch):
     """Gives a function that leaves this process only so many of its devices."""
     devices = jax.devices()
-    warn_once.cache_clear()
+    forget_printed()
     return lambda count: monkeypatch.setattr(jax, "devices", lambda *_: devices[:count])
 
 

@@ -6,7 +6,7 @@ import pytest
 from jax.sharding import AbstractDevice, AbstractMesh, AxisType
 
 import research
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels import expert_exchange
@@ -29,7 +29,7 @@ def test_stages_on_tpus_skip_only_passes_without_collectives(
 ):
     """A pass has an all-reduce over `tensor`, and sends nothing over `data`."""
     monkeypatch.setattr(mesh, "platform", lambda: platform)
-    warn_once.cache_clear()
+    forget_printed()
     weights = [{"up": jnp.ones((16, 64)), "down": jnp.ones((64, 16))} for _ in range(2)]
     x = jnp.ones((8, 16))
     sharded = research.shard(loss, weights, x, mesh={"stage": 2, axis: 2}, skip_idle=True)

@@ -11,7 +11,7 @@ import pytest
 
 from research import MeshConfig
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from tests.ports import free_port
 
 
@@ -69,7 +69,7 @@ def chips(slices: int, side: int) -> list[Any]:
     ],
 )
 def test_the_axes_that_send_least_cross_the_slices(slices, side, sizes, crossing, capsys):
-    warn_once.cache_clear()
+    forget_printed()
     mesh = MeshConfig(**sizes).build(chips(slices, side))
     assert len({*mesh.devices.flat}) == slices * side**2
     of_chips = np.vectorize(lambda chip: chip.slice_index)(mesh.devices)

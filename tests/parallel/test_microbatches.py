@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import research
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.dimensions.row_keys import drawn_rows
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -34,7 +34,7 @@ BATCH = {
 
 @pytest.fixture(autouse=True)
 def fresh_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 def network(blocks, x, inside=lambda h: h):

@@ -16,7 +16,7 @@ from jax.ad_checkpoint import checkpoint_name
 
 import research
 from research.errors import RunError, UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import ATTENDED
 from research.parallel.pipelines import executor, parts
@@ -90,7 +90,7 @@ def on_one_device(form, layers=LAYERS):
 
 @pytest.fixture(autouse=True)
 def fresh_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 
 import research
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 
 RANDOM = np.random.default_rng(0)
 
@@ -198,7 +198,7 @@ def test_context_splits_the_sequences_of_a_plain_attention(mesh, capsys):
 
 
 def test_an_axis_that_splits_little_or_nothing_gets_a_warning(capsys):
-    warn_once.cache_clear()
+    forget_printed()
     sharded = research.shard(plain, BLOCKS, X, mesh={"tensor": 2}, rules={"0.up": (None, "tensor")})
     assert "`tensor` splits only 10% of the weights" in capsys.readouterr().err
     assert "tensor splits 1 of 10 parameters (10% of the weights" in repr(sharded)
@@ -215,7 +215,7 @@ def test_an_axis_that_splits_little_or_nothing_gets_a_warning(capsys):
 
 def test_fsdp_without_a_free_dimension_gets_a_warning_whose_advice_works(capsys):
     def shard(names):
-        warn_once.cache_clear()
+        forget_printed()
         rules = {"w": (None, names)}
         mesh = {"fsdp": 4, "tensor": 2}
         return research.shard(lambda p, x: (x @ p["w"]).sum(), weights, x, mesh=mesh, rules=rules)

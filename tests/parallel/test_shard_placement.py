@@ -17,7 +17,7 @@ from jax.example_libraries import optimizers
 
 import research
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 
@@ -56,7 +56,7 @@ def constraints(sharded, *arguments, shape):
 
 @pytest.fixture(autouse=True)
 def fresh_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 # Annotations and constraints ----------------------------------------------------------------------
@@ -325,7 +325,7 @@ def own_mesh(numbers, kind=jax.sharding.AxisType.Auto):
     ids=["explicit", "explicit-jit", "size", "order"],
 )
 def test_a_mesh_that_cannot_apply_gradients_gets_a_warning(numbers, kind, transform, cause, capsys):
-    warn_once.cache_clear()
+    forget_printed()
     sharded = research.shard(mlp_loss, MLP, X, mesh=own_mesh((0, 1)))
     with jax.set_mesh(own_mesh(numbers, jax.sharding.AxisType[kind])), suppress(Exception):
         transform(descent(sharded))(MLP, X)  # JAX's own error follows the warning
@@ -334,7 +334,7 @@ def test_a_mesh_that_cannot_apply_gradients_gets_a_warning(numbers, kind, transf
 
 @pytest.mark.parametrize("is_explicit", [False, True])
 def test_a_step_runs_under_the_users_mesh(is_explicit, capsys):
-    warn_once.cache_clear()
+    forget_printed()
     mesh = own_mesh((0, 1), jax.sharding.AxisType["Explicit" if is_explicit else "Auto"])
     sharded = research.shard(mlp_loss, MLP, X, mesh=mesh)
     jit = sharded.jit if is_explicit else jax.jit

@@ -11,7 +11,7 @@ import pytest
 from flax import nnx
 
 import research
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.compiling import excess_traffic
 from research.parallel.gradients import planned
 from research.parallel.gradients import step as passes
@@ -25,7 +25,7 @@ W = {"w": np.eye(16, dtype="float32")}
 @pytest.fixture
 def warned(monkeypatch, capsys):
     """Yields a reader of the warnings. No step is too small for them, so that tests can run it."""
-    warn_once.cache_clear()
+    forget_printed()
     monkeypatch.setattr(planned, "SMALL_STEP", 0)
     monkeypatch.setattr(mesh_step, "SMALL_STEP", 0)
     monkeypatch.setattr(excess_traffic, "FEW_TEMPORARIES", 0)

@@ -13,7 +13,7 @@ from jax.interpreters import ad, mlir
 
 import research
 from research.errors import RunError, UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.compiling.collectives import collectives
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.library.sharded_loss import ShardedLoss
@@ -286,7 +286,7 @@ def test_a_result_keeps_the_derivative_that_a_rule_ties_to_the_weights(capsys):
         last = jnp.tanh(opaque_p.bind(x @ weights[0]) @ weights[1])
         return (stop_if_unperturbed(weights[0], jnp.sort(last, axis=0)) ** 2).mean()
 
-    warn_once.cache_clear()
+    forget_printed()
     sharded = research.shard(loss, WEIGHTS, X, mesh={}, microbatches=2)
     assert_close(sharded.value_and_grad(WEIGHTS, X), jax.value_and_grad(loss)(WEIGHTS, X))
     assert "Reigen has no rule for `opaque_solver`" in capsys.readouterr().err

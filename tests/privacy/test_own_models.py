@@ -15,7 +15,7 @@ from research.algorithms import DPSGD, DeepEnsemble, FedAvg, FedAvgDPSGD
 from research.algorithms.federated.engine.base import ClientPrivacy
 from research.data import IID
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy.accounting import CROSSED_DEVICES, UNBOUNDED_INFLUENCE, UNPROVEN_GHOST
 from research.run_folder.storage.folder import RunFolder
@@ -219,7 +219,7 @@ def test_random_numbers_of_the_host_are_not_taken_for_mixing(capfd):
 )
 def test_examples_are_clipped_wherever_a_layer_has_them(layout, method, warns, capfd):
     """The microbatch has as many examples as time steps, so no shape tells them apart."""
-    warn_once.cache_clear()
+    forget_printed()
     setup = prepare(experiment(Layout(layout), **{"algorithm.norm_method": method}))
     module = Arranged(layout, nnx.Rngs(0))
     parameters = nnx.to_pure_dict(nnx.state(module))

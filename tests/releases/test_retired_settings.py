@@ -12,7 +12,7 @@ import research
 from research.algorithms import DPFTRL, DPSGD, DiLoCo, FedAvg
 from research.data import Dirichlet, read_rows
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.migrations.retired_settings import may_change_layout, retired_in, without_retired
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.metrics import read
@@ -29,7 +29,7 @@ ACCEPT = {"accept": "changed-examples"}
 @pytest.fixture(autouse=True)
 def one_device(monkeypatch):
     use_one_device(monkeypatch)
-    warn_once.cache_clear()
+    forget_printed()
 
 
 def said(capsys):

@@ -17,7 +17,7 @@ from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.receipt import verify
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.metrics import read
 from research.runs.preparation.saved_experiment import saved_experiment
@@ -98,7 +98,7 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
         assert not RunFolder(run).read("guarantee")["holds"]
     assert stored.items() <= contents(run).items()
 
-    warn_once.cache_clear()
+    forget_printed()
     capsys.readouterr()
     resume(run, with_run(steps=5))
     said = "".join(capsys.readouterr())

@@ -14,7 +14,7 @@ from flax import nnx
 import research
 from research import Experiment, MuP, Stepper, algorithms
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.optimizers import derive_mup
 from research.optimizers.mup.brought import brought_weights
 from research.runs.preparation.prepare import prepare
@@ -100,7 +100,7 @@ def with_new_head(key):
     ids=["arrays", "function", "jit"],
 )
 def test_weights_that_a_user_brings_stay_as_they_are(start, kept, capsys):
-    warn_once.cache_clear()
+    forget_printed()
     stepper = Stepper(Experiment.from_loss(loss, start, X, mup=of_function(4)))
     weights = stepper.trees().parameters
     assert [name for name in TRAINED if np.array_equal(weights[name], TRAINED[name])] == kept

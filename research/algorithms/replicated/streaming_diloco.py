@@ -55,7 +55,7 @@ from research.base.configuration import Decay, NonNegativeInt, PositiveFloat, Po
 from research.communication import Collective, Replicas, StepContext
 from research.communication.collective import leaves_by_name
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 from research.models.parameters import Describe, without_model
 from research.optimizers import Optimizer
 from research.parallel.layer_stacks.paths import NO_LISTS
@@ -313,7 +313,7 @@ class Fragments:
 
         # `check` tells how to change a built-in model, which has no `numbers`.
         if any(each.numbers and not divides(name) for name, each in stacks.items()):
-            warn_once(
+            inform_once(
                 f"--algorithm.fragments {count} is more than a stack has layers, so fragments "
                 "consist of whole arrays: use fewer fragments"
             )

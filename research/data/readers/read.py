@@ -25,7 +25,7 @@ from research.data.files.finder import SPLIT_WORDS, Count, Found, find_files, sp
 from research.data.readers.table import Choose, ReadOptions, Table
 from research.data.readers.totals import total_rows, without_totals
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 
 if TYPE_CHECKING:  # pyarrow is imported when a table is read
     from research.data.readers.interface import Batch, Reading
@@ -122,7 +122,7 @@ def read_records(
     if halves:
         reading.note(f"{halves:,} halves of characters are read as U+FFFD")
     for note in reading.notes:
-        warn_once(f"{name}: {note}")
+        inform_once(f"{name}: {note}")
 
 
 def _spreadsheet_records(
@@ -145,7 +145,7 @@ def _spreadsheet_records(
             "commas and a header)"
         ) from error
     for note in reading.notes:
-        warn_once(f"{path}: {note}")
+        inform_once(f"{path}: {note}")
 
 
 def find_table(source: str, options: ReadOptions, targets: Sequence[str] = ()) -> Found:

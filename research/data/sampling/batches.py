@@ -180,9 +180,9 @@ def read_ahead(
     workers.has_processes = source is not None
     if source is None:
         if workers.processes:
-            from research.hosts.group.log import warn_once
+            from research.hosts.group.log import warn_of_cost
 
-            warn_once(
+            warn_of_cost(
                 "--run.data-processes is ignored: threads read streams, and the batches of private "
                 "and federated algorithms"
             )

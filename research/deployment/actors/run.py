@@ -21,7 +21,7 @@ from research.deployment.actors.ray_engine import Engine, Options, import_ray
 from research.deployment.actors.server_run import STOP_FILE, SentOpening
 from research.errors import Interrupted, Preempted, RunError, UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import log, warn_of_cost
 from research.hosts.group.stopping import StopRequest
 from research.hosts.system.accelerators import unused_gpus
 from research.run_folder.progress import ProgressReport
@@ -104,7 +104,7 @@ def _run(opening: Opening, options: Options, devices: int | None) -> None:
     worker_platform = platform or ("cuda,cpu" if options.gpus else "cpu")
     server_platform = "cpu" if options.gpus else platform or "cpu"
     if sentence := unused_gpus(worker_platform, None if platform else "add --worker-gpus 1"):
-        warn(sentence)
+        warn_of_cost(sentence)
     steps = experiment.run.steps
     stop_file = opening.folder.path / STOP_FILE
     stop_file.unlink(missing_ok=True)  # of a launcher that was killed

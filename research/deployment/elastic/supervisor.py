@@ -21,7 +21,7 @@ from research.deployment.elastic.controller import Controller
 from research.deployment.elastic.options import Options, parse_address
 from research.errors import UserError
 from research.hosts.group.locks import Lock, try_lock, wait_for_lock
-from research.hosts.group.log import errors_as_warnings, warn
+from research.hosts.group.log import errors_as_warnings, warn_of_failure
 from research.hosts.launcher.launch import SCRIPT, check_command, resumed_folder
 from research.hosts.launcher.program import module_command
 from research.hosts.launcher.signals import handled
@@ -166,7 +166,7 @@ def _lock_run(options: Options) -> Lock | None:
     lock = try_lock(path)
     # A new pod has the name of the old one, which may still save, or hold a lock on a network disk.
     if lock is None and options.rendezvous is not None:
-        warn(f"{problem}: waiting up to {options.give_up_seconds:g} s for its end")
+        warn_of_failure(f"{problem}: waiting up to {options.give_up_seconds:g} s for its end")
         lock = wait_for_lock(path, lambda seconds: seconds < options.give_up_seconds)
     if lock is None:
         raise UserError(f"{problem}: wait for it, or stop it")

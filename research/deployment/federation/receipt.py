@@ -63,7 +63,7 @@ from research.deployment.federation.secure_sums import read_sums, secure_stage
 from research.deployment.federation.server_setup import setup_of_server
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import log, warn, warn_of_failure
 from research.privacy import Account, Event
 from research.privacy.accounting import (
     ONLY_SITES_KNOW,
@@ -316,7 +316,9 @@ def _check_own_files(folder: FederationFolder) -> list[str]:
     if unknown := [name for name in names if name not in sealed]:
         warn(f"{SEALS} has no digest of {' and '.join(unknown)}, so a change would go unnoticed")
     if not (folder.path / MODEL).exists():
-        warn(f"{folder.path / MODEL} is missing: `research federate join` fetches it again")
+        warn_of_failure(
+            f"{folder.path / MODEL} is missing: `research federate join` fetches it again"
+        )
     known = " and ".join(name for name in names if name in sealed)
     return [f"This site's own files are as it has written them: {known}."] if known else []
 

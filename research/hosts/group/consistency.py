@@ -15,7 +15,7 @@ from pathlib import Path
 
 from research.base.configuration import to_json
 from research.errors import UserError
-from research.hosts.group.log import warn
+from research.hosts.group.log import warn_of_cost
 from research.hosts.group.processes import barrier, count, gather_from_processes, index, is_first
 from research.hosts.launcher.supervision import report_phase, send_report
 from research.hosts.launcher.watchdog import LOADING
@@ -65,7 +65,7 @@ def check_hosts(folder: Path | None) -> None:
     unused = unused_gpus(jax.default_backend(), fix)
     sentences = gather_from_processes("unused GPUs", unused or "")
     if sentence := next(filter(None, sentences), None):
-        warn(sentence)
+        warn_of_cost(sentence)
         if count() == 1:
             send_report(warning=sentence)  # a sweep does not show the output of its runs
     report_phase(LOADING)

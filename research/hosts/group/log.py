@@ -2,6 +2,16 @@
 
 Only process 0 prints them, so that each appears once. The spinner names what the program is doing,
 so that a terminal is never silent.
+
+A message never excuses a wrong result, since nobody reads the log of a job that has ended with
+status 0. So each function here makes a claim, and there is none for a result:
+
+| what has happened | call |
+|---|---|
+| the same result needs more time or memory | `warn_of_cost` |
+| a disk, a host or a report has failed, and the result is as it would be | `warn_of_failure` |
+| Reigen has done what was asked, and names a choice or a count | `inform` |
+| the result may be wrong | make it right, raise `UserError`, or `risks.refuse_unless_accepted` |
 """
 
 import contextlib
@@ -15,6 +25,7 @@ from research.errors import worded
 from research.hosts.group.processes import is_first
 
 _is_silenced: ContextVar[bool] = ContextVar("is_silenced", default=False)
+_printed: set[str] = set()
 
 
 @contextlib.contextmanager
@@ -33,29 +44,54 @@ def log(line: str) -> None:
         print(printable(worded(line)), flush=True)
 
 
+def warn_of_cost(line: str) -> None:
+    """Warns once of lost time or memory. The result must be the same as without this cost."""
+    if _is_new(line):
+        _print_aside("warning", line)
+
+
+def warn_of_failure(line: str) -> None:
+    """Warns of a failure that has changed no result, such as a page that was not written."""
+    _print_aside("warning", line)
+
+
+def inform(line: str) -> None:
+    """Names a choice or a count on standard error, so that it stays out of a command's output."""
+    _print_aside("note", line)
+
+
+def inform_once(line: str) -> None:
+    """Calls `inform`, unless this process has printed the same line."""
+    if _is_new(line):
+        inform(line)
+
+
+def forget_printed() -> None:
+    """Lets the lines that appear only once appear again."""
+    _printed.clear()
+
+
 def warn(line: str) -> None:
-    """Prints one warning on standard error."""
+    """Prints a warning that is not sorted yet. New code calls one of the functions above."""
+    _print_aside("warning", line)
+
+
+def warn_once(line: str) -> None:
+    """Calls `warn`, unless this process has printed the same line."""
+    if _is_new(line):
+        warn(line)
+
+
+def _is_new(line: str) -> bool:
+    if line in _printed or _is_silenced.get():
+        return False
+    _printed.add(line)
+    return True
+
+
+def _print_aside(kind: str, line: str) -> None:
     if is_first() and not _is_silenced.get():
-        print(f"warning: {printable(worded(line))}", file=sys.stderr, flush=True)
-
-
-class _WarnOnce:
-    """Prints a warning, unless this process has printed the same one."""
-
-    def __init__(self) -> None:
-        self._printed: set[str] = set()
-
-    def __call__(self, line: str) -> None:
-        if line not in self._printed and not _is_silenced.get():
-            self._printed.add(line)
-            warn(line)
-
-    def cache_clear(self) -> None:
-        """Forgets the warnings that were printed."""
-        self._printed.clear()
-
-
-warn_once = _WarnOnce()
+        print(f"{kind}: {printable(worded(line))}", file=sys.stderr, flush=True)
 
 
 @contextlib.contextmanager
@@ -65,7 +101,9 @@ def errors_as_warnings(problem: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        warn_once(f"{problem} ({type(error).__name__}: {error})")
+        line = f"{problem} ({type(error).__name__}: {error})"
+        if _is_new(line):
+            warn_of_failure(line)
 
 
 DRAWINGS_PER_SECOND = 5

@@ -29,7 +29,7 @@ from jax.ad_checkpoint import checkpoint_name
 
 from research.base.configuration import multiples_near
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerSettings
 from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
 from research.models.kernels.elementwise import apply_layer
@@ -105,7 +105,7 @@ def _report_other_form(wanted: str, notes: list[Note]) -> None:
             f"--model.attention {wanted} does not apply ({cause}): use --model.attention auto"
         )
     for warning in warnings_of(notes):
-        warn_once(warning)
+        warn_of_cost(warning)
 
 
 def _error(kernel: str, obstacle: Obstacle) -> UserError:
@@ -118,7 +118,7 @@ def _error(kernel: str, obstacle: Obstacle) -> UserError:
 
 def _warn(kernel: str, obstacle: Obstacle) -> None:
     """Says once what it costs that `auto` cannot use the `kernel`."""
-    warn_once(
+    warn_of_cost(
         "attention falls back to XLA's kernel, which writes and reads about 16 bytes of memory "
         f"per score and pass, because {NAMES[kernel]} {obstacle.reason}: use {obstacle.remedy}, or "
         "accept it with --model.attention xla"

@@ -28,7 +28,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
 from research.errors import UserError, in_one_line
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.system.jax_internals import mesh_of, under_mesh
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.effects import layers_of
@@ -158,7 +158,7 @@ def call_on_own_mesh(
             raise
         reason = in_one_line(error)
     result = with_names(lambda names: attempt(dict.fromkeys(names)), names)
-    warn_once(
+    warn_of_cost(
         "XLA chooses the sharding of the model's activations, with the same results, because "
         f"JAX refuses the model's own choice on this mesh: {reason}"
     )

@@ -21,7 +21,7 @@ from flax import nnx
 
 from research.base import Tree
 from research.errors import UserError, place_of_error
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.models.model import CALL
 from research.models.stacks.blocks import Path
 from research.models.wrapping.code_words import words_in
@@ -173,7 +173,7 @@ def translating_constraints(table: Mapping[str, Name]) -> AbstractContextManager
 
 
 def _warn_of_unknown(name: str) -> None:
-    warn_once(
+    warn_of_cost(
         f"the name {name} in a sharding constraint leads to no mesh axis: give it one with "
         f"--sharding.axes, such as {name}=tensor or {name}=None"
     )

@@ -23,7 +23,7 @@ import jax
 from jax.stages import Compiled
 
 from research.base import Tree
-from research.hosts.group.log import errors_as_warnings, warn_once
+from research.hosts.group.log import errors_as_warnings, warn_of_cost
 from research.parallel.compiling.collectives import Collective, collectives, wire_share
 from research.parallel.compiling.flops import flops_of
 from research.parallel.compiling.hlo import HloProgram, parse
@@ -100,7 +100,7 @@ def warn_of_traffic(compiled: Compiled, needs: Needs) -> None:
         memory = compiled.memory_analysis()
         if memory and memory.temp_size_in_bytes >= FEW_TEMPORARIES:
             for warning in excess_traffic(parse(str(compiled.as_text())), needs):
-                warn_once(warning)
+                warn_of_cost(warning)
 
 
 def excess_traffic(program: HloProgram, needs: Needs) -> Iterator[str]:

@@ -25,7 +25,7 @@ from jax.extend.core import JaxprEqn, jaxprs_in_params
 from research.base import Tree
 from research.base.plain_text import listed
 from research.base.spelling import setting
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost, warn_once
 from research.parallel.compiling.excess_traffic import SMALL_STEP
 from research.parallel.dimensions.rules import RULES
 from research.parallel.gradients.batch_sums import BatchSums, ForParts
@@ -99,7 +99,7 @@ class PlannedLoss:
         else:
             add_notes(self._notes, [Note(SECOND_PASS, sums.place_of_loss, is_replaced=False)])
             if self._is_large:
-                warn_once(
+                warn_of_cost(
                     f"{sums.place_of_loss or 'an unknown line'}: {SECOND_PASS}: if the whole "
                     f"batch fits, use {setting('optimizer.microbatches', 1)} and no stages"
                 )
@@ -148,7 +148,7 @@ def warn_of_whole_batch(
         fix += ", or state independent_examples=True to run such layers by microbatch"
     effect = "the whole batch runs at once" + (" and without a pipeline" if has_stages else "")
     if finding.cause is not None:  # or the loss has no network at all
-        warn_once(
+        warn_of_cost(
             f"{_place(finding.cause)}: microbatches cannot divide the network from here on"
             f"{_unknown_in(finding.cause)}, so {effect}, with the same results but all its "
             f"memory: {fix}"

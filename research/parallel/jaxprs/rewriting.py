@@ -35,7 +35,7 @@ from jax.sharding import AbstractMesh, use_abstract_mesh
 
 from research.base import Tree, paths
 from research.errors import user_place
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.bodies import Body, bodies_of
 from research.parallel.jaxprs.primitives import CALLS, CONTROL_FLOW, CUSTOM, LINEAR
@@ -142,7 +142,7 @@ def with_rewrites(
         # The notes so far report replacements that will not run.
         notes[:] = [_note_of_closure(obstacle, notes)]
     for warning in warnings_of(notes):
-        warn_once(warning)
+        warn_of_cost(warning)
     if obstacle is not None:
         return function
     run = partial(jaxpr_as_fun(program), *inputs)

@@ -24,7 +24,7 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.base.scoped import Scoped
 from research.errors import RunError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.group.processes import count, gather_from_processes, index
 from research.hosts.system.device_memory import fullest_device, smallest_limit
 from research.parallel.kernels.custom_kernels import TOLERANCE
@@ -198,4 +198,6 @@ def _error_of(action: Callable[[], str | None]) -> str | None:
 
 
 def _warn(name: str, fault: str) -> None:
-    warn_once(f"{name} {fault}, so a slower form replaces it: `research doctor` tests the devices")
+    warn_of_cost(
+        f"{name} {fault}, so a slower form replaces it: `research doctor` tests the devices"
+    )

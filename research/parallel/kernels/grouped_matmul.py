@@ -31,7 +31,7 @@ from jax.ad_checkpoint import checkpoint_name
 
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.kernels.choices import FAILED, has_fault, run_alone
 from research.parallel.kernels.custom_kernels import difference, stating_work
@@ -78,7 +78,7 @@ def choose_kernel(choice: Choice, weights: jax.Array) -> Kernel:
     if choice == "pallas":
         raise UserError(f"--model.expert-kernel pallas {obstacle}: use --model.expert-kernel auto")
     silence = "" if has_arguments() else ", or accept it with --model.expert-kernel xla"
-    warn_once(
+    warn_of_cost(
         "experts fall back to a loop that copies each expert's matrices 5 times, with up to 25 % "
         f"more FLOPs, because the grouped kernel {obstacle}: give each device one expert with "
         f"{setting('mesh.expert')}{silence}"

@@ -24,7 +24,7 @@ from research.base.scoped import Scoped
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import StepCall, announce_step
 from research.errors import RunError
-from research.hosts.group.log import warn, warn_once
+from research.hosts.group.log import warn, warn_of_cost
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import (
     CheckedProgram,
@@ -335,7 +335,7 @@ class MeshStep:
 
     def _warn_of_many_programs(self, signature: Signature) -> None:
         if sum(known.forms == signature.forms for known in self._known) == MANY_PROGRAMS:
-            warn_once(
+            warn_of_cost(
                 f"`{getattr(self, '__name__', 'the step')}` has compiled {MANY_PROGRAMS} times for "
                 "the same shapes, because a static value or a field of an object changes: pass "
                 "what changes as an array, or name an unread object in `static_argnums`"
@@ -350,20 +350,20 @@ class MeshStep:
         self._num_slow_calls += 1
         if self._num_slow_calls >= max(SLOW_CALLS, SLOW_SHARE * self._num_calls + 1):
             self._slow_batches.clear()
-            warn_once(cause)
+            warn_of_cost(cause)
         return True
 
     # The program --------------------------------------------------------------------------------
 
     def _program(self, plan: StepPlan) -> CheckedProgram | BudgetedProgram:
         function = self._with_sharded_results(plan)
-        warn_of_cost = partial(self._warn_of_cost, plan)
+        check_cost = partial(self._warn_of_cost, plan)
 
         def program_with(attempt: Attempt | None) -> CheckedProgram:
             budget = None if attempt is None else Budget(plan.compilation, attempt)
             outermost = Outermost(is_guarded=True, budget=budget)
             options = {**self.options}
-            return CheckedProgram(plan.compilation, function, options, warn_of_cost, outermost)
+            return CheckedProgram(plan.compilation, function, options, check_cost, outermost)
 
         if plan.limit is None:
             return program_with(None)
@@ -416,7 +416,7 @@ class MeshStep:
         if plan.mesh.size > 1:
             warn_of_traffic(step.lower().compile(), plan.needs(step))
         if warning := self.warning_of_copies(plan, step):
-            warn_once(warning)
+            warn_of_cost(warning)
 
     def warning_of_copies(self, plan: StepPlan, step: Traced) -> str | None:
         """Returns a warning if `donate_argnums` would save the traced `step` much memory."""
@@ -427,7 +427,7 @@ class MeshStep:
 def _warn_of_clash(mesh: Mesh) -> None:
     """Only warns, since a loop that prints the results and passes them back works anyway."""
     if clash := clash_with_context(mesh):
-        warn_once(clash)
+        warn_of_cost(clash)
 
 
 def _on_mesh(mesh: Mesh, method: Function, call: Call) -> Tree:

@@ -11,7 +11,7 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.launcher.supervision import is_elastic
 from research.parallel.compiling.memory_budget import LEVELS, Limit
 from research.parallel.compiling.phases import phase
@@ -173,7 +173,7 @@ def _judge_usual_batch(sharded: Sharded) -> None:
         return
     if is_elastic():
         raise UserError(cause)
-    warn_once(cause)
+    warn_of_cost(cause)
 
 
 def _limit_of(settings: Settings) -> Limit | None:

@@ -15,7 +15,7 @@ import numpy as np
 from jax.sharding import NamedSharding
 
 from research.base import Tree
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.parallel.library.tree_shardings import on_devices
 
 LARGE_TRANSFER = 10**8
@@ -68,7 +68,7 @@ class PlacedCopies:
         repeated = (leaves[position] for position, move in moves.items() if move in self._copies)
         num_bytes = sum(leaf.nbytes for leaf in repeated if isinstance(leaf, np.ndarray))
         if num_bytes >= LARGE_TRANSFER:
-            warn_once(
+            warn_of_cost(
                 f"each call of the step sends the same {num_bytes / 1e9:.3g} GB of NumPy arrays to "
                 "the devices: convert them once, with "
                 '`jax.device_put(tree, jax.local_devices(backend="cpu")[0])`'

@@ -13,7 +13,7 @@ from jax.extend.core import Var
 from jax.sharding import NamedSharding
 
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.parallel.dimensions.rules import shape as shape_of
 from research.parallel.layer_stacks.find import find_layers
 from research.parallel.layer_stacks.paths import Path
@@ -109,7 +109,7 @@ class Placement:
         ]
         rules, shadowed = match_rules(self.rules, weights, STAGE_NAMES)
         for message in shadowed:  # a run refuses them, but released loops have to keep working
-            warn_once(message)
+            warn_of_cost(message)
         readings = []
         for number, (rule, leaf) in enumerate(zip(rules, self._weights, strict=True)):
             if rule and 0 < len(rule.names) < len(leaf.shape):
@@ -126,7 +126,7 @@ class Placement:
             return None
         names = leaf.annotation.names
         if len(names) > len(leaf.shape):
-            warn_once(
+            warn_of_cost(
                 f"the annotation {names} of {leaf.name} {[*leaf.shape]} has too many names, and is "
                 "left out: give it one axis or None for each dimension"
             )
@@ -187,7 +187,7 @@ class Placement:
                     kept.append(axis)
                     continue
                 if name != "key_value_heads":  # they may be fewer than the devices
-                    warn_once(f"`{axis}` does not split {leaf.name} {[*leaf.shape]}: {fix}")
+                    warn_of_cost(f"`{axis}` does not split {leaf.name} {[*leaf.shape]}: {fix}")
             possible.append(name if kept == wanted else tuple(kept) or None)
         return tuple(possible)
 

@@ -13,7 +13,7 @@ from jax.stages import Traced
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import UserError, located
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.system.jax_internals import without_devices
 from research.parallel.compiling.checked_programs import Compilation, is_traced
 from research.parallel.compiling.excess_traffic import Needs
@@ -141,11 +141,11 @@ class Sharded:
         if any(self.mesh.shape[axis] > 1 for axis in LAYOUT["batch"].mesh_axes):
             warning = warning_of_undivided_work(jaxpr, len(weights.trained), rows)
             if warning:
-                warn_once(warning)
+                warn_of_cost(warning)
         if self.mesh.shape["context"] > 1:
             inputs = jaxpr.invars[len(example.weights) :][: len(jax.tree.leaves(example.batch))]
             if warning := warning_of_idle_context(jaxpr, inputs, self.mesh, rows):
-                warn_once(warning)
+                warn_of_cost(warning)
 
         # Put the passes together.
         self._compilation = Compilation()
@@ -260,10 +260,10 @@ class Sharded:
     def _warn_of_replicated_weights(self) -> None:
         by_name = self._trees.by_name
         if warning := warning_of_fsdp(self.mesh, self._settings.shard_over_context, by_name):
-            warn_once(warning)
+            warn_of_cost(warning)
         split = shares_of_axes(self._trees.by_name).get("tensor")
         if split and split.share < SMALL_SHARE:
-            warn_once(
+            warn_of_cost(
                 f"`tensor` splits only {split.share:.0%} of the weights, and replicates the "
                 f"others: add `rules`, first for {split.largest_unsplit}, or use `fsdp`"
             )
@@ -277,7 +277,7 @@ class Sharded:
         for estimate in self._estimates().values():
             if estimate.warning and estimate.line not in self._warned:
                 self._warned.add(estimate.line)
-                warn_once(estimate.warning)
+                warn_of_cost(estimate.warning)
 
     def _needs(self, step: Traced) -> Needs:
         """Returns the sizes that decide what a `step` sends."""
@@ -307,7 +307,7 @@ class Sharded:
             sharded. A leaf that is not a floating-point array gets the gradient None.
         """
         if not OUTERMOST.value.is_reference and (clash := clash_with_context(self.mesh)):
-            warn_once(clash)
+            warn_of_cost(clash)
         call = parameters, batch, others, named
         if not is_traced(call):
             return self._jitted_value_and_grad(parameters, batch, *others, **named)
@@ -418,7 +418,7 @@ class Sharded:
         it, as `jax_privacy` does."""
         settings = self._settings
         if settings.stages > 1:
-            warn_once(
+            warn_of_cost(
                 "a single example fills no pipeline, so the stages send their weights and may "
                 "repeat its work: use `data` or `fsdp` in place of `stage`"
             )
@@ -436,7 +436,9 @@ class Sharded:
         if backward:
             return on_devices_when_mapped(as_written, rewritten)(arguments)
         if settings.dtype or settings.remat:
-            warn_once("a single example runs as it is written: put dtype and remat into the loss")
+            warn_of_cost(
+                "a single example runs as it is written: put dtype and remat into the loss"
+            )
         return as_written(arguments)
 
     def _as_written(

@@ -10,7 +10,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
 from research.base import Tree
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.parallel.jaxprs.rewriting import connected
 from research.parallel.layer_stacks.paths import Path, ends_of
 from research.parallel.library.frozen_weights import Leaf, Shape, Weights, known_end
@@ -140,7 +140,7 @@ class TreeShardings:
         pairs = zip(jax.tree.leaves_with_path(tree), jax.tree.leaves(shardings), strict=True)
         for (path, leaf), sharding in pairs:
             if sharding is self.unknown and np.ndim(leaf) >= 2 and np.size(leaf) >= LARGE_MATRIX:
-                warn_once(
+                warn_of_cost(
                     f"`place` replicates {path_text(names_of(path)) or 'an array'} "
                     f"{[*leaf.shape]}, which is no weight of the loss: give frozen weights to "
                     "`shard` after the batch, and place that whole argument"

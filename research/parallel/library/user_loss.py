@@ -18,7 +18,7 @@ from jax.tree_util import GetAttrKey
 
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.counters import with_scanned_stacks
@@ -249,7 +249,7 @@ def user_constraints() -> AbstractContextManager[None]:
 
 def warn_of_unknown_name(name: str) -> None:
     """Warns of a `name` in an annotation or a constraint that means no mesh axis."""
-    warn_once(
+    warn_of_cost(
         f"the model's axis `{name}` leads to no mesh axis: give it one with Flax's logical rules, "
         f"as in `flax.linen.set_logical_axis_rules([({name!r}, 'tensor')])`, or rename it"
     )

@@ -14,7 +14,7 @@ from jax.sharding import Mesh
 
 from research.base import Tree
 from research.base.spelling import setting
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.pipelines import executor
 from research.parallel.pipelines.parts import Layered, joined, on_stage
@@ -120,7 +120,7 @@ class Stages:
         effect = f"each stage computes every piece, {self.schedule.stages} times its share"
         if self._count is not None:
             effect = f"the stages divide only {self._count} equal blocks, and not all pieces"
-        warn_once(f"{effect}, because {cause_and_fix}")
+        warn_of_cost(f"{effect}, because {cause_and_fix}")
 
     def needs_check(self, program: ClosedJaxpr) -> bool:
         """Returns whether `accepts` has to see the compiled form of a traced `program`."""
@@ -142,7 +142,7 @@ class Stages:
                 f"only {setting('mesh.data')} beside {setting('mesh.stage')}"
             )
             return False
-        warn_once(
+        warn_of_cost(
             f"the schedule {asked.name} is replaced by {self.schedule.name} in lockstep, in which "
             f"idle stages compute too: on this mesh, a pass has a {collective}, which {waits} "
             f"for all stages; {setting('pipeline.schedule', self.schedule.name)} "
@@ -186,7 +186,7 @@ class Stages:
 
 def _skipping_idle_passes(config: PipelineConfig) -> PipelineConfig:
     if config.skip_idle is False:
-        warn_once(
+        warn_of_cost(
             f"{setting('pipeline.skip_idle', False)} is ignored, because in lockstep each stage "
             "would compute all unequal pieces of this model: leave it out, or name a list of equal "
             f"blocks with {setting('pipeline.blocks')}"

@@ -43,7 +43,7 @@ from jax.sharding import AbstractMesh
 
 from research.base import Tree
 from research.base.spelling import setting
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.along_tokens import Region, Regions
 from research.parallel.dimensions.known_splits import Crossing, crossings_of, whole_axes
@@ -443,7 +443,7 @@ def _traced_constraint(
 
 def _warn_of_repeated_work(equation: JaxprEqn) -> None:
     parts = num_parts("sequence")
-    warn_once(
+    warn_of_cost(
         f"{place_of(equation) or 'an unknown line'}: this `{equation.primitive.name}` runs along "
         f"the tokens and mixes its channels, so all {parts} devices along `context` repeat it: "
         f"give it {parts} times the examples, or use {setting('mesh.fsdp')} in place of "
@@ -452,7 +452,7 @@ def _warn_of_repeated_work(equation: JaxprEqn) -> None:
 
 
 def _warn_of_unknown_split(equation: JaxprEqn) -> None:
-    warn_once(
+    warn_of_cost(
         f"{place_of(equation) or 'an unknown line'}: XLA is not known to compute this "
         f"`{equation.primitive.name}` rightly along a split axis, so all {num_parts('sequence')} "
         "devices along `context` gather its input and repeat it, which costs time and memory: use "

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TextIO
 
-from research.hosts.group.log import warn
+from research.hosts.group.log import warn_of_cost
 from research.hosts.group.processes import is_first
 
 MAX_BYTES = 4 * 2**30
@@ -75,7 +75,7 @@ class _FaultReporter:
             self._remove(program)
         if not self._has_warned:
             self._has_warned = True
-            warn(
+            warn_of_cost(
                 f"{action} a compiled program in {self.folder} has failed ({cause[:200]}), so "
                 "starts take longer: if this repeats, set RESEARCH_CACHE to a writable folder with "
                 "free space"

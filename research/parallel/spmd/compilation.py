@@ -48,7 +48,7 @@ from jax.stages import Compiled, Lowered
 from research.base.cache import cache_folder
 from research.base.private_folders import check_parents, make_private
 from research.errors import UserError
-from research.hosts.group.log import warn, warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.group.processes import (
     barrier,
     count,
@@ -155,14 +155,14 @@ def prepare_own_loop() -> None:
     try:
         enable_compilation_cache(cache_folder() / "xla")
     except UserError as error:
-        warn_once(f"compiled programs are not cached, because {error}")
+        warn_of_cost(f"compiled programs are not cached, because {error}")
 
 
 def prepare_process() -> None:
     """Makes the settings without which collectives can hang. Every entry point calls it after the
     processes have connected, and before its first collective. It starts JAX's devices."""
     if problem := broken_cuda_installation():  # first, because the devices may not start with it
-        warn_once(problem)
+        warn_of_cost(problem)
     group_launches(jax.default_backend(), jax.local_device_count())
     if _needs_equal_fingerprints():
         # CPU processes deadlock if one has a cached program, or its source files in another place.
@@ -188,7 +188,7 @@ def _is_safe(folder: Path) -> bool:
     except OSError as error:
         if folder not in _refused:
             _refused.add(folder)
-            warn(
+            warn_of_cost(
                 f"compiled programs are not cached, because {error.filename or folder} "
                 f"{_reason(error)}: set RESEARCH_CACHE to a folder that only you can write to"
             )

@@ -25,7 +25,7 @@ from research.base.configuration import COUNTABLE, Range, check, normalized
 from research.base.spelling import has_arguments
 from research.errors import UserError, is_interactive
 from research.hosts.group import processes
-from research.hosts.group.log import warn, warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.system import cpu
 
 AXES = ("replica", "stage", "data", "fsdp", "expert", "context", "tensor")
@@ -172,7 +172,7 @@ def _across_slices(sizes: dict[str, int], slices: int) -> list[int]:
         remaining //= across[-1]
     busy = [axis for axis, parts in zip(AXES, across, strict=True) if parts > 1 and axis in BUSY]
     if busy:
-        warn_once(
+        warn_of_cost(
             f"`{busy[0]}` communicates in every layer, but crosses the slow network between the "
             f"{slices} TPU slices: make `data`, `stage` or `replica` a multiple of {slices}"
         )
@@ -209,7 +209,7 @@ def _fall_back_to_virtual_devices(config: MeshConfig) -> None:
         return
     accelerators = f"{jax.device_count()} × {jax.devices()[0].device_kind}"
     cpu.make_cpu_the_default()
-    warn(
+    warn_of_cost(
         f"mesh {_product(config._checked())} does not fit the accelerators ({accelerators}), so "
         f"this process USES ONLY THE CPU from now on, as {jax.device_count()} virtual devices: to "
         "stay on the accelerators, choose a mesh that fits them"

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import jax
 
 from research.base import Tree
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.parallel.jaxprs.surroundings import AROUND
 
 
@@ -39,7 +39,7 @@ def side_by_side(function: Callable[..., Tree]) -> Callable[..., Tree]:
             except NotImplementedError as error:
                 reason = str(error).partition("\n")[0] or "it gives no reason"
             results = jax.lax.map(lambda row: function(*row), arguments)
-        warn_once(
+        warn_of_cost(
             "examples, clients or models run one after another, with the same results, because "
             f"JAX has no `vmap` for an operation of the model: {reason}"
         )

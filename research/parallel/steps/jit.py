@@ -15,7 +15,7 @@ from jax.stages import Lowered, Traced
 
 from research.base import Tree
 from research.errors import UserError, located, place_of_caller, place_of_error
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import Returned, is_traced
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
@@ -204,7 +204,7 @@ class Jit:
                 f"{place}: the step needs the script's own mesh, on which the options of "
                 "`research.shard` have no effect: leave out either that mesh or these options"
             )
-        warn_once(
+        warn_of_cost(
             f"{place}: the step needs the script's own mesh, so it runs as you have sharded it, "
             "without a plan, kernels or remat"
         )

@@ -19,7 +19,7 @@ from jax.sharding import Mesh, NamedSharding
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import UserError, place_of_caller
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.parallel.compiling.checked_programs import Compilation, is_traced
 from research.parallel.compiling.phases import phase
 from research.parallel.dimensions.work import work_of
@@ -131,7 +131,7 @@ class Planner:
             and planned.shards_weights
             and (place := _plain_gradient(found.program))
         ):
-            warn_once(
+            warn_of_cost(
                 f"{place}: a gradient from JAX gets no kernels, microbatches, remat, dtype or "
                 "stages: use `research.value_and_grad` or `research.grad` in the step"
             )
@@ -362,6 +362,6 @@ def _plain_gradient(step: Jaxpr) -> str | None:
 
 
 def _warn_of_obstacle(place: str, obstacle: str) -> None:
-    warn_once(
+    warn_of_cost(
         f"{place}: this loss gets no kernels, microbatches, remat or stages, because {obstacle}"
     )

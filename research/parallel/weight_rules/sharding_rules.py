@@ -13,7 +13,7 @@ from research.base.configuration import Range
 from research.base.meanings import COUNTER, PLACEMENT, declare
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.parallel.spmd.layout import Axes, Name
 from research.parallel.weight_rules.axis_names import check_names
 
@@ -165,7 +165,7 @@ def warn_of_short_rules(readings: Sequence[Reading], is_run: bool) -> None:
         if missing <= 0 or in_run == in_shard or rule in warned:
             continue
         warned.add(rule)
-        warn_once(
+        warn_of_cost(
             f"{rule.source} names {len(rule.names)} of the {len(in_run)} dimensions of {path}, and "
             "a run takes the first ones where `research.shard` takes the last: write "
             f"{_axes_text(in_run) if is_run else in_shard} to keep this sharding in both"

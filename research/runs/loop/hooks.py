@@ -22,7 +22,7 @@ from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base.formats import Json
 from research.data.streams import StreamBatches
 from research.errors import BudgetReached, UserError, in_one_line
-from research.hosts.group.log import errors_as_warnings, warn
+from research.hosts.group.log import errors_as_warnings, inform
 from research.hosts.group.processes import is_first, on_process_0, to_host
 from research.hosts.group.stopping import BY_CALLBACK, PhaseStopped, StopRequest, stop_point
 from research.learner.objectives import switches_fields
@@ -182,7 +182,7 @@ def _begin_private_steps(run: ActiveRun) -> None:
     if (account := run.training.account) is not None:
         run.end = account.last_step(run.state, run.step, run.end)
         if run.end < run.config.steps:
-            warn(
+            inform(
                 f"the budget of ε = {account.budget.epsilon:g} lasts until step {run.end} of "
                 f"{run.config.steps}: the end needs more noise, or a larger budget"
             )

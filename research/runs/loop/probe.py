@@ -34,7 +34,7 @@ from jax.experimental import io_callback
 from research.algorithms import Functions
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.group.processes import on_process_0, to_host
 from research.learner import Batch, TrainState
 from research.learner.objectives import totals_of
@@ -338,7 +338,7 @@ class Probe:
             with suppress(ValueError, NotImplementedError, UserError):  # such as layers in a `vmap`
                 if may_shard:
                     return [*seen(learner.mesh, arrays)]
-            warn_once("one device gathers the whole model to record the outputs of its layers")
+            warn_of_cost("one device gathers the whole model to record the outputs of its layers")
         device = np.array(learner.mesh.local_devices[:1]).reshape([1] * learner.mesh.devices.ndim)
         alone = jax.sharding.Mesh(device, learner.mesh.axis_names, learner.mesh.axis_types)
         return [*seen(alone, to_host(arrays))]

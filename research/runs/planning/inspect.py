@@ -32,7 +32,7 @@ from research.cost.topology import compiling_for
 from research.data import Dataset, TextConfig, load_data, shapes_only
 from research.errors import UserError
 from research.experiment import Experiment, TokensConfig
-from research.hosts.group.log import errors_as_warnings, spinner, warn
+from research.hosts.group.log import errors_as_warnings, inform, spinner
 from research.hosts.group.processes import barrier, is_first
 from research.hosts.system.hardware import Hardware, hardware_of, peak_flops
 from research.learner.findings import doubts_about_modes, unreached
@@ -286,7 +286,9 @@ def traced_run(
     with own_source(folder):
         experiment = saved_experiment(folder, callbacks=False)
         if not (profile := read_json(folder.path / "profile.json")) and warns:
-            warn("this run has no measured times: train or resume it with --run.profile FIRST LAST")
+            inform(
+                "this run has no measured times: train or resume it with --run.profile FIRST LAST"
+            )
         sizes = (profile or read_json(folder.path / "step.json")).get("mesh")
         if sizes and not has_devices:
             experiment = replace(experiment, mesh=replace(experiment.mesh, **sizes))

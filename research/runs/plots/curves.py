@@ -13,7 +13,7 @@ import numpy as np
 
 from research.base.plain_text import figure_text
 from research.errors import UserError
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform
 from research.run_folder.storage.folder import RunFolder, read_json
 from research.run_folder.storage.metrics import Record, read
 from research.run_folder.storage.seeds import interval_factor
@@ -255,7 +255,9 @@ def draw_seeds(
         values = np.array([np.interp(x, *curve) for curve in curves])  # [seed, point]
         mean = values.mean(axis=0)
         if not len(x):
-            warn(f"{label}: these runs share no part of the horizontal axis, so they have no mean")
+            inform(
+                f"{label}: these runs share no part of the horizontal axis, so they have no mean"
+            )
         elif band != "none":
             low, high = _edges(values, band)
             # A logarithmic axis stretches the first points.

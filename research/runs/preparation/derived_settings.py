@@ -15,7 +15,7 @@ from jax.sharding import Mesh
 from research.base.configuration import is_shipped
 from research.errors import UserError, located
 from research.experiment import ComputeConfig, Experiment
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.learner.findings import staging_of
 from research.learner.objectives import totals_of
 from research.learner.state import Batch
@@ -58,7 +58,7 @@ def with_derived_settings(
     may_derive_rules = not has_rules and unnamed_axes([], mesh)
     is_staged = mesh.shape["stage"] > 1
     if pipeline.blocks == ANYWHERE and experiment.compute.scan:
-        warn_once(
+        warn_of_cost(
             "--compute.scan has no effect with --pipeline.blocks '*', which a run may have derived "
             "and stored: name a list of blocks there"
         )

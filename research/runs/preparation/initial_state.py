@@ -8,7 +8,7 @@ import jax
 
 from research.algorithms.own_loss import TreeModel
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import inform, log
 from research.hosts.group.processes import count
 from research.optimizers import Adam, AdamW
 from research.parallel.spmd.compilation import compile_on_all_processes
@@ -55,4 +55,4 @@ def _check_learning_rate(experiment: Experiment) -> None:
     rate = getattr(experiment.optimizer, "learning_rate", 0.0)
     is_adam = isinstance(experiment.optimizer, AdamW | Adam)
     if is_adam and experiment.adapter is None and experiment.run.steps and rate > HIGH_RATE:
-        warn(f"--optimizer.learning-rate {rate:g} makes a trained model forget: use 1e-5 to 5e-5")
+        inform(f"--optimizer.learning-rate {rate:g} makes a trained model forget: use 1e-5 to 5e-5")

@@ -16,7 +16,7 @@ from research.base.plain_text import listed
 from research.data.arrays import InMemory
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 from research.learner import Batch, ModelConfig
 from research.learner.mup import MuP
 from research.learner.objectives import totals_of
@@ -195,7 +195,7 @@ def _check_parts(experiment: Experiment) -> None:
     unscaled = [each.replace("_", "-") for each in names if getattr(algorithm, each, None)]
     if unscaled:
         options = listed([f"--algorithm.{each}" for each in unscaled], len(unscaled))
-        warn_once(f"μP has no rule for {options}, so tune that at the size that you train")
+        inform_once(f"μP has no rule for {options}, so tune that at the size that you train")
 
 
 def _follows_mup(optimizer: Optimizer) -> bool:
@@ -206,7 +206,7 @@ def warn_of_kept_weights(mup: RunningMuP) -> None:
     """Warns if μP leaves the size of some initial weights as it is. They may be untrained."""
     weights = {} if mup.parametrization is None else mup.parametrization.weights
     if kept := [name for name, each in weights.items() if each.is_kept]:
-        warn_once(
+        inform_once(
             f"μP keeps the given weights {grouped_names(kept)} as they are, and scales only their "
             "updates: if they are untrained, create them from the random key, so that μP sets "
             "their size"

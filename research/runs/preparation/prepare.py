@@ -21,7 +21,7 @@ from research.data.schema.stated import without_schema_file
 from research.data.streams import Stream
 from research.errors import UserError
 from research.experiment import ChatConfig, Experiment
-from research.hosts.group.log import log, warn_once
+from research.hosts.group.log import inform_once, log, warn_once
 from research.hosts.group.processes import barrier, count
 from research.hosts.launcher.supervision import report_phase
 from research.losses import CrossEntropy
@@ -163,7 +163,7 @@ def without_separator(experiment: Experiment) -> Experiment:
     has_separator = shares_settings(model) and vars(model)["separator"] is not None
     if not has_separator or not isinstance(experiment.data, ChatConfig):
         return experiment
-    warn_once("--model.separator is ignored: --data chat knows where each conversation begins")
+    inform_once("--model.separator is ignored: --data chat knows where each conversation begins")
     return replace(experiment, model=replace(model, separator=None))  # type: ignore[type-var]
 
 

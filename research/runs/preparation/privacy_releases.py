@@ -23,7 +23,7 @@ from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import log, warn_of_failure
 from research.hosts.group.processes import broadcast_from_process_0, is_first, on_process_0
 from research.privacy import Event
 from research.privacy.accounting import COARSE, Account, Spent, epsilon_of
@@ -89,7 +89,9 @@ def _undo_fs_group(descriptor: int, path: Path) -> None:
     is_own = status.st_uid == os.geteuid() and status.st_gid in (os.getegid(), *os.getgroups())
     if is_in_pod and is_own and stat.S_IMODE(status.st_mode) == 0o660:
         os.fchmod(descriptor, 0o600)
-        warn(f"{path} was open to the pod's group, and is private again: set fsGroupChangePolicy")
+        warn_of_failure(
+            f"{path} was open to the pod's group, and is private again: set fsGroupChangePolicy"
+        )
 
 
 def write_secret(folder: RunFolder, secret: RunSecret) -> None:

@@ -31,7 +31,7 @@ from research.data.schema.stated import (
 from research.data.tokenizers.tokenizer import ByteTokenizer
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform
 from research.privacy.keys import RunSecret, derive
 from research.run_folder.storage.folder import read_json
 
@@ -107,7 +107,7 @@ def _for_clients(experiment: Experiment, secret: RunSecret) -> Any:
         with contextlib.suppress(UserError):  # the run says why its ε then does not hold
             replace(data, scaling="client").specification_of_clients()
             data = replace(data, scaling="client")
-            warn(
+            inform(
                 "there are too few clients to estimate all scales privately, so each client uses "
                 "its own (--data.scaling client): --data.schema states the same ones for all"
             )
@@ -190,13 +190,13 @@ def warn_about_choices(given: Any, experiment: Experiment) -> None:
     if not hasattr(given, "private_settings"):
         return
     if given.tokenizer != chosen.tokenizer:
-        warn(
+        inform(
             f"--data.tokenizer {given.tokenizer} would publish pieces of the private text, so this "
             "run uses bytes: give the tokenizer of a pretrained model to have longer tokens"
         )
     is_small = given.unit is None and chosen.unit in ("paragraph", "line", "block")
     if is_small and getattr(experiment.algorithm, "privacy", None) is None:
-        warn(
+        inform(
             f"ε covers one {chosen.unit}, because there are too few documents for a batch: give a "
             "document for each person, or choose with --data.unit"
         )

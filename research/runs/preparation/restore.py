@@ -15,7 +15,7 @@ from research.base import Tree
 from research.data import Dataset, shapes_of_run
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import warn, warn_once
+from research.hosts.group.log import inform, warn, warn_once
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.jaxprs.rewriting import pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -213,7 +213,7 @@ def given_weights(experiment: Experiment) -> Weights:
         warn(f"the model of {path} is not built ({error}), so its arrays are read as saved")
         return stored._replace(shapes={name: stored.shapes[name] for name in names})
     if run.functions.is_ensemble:
-        warn(f"{path} has an ensemble, and this run starts from one of its members")
+        inform(f"{path} has an ensemble, and this run starts from one of its members")
     stacked = Weights.of(arrays, orders, is_module=True)
     as_module = {name: each._replace(order=()) for name, each in model.items()}
     return Weights(shapes, lambda likes: Translation(stacked, likes, as_module.copy).read())

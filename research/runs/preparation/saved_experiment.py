@@ -56,7 +56,7 @@ from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.data.source import reading
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import errors_as_warnings, log, warn, warn_once
+from research.hosts.group.log import errors_as_warnings, inform, log, warn, warn_once
 from research.hosts.system.cpu import create_virtual_devices
 from research.migrations.retired_settings import without_retired
 from research.models.specification import Specification
@@ -126,7 +126,7 @@ def experiment_in(config: Path) -> Iterator[Experiment]:
         return
     folder = RunFolder.existing(config.parent)
     if folder.earlier_configs() or Parent.read(folder.path).takes == "state":
-        warn(
+        inform(
             f"{folder.path} is a branch, or a resume has changed its settings: this run has its "
             "last settings from step 0, so it has other losses"
         )

@@ -42,7 +42,7 @@ from research.data.privacy_units import UnitExamples
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group import processes
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 from research.hosts.system.cpu import keep_freed_memory, run_in_calling_thread
 from research.learner import Batch, Learner, ModelConfig, TrainState
 from research.learner.findings import check_module
@@ -310,7 +310,7 @@ def check_trainable(training: Training) -> None:
             f"numbers: use adamw, or {fix}"
         )
     if not isinstance(training.functions, SynchronousFunctions):
-        warn_once(
+        inform_once(
             f"{names[0]} is complex: means of it are right, but for compression or robust "
             f"aggregation, {fix}"
         )

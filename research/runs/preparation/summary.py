@@ -18,7 +18,7 @@ from research.data.schema_report import short_form
 from research.data.source import size_of
 from research.data.texts.chat import ChatConfig
 from research.experiment import Experiment
-from research.hosts.group.log import print_summary, warn, warn_once
+from research.hosts.group.log import print_summary, warn, warn_of_cost
 from research.learner.findings import findings
 from research.losses import CrossEntropy
 from research.optimizers import SGD, SOAP, Muon, Shampoo, describe_groups
@@ -96,7 +96,7 @@ def print_inferred(run_setup: RunSetup) -> None:
     print_schema(run_setup.data, run_setup.needs_secret)
     print_summary(**inferred(run_setup))
     for warning in unsplit_weights(run_setup):
-        warn_once(warning)
+        warn_of_cost(warning)
 
 
 def inferred(run_setup: RunSetup) -> dict[str, str]:

@@ -30,7 +30,7 @@ from research.base.destinations import writing
 from research.base.paths import expand_home, shown_path
 from research.base.plain_text import clock, csv_cell, markdown_table, printable
 from research.errors import UserError
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform
 from research.run_folder.storage.kept_steps import TRAINING_LOSS, VALIDATION_LOSS, Criterion
 from research.run_folder.storage.logged_run import is_run
 from research.run_folder.storage.seeds import INTERVAL, groups_of
@@ -286,7 +286,9 @@ def tuned_methods(settings: Sequence[str], groups: Sequence[RunGroup]) -> list[T
     Warns of each value at the edge of its grid."""
     criterion = shared_criterion(groups)
     if not any(group.values(criterion.name) for group in groups):
-        warn(f"no run has a {criterion.name}, so each method shows its first values, not its best")
+        inform(
+            f"no run has a {criterion.name}, so each method shows its first values, not its best"
+        )
 
     def rank(group: RunGroup) -> tuple[bool, float]:  # one lucky seed must not hide diverged ones
         is_broken = any(run["state"] in ("failed", "diverged") for run in group.runs)
@@ -298,7 +300,9 @@ def tuned_methods(settings: Sequence[str], groups: Sequence[RunGroup]) -> list[T
     methods = [Tuned(min(tried, key=rank), tried, settings) for tried in grids.values()]
     for method in methods:
         for setting, end in method.edges.items():
-            warn(f"{method.best.name}: its best {setting} is the {end} one tried: widen the sweep")
+            inform(
+                f"{method.best.name}: its best {setting} is the {end} one tried: widen the sweep"
+            )
     return methods
 
 
@@ -421,7 +425,7 @@ def compare_runs(
         columns.append("epsilon")  # or the settings would show a budget without its verdict
     for group in groups if any(column.endswith("epsilon") for column in columns) else ():
         if warning := max(run["privacy_warning"] for run in group.runs):
-            warn(f"{group.name}: {warning}")
+            inform(f"{group.name}: {warning}")
     if is_folder:
         groups.sort(key=lambda group: (group.data, _mean_cost(group, order)))
     columns = [*dict.fromkeys(columns), *(c for c in TO_TARGET if c in numbers)]
@@ -496,11 +500,11 @@ def _check_tested(runs: list[dict[str, Any]], folder: Any) -> None:
         )
         if len(untested) == len(runs):
             raise UserError(problem)
-        warn(problem)
+        inform(problem)
     for run in runs:
         step = run["scores"].get("test_step", run["step"])
         if step not in (run["step"], run["scores"].get("validation_step")):
-            warn(f"{run['name']} is at step {run['step']}, but was tested at step {step}")
+            inform(f"{run['name']} is at step {run['step']}, but was tested at step {step}")
 
 
 def _goal(target: float | Mapping[str, float], prefix: str) -> tuple[str, float, int]:

@@ -18,7 +18,7 @@ from research.data.schema.encoding import decoded, in_units
 from research.data.source import map_arrays
 from research.errors import UserError, is_interactive
 from research.experiment import Change
-from research.hosts.group.log import errors_as_warnings, log, spinner, warn
+from research.hosts.group.log import errors_as_warnings, inform, log, spinner, warn
 from research.hosts.group.processes import is_first
 from research.learner.evaluation.scores import (
     describe_scores,
@@ -216,7 +216,7 @@ def evaluate_file(
     is_file = isinstance(file, str | os.PathLike)
     name = Path(file).absolute().name if is_file else "new records"
     for note in records.notes:
-        warn(printable(note))
+        inform(printable(note))
     shown: dict[str, Any] = {key: metrics[key] for key in ("loss", "accuracy") if key in metrics}
     examples = f"{metrics['examples']:,} examples of {printable(name)}"
     for line in [

@@ -42,7 +42,7 @@ from research.data.schema.encoding import decoded, uncertainty
 from research.data.tokenizers.tokenizer import Tokenizer, special_tokens, write_tokenizer
 from research.errors import UserError, in_one_line, place_of_error
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import inform, log
 from research.hosts.group.processes import is_first, on_process_0, to_host
 from research.models import TransformerConfig, huggingface
 from research.models.classifiers import ClassifierConfig
@@ -240,7 +240,7 @@ def _fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
     try:
         write_config(model.complete(trained._functions.specification))
     except UserError as error:
-        warn(f"this export has --format jax, because {error}")
+        inform(f"this export has --format jax, because {error}")
         return False
     return True
 
@@ -256,7 +256,7 @@ def _report(problem: str | None, is_named: bool) -> None:
     if problem and is_named:
         raise UserError(f"{problem}: correct --function, or give examples of its --inputs")
     if problem:
-        warn(f"{problem}: name a method or FILE.py:NAME with --function (in Python, `function=`)")
+        inform(f"{problem}: name a method or FILE.py:NAME with --function (in Python, `function=`)")
 
 
 def _check_guarantee(guarantee: dict[str, Any] | None, experiment: Experiment) -> None:

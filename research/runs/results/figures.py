@@ -14,7 +14,7 @@ from research.base.configuration import nearest
 from research.base.paths import expand_home
 from research.base.plain_text import figure_text
 from research.errors import UserError
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform, warn_of_failure
 from research.run_folder.storage.folder import RunFolder
 from research.runs.plots.curves import BANDS, draw_scores, draw_seeds
 from research.runs.results.compare_runs import (
@@ -120,7 +120,7 @@ def plot_runs(
     is_logged = any(group.values(metric) for group in tried)
     if metric == "validation_loss" and metric != criterion.name and not is_logged:
         metric = criterion.name
-        warn(f"no run has logged a validation_loss, so this shows {metric}")
+        inform(f"no run has logged a validation_loss, so this shows {metric}")
         tried = read_groups(runs, labels, read)
     tuned = full_names(best, tried)
     groups = at_best(tuned, tried)
@@ -132,7 +132,7 @@ def plot_runs(
     for run in (run for run in every if run["problem"]):
         if run["state"] == "finished" or all(run["problem"] for run in every):
             raise UserError(run["problem"])
-        warn(f"{run['problem']}; this {run['state']} run is left out")
+        warn_of_failure(f"{run['problem']}; this {run['state']} run is left out")
 
     def draw(axes: "Axes") -> None:
         _draw(axes, _lines(groups, names, setting), metric, log, band, setting)
@@ -172,7 +172,9 @@ def _parents(groups: list[RunGroup], read: Callable[[StoredRun], Any]) -> list[R
             if Path(place, "metrics.jsonl").exists():
                 places.append(place)
             else:
-                warn(f"{place}, the parent of {run['name']}, has no metrics here: it is left out")
+                warn_of_failure(
+                    f"{place}, the parent of {run['name']}, has no metrics here: it is left out"
+                )
     found = read_groups(places, None, read) if places else []
     return [RunGroup(group.runs, f"{group.name} (parent)") for group in found]
 
@@ -289,7 +291,7 @@ def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting:
         label += f" ({' or '.join(map(str, seeds))} seeds)" * (seeds != [1])
         warning = max(run["privacy_warning"] for run in runs)
         if metric == "epsilon" and warning:
-            warn(f"{groups[0].name}: {warning}")
+            inform(f"{groups[0].name}: {warning}")
             label += f" ({warning.partition(',')[0]})"
         style = figure_text(label), SERIES[look.color], DASHES[look.dashes % len(DASHES)], band
         if setting:
@@ -297,7 +299,7 @@ def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting:
         else:
             draw_seeds(axes, curves, *style)
     if hidden:
-        warn(f"--log {log} cannot show {hidden:,} points, whose values are 0 or less")
+        inform(f"--log {log} cannot show {hidden:,} points, whose values are 0 or less")
     if setting in ("", "parameters"):
         axes.xaxis.set_major_formatter(EngFormatter(sep=" "))
     for axis in log:

@@ -22,7 +22,7 @@ from research.base import Tree
 from research.data.schema import Schema
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform
 from research.parallel.spmd.mesh import MeshConfig
 from research.run_folder.own_tree import read_own_state
 from research.run_folder.storage.folder import RunFolder, read_json
@@ -183,7 +183,7 @@ class Run(PosixPath):
         trained = read_json(self.path / "step.json")
         functions = self.model._functions
         if trained.get("mesh", functions.mesh.shape) != dict(functions.mesh.shape):
-            warn(
+            inform(
                 "this process has loaded the run on another mesh than that of its training: for "
                 f"those shardings, use `research inspect {self.path}`"
             )

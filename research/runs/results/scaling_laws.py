@@ -22,7 +22,7 @@ import numpy as np
 from scipy.special import stdtrit
 
 from research.errors import UserError
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform
 from research.runs.results.compare_runs import (
     RunGroup,
     Tuned,
@@ -201,7 +201,9 @@ def _laws_of(
     points: dict[str, dict[float, float]] = defaultdict(dict)
     for tuned in sizes:
         if not (_is_positive(tuned.best.settings.get(size)) and math.isfinite(_loss(tuned.best))):
-            warn(f"{tuned.best.name} is left out of the fit: it lacks its {size} or its final loss")
+            inform(
+                f"{tuned.best.name} is left out of the fit: it lacks its {size} or its final loss"
+            )
             continue
         best = {"validation_loss": _loss(tuned.best), **_interpolated_best(tuned, settings)}
         for quantity, value in best.items():
@@ -210,7 +212,7 @@ def _laws_of(
     laws = []
     for quantity, values in points.items():
         if len(values) < MIN_SIZES or not all(map(_is_positive, values.values())):
-            warn(f"{method}: {quantity} gets no fit, which needs numbers above 0 at 3 sizes")
+            inform(f"{method}: {quantity} gets no fit, which needs numbers above 0 at 3 sizes")
             continue
         edges = {name for tuned in sizes for name in tuned.edges}
         is_at_edge = bool(edges) if quantity == "validation_loss" else quantity in edges

@@ -26,7 +26,7 @@ from research.data.schema.encoding import decoded, uncertainty
 from research.data.schema.record import Missing, Targets
 from research.data.shapes import Zeros
 from research.errors import UserError
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform
 from research.hosts.group.processes import to_host
 from research.learner.learner import Learner
 from research.losses import BinaryCrossEntropy, Objective, Totals
@@ -149,7 +149,7 @@ class TrainedModel:
         """
         predictions = predict(self, self.records(**options), records)
         for note in predictions.notes:
-            warn(note)
+            inform(note)
         return predictions
 
     def records(

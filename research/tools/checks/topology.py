@@ -15,7 +15,7 @@ from research.data import evaluation_batches
 from research.data.user_examples import indexed
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn_once
+from research.hosts.group.log import log, warn_of_cost
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.hosts.system.hardware import hardware_of
 from research.parallel.spmd.compilation import compile_program
@@ -93,7 +93,7 @@ def _problem(run: RunSetup, program: _Program) -> str | None:
             "operation, or the setting that selects it"
         )
     for warning in slow_types(compiled):
-        warn_once(warning)
+        warn_of_cost(warning)
     gpu = hardware_of(run.mesh.devices.flat[0].device_kind)
     if gpu is None or not program.must_fit:  # the compiler for TPUs checks the memory itself
         return None

@@ -23,7 +23,7 @@ from research.base.destinations import writing
 from research.base.paths import expand_home, is_address, shipped_configs
 from research.base.risks import NAMES
 from research.errors import UserError
-from research.hosts.group.log import spinner
+from research.hosts.group.log import inform, spinner
 from research.tools.cli.options import Parser, change, number, override, path, place
 
 GROUPS = {
@@ -483,7 +483,7 @@ def _predict(target: Path, options: argparse.Namespace) -> None:
             if (ending := options.to.suffix.lower()) in OTHER_FORMATS:
                 warn(f"{options.to} is plain CSV, and no {ending} file: give it the ending .csv")
     for note in records.notes:
-        warn(note)
+        inform(note)
 
 
 def _write_file(destination: Path, parts: Any, kept: list[str]) -> int:

@@ -28,7 +28,7 @@ from research.base.paths import source_files
 from research.data import load_data
 from research.errors import RunError, UserError, in_one_line
 from research.experiment import Experiment
-from research.hosts.group.log import warn
+from research.hosts.group.log import warn_of_failure
 from research.hosts.group.processes import count
 from research.hosts.system.cpu import create_virtual_devices
 from research.run_folder.storage.folder import read_json, write_atomically
@@ -352,12 +352,16 @@ def _curve_of(run: Run, experiment: Experiment, steps: int, code: str) -> Curve 
     if path.exists():
         return dict(read_json(path, fix="remove it"))
     if read_file(run.folder / CODE) != code.encode():
-        warn(f"--confirm gets no curves, because other code of Reigen has trained {run.folder}")
+        warn_of_failure(
+            f"--confirm gets no curves, because other code of Reigen has trained {run.folder}"
+        )
         return None
     try:
         curve = first_steps_of_seed(experiment, run.seed, steps)
     except (UserError, RunError, jax.errors.JaxRuntimeError) as error:  # the results still count
-        warn(f"--confirm gets no curves, because {run.folder} has none: {in_one_line(error)}")
+        warn_of_failure(
+            f"--confirm gets no curves, because {run.folder} has none: {in_one_line(error)}"
+        )
         return None
     write_atomically(path, json.dumps(curve))
     return curve

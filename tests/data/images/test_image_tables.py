@@ -10,7 +10,7 @@ from PIL import Image
 
 from research.data import ImageFolderConfig, load_data, own_dataset
 from research.data.source import as_bytes
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 
 
 def with_palette(red):
@@ -40,7 +40,7 @@ def test_parquet_files_give_colors_classes_and_splits(tmp_path, monkeypatch):
 
 
 def test_images_from_python_keep_their_indexes_with_a_warning(capsys):
-    warn_once.cache_clear()
+    forget_printed()
     rows = [{"image": with_palette(red), "mask": with_palette(0)} for red in range(4)]
     data = own_dataset(rows, rows, inputs="image", target="mask")
     example = as_bytes(data.train).source[3]

@@ -11,7 +11,7 @@ from research.deployment.elastic.options import Options
 from research.deployment.elastic.supervisor import launch_elastic
 from research.errors import UserError
 from research.hosts.group.consistency import HostInfo, host_problems
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.hosts.launcher.launch import launch
 from research.hosts.system import accelerators
 from research.parallel.spmd.compilation import prepare_process
@@ -133,7 +133,7 @@ def test_a_plugin_of_another_version_is_named_with_its_repair(
 ):
     write_metadata(tmp_path, {"jax": "0.12.1", "jaxlib": "0.12.1", f"jax_{extra}_plugin": plugin})
     jax.devices()  # they start with the real installation
-    warn_once.cache_clear()
+    forget_printed()
     monkeypatch.syspath_prepend(tmp_path)
 
     prepare_process()  # it warns also if JAX finds the GPUs

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.models import TransformerConfig
 from research.models.decoder.mixture import Mixture
 from research.models.experts import dropless
@@ -94,7 +94,7 @@ def test_an_exchange_with_nan_gradients_gives_way_to_the_padded_one(
         expert_exchange, "_exchange", lambda x, *ways: sound(x + jnp.sqrt(x - x), *ways)
     )
     monkeypatch.setattr(choices, "_fault_on_device", choices._fault_on_device.__wrapped__)
-    warn_once.cache_clear()
+    forget_printed()
     with jax.set_mesh(MESHES[0].build(jax.devices("cpu"))):
         result = jax.jit(function)(*jax.device_get(arguments))
     assert "ragged_all_to_all differs from its plain form by inf" in capsys.readouterr().err

@@ -205,7 +205,7 @@ def test_a_learning_rate_for_new_weights_is_a_warning(
 ) -> None:
     experiment = further(exported[0], tmp_path, steps=1)
     train(replace(experiment, optimizer=AdamW(learning_rate=2e-3)))
-    warning = "warning: --optimizer.learning-rate 0.002 makes a trained model forget"
+    warning = "note: --optimizer.learning-rate 0.002 makes a trained model forget"
     assert warning in capsys.readouterr().err
 
 

@@ -12,7 +12,7 @@ import pytest
 from flax import linen, nnx
 
 import research
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.hosts.system.hardware import GPUS
 from research.parallel.gradients import step
 from research.parallel.library.choice.choosing import Choice
@@ -76,7 +76,7 @@ def forms_of_xla(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def forget_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 @pytest.mark.parametrize("name", FAULTS)

@@ -17,7 +17,7 @@ from flax import nnx
 
 import research
 from research.errors import RunError, UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.models.decoder import attention as our_attention
 from research.parallel.kernels import blockwise_attention, choices, cudnn_attention
 from research.parallel.kernels.attention_trials import AttentionTrial
@@ -34,7 +34,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.fixture(autouse=True)
 def no_earlier_trials():
     choices._fault_on_device.cache_clear()
-    warn_once.cache_clear()
+    forget_printed()
 
 
 def right(trial, query, key, value):

@@ -16,7 +16,7 @@ from flax import nnx
 import research
 from research.cost.topology import compiling_for
 from research.data import shapes_only
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.layers import SelfAttention
 from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -124,7 +124,7 @@ MODEL = research.TransformerConfig(layers=1, width=256, heads=32, dtype="bfloat1
 @pytest.mark.parametrize(("microbatch", "fits"), [(17, True), (18, False)])
 def test_a_private_run_counts_the_workspace_of_all_its_examples(microbatch, fits, capsys):
     """An example needs 2 · 32 · 4096² bytes, or 1.07 GB. An H100 gives a workspace 19 GB."""
-    warn_once.cache_clear()
+    forget_printed()
     experiment = research.Experiment(MODEL, research.TextConfig(context=4096, batch=32))
     options = "--algorithm dp-sgd --algorithm.noise-multiplier 1 --algorithm.microbatch"
     experiment = override(experiment, [*options.split(), str(microbatch)], "test")

@@ -11,7 +11,7 @@ from flax import nnx
 from jax.experimental import io_callback
 
 import research
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.pipelines.recomputation import Remat, with_remat
 
@@ -21,7 +21,7 @@ exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
 
 @pytest.fixture(autouse=True)
 def new_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 def normal(*shape):

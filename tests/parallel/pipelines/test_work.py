@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import research
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 
 MATRIX = np.ones((16, 16), "f4")
 WEIGHTS = {"scale": MATRIX[0], "encoder": [MATRIX] * 4, "decoder": [MATRIX] * 4}
@@ -20,7 +20,7 @@ LOCKSTEP = {"mesh": {"stage": 4}, "microbatches": 16, "skip_idle": False}
 
 @pytest.fixture(autouse=True)
 def new_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 def looped(layers, x, memory=0.0):

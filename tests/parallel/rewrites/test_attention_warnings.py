@@ -15,7 +15,7 @@ from jax.sharding import AbstractDevice, AbstractMesh, AxisType, Mesh, use_abstr
 import research
 from research.base.spelling import spelled_as_arguments
 from research.cost.topology import compiling_for
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.choices import TARGET
 from research.parallel.rewrites.attention import AttentionOptions
@@ -33,7 +33,7 @@ needs_compiler = pytest.mark.skipif(not find_spec("jax_plugins"), reason="needs 
 
 @pytest.fixture(autouse=True)
 def forget_earlier_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 def attend(x, **options):

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import research
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
@@ -142,7 +142,7 @@ def test_branches_that_share_their_program_each_get_the_exchanges():
 
 
 def test_a_scan_that_mixes_all_dimensions_gathers_once_and_warns(capsys):
-    warn_once.cache_clear()
+    forget_printed()
     _, sent = compiled_step(recurrent, (1, TOKENS, WIDTH), {"context": 4})
     assert all(message.calls == 1 for message in sent)
     warning = capsys.readouterr().err

@@ -19,7 +19,7 @@ from flax.training import train_state
 import research
 from research.errors import RunError, UserError
 from research.hosts.group import processes
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.models import Specification
 from research.parallel.library.sharded_loss import ShardedLoss
 
@@ -39,7 +39,7 @@ X = new(16, 8)
 
 @pytest.fixture(autouse=True)
 def all_warnings():
-    warn_once.cache_clear()
+    forget_printed()
 
 
 def assert_close(found, expected):

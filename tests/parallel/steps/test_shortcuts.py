@@ -10,7 +10,7 @@ import pytest
 from flax import nnx, struct
 
 import research
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.library import placed_copies
 from research.parallel.library.mesh_step import MeshStep
 from research.parallel.library.step_shardings import LARGE
@@ -157,7 +157,7 @@ def test_a_donated_copy_is_placed_again():
 
 def test_a_large_teacher_in_numpy_may_change_in_place_and_gets_a_warning(monkeypatch, capsys):
     monkeypatch.setattr(placed_copies, "LARGE_TRANSFER", 16)
-    warn_once.cache_clear()
+    forget_printed()
     step = research.jit(distill, mesh=MESH)
     weights, teacher = [jnp.eye(2)], [np.eye(2, dtype="float32")]
     step(weights, teacher, X)

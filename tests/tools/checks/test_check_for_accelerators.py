@@ -15,7 +15,7 @@ from research.cost.topology import compiling_for
 from research.data import shapes_only
 from research.errors import UserError
 from research.experiment import Experiment, ImagesConfig, TextConfig, TransformerConfig
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.models.decoder.attention import Attention
 from research.parallel.kernels import blockwise_attention, grouped_matmul
 from research.parallel.rewrites import attention as attention_rewrite
@@ -46,7 +46,7 @@ def setup_for(topology, options):
 
 
 def lowered(topology, options):
-    warn_once.cache_clear()
+    forget_printed()
     run = setup_for(topology, options)
     with compiling_for(topology), jax.set_mesh(run.mesh):
         return run.training.lower().as_text()

@@ -56,7 +56,7 @@ from research.data.dataset import by_unit
 from research.data.privacy_units import UnitExamples
 from research.data.shapes import ShapesOnly
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost, warn_once
 from research.learner import Batch, Learner, StepMetrics, TrainState, num_rows
 from research.learner.placed_model import shardings_of
 from research.learner.state import without_shardings
@@ -321,7 +321,7 @@ class PrivateFunctions(Functions):
 
         def without_proof(model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array) -> ClippedSum:
             if norm_method == "ghost":
-                warn_once(
+                warn_of_cost(
                     "--algorithm.norm-method ghost needs a proof of where each layer has its "
                     "examples, which this model lacks: the run uses per_example, with more memory"
                 )

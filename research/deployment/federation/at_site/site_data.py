@@ -34,7 +34,7 @@ from research.deployment.federation.messages import digest_of_arrays, to_arrays
 from research.deployment.federation.submissions import home_of
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import inform, log
 from research.privacy.keys import KEY_BYTES, derive
 from research.runs.preparation.saved_experiment import SCHEMA
 
@@ -111,7 +111,7 @@ class SiteData:
         if getattr(self.experiment.data, "scaling", "client") != "client":
             found = differences(data, self.first_round.added() if self.first_round else None)
             for name in (name for name in found if name not in self._policy.known_differences):
-                warn(f"{self._folder.owner}: {found[name]}")
+                inform(f"{self._folder.owner}: {found[name]}")
             self._differing = list(found)
             self._policy.check_columns(self._differing)
         if not (self._folder.path / SCHEMA).exists():  # the server may refuse other data

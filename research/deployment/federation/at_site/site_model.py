@@ -46,7 +46,7 @@ from research.deployment.federation.secure_sums import secure_stage, to_integers
 from research.deployment.federation.server_setup import results_of_site
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
-from research.hosts.group.log import warn
+from research.hosts.group.log import warn_of_cost
 from research.learner import Batch
 from research.learner.stack import replica_at
 from research.parallel.spmd.compilation import compiler_options
@@ -68,7 +68,7 @@ def default_mesh(experiment: Experiment) -> MeshConfig:
     devices = jax.device_count()
     used = max(count for count in range(1, devices + 1) if rows % count == 0)
     if used < devices:
-        warn(
+        warn_of_cost(
             f"batches of {rows} sequences use only {used} of this site's {devices} devices: split "
             "the model too, with --mesh.tensor"
         )

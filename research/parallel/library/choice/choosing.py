@@ -15,7 +15,7 @@ from research.base import Tree
 from research.base.configuration import divisors, multiples_near
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.hosts.system.hardware import peak_flops
 from research.parallel.gradients.batch_sums import BatchSums
 from research.parallel.layer_stacks.remat import ByLayer
@@ -222,7 +222,7 @@ class Choice:
             cause += f" beside {stated}"
             fix = f"state other axes, or {fix}"
         if may_idle:
-            warn_once(f"only {usable} devices work, because {cause}: {fix}")
+            warn_of_cost(f"only {usable} devices work, because {cause}: {fix}")
             return usable
         if not values.may_be_uneven:
             raise UserError(f"{cause}: {fix}, and mask any padding in the loss")

@@ -15,7 +15,7 @@ import jax
 
 from research.base.cache import cache_folder, read_cached, save_atomically
 from research.errors import UserError
-from research.hosts.group.log import warn
+from research.hosts.group.log import warn_of_cost
 from research.hosts.group.processes import broadcast_from_process_0, is_first
 from research.parallel.library.choice.plans import Plan
 
@@ -80,7 +80,9 @@ def remembered(question: Sequence[object], measure: Callable[[], Times]) -> tupl
         try:
             save_atomically(path, json.dumps(entries).encode())
         except UserError as error:
-            warn(f"the next start will time the plans again, and may choose another one: {error}")
+            warn_of_cost(
+                f"the next start will time the plans again, and may choose another one: {error}"
+            )
     return times, True
 
 

@@ -21,7 +21,7 @@ from harness.public.programs import has_pipeline, kernels_of
 from research import Tree
 from research.cost.topology import compiling_for
 from research.errors import RunError, UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import forget_printed
 from research.parallel.library.sharded import Sharded
 
 THREE_AXES = {"fsdp": 2, "tensor": 2, "stage": 2}
@@ -102,7 +102,7 @@ def printed_warnings() -> Iterator[list[str]]:
     """Yields a list, which gets the warnings when the block ends."""
     printed = io.StringIO()
     warnings: list[str] = []
-    warn_once.cache_clear()  # an earlier model may have got the same warning
+    forget_printed()  # an earlier model may have got the same warning
     with contextlib.redirect_stderr(printed):
         yield warnings
     lines = _without_folders(printed.getvalue()).splitlines()
