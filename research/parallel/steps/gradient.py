@@ -45,6 +45,9 @@ DIFFERENTIATE = jax.make_user_context(None)
 """The `Differentiate` of the step that is being traced, or None for JAX's. JAX keeps the traces of
 inner functions, such as the body of a scan. This value is a part of their keys."""
 
+OBSERVE = jax.make_user_context(None)
+"""A function `observe(loss, weights, gradients)` that is traced after each outermost gradient."""
+
 
 def by_jax(objective: Objective, weights: Tree, **options: Tree) -> Tree:
     """Is the `Differentiate` that runs an objective as it is written."""
@@ -210,11 +213,15 @@ def _differentiated(request: _Request, function: Function, call: Call) -> Tree:
         return function(*given, **named)
 
     weights = chosen[0].weights if is_single else tuple(each.weights for each in chosen)
-    if request.rare_options:
-        return by_jax(objective, weights, **request.rare_options)
-    if DIFFERENTIATE.value is None:
-        return by_jax(objective, weights)
-    return lifting_flags(DIFFERENTIATE.value)(with_user_flags(objective), weights)
+    with OBSERVE(None):
+        if request.rare_options or DIFFERENTIATE.value is None:
+            results, gradients = by_jax(objective, weights, **request.rare_options)
+        else:
+            differentiate = lifting_flags(DIFFERENTIATE.value)
+            results, gradients = differentiate(with_user_flags(objective), weights)
+    if OBSERVE.value is not None:
+        lifting_flags(OBSERVE.value)(request.function, weights, gradients)
+    return results, gradients
 
 
 class _Argument:
