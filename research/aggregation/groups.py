@@ -15,6 +15,9 @@ A secure sum adds integers modulo 2^32, so it has the same bits as the sum of th
 than 3 clients of a group answer, the group has no result: with two, each client could compute the
 other's update.
 
+With `bits=None`, a value takes two integers: its whole part and its fraction. That range needs no
+clipping, and has room for a client's weight. So a simulation computes the ordinary weighted mean.
+
 Checked against NumPy's means of the groups, and against the bits of the secure protocol. The
 authors' code: epfml/byzantine-robust-noniid-optimizer, `utils.py` (run, for buckets of 2 with our
 groups). Departures: groups differ in size by at most one, so the last bucket is never much smaller
@@ -43,6 +46,8 @@ from research.base import Tree
 from research.base.configuration import PositiveInt, Range
 from research.errors import UserError
 
+WIDE_SUM = "wide secure sum"
+"""Name of the stage `secure-sum(bits=None)`."""
 ROUNDING = 1.001
 """Factor between the codec's limit and the clipping norm. Rounding can make an entry of a clipped
 update slightly larger than the norm."""
@@ -70,30 +75,40 @@ class Bucketing(Stage):
 @dataclass(frozen=True)
 class SecureSum(Stage):
     """Adds up the updates of each group by secure aggregation, which hides single updates. Put a
-    clip before it."""
+    clip before it, or use bits=None."""
 
     groups: PositiveInt = 1
     """Number of groups G, with at least 3 clients each (1: one sum of all clients)."""
 
-    bits: Annotated[int, Range("2 to 31", lambda bits: 2 <= bits < 32)] = 20
-    """Bits per value, including the sign. bits + log2(clients per group) must not exceed 32."""
+    bits: Annotated[int, Range("2 to 31", lambda bits: 2 <= bits < 32)] | None = 20
+    """Bits per value, including the sign. bits + log2(clients per group) must not exceed 32 (None:
+    64 bits in one group, which need no clip and no equal weights)."""
 
     def functions(self, earlier: Sequence[Stage]) -> StageFunctions:
         """Returns the functions of the stage. Raises UserError if no earlier stage clips."""
+        if self.bits is None:
+            return wide_secure_sum()
         return average_secure_groups(self.groups, self.codec(earlier))
 
     def check_senders(self, senders: Senders, earlier: Sequence[Stage]) -> Senders:
         check_groups(self.groups, senders.number)
-        self.codec(earlier).check(-(-senders.number // self.groups))
+        if self.bits is not None:
+            self.codec(earlier).check(-(-senders.number // self.groups))
+        elif self.groups > 1:
+            raise UserError(
+                f"secure-sum(bits=None) has one group, but groups is {self.groups}: state bits, "
+                "and put clip(1.0) before it"
+            )
         return Senders(self.groups, "groups", "groups =") if self.groups > 1 else senders
 
     def codec(self, earlier: Sequence[Stage]) -> FixedPoint:
         """Returns the codec between values and integers. Its limit is the norm of the last clip."""
+        assert self.bits is not None
         norms = [stage.norm for stage in earlier if isinstance(stage, Clip)]
         if not norms:
             raise UserError(
                 "secure-sum needs values with a known limit, but no stage clips the updates: put "
-                "clip(1.0) before secure-sum, or a clip to another norm that updates rarely exceed"
+                "clip(1.0) before secure-sum, or use secure-sum(bits=None)"
             )
         if len(norms) < len(earlier):
             raise UserError(
@@ -140,6 +155,18 @@ def average_secure_groups(groups: int, codec: FixedPoint) -> StageFunctions:
         bytes_sent=lambda like: 4 * sum(leaf.size for leaf in jax.tree.leaves(like)),
         needs_uniform_weights=True,
         gathers=True,
+        secret=True,
+    )
+
+
+def wide_secure_sum() -> StageFunctions:
+    """Returns the stage that hides updates without changing them. Only their sum may follow."""
+    return StageFunctions(
+        WIDE_SUM,
+        "one",
+        "sum",
+        lambda x, state, context: (x, state),
+        bytes_sent=lambda like: 8 * sum(leaf.size for leaf in jax.tree.leaves(like)),
         secret=True,
     )
 

@@ -12,6 +12,7 @@ declines to help with a second sum of a round, unless that has the same sites as
 
 import json
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -33,6 +34,8 @@ from research.aggregation.secure import (
     encode,
 )
 from research.aggregation.secure.messages import Confirmations, MaskedInput, Survivors
+from research.algorithms.federated.engine.aggregation import Aggregation, build_chain
+from research.algorithms.federated.engine.base import AggregationSettings
 from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.secure_dp_sgd import INTEGERS, SecureDPSGD, majority
 from research.base import Tree
@@ -41,7 +44,8 @@ from research.deployment.federation.at_server.sites import Sites
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.members import SERVER
 from research.deployment.federation.messages import SiteMessage
-from research.errors import UserError
+from research.errors import RunError, UserError
+from research.experiment import Experiment
 from research.run_folder.storage.folder import read_json
 
 
@@ -51,7 +55,8 @@ class SecureStage(NamedTuple):
     number: int
     """Position in the chain."""
     groups: int
-    codec: FixedPoint
+    codec: FixedPoint | None
+    """Codec of clipped updates (None: those of `to_wide_integers`)."""
     minimum: int = MIN_CLIENTS
     """Smallest number of sites in a sum."""
     colluding: int = 0
@@ -67,8 +72,56 @@ def secure_stage(algorithm: FederatedMethod) -> SecureStage | None:
     chain: Sequence[Any] = getattr(algorithm, "aggregate", ())
     for number, stage in enumerate(chain):
         if isinstance(stage, SecureSum):
-            return SecureStage(number, stage.groups, stage.codec(chain[:number]))
+            codec = None if stage.bits is None else stage.codec(chain[:number])
+            return SecureStage(number, stage.groups, codec)
     return None
+
+
+def with_secure_sum(experiment: Experiment, min_sites: int | None = None) -> Experiment:
+    """Returns the experiment with a secure sum, if its server needs only the sum of the updates,
+    and each round has enough sites. It runs as soon as `min_sites` accept it (None: all)."""
+    algorithm = experiment.algorithm
+    if not isinstance(algorithm, AggregationSettings) or secure_stage(algorithm):
+        return experiment
+    has_enough = min(algorithm.clients_per_round, min_sites or MIN_CLIENTS) >= MIN_CLIENTS
+    compares_updates = Aggregation(build_chain(algorithm.aggregate)).stacks
+    if not has_enough or compares_updates or str(algorithm.sampling) == "poisson":
+        return experiment
+    chain = (*algorithm.aggregate, SecureSum(bits=None))
+    return replace(experiment, algorithm=replace(algorithm, aggregate=chain))
+
+
+def _fraction_bits(sites: int) -> int:
+    """Returns the bits of an integer that leave room for the sum of all `sites`."""
+    return 32 - (sites - 1).bit_length()
+
+
+def to_wide_integers(update: Tree, weight: float, sites: int) -> np.ndarray:
+    """Returns the whole part and the fraction of each number of `weight` * `update`, uint32
+    [2 * size]. Raises RunError if a sum of all `sites` could overflow."""
+    bits = _fraction_bits(sites)
+    leaves = [np.ravel(leaf) for leaf in jax.tree.leaves(jax.device_get(update))]
+    values = weight * np.concatenate(leaves, dtype=np.float64)
+    if not (largest := np.abs(values).max()) < 2 ** (bits - 1) - 1:
+        raise RunError(
+            f"this site's update has the value {largest / weight:.3g}, which is too large for a "
+            "secure sum: look for extreme values in --data, or ask for a lower learning rate"
+        )
+    whole, fraction = np.divmod(np.rint(values * 2**bits).astype(np.int64), 2**bits)
+    return np.stack([whole, fraction], axis=1).astype(np.uint32).ravel()
+
+
+def from_wide_integers(total: np.ndarray, like: Tree, sites: int) -> Tree:
+    """Returns a sum of `to_wide_integers` as arrays with the shapes and types of `like`."""
+    whole, fraction = total.reshape(-1, 2).T
+    values = whole.astype(np.int32) + fraction / 2 ** _fraction_bits(sites)
+    leaves, structure = jax.tree.flatten(like)
+    parts = np.split(values, np.cumsum([leaf.size for leaf in leaves])[:-1])
+    arrays = [
+        part.reshape(leaf.shape).astype(leaf.dtype)
+        for part, leaf in zip(parts, leaves, strict=True)
+    ]
+    return jax.tree.unflatten(structure, arrays)
 
 
 def to_integers(codec: FixedPoint, update: Tree) -> np.ndarray:

@@ -91,6 +91,7 @@ def _prepare(parser: Parser, rest: list[str]) -> int:
         help=f"where the sites reach the server (localhost:{PORT})",
     )
     add_days(parser)
+    _add_plain_updates(parser)
     parser.add_argument(
         "--requests",
         nargs="+",
@@ -104,12 +105,14 @@ def _prepare(parser: Parser, rest: list[str]) -> int:
     from research.deployment.federation.deployable import deployable, federated
     from research.deployment.federation.folders import MIN_SITES, prepare
     from research.deployment.federation.keys import read_request
-    from research.deployment.federation.secure_sums import secure_stage
+    from research.deployment.federation.secure_sums import secure_stage, with_secure_sum
     from research.experiment import Experiment
     from research.privacy.accounting import does_not_hold
     from research.runs.preparation.privacy_guarantee import check_guarantee
 
     experiment = override(Experiment.load(options.config), fields, parser.prog)
+    if not options.plain_updates:
+        experiment = with_secure_sum(experiment)
     requests = [read_request(file) for file in options.requests]
     violations = []
     if len(options.sites) >= MIN_SITES:  # `prepare` refuses fewer
@@ -127,13 +130,13 @@ def _prepare(parser: Parser, rest: list[str]) -> int:
     print("Send each folder only to its owner, in a way that nobody else can read: it has a key.")
     print(f"Keep {options.to / 'authority'} away from the server: its key adds and revokes sites.")
     if violations:
-        print(f"warning: {does_not_hold(violations)}")
+        print(f"accepted    simulated-privacy: {does_not_hold(violations)}")
     if options.address.startswith("localhost:"):
         print(f"Only this machine reaches {options.address}: set --address if sites are elsewhere.")
     if secure_stage(federated(experiment)) is None:
         print(
-            "The server will see the change of each site: `--algorithm.weighting uniform "
-            "--algorithm.aggregate 'clip(1.0)' secure-sum` hides it."
+            "The server will see the change of each site. A secure sum would need 3 sites in each "
+            "round, and an algorithm that only adds up their changes, such as fedavg."
         )
     return 0
 
@@ -154,11 +157,15 @@ def _submit(parser: Parser, rest: list[str]) -> int:
     parser.add_argument(
         "--min-sites", type=number(PositiveInt), help="number of sites that must accept it (all)"
     )
+    _add_plain_updates(parser)
     options, fields = parser.parse_known_args(rest)
     from research.deployment.federation.folders import submit
+    from research.deployment.federation.secure_sums import with_secure_sum
     from research.experiment import Experiment
 
     experiment = override(Experiment.load(options.config), fields, parser.prog)
+    if not (options.plain_updates or options.evaluate):
+        experiment = with_secure_sum(experiment, options.min_sites)
     settings = options.name, options.parent, options.evaluate, options.min_sites
     folder = submit(experiment, options.folder, *settings)
     print(f"{folder} is submitted. Sites get it from the server, if they join with --stay.")
@@ -317,6 +324,14 @@ def _verify(parser: Parser, rest: list[str]) -> int:
     folder = options.folder.parent if options.folder.name == RECEIPT else options.folder
     print_receipt(FederationFolder.read(folder, connects=False), options.policy)
     return 0
+
+
+def _add_plain_updates(parser: Parser) -> None:
+    parser.add_argument(
+        "--plain-updates",
+        action="store_true",
+        help="add no secure sum, so that the server sees the update of each site",
+    )
 
 
 def _add_base(parser: Parser) -> None:

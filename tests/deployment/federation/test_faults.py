@@ -49,6 +49,7 @@ class Federation:
         self.server = folder / "new" / "server"
         words = ["federate", "prepare", tables.config, "--sites", *NAMES, "--to", folder / "new"]
         words += ["--address", "10.77.0.1:7443", "--algorithm", "scaffold", "--run.steps", rounds]
+        words.append("--plain-updates")  # test_secure_faults.py has the faults of secure sums
         assert main(list(map(str, words))) == 0
         for host in hosts.names:
             self.start(host)

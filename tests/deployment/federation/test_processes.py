@@ -39,6 +39,7 @@ def test_killed_sites_and_servers_leave_the_bits_of_the_simulation(
     research("train", config, *scaffold, "--run.directory", simulated, "--cpu-devices", 1)
     words = ["--sites", *NAMES, "--address", f"localhost:{free_port()}"]
     prepare = ["federate", "prepare", config, "--to", federation, *words, *scaffold]
+    prepare.append("--plain-updates")  # a secure sum rounds in another way
     assert main([str(word) for word in prepare]) == 0
 
     def join(name: str) -> Any:

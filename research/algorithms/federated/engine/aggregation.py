@@ -17,6 +17,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.aggregation import Stage
+from research.aggregation.groups import WIDE_SUM
 from research.aggregation.stages import (
     AggregationContext,
     StackedUpdates,
@@ -86,7 +87,7 @@ class Aggregation(NamedTuple):
     @property
     def is_mean(self) -> bool:
         """Whether the result is the mean of the unchanged updates."""
-        return len(self.stages) == 1 and self.stages[0].name == "mean"
+        return all(stage.name in (WIDE_SUM, "mean") for stage in self.stages)
 
     @property
     def stacks(self) -> bool:

@@ -21,6 +21,7 @@ from research.aggregation.secure import MIN_CLIENTS
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.algorithms.federated.engine.functions import FederatedTraining
 from research.base.private_folders import write_private
+from research.base.risks import accepting
 from research.data.dataset import SPLITS
 from research.data.federated.one_site import site_targets
 from research.deployment.federation.at_server.admit_or_refuse import Gate, NotAccepted, refusal_of
@@ -28,6 +29,7 @@ from research.deployment.federation.at_server.rounds import Journal
 from research.deployment.federation.at_server.sites import TICK_SECONDS, Sites
 from research.deployment.federation.at_server.status import record_connected
 from research.deployment.federation.at_server.training import MAX_FAILED, DeployedTraining
+from research.deployment.federation.at_site.policy import known_violations
 from research.deployment.federation.connection import CannotListen, Listener
 from research.deployment.federation.deployable import MODEL, federated, started
 from research.deployment.federation.final_model import deliver, write_model
@@ -62,6 +64,7 @@ from research.learner.evaluation.scores import (
 )
 from research.run_folder.storage.folder import RESTORE, RunFolder, complete_steps, read_json
 from research.runs.pages.run_page import write_run_page
+from research.runs.preparation.privacy_guarantee import check_guarantee
 from research.runs.preparation.privacy_releases import lost_releases
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source
@@ -171,6 +174,9 @@ def _serve(
     experiment = replace(experiment, run=settings)
     is_new = not (run.path / "config.json").exists()
     is_finished = (folder.evaluates or not is_new) and (folder.path / RECEIPT).exists()
+    if is_new and not folder.evaluates:  # `train` would refuse only after all sites have joined
+        with accepting(accept):
+            check_guarantee(known_violations(experiment), experiment)
     record_connected(run, folder.sites, [])
     has_begun = not is_new or (folder.path / AGREED_SCHEMA).exists()
     sites = Sites(
@@ -368,7 +374,8 @@ def _largest_answer(experiment: Experiment, names: tuple[str, ...]) -> int:
     setup = setup_of_server(experiment, names)
     assert isinstance(setup.training, FederatedTraining)
     with jax.set_mesh(setup.mesh):
-        update = 2 * size_of(results_of_site(setup.training))  # secure sums add shares of secrets
+        values = sum(leaf.size for leaf in jax.tree.leaves(results_of_site(setup.training)))
+    update = 12 * values  # a secure sum has up to 8 bytes for a value, and shares of secrets
     return max(update, 2 * size_of(empty_score_sums(site_targets(experiment.data))))
 
 

@@ -45,7 +45,12 @@ from research.deployment.federation.messages import (
     to_arrays,
     to_tree,
 )
-from research.deployment.federation.secure_sums import SecureServer, from_integers, secure_stage
+from research.deployment.federation.secure_sums import (
+    SecureServer,
+    from_integers,
+    from_wide_integers,
+    secure_stage,
+)
 from research.deployment.federation.server_setup import results_of_site
 from research.errors import RunError
 from research.hosts.group.log import log
@@ -174,7 +179,7 @@ def sent_results(algorithm: FederatedMethod, results: ClientResults) -> ClientRe
     sum."""
     if secure_stage(algorithm) is None:
         return results
-    return results._replace(separate=results.separate._replace(updates=()))
+    return ClientResults(results.sums._replace(updates=()), results.separate._replace(updates=()))
 
 
 class DeployedTraining(FederatedTraining):
@@ -197,6 +202,7 @@ class DeployedTraining(FederatedTraining):
         self.account, self.deterministic = simulated.account, simulated.deterministic
         self._sites, self._folder, self._round_seconds = sites, folder, round_seconds
         self._secure, self._secure_stage = secure, secure_stage(simulated.algorithm)
+        self._is_wide = self._secure_stage is not None and self._secure_stage.codec is None
         self._rounds: Rounds | None = None
         self._sent = self.functions.round.sent
 
@@ -236,10 +242,8 @@ class DeployedTraining(FederatedTraining):
 
     def compile(self) -> Callable[[State, Any], tuple[State, Any]]:
         results = results_of_site(self)
-        self._update, self._results = (
-            results.separate.updates,
-            sent_results(self.algorithm, results),
-        )
+        self._update = results.sums.updates if self._is_wide else results.separate.updates
+        self._results = sent_results(self.algorithm, results)
         options = compiler_options(self.deterministic)
         # The server calls no model, and a program of the model would load the weights of its base.
         jit = (
@@ -338,11 +342,14 @@ class DeployedTraining(FederatedTraining):
             entry = self._new_entry(state, step, clients)
         assert entry is not None
         clients, arrays = np.array(entry.metadata["clients"], np.int32), dict(entry.arrays)
-        rows = np.zeros((len(clients), self._size if self._secure_stage else 0), np.uint32)
+        rows = np.zeros((len(clients), sum(self._sizes) if self._secure_stage else 0), np.uint32)
         for row in entry.metadata["rows"]:  # the sum of each group is in one of its rows
             rows[row] = arrays.pop(f"sum/{row}")
         results = to_tree(arrays, self._combine(clients, {}))
-        if self._secure_stage is not None:
+        if self._is_wide:
+            total = from_wide_integers(rows.sum(0, np.uint32), self._update, len(clients))
+            results = results._replace(sums=results.sums._replace(updates=total))
+        elif self._secure_stage is not None:
             separate = results.separate._replace(updates=from_integers(rows, self._update))
             results = results._replace(separate=separate)
         state, metrics = self._apply(state, clients, results)
@@ -361,8 +368,10 @@ class DeployedTraining(FederatedTraining):
         return state, metrics
 
     @property
-    def _size(self) -> int:
-        return sum(leaf.size for leaf in jax.tree.leaves(self._update))
+    def _sizes(self) -> list[int]:
+        """Number of integers of each array in a secure sum."""
+        words = 2 if self._is_wide else 1
+        return [words * leaf.size for leaf in jax.tree.leaves(self._update)]
 
     def _new_entry(self, state: State, step: int, clients: np.ndarray) -> SiteMessage:
         """Asks the sites for a round, and returns its entry after the journal has it."""
@@ -400,7 +409,7 @@ class DeployedTraining(FederatedTraining):
         summed: dict[int, SiteMessage] = {}
         leaves = jax.tree.leaves_with_path(self._update)
         is_sent = [self._sent.has(path) for path, _ in leaves]
-        is_in_sum = np.repeat(is_sent, [leaf.size for _, leaf in leaves])
+        is_in_sum = np.repeat(is_sent, self._sizes)
         for group in range(stage.groups):
             members = [site for site in map(int, clients[groups == group]) if site in answers]
             total, survivors = secure.add_up(
@@ -408,7 +417,7 @@ class DeployedTraining(FederatedTraining):
             )
             if survivors:
                 row = clients.tolist().index(survivors[0])
-                totals[row] = np.zeros(self._size, np.uint32)
+                totals[row] = np.zeros(len(is_in_sum), np.uint32)
                 totals[row][is_in_sum] = total
             summed |= {site: answers[site] for site in survivors}
         return totals, summed

@@ -37,7 +37,6 @@ from research.deployment.federation.at_site.policy import (
     check_not_declined,
     describe_code,
     has_fixed_test_split,
-    has_public_seed,
     known_violations,
     planned_releases,
     privacy_of,
@@ -81,9 +80,8 @@ from research.experiment import MeshConfig
 from research.hosts.group.log import errors_as_warnings, log
 from research.learner.evaluation.totals import means
 from research.parallel.spmd.mesh import describe
-from research.privacy.accounting import does_not_hold
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.risk_records import record_risks
+from research.run_folder.storage.risk_records import read_risks, record_risks, report_risks
 from research.runs.preparation.privacy_guarantee import require_guarantee
 from research.runs.preparation.saved_experiment import SCHEMA, own_source, saved_experiment
 from research.runs.preparation.setup import tune_process
@@ -355,18 +353,14 @@ class Site:
         metadata["data"] = self._data.fingerprint()
         unit = "example" if self._ledger is None else self._ledger.unit
         log(f"{folder.owner} has {self.examples['train']} training {unit}s, and they stay here")
-        if has_public_seed(self._experiment):
-            log("warning: the seed of the noise is in config.json, so this run protects nobody")
-        elif violations := violations_of_schema(self._experiment):
-            log(f"warning: {does_not_hold(violations)}")
+        if risks := read_risks(folder.run.path):
+            report_risks(risks)
         elif getattr(self._experiment.algorithm, "privacy", None) is not None:
             log("ε covers the models; the updates and metrics that the server gets are not private")
-        elif self._ledger is not None and self._data.violations:
-            log(f"warning: {does_not_hold(self._data.violations)}")
         elif self._ledger is not None:
             log(f"ε covers each {unit} in everything that leaves this site, but not their number")
         if privacy_of(self._experiment) is not None and self._policy.share_scores:
-            log("warning: share_scores sends counts of the test examples, which no ε covers")
+            log("note: share_scores sends counts of the test examples, which no ε covers")
         what = "numbers of examples, a keyed digest of them, and versions"
         first = self._record(SiteMessage("join", metadata, {}), what)
         identity = partial(valid_identity, folder)

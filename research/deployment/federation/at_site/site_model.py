@@ -42,7 +42,7 @@ from research.deployment.federation.messages import (
     to_arrays,
     to_tree,
 )
-from research.deployment.federation.secure_sums import secure_stage, to_integers
+from research.deployment.federation.secure_sums import secure_stage, to_integers, to_wide_integers
 from research.deployment.federation.server_setup import results_of_site
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
@@ -137,6 +137,10 @@ class SiteModel:
         functions.single.frozen.read = training.functions.single.frozen.read  # of the base
         self._training = FederatedTraining(algorithm, training.setup, functions)
         self._functions = functions
+        # The server has no say in the weight, with which it could single out one update of a sum.
+        agreed, size = federated(experiment), self._training.batches.clients.sizes[number]
+        self._weight = float(size) if agreed.weighting == "examples" else 1.0
+        self._per_round = agreed.clients_per_round
         setup.training = self._training
         choose_kernels(setup)
         options = compiler_options(experiment.run.deterministic)
@@ -160,8 +164,11 @@ class SiteModel:
             results, client_state = self._local_steps(state, info, batches)
         self._keep(step, client_state, int(question.metadata["oldest"]))
         results = self._functions.round.sent.take(results)
-        if self._secure is not None:
+        if self._secure is not None and self._secure.codec is not None:
             self._keep_for_sum(step, to_integers(self._secure.codec, results.separate.updates))
+        elif self._secure is not None:
+            integers = to_wide_integers(results.sums.updates, self._weight, self._per_round)
+            self._keep_for_sum(step, integers)
         return to_arrays(sent_results(self._training.algorithm, results))
 
     def _local_steps(
