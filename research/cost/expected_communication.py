@@ -87,11 +87,13 @@ def expected(step: Step) -> list[Expected]:
 
 
 def _along(
-    mesh: Any, axis: str, kind: str, purpose: str, formula: str, size: float, calls: int = 1
+    mesh: Any, axis: str, kind: str, purpose: str, formula: str, size: float, calls: float = 1
 ) -> Expected:
     """Returns the entry for `calls` collectives along `axis`, with `size` bytes of payload each."""
     wire = calls * size * wire_share(kind, mesh[axis])
-    return Expected(kind, (axis,), purpose, formula, wire, calls * (1 + (kind == "all-reduce")))
+    return Expected(
+        kind, (axis,), purpose, formula, wire, math.ceil(calls) * (1 + (kind == "all-reduce"))
+    )
 
 
 # Parameters ------------------------------------------------------------------------------------
@@ -118,9 +120,9 @@ def _parameters(step: Step, passes: Passes) -> Iterator[Expected]:
         # the average.
         times = passes.backward / passes.layers
         if not is_layer:  # a tied embedding has a gradient from the lookup and one from the head
-            times = step.microbatches * is_head + passes.embeds_back * (is_embedding or not is_head)
-            if "norm" in str(path[0].key):  # before the head, which all stages compute
-                times = max(times, step.microbatches)
+            times = step.head_passes * is_head + passes.embeds_back * (is_embedding or not is_head)
+            if "norm" in str(path[0].key):  # before the head
+                times = max(times, step.head_passes)
         uses, is_trained = times, path not in frozen
         times *= is_trained
         over = tuple(a for a in step.among(*step.axes_of_batch, "context") if a not in split)
@@ -290,8 +292,8 @@ def _vocabulary(step: Step, passes: Passes) -> Iterator[Expected]:
     along, formula = partial(_along, step.mesh, "tensor"), "2 A (n-1)/n per microbatch"
     yield along("all-reduce", "embedding", formula, step.activation, passes.embeds)
     # Bytes of one float32 per token.
-    floats = step.microbatches * step.tokens * step.share_of_tokens * 4
-    activations = step.microbatches * step.share_of_tokens * step.activation
+    floats = step.microbatches * step.tokens * 4 / step.mesh["stage"]
+    activations = step.microbatches * step.activation / step.mesh["stage"]
     if step.model.sequence_parallel and step.mesh["stage"] == 1:
         yield along("reduce-scatter", "head", "A (n-1)/n back", activations)
     else:
@@ -308,7 +310,7 @@ def _stages(step: Step, passes: Passes) -> Iterator[Expected]:
     messages = int(ticks.messages().sum())
     sent, formula = messages * step.activation / tensor / stages, f"{messages}/{stages} · A/t"
     yield Expected("collective-permute", ("stage",), "from stage to stage", formula, sent)
-    reads = passes.embeds_back + step.microbatches
+    reads = passes.embeds_back + step.head_passes
     reads += (passes.ticks + passes.ticks_back) * (not step.model.sequence_parallel)
     formula = "A (n-1)/n per pass"
     yield _along(step.mesh, "tensor", "all-gather", "shares", formula, step.activation, reads)
@@ -316,7 +318,7 @@ def _stages(step: Step, passes: Passes) -> Iterator[Expected]:
     layers = [w for path, w in jax.tree.leaves_with_path(step.weights) if step.is_of_layers(path)]
     sent = 2 * float(moved) * bytes_per_device(layers)
     yield Expected("collective-permute", ("stage",), "chunks and their gradients", "2 P/R", sent)
-    passed_on = step.activation * step.share_of_tokens * (stages - 1) / stages
+    passed_on = step.activation * (stages - 1) / stages**2 if step.shares_loss else 0
     shared = 2 * step.microbatches * passed_on
     formula = f"2 · {step.microbatches} · A (S-1)/S²"
     yield Expected("collective-permute", ("stage",), "to share the LM head's work", formula, shared)

@@ -78,10 +78,14 @@ class Step:
         return self.batch // parts * sequence // mesh["context"]
 
     @property
-    def share_of_tokens(self) -> float:
-        """Share of the tokens of which a stage computes the loss, with padding."""
-        (sequence,) = self.single.specification.shape
-        return math.ceil(sequence / self.mesh["stage"]) / sequence
+    def shares_loss(self) -> bool:
+        """Whether each stage computes the loss of some tokens, and not the last one of all."""
+        return self.single.pipeline is None or self.single.pipeline.shares_loss
+
+    @property
+    def head_passes(self) -> float:
+        """How often a device runs the LM head, on average over the stages."""
+        return self.microbatches / (1 if self.shares_loss else self.mesh["stage"])
 
     @property
     def itemsize(self) -> int:

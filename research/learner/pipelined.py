@@ -9,25 +9,22 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.base import Tree
-from research.base.configuration import multiples_near
 from research.errors import UserError, located, place_of_class
 from research.learner.analysis import Analysis
 from research.learner.model_parts import (
     is_own,
     nothing_changes,
     only_changed,
-    reads_single_tokens,
     with_changed,
     with_cut_blocks,
 )
 from research.learner.objectives import Turns
 from research.learner.state import Batch, Gradient, Sums
-from research.losses import Loss, Objective, TargetLoss, Totals
+from research.losses import Loss, Objective, Totals
 from research.models.decoder.mixture import Mixture
 from research.models.model import num_rows
 from research.models.stacks.blocks import find_blocks, settings_of
 from research.models.wrapping.pipeline_stages import (
-    has_own_parts,
     stack_of,
     staged_layers,
     user_class,
@@ -53,8 +50,7 @@ class Pipelined(Stages):
     ):
         """`shards` say how the parameters are split. See `Stages` for `is_arranged`.
 
-        Raises UserError if the number of stages does not fit `microbatches` or the sequences, or if
-        the stages cannot compute the loss.
+        Raises UserError if the number of stages does not fit `microbatches`.
         """
         self._analysis = analysis
         self._structure = analysis.structure
@@ -62,7 +58,6 @@ class Pipelined(Stages):
         self._shards = shards
         self._module = analysis.structure.shapes()
         self._path, num_layers = staged_layers(self._module) or ((), 0)
-        self._check_loss(mesh)
         blocks = find_blocks(self._module).get(self._path)
         remat = self._structure.compute.remat or (blocks and settings_of(blocks).remat)
         super().__init__(
@@ -74,19 +69,6 @@ class Pipelined(Stages):
             is_arranged,
             stores_rounds=True,
         )
-
-    def _check_loss(self, mesh: Mesh) -> None:
-        loss = self._loss
-        if reads_single_tokens(self._module, loss):
-            shape = self._analysis.specification.shape
-            _check_sequence(shape[0] if shape else 0, mesh)
-        is_by_example = isinstance(loss, TargetLoss) and not loss.needs_whole_batch
-        if has_own_parts(self._module) and not is_by_example:
-            raise UserError(
-                f"each pipeline stage computes the loss of some tokens or examples, which "
-                f"{loss.name} cannot do: use --mesh.stage 1, or a loss of single examples such as "
-                "--loss cross-entropy"
-            )
 
     @property
     def separates_examples(self) -> bool:
@@ -166,20 +148,9 @@ class Pipelined(Stages):
 
     def _check_buffers(self) -> None:
         for path, changes in jax.tree.leaves_with_path(self._changes):
-            if changes and (has_own_parts(self._module) or path in self._analysis.traits.reads):
+            if changes and path in self._analysis.traits.reads:
                 raise UserError(
                     f"training changes {path_text(path)} and computes with it, which is not "
                     "implemented for pipeline stages: change it in `after_step`, or use "
                     "--mesh.stage 1"
                 ).at(place_of_class(user_class(self._module)))
-
-
-def _check_sequence(sequence: int, mesh: Mesh) -> None:
-    stages = mesh.shape["stage"]
-    context = mesh.shape["context"]
-    if context > 1 and sequence % (stages * context):
-        raise UserError(
-            f"pipeline stages split each sequence to compute the loss, and {sequence} tokens do "
-            f"not divide over stage {stages} × context {context} = {stages * context}: use "
-            f"--data.context {multiples_near(sequence, stages * context)}, or --mesh.context 1"
-        )

@@ -173,7 +173,7 @@ class WholeBatch:
         def function(weights: Weights, part: Batch, buffers: Tree) -> Tree:
             return of_part(weights.trained, part, weights.frozen), buffers
 
-        layers = model.layers and replace(model.layers, head=None)
+        layers = model.layers
         if layers is not None and is_separable:
             layers = replace(layers, own_examples=examples_of_stage)
         division = replace(self.division, by_device=is_separable)

@@ -37,6 +37,7 @@ ROWS: dict[str, tuple[MeshConfig, str, int, str]] = {
     "gpipe-stage4-data2": (MeshConfig(stage=4, data=2), "gpt2", 8, "gpipe"),
     "interleaved-stage2-data4": (MeshConfig(stage=2, data=4), "gpt2", 4, "interleaved"),
     "1f1b-stage4-data2": (MeshConfig(stage=4, data=2), "gpt2", 8, "1f1b"),
+    "chunks-stage4-data2": (MeshConfig(stage=4, data=2), "gpt2", 8, "1f1b"),
     "1f1b-stage2-fsdp4": (MeshConfig(stage=2, data=1, fsdp=4), "llama", 4, "1f1b"),
     "1f1b-stage2-tensor4": (MeshConfig(stage=2, data=1, tensor=4), "gpt2", 4, "1f1b"),
     "1f1b-lockstep-stage2-tensor4": (MeshConfig(stage=2, data=1, tensor=4), "gpt2", 4, "1f1b"),
@@ -59,6 +60,8 @@ def of_row(name: str) -> tuple[list[Any], Step]:
         case = case.with_model(hidden=256)
     if name.startswith("heads"):
         case = case.with_model(context_parallelism="all_to_all")
+    if name.startswith("chunks"):  # the stages still share the head by tokens
+        case = case.with_model(max_logits=80)
     pipeline = PipelineConfig(schedule or "1f1b", skip_idle="lockstep" not in name)
     run = Run(case, mesh, microbatches=microbatches, pipeline=pipeline)
     step = Step.of(run.functions, case.model, case.data.batch, pipeline)

@@ -12,8 +12,6 @@ from flax import nnx
 
 from research.errors import UserError
 from research.layers import Blocks, LayerNumber
-from research.models import Model
-from research.models.model import Extras
 from tests.own_models import gpt, parallel_gpt
 from tests.own_models.axes import (
     TOKENS,
@@ -229,30 +227,6 @@ def test_the_head_sees_the_noise_that_the_blocks_saw():
     expected = step_of(learner_of(make(0.0)), batch)
     result = step_of(learner_of(make(1.0), {"stage": 2}), batch)
     assert_same(result, expected.metrics["loss"], expected.gradients)
-
-
-class WithOwnParts(Model):
-    def __init__(self, rngs):
-        self.table = nnx.Embed(VOCABULARY, WIDTH, rngs=rngs)
-        self.blocks = nnx.Param(jax.random.normal(rngs.params(), (2, WIDTH)), axes=(None,))
-
-    def embed(self, tokens, keys):
-        return self.table(tokens)
-
-    def run(self, x, keys, first=0, tokens=None):
-        return x * jnp.prod(self.blocks[...], axis=0), Extras({}, {})
-
-    def read(self, x):
-        return self.table.attend(x)
-
-    def __call__(self, inputs, *, train=False, keys=None):
-        return self.read(self.run(self.embed(inputs, keys), keys)[0])
-
-
-def test_a_model_with_the_methods_of_a_pipeline_still_works():
-    batch = token_batch()
-    result = step_of(learner_of(Built(WithOwnParts), {"stage": 2}, "gpipe"), batch)
-    assert_same(result, *in_plain_flax(WithOwnParts(nnx.Rngs(0)), result.parameters, batch))
 
 
 class Counting(nnx.Module):

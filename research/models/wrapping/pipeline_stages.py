@@ -21,7 +21,7 @@ from flax.nnx.traversals import flatten_mapping
 
 from research.base import Tree
 from research.errors import UserError, located
-from research.models.model import LAYERS, Extras, Model, report
+from research.models.model import LAYERS, Extras, report
 from research.models.stacks.blocks import (
     Blocks,
     LayerNumber,
@@ -207,21 +207,12 @@ def staged_layers(module: nnx.Module) -> tuple[Path, int] | None:
             return path, len(blocks)
     if (stack := stack_of(module)).members:
         return stack.path, len(stack.members) // len(stack.group)
-    if has_own_parts(module) and (parameters := _parameters(getattr(module, LAYERS))):
-        return (LAYERS,), parameters[0].shape[0]
     return find_scanned(module)
 
 
 def staged_path(module: nnx.Module) -> Path | None:
     """Returns the path of the blocks that a pipeline splits, or None if there are none."""
     return (staged_layers(module) or [None])[0]
-
-
-def has_own_parts(module: nnx.Module) -> bool:
-    """Returns whether `module` has stacked layers without `Blocks`, and methods to run them."""
-    has_methods = all(hasattr(module, name) for name in (LAYERS, "embed", "run", "read"))
-    is_named = find_blocks(module) or stack_of(module).members or find_scanned(module)
-    return isinstance(module, Model) and has_methods and not (is_named or has_pieces(module))
 
 
 def check_stages(module: nnx.Module, stages: int, rounds: int) -> None:

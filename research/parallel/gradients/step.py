@@ -62,7 +62,7 @@ from research.parallel.rewrites.cpu_convolutions import fast_convolutions
 from research.parallel.rewrites.cpu_matmuls import fast_weight_gradients
 from research.parallel.rewrites.grouped_convolutions import aligned_groups, aligned_when_lowered
 from research.parallel.rewrites.local_examples import with_local_examples, with_local_lookups
-from research.parallel.rewrites.order import RewriteSettings, rewrites_for
+from research.parallel.rewrites.order import RewriteSettings, rewrites_for, rewrites_of_share
 from research.parallel.rewrites.user_cudnn import local_attention
 from research.parallel.spmd.fsdp import (
     are_whole,
@@ -280,8 +280,9 @@ class SummedFunction:
         trained_shards, frozen_shards = self._shards_of_layers(self.layers)
         # [layers, ...] -> [rounds, layers per round, ...], since a stage may have several chunks
         stacks = jax.tree.map(stages.in_rounds, (trained, frozen), (trained_shards, frozen_shards))
+        model = replace(self, rewrites=self.rewrites._replace(chunks_after_cut=True))
         gradients, report, buffers = stages.run(
-            self._layered(self.layers), stacks, (shared, batch, buffers), by_device, backward
+            model._layered(self.layers), stacks, (shared, batch, buffers), by_device, backward
         )
         if not backward:
             return None, (report, buffers)
@@ -360,7 +361,14 @@ class SummedFunction:
             return self._rewritten(call, weights)
 
         stored = None if layers.gather_own_weights else self._shards_of_layers(layers)
-        return Layered(rewritten, layers, stored)
+        return Layered(rewritten, layers, stored, self._in_chunks)
+
+    def _in_chunks(self, call: Callable[[], Tree], shared: Tree) -> Tree:
+        notes: list[Note] = []
+        weights = shared, self.frozen, self.closed_over
+        result = with_rewrites(call, weights, rewrites_of_share(self.rewrites, notes), notes)()
+        add_notes(self.notes, notes)
+        return result
 
     def _shards_of_layers(self, layers: ModelLayers) -> tuple[Tree, Tree]:
         """Returns the shapes and shardings of the trained stacks, and those of the frozen ones."""

@@ -116,8 +116,6 @@ def cut(graph: LayerGraph, others: Tree, name: str, runs_once: bool = False) -> 
 class Cut:
     """A function in three parts: `enter`, a `layer_function`, and `leave`."""
 
-    keeps_scan = False
-    """Whether the layers are the iterations of the function's own scan."""
     policy: Policy | None = None
     """Remat for the work before and after the layers, such as an encoder."""
     sent: Sequence[Var]
@@ -292,8 +290,6 @@ class _OfScan(Cut):
 
     Stages send its carry. Its stacked results are buffers, or terms of a sum such as a penalty.
     """
-
-    keeps_scan = True
 
     def __init__(self, graph: LayerGraph, others: Tree, scan: JaxprEqn):
         super().__init__(graph, others)

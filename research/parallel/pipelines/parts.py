@@ -66,8 +66,6 @@ class ModelLayers:
     """Whether the model itself all-gathers the weights of a layer over `fsdp`."""
     own_examples: Callable[[Batch, Own], Batch | None] = lambda batch, select: None
     """Returns a stage's part of a microbatch, if its examples can be computed separately."""
-    head: Leave | None = None
-    """The function after its scan over the layers, for some of the tokens, if it is known."""
     recomputes_rest: bool = True
     """Whether the work outside of the layers gets their remat too."""
     are_rounded: bool = False
@@ -85,6 +83,9 @@ class Layered:
     layers: ModelLayers
     stored: Tree
     """The shapes and shardings of the stacks (None: the layers gather their own weights)."""
+    in_chunks: Callable[[Callable[[], Tree], Tree], Tree]
+    """`in_chunks(call, shared)` returns `call()`, with a large LM head in chunks. Stages apply it
+    to their shares of the rest, because they could not divide a loop over chunks by tokens."""
 
     def widened(self, layer: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
         """Returns the trained and frozen weights of a `layer` in the dtypes of the function."""
@@ -145,7 +146,8 @@ def on_stage(model: Layered, context: StageContext, is_worth_sharing: bool) -> S
         return parts.enter((shared, batch, context.buffers))
 
     def loss(shared: Tree, x: Tree, batch: Batch, select: Own, buffers: Tree) -> Sums:
-        (terms, report), buffers = rest.leave(shared, x, batch, select, buffers)
+        leave = partial(rest.leave, shared, x, batch, select, buffers)
+        (terms, report), buffers = model.in_chunks(leave, shared)
         return Sums(total_of(terms), report, buffers)
 
     is_padded = model.layers.count % context.schedule.chunks.size > 0
@@ -224,8 +226,6 @@ def _choose_rest(
     is_worth_sharing: bool,
 ) -> _Rest:
     """Returns the rest for a stage's tokens, else for its examples, else for a whole microbatch."""
-    if model.layers.head and whole.keeps_scan:
-        return _Rest(model.layers.head, axis=1)
     # Each stage would change the buffers by its own part of the microbatch.
     if is_worth_sharing and not context.buffers:
         if by_tokens := _by_tokens(whole, context):

@@ -43,6 +43,8 @@ class RewriteSettings(NamedTuple):
     """Whether the layers will get a checkpoint that saves no scores."""
     is_chosen: bool = False
     """Whether a ranking has chosen the mesh, and so has counted what runs whole on it."""
+    chunks_after_cut: bool = False
+    """Whether the chunks of the LM head are left to `rewrites_of_share`."""
 
     @property
     def has_kernels(self) -> bool:
@@ -101,14 +103,14 @@ def _sliced_head(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None
 
 
 def _head_in_chunks(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
-    if not settings.max_logits:
+    if not settings.max_logits or settings.chunks_after_cut:
         return None
     find = partial(find_head, _limit_of_logits(settings.max_logits), has_remat=settings.has_remat)
     return replacing("the LM head", find, notes)
 
 
 def _limit_of_logits(max_logits: int) -> int:
-    # Stages share the head by tokens, which they cannot do with chunks.
+    # Stages share the head, so each one holds only a part of the logits.
     return max_logits * _devices_along("stage")
 
 
