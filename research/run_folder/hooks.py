@@ -6,12 +6,13 @@ A hook gets the run, and can attach further hooks to it. `train` adds its own be
 import math
 import time
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 
 import jax
 
 from research.base.step_calls import listening_to_steps
-from research.hosts.group.log import spinner
+from research.hosts.group.log import errors_as_warnings, spinner
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first
 from research.hosts.launcher.supervision import GROWTH
 from research.hosts.system.hardware import peak_flops
@@ -27,14 +28,15 @@ from research.run_folder.storage.metrics import (
     remove_records_after,
 )
 from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
+from research.run_folder.tally import TALLIES, Tally
 from research.run_folder.timing.pace import LoopPace
 
 
 def attach_folder_features(run: OpenRun) -> None:
-    """Attaches the hooks that a user's own loop needs, and that have no options."""
+    """Attaches the hooks of every run. Its snapshots come later, when its position is known."""
     if is_first():
-        run.on_start += [measure_goodput, open_logs, open_tensorboard, open_wandb]
-    run.on_start += [watch_saves, save_by_time, take_snapshots, name_slow_process]
+        run.on_start += [measure_goodput, open_logs, keep_tally, open_tensorboard, open_wandb]
+    run.on_start += [watch_saves, save_by_time]
 
 
 def open_logs(run: OpenRun) -> None:
@@ -45,6 +47,23 @@ def open_logs(run: OpenRun) -> None:
     run.on_snapshot.append(lines.flush)  # a resume from memory would skip the records that wait
     run.on_media.append(MediaFiles(run.folder.path, run.step).show)
     run.track(run.new_page())
+
+
+def keep_tally(run: OpenRun) -> None:
+    """Continues the tally of the restored step, and writes the present one before each save."""
+    path = run.folder.path / TALLIES
+    if path.exists():
+        with errors_as_warnings("means, extremes and totals may be inexact after this resume"):
+            saved = {line["step"]: line for line in remove_records_after(path, run.step)}
+            run.tally = Tally(saved.get(run.step))
+
+    def write() -> None:
+        if (run.tally.spreads or run.tally.totals) and not run.folder.loss():
+            with closing(JsonLines(path)) as lines:
+                lines.log({"step": run.step} | run.tally.to_json())
+
+    run.on_checkpoint.append(write)
+    run.on_snapshot.append(write)
 
 
 def open_tensorboard(run: OpenRun) -> None:

@@ -158,6 +158,7 @@ class OpenRun(Recorder):
         self.on_saved = Hooks()
         self.on_finish = Hooks()
         self.on_reading: Hooks[[]] = Hooks()  # a stored state is about to take its memory
+        self.on_checkpoint: Hooks[[]] = Hooks()  # the state is about to be written
         self.on_snapshot: Hooks[[]] = Hooks()  # the state is about to be copied into host memory
         self.on_media: Hooks[int, str, Medium] = Hooks()  # an evaluation has an image or a text
         self.on_record.append(lambda _: folder.check_owned())
@@ -294,7 +295,7 @@ class OpenRun(Recorder):
         """Shows the progress, and returns a logger that continues the run's seconds."""
         self.resources.enter_context(self.progress)
         newest = unlogged or (self.records[-1] if self.records else {"seconds": 0.0})
-        return MetricsLogger([], self.unit, per_step, self.step, newest["seconds"])
+        return MetricsLogger(self.unit, per_step, self.step, newest["seconds"])
 
     def track(self, tracker: Tracker) -> None:
         """Gives each record to `tracker`, and closes it at the end."""
@@ -338,6 +339,7 @@ class OpenRun(Recorder):
         """Starts to write the current state, which is checked meanwhile."""
         if self.step >= self.config.steps > 0:  # now, because a kill may come before the run's end
             self._keep_as_final()
+        self.on_checkpoint()
         position = self.position() if self.position else ""
         attachments = Attachments(position, self.orders, self._segments)
         self.checkpoints.save(self.step, self.state, attachments, self.check_state)

@@ -11,7 +11,7 @@ import shlex
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from functools import cache, partial
@@ -35,11 +35,16 @@ from research.hosts.group.processes import broadcast_from_process_0, count, is_f
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
 from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.creation.tracing import TracedState, traced_state
-from research.run_folder.hooks import attach_folder_features, log_loop_utilization
+from research.run_folder.hooks import (
+    attach_folder_features,
+    log_loop_utilization,
+    name_slow_process,
+    take_snapshots,
+)
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
 from research.run_folder.own_arguments import FirstArguments, Repetition, may_begin_again
-from research.run_folder.own_metrics import MetricNames, criterion_of, logged_numbers
+from research.run_folder.own_metrics import COUNTERS, MetricNames, criterion_of, logged_numbers
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
@@ -98,6 +103,7 @@ def running(
             life_of_run(folder, config, stop, partial(kind, config)) as loop,
         ):
             attach_folder_features(loop)
+            loop.on_start += [take_snapshots, name_slow_process]
             loop.on_start.append(partial(log_loop_utilization, opening.flops_per_step))
             # Flax leaves cycles that hold weights.
             loop.on_reading += [first_state.cache_clear, gc.collect]
@@ -604,6 +610,9 @@ class OwnLoop(OpenRun):
 
     def _numbers_of(self, metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
         return logged_numbers(metrics)
+
+    def _tallied(self, metrics: Mapping[str, ArrayLike]) -> Iterable[str]:
+        return metrics.keys() - COUNTERS
 
     def _is_logged(self, step: int) -> bool:
         return step >= self.end or step in self._rare_steps or super()._is_logged(step)

@@ -22,6 +22,9 @@ from research.run_folder.storage.kept_steps import AUTO, EVALUATIONS, Criterion,
 RENAMED = {name: f"loop_{name}" for name in ("step", "seconds", "steps_per_second")}
 """The run logs these metrics itself, so those of a loop get other names."""
 
+COUNTERS = frozenset({"epoch", "examples", "tokens", "flops", *RENAMED.values()})
+"""Metrics that need no mean or extremes."""
+
 MAX_ENTRIES = 64
 """Size of the largest array whose entries are all logged. Each one is a curve."""
 

@@ -8,7 +8,7 @@ before the save finds the broken state.
 import math
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Generic, NamedTuple, ParamSpec
@@ -26,7 +26,8 @@ from research.hosts.group.processes import count
 from research.hosts.launcher.supervision import report_step
 from research.hosts.system.network import widen_send_buffers
 from research.run_folder.progress import ProgressReport
-from research.run_folder.storage.metrics import Record, Tracker
+from research.run_folder.storage.metrics import Record
+from research.run_folder.tally import Tally
 
 IN_FLIGHT = 2
 """Number of steps that run before the loop reads their metrics. More steps hide more work of the
@@ -98,6 +99,7 @@ class Recorder:
         """Whether a signal has ended the evaluation of this step. No step may follow it."""
         self.waited_seconds = 0.0
         """The time for which the loop has waited for the metrics of its devices."""
+        self.tally = Tally()
         self._counts: dict[str, float] = {}
         self._warned: Counter[str] = Counter()
 
@@ -175,7 +177,9 @@ class Recorder:
         if count() > 1 and (is_logged or self._before(step) == self._start):
             widen_send_buffers()
         if not is_logged:
+            self.tally.add(values, self._tallied(dispatched.metrics))
             return {}
+        values |= self.tally.summary(values)
         # A host that never waits is the slower side, and may find several steps ready at once.
         # Only the times of their dispatch then tell their speed.
         ended = dispatched.time if dispatched.time > self._waited_until else None
@@ -202,6 +206,10 @@ class Recorder:
 
     def _numbers_of(self, metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
         return as_floats(metrics)
+
+    def _tallied(self, metrics: Mapping[str, ArrayLike]) -> Iterable[str]:
+        """Returns the names of the metrics whose mean and extremes are logged."""
+        return "loss", "gradient_norm"
 
     def _stop_reason(self, values: dict[str, float]) -> str | None:
         return None
@@ -232,19 +240,11 @@ def first_not_finite(values: dict[str, float]) -> str | None:
 
 
 class MetricsLogger:
-    """Adds time and speed to the metrics of logged steps, and passes them to the trackers."""
+    """Adds time and speed to the metrics of logged steps."""
 
-    def __init__(
-        self,
-        trackers: list[Tracker],
-        unit: str,
-        per_step: int | Piecewise[int],
-        start: int,
-        seconds: float,
-    ):
+    def __init__(self, unit: str, per_step: int | Piecewise[int], start: int, seconds: float):
         """`per_step` is the number of tokens or examples in a step. The run has already had `start`
         steps, which took `seconds`."""
-        self._trackers = trackers
         self._unit = unit
         self._per_step = Piecewise.of(per_step)
         self._step = start
@@ -277,7 +277,3 @@ class MetricsLogger:
         began = time.perf_counter()
         yield
         self._pauses += time.perf_counter() - began
-
-    def write(self, record: Record) -> None:
-        for tracker in self._trackers:
-            tracker.log(record)

@@ -114,7 +114,7 @@ class _ByHand(Steps):
         self.state, self.step, self.end, self._inputs = state, step, step + 1, (state, batch)
         self._record: Record = {}
         units = self.training.data.unit, self.training.units
-        next(self.steps(iter([batch]), MetricsLogger([], *units, step, seconds)))
+        next(self.steps(iter([batch]), MetricsLogger(*units, step, seconds)))
         del self._inputs  # frees the earlier state
         return self._record
 

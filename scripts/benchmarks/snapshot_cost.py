@@ -133,7 +133,7 @@ def measure(size: int, steps: int, every: int | None) -> dict[str, Any]:
         loop.state = state
         loop.on_step.append(partial(plan_snapshot, loop, writer))
         began = time.perf_counter()
-        loop.train(step, repeat(None), MetricsLogger([], "examples", 1, 0, 0.0))
+        loop.train(step, repeat(None), MetricsLogger("examples", 1, 0, 0.0))
         writer.wait()
         if stop.signal_name:
             raise SystemExit(f"stopped by {stop.signal_name}")

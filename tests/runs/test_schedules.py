@@ -54,7 +54,7 @@ def test_the_speed_counts_the_examples_of_each_step(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("time.perf_counter", lambda: now)
         now = 0.0
-        logger, now = MetricsLogger([], "examples", BASE.batch_sizes, 1, 0.0), 2.0
+        logger, now = MetricsLogger("examples", BASE.batch_sizes, 1, 0.0), 2.0
         assert logger.measure(5, {})["examples_per_second"] == (4 + 16 + 16 + 8) / 2
 
 

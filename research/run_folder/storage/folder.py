@@ -17,6 +17,7 @@ approved.json      the digests of the code that this user has written or approve
 step.json          what a training step sends, and its number of tokens or examples
 *.png              a sharded run: the placement of its parameters, and the timeline of its stages
 metrics.jsonl      one object per logged step
+tallies.jsonl      for each save, what the next logged step needs of the steps before it
 index.html         a page with curves, settings and state, for a browser
 privacy.key        private runs: the keys of their noise; keep it secret
 releases.json      private runs: the steps that they have released

@@ -474,8 +474,9 @@ def page_columns(
         return {name: np.where(np.isfinite(c), c, none).tolist() for name, c in columns.items()}
     if (count := max(map(len, columns.values()), default=0)) > 2 * limit:
         # Each stretch has two extremes. People look for spikes in the losses first.
+        losses = "loss", "loss_max"
         parts = [
-            _outline(column, limit // 2, limit // (4 if name.endswith("loss") else 20))
+            _outline(column, limit // 2, limit // (4 if name.endswith(losses) else 20))
             for name, column in columns.items()
         ]
         rows = sorted({0, count - 1}.union(*parts))

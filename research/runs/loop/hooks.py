@@ -35,15 +35,7 @@ from research.models.wrapping.sharding_annotations import (
 )
 from research.parallel.spmd.mesh import platform
 from research.run_folder.best_checkpoint import BestCheckpoint
-from research.run_folder.hooks import (
-    measure_goodput,
-    open_logs,
-    open_tensorboard,
-    open_wandb,
-    save_by_time,
-    take_snapshots,
-    watch_saves,
-)
+from research.run_folder.hooks import attach_folder_features, take_snapshots
 from research.run_folder.recorder import Agenda, Hooks, first_not_finite
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder
@@ -146,20 +138,10 @@ def attach_features(run: ActiveRun) -> None:
     """Attaches the hooks of every run. Those whose feature is off do nothing."""
     run.training.reading = run.config.data_threads, run.config.data_processes
     run.on_restore += [_continue_format_1, _begin_private_steps]
+    attach_folder_features(run)
     if is_first():
-        run.on_start += [
-            measure_goodput,
-            open_logs,
-            _keep_source,
-            _forget_keys,
-            open_tensorboard,
-            open_wandb,
-            _call_user,
-        ]
-    run.on_start += [_continue_bytes]
-    run.on_start += [watch_saves]
-    run.on_start += [save_by_time]  # before a snapshot changes the agenda
-    run.on_start += [_score_tasks, _evaluate_module]
+        run.on_start += [_keep_source, _forget_keys, _call_user]
+    run.on_start += [_continue_bytes, _score_tasks, _evaluate_module]
     run.on_start += [keep_best, _skip_batches, _follow_stream, take_snapshots]
     run.on_start += [_feed_numpy, _watch_data]
     run.on_start += [_look_inside, _measure_steps]

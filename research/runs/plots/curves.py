@@ -219,6 +219,18 @@ def _edges(values: np.ndarray, band: str) -> tuple[Any, Any]:
     return values.mean(axis=0) - half, values.mean(axis=0) + half
 
 
+def draw_band(axes: "Axes", points: np.ndarray, color: str) -> None:
+    """Fills the area between two curves. `points` has x, the lower edge and the upper edge."""
+    x, low, high = points[:, np.isfinite(points).all(axis=0)]
+    if not len(x):
+        return
+    # A logarithmic axis stretches the first points.
+    spaced = [f(1, len(x), BAND_POINTS) for f in (np.linspace, np.geomspace)]
+    rows = np.unique(np.round(spaced).astype(int)) - 1
+    edges = np.minimum.reduceat(low, rows), np.maximum.reduceat(high, rows)
+    axes.fill_between(x[rows], *edges, color=color, alpha=0.18, linewidth=0, zorder=1)
+
+
 def draw_scores(
     axes: "Axes", scores: list[tuple[Any, float]], label: str, color: str, style: str, band: str
 ) -> None:
@@ -259,12 +271,7 @@ def draw_seeds(
                 f"{label}: these runs share no part of the horizontal axis, so they have no mean"
             )
         elif band != "none":
-            low, high = _edges(values, band)
-            # A logarithmic axis stretches the first points.
-            spaced = [f(1, len(x), BAND_POINTS) for f in (np.linspace, np.geomspace)]
-            rows = np.unique(np.round(spaced).astype(int)) - 1
-            edges = np.minimum.reduceat(low, rows), np.maximum.reduceat(high, rows)
-            axes.fill_between(x[rows], *edges, color=color, alpha=0.18, linewidth=0, zorder=1)
+            draw_band(axes, np.array([x, *_edges(values, band)]), color)
     marker = "o" if len(x) < 20 else None
     options = {"linewidth": 1.4, "marker": marker, "markersize": 3, "zorder": 3}
     axes.plot(x, mean, style, color=color, label=label, **options)  # type: ignore[arg-type]

@@ -16,7 +16,7 @@ from research.base.plain_text import figure_text
 from research.errors import UserError
 from research.hosts.group.log import inform, warn_of_failure
 from research.run_folder.storage.folder import RunFolder
-from research.runs.plots.curves import BANDS, draw_scores, draw_seeds
+from research.runs.plots.curves import BANDS, draw_band, draw_scores, draw_seeds
 from research.runs.results.compare_runs import (
     AXES,
     RunGroup,
@@ -159,7 +159,9 @@ def _points(run: StoredRun, metric: str, over: str, at: str) -> dict[str, Any]:
     points = points[:, np.isfinite(points).all(axis=0)]
     known = ", ".join(each for each in columns if each not in AXES.values()) or "no record"
     problem = f"the run {run.name} has logged no {missing}: it has {known}"
-    return {"points": points, "problem": None if points.size else problem}
+    spread = AXES.get(over), f"{metric}_min", f"{metric}_max"
+    extremes = [columns[name] for name in spread if name in columns]
+    return {"points": points, "extremes": extremes, "problem": None if points.size else problem}
 
 
 def _parents(groups: list[RunGroup], read: Callable[[StoredRun], Any]) -> list[RunGroup]:
@@ -281,6 +283,7 @@ def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting:
     from research.runs.plots.picture import SERIES, use_log_scale
 
     hidden = 0
+    bands = set()
     for (label, groups), look in zip(lines, _looks(lines, setting, len(SERIES)), strict=True):
         runs = [run for group in groups for run in group.runs if run["points"].size]
         if not (curves := [run["points"] for run in runs]):
@@ -298,6 +301,11 @@ def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting:
             draw_scores(axes, scores, *style)
         else:
             draw_seeds(axes, curves, *style)
+        if band != "none" and seeds != [1]:
+            bands.add(BANDS[band])
+        elif band != "none" and len(runs[0]["extremes"]) == 3:
+            draw_band(axes, np.array(runs[0]["extremes"]), SERIES[look.color])
+            bands.add("lowest to highest step of a single run")
     if hidden:
         inform(f"--log {log} cannot show {hidden:,} points, whose values are 0 or less")
     if setting in ("", "parameters"):
@@ -306,7 +314,7 @@ def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting:
         use_log_scale(axes, axis)
     axes.grid(axis="y")
     axes.set_axisbelow(True)
-    _add_legend(axes, f"band: {BANDS[band]}" if axes.collections else None)
+    _add_legend(axes, f"band: {', or '.join(sorted(bands))}" if axes.collections else None)
 
 
 def _add_legend(axes: "Axes", title: str | None) -> None:

@@ -117,11 +117,11 @@ def run(tmp_path: Path, saved: Saved, lines: list[str]) -> Run:
                 ),
                 batches=SimpleNamespace(indexes=lambda step: np.arange(10) + 100 * step),
             )
-            logger = MetricsLogger([records], "examples", 4, start, 10.0)
+            logger = MetricsLogger("examples", 4, start, 10.0)
             loop = Loop(training, config, RunFolder(tmp_path), saved, stop)
             loop.state = loop.step = start
             loop.progress = progress
-            loop.on_record.append(logger.write)
+            loop.on_record.append(records.log)
             if snapshots is not None:
                 loop.on_step.append(partial(plan_snapshot, loop, snapshots))
             loop.train(step, feed(), logger, None)

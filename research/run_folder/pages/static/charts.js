@@ -97,6 +97,7 @@ const AXES = {
   step: { name: "steps", unit: "steps", format: formatNumber },
   tokens: { name: "tokens", unit: "tokens", format: formatNumber },
   examples: { name: "examples", unit: "examples", format: formatNumber },
+  flops: { name: "FLOPs", unit: "FLOPs", format: formatNumber },
   seconds: { name: "time", unit: "", format: formatSeconds },
   bytes_sent_total: { name: "bytes sent", unit: "", format: formatBytes },
   virtual_seconds: { name: "virtual time", unit: "", format: formatSeconds },

@@ -117,6 +117,10 @@ const CHARTS = [
   ["norm of the gradient", { gradient_norm: "norm" }],
 ];
 
+/** The steps between two records give a metric these further lines. */
+const SPREAD = { mean: "mean", min: "lowest", max: "highest" };
+const hasSpread = (key) => has(key) && Object.keys(SPREAD).every((part) => has(`${key}_${part}`));
+
 function curves() {
   if (!has("step")) return section("Curves", element("p", { class: "muted" }, "No step was logged yet."));
   const axes = Object.keys(AXES).filter(has);
@@ -124,7 +128,8 @@ function curves() {
   const drawn = new Set([...Object.keys(AXES), "bytes_sent", "delta", "epsilon_holds"]);
   const groups = CHARTS.map(([title, names]) => [title, Object.entries(names).filter(([key]) => has(key))]);
   groups.forEach(([, lines]) => lines.forEach(([key]) => drawn.add(key)));
-  const others = Object.keys(columns).filter((key) => !drawn.has(key) && has(key)).sort();
+  const isSpread = (key) => /_(mean|min|max)$/.test(key) && hasSpread(key.replace(/_[a-z]+$/, ""));
+  const others = Object.keys(columns).filter((key) => !drawn.has(key) && has(key) && !isSpread(key)).sort();
   const processes = others.filter((key) => /_\d+$/.test(key));
   for (const kind of new Set(processes.map((key) => key.replace(/_\d+$/, "")))) {
     const lines = processes.filter((key) => key.replace(/_\d+$/, "") === kind);
@@ -155,6 +160,12 @@ function curves() {
     const pick = (column) => rows.map((row) => column[row]);
     function add(parent, [title, names]) {
       const lines = names.map(([key, label], i) => ({ label, color: color(i), values: pick(columns[key]) }));
+      for (const [key] of names.filter(([key]) => hasSpread(key))) {
+        for (const [part, label] of Object.entries(SPREAD)) {
+          const look = part === "mean" ? { color: color(2) } : { color: color(0), alpha: 0.35, width: 1 };
+          lines.push({ label, ...look, values: pick(columns[`${key}_${part}`]) });
+        }
+      }
       if (lines.length) addChart(parent, title, AXES[chosen], pick(columns[chosen]), lines);
     }
     groups.forEach((group) => add(common, group));
