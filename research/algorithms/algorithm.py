@@ -69,6 +69,7 @@ from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import BatchLayout, abstract, into_microbatches, shared_batch
 from research.parallel.spmd.mesh import MeshConfig
+from research.parallel.steps.jit import Jit
 from research.privacy import Account, StepKeys
 
 EVALUATION_BYTES = 2**32
@@ -854,6 +855,13 @@ class Algorithm:
         """Returns the training of a resolved algorithm. Raises UserError if settings, model, data
         and mesh do not fit together."""
         raise NotImplementedError
+
+    def around(self, step: Jit) -> Callable[..., Tree]:
+        """Returns a user's `step` with this algorithm, for `research.jit(algorithm=...)`."""
+        raise UserError(
+            f"{type(self).__name__} cannot run around a step, as replicas, clients and DP-SGD can: "
+            "give your loss to `research.Experiment.from_loss`"
+        )
 
     # For launchers, autotuning and distillation ---------------------------------------------------
 
