@@ -19,7 +19,6 @@ import numpy as np
 from research.errors import UserError
 from research.models.decoder.transformer import Transformer
 from research.models.sampling.cached_transformer import CachedTransformer
-from research.models.sampling.looped_transformer import LoopedTransformer, prefers_loop
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import constrain, is_split
 
@@ -139,8 +138,6 @@ class _Reader:
         def model(state: Any) -> Any:
             model = model_of(state)
             if cached and isinstance(model, Transformer) and not is_split("sequence"):
-                if prefers_loop(model, batch):
-                    return LoopedTransformer(model, batch)
                 return CachedTransformer(model)
             return WholeText(model)
 

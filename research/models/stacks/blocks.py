@@ -179,20 +179,6 @@ def _parts(value: Any) -> list[Any] | None:
     return [vars(value)] if is_plain and hasattr(value, "__dict__") else None
 
 
-def to_bits(weights: jax.Array) -> jax.Array:
-    """Returns bfloat16 `weights` as uint16, without a gradient. Other types stay as they are."""
-    if weights.dtype != jnp.bfloat16:
-        return weights
-    return jax.lax.bitcast_convert_type(weights, jnp.uint16)
-
-
-def from_bits(bits: jax.Array) -> jax.Array:
-    """Returns the weights of `to_bits` in float32. They are the upper half of its bits."""
-    if bits.dtype != jnp.uint16:
-        return bits
-    return jax.lax.bitcast_convert_type(bits.astype(jnp.uint32) << 16, jnp.float32)
-
-
 @dataclass(frozen=True)
 class LayerNumber:
     """An argument of `Blocks` that each block receives as its number, int32 [], from `first` on."""

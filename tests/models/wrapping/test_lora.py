@@ -21,7 +21,7 @@ from research.data import Quantity
 from research.errors import UserError
 from research.experiment import LoRA, MeshConfig
 from research.models.frozen import is_frozen
-from research.models.sampling import looped_transformer
+from research.models.sampling.cached_transformer import CachedTransformer
 from research.models.specification import Specification
 from research.models.wrapping.lora import AdaptedModel, merged
 from tests.laws.algorithms import BUDGET
@@ -79,16 +79,14 @@ def test_stages_select_the_same_layers_of_frozen_bfloat16() -> None:
     np.testing.assert_allclose(*losses, rtol=1e-5)  # the order of sums differs
 
 
-@pytest.mark.parametrize("texts", [1, 2])
-def test_a_loop_over_bfloat16_layers_gives_the_logits_of_the_model(texts, monkeypatch) -> None:
-    monkeypatch.setattr(looped_transformer, "MOST_OUTPUTS", 50)  # so matrices have several parts
+def test_a_cache_of_bfloat16_layers_gives_the_logits_of_the_model() -> None:
+    texts = 2
     module = adapted(GPT2, LoRA(rank=3, matrices=("query", "down"), base_dtype="bfloat16"))
     tokens, start = np.arange(8 * texts).reshape(texts, 8), np.zeros(texts, np.int32)
-    assert looped_transformer.prefers_loop(module, texts)
 
     @nnx.jit
     def last_logits(module: Any) -> Any:
-        reader = looped_transformer.LoopedTransformer(module, texts)
+        reader = CachedTransformer(module)
         memory = reader.read(reader.empty(texts, 16), tokens[:, :7], start, start)[1]
         return reader.read(memory, tokens[:, 7:], start + 7, start)[0], module(tokens)[:, 7]
 
