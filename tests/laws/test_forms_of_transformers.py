@@ -7,7 +7,7 @@ from research.algorithms import Algorithm, DiLoCo, Synchronous
 from research.cost.expected_communication import expected, traffic
 from research.cost.step import Step
 from research.experiment import MeshConfig, PipelineConfig
-from research.models.decoder import matmuls, transformer
+from research.models.decoder import transformer
 from research.models.kernels import elementwise
 from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.flops import matrix_flops
@@ -25,7 +25,7 @@ FEW_LOGITS = 5 * 80
 @pytest.fixture
 def use_forms_for_gpus(monkeypatch: pytest.MonkeyPatch):
     def use() -> None:
-        for module in (log_normalizer, matmuls, transformer, elementwise):
+        for module in (log_normalizer, transformer, elementwise):
             monkeypatch.setattr(module, "platform", lambda: "gpu")
 
     return use

@@ -31,7 +31,7 @@ from research.base.configuration import multiples_near
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
 from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerSettings
-from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
+from research.models.decoder.matmuls import dot_general_of
 from research.models.kernels.elementwise import apply_layer
 from research.models.kernels.plain_attention import is_plain_and_causal, plain_attention
 from research.models.model import positions_in
@@ -276,11 +276,9 @@ class Attention(nnx.Module):
         1, queries, keys] is false for further keys that a query must not see.
         """
         # [batch, sequence, width] -> [batch, sequence, heads, head_dim]
-        query, key, value = for_three_matmuls(x)
-        query = constrain(apply_layer(self.query, query), "batch", "sequence", "heads", None)
-        key = constrain(apply_layer(self.key, key), "batch", "sequence", "key_value_heads", None)
-        value = apply_layer(self.value, value)
-        value = constrain(value, "batch", "sequence", "key_value_heads", None)
+        query = constrain(apply_layer(self.query, x), "batch", "sequence", "heads", None)
+        key = constrain(apply_layer(self.key, x), "batch", "sequence", "key_value_heads", None)
+        value = constrain(apply_layer(self.value, x), "batch", "sequence", "key_value_heads", None)
         if self.config.query_key_norm:
             query, key = self.query_norm(query), self.key_norm(key)
         if self.config.positions == "rotary":

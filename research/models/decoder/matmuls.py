@@ -1,16 +1,10 @@
-"""Matmuls of activations and weights in fewer bits, and the sums that XLA fuses into matmuls.
+"""Matmuls of activations and weights in fewer bits.
 
 Processors with AVX512-BF16 or AMX multiply bfloat16 faster than float32. `bfloat16_dot_general`
 rounds both factors to bfloat16 and sums in float32, also for the gradients.
-
-On GPUs, XLA fuses a layer's sums into matmuls: cuBLAS adds an array to a matmul without another
-pass over memory. XLA only finds these cases if they are written as below. On other devices, the
-functions for these sums change nothing. `research inspect --topology h200:1` lists the kernels that
-remain. They are no rewrites, because they did not shorten the estimated step of plain Flax models.
 """
 
 import math
-import operator
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -26,7 +20,6 @@ from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
 from research.parallel.spmd.compilation import processor
 from research.parallel.spmd.layout import is_split
 from research.parallel.spmd.mesh import platform
-from research.parallel.spmd.sequence_parallel import splits_tokens
 
 Factors = tuple[jax.Array, jax.Array]
 
@@ -112,45 +105,3 @@ def _rounded_backward(saved: Factors, gradient: jax.Array) -> Factors:
 
 
 _rounded_matmul.defvjp(_rounded_forward, _rounded_backward)
-
-
-Three = tuple[jax.Array, jax.Array, jax.Array]
-
-
-def on_rows(function: Callable[..., jax.Array], *arrays: jax.Array) -> jax.Array:
-    """Returns `function(*arrays)`, for a function of each token in [batch, sequence, width].
-
-    On a GPU, it gets matrices [batch · sequence, width], which is the shape of the matmuls around
-    it. Otherwise XLA copies or transposes the residual stream in every layer. A split sequence
-    keeps its shape, because merging it with the batch would send tokens to other devices.
-    """
-    if platform() != "gpu" or is_split("sequence") or splits_tokens():
-        return function(*arrays)
-    shape = arrays[0].shape
-    return function(*(array.reshape(-1, shape[-1]) for array in arrays)).reshape(shape)
-
-
-def add_residual(x: jax.Array, update: jax.Array) -> jax.Array:
-    """Returns `x` + `update`, both [batch, sequence, width]."""
-    return on_rows(operator.add, x, update)
-
-
-def for_three_matmuls(x: jax.Array) -> Three:
-    """Returns `x` three times. On a GPU, its gradients are summed as a + (b + c).
-
-    XLA fuses a sum only into the matmul on its left, and only one sum into each matmul.
-    """
-    return _three_times(x) if platform() == "gpu" else (x, x, x)
-
-
-@jax.custom_vjp
-def _three_times(x: jax.Array) -> Three:
-    return x, x, x
-
-
-def _sum_from_the_right(_: None, gradients: Three) -> tuple[jax.Array]:
-    first, second, third = gradients
-    return (first + (second + third),)
-
-
-_three_times.defvjp(lambda x: ((x, x, x), None), _sum_from_the_right)

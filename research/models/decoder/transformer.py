@@ -43,7 +43,7 @@ from research.models.decoder.attention import (
     token_order,
 )
 from research.models.decoder.config import TransformerSettings
-from research.models.decoder.matmuls import add_residual, dot_general_of, on_rows
+from research.models.decoder.matmuls import dot_general_of
 from research.models.decoder.mixture import Mixture, check_capacity
 from research.models.frozen import is_frozen
 from research.models.kernels.elementwise import (
@@ -130,8 +130,7 @@ def normalize(norm: Norm, x: jax.Array) -> jax.Array:
         # XLA makes a single kernel of this form, which subtracts the mean before it squares.
         norm = copy.copy(norm)
         norm.use_fast_variance = False
-    apply = compute_again_in_backward(type(norm).__call__, x.shape[1])
-    return on_rows(lambda x: apply(norm, x), x)
+    return compute_again_in_backward(type(norm).__call__, x.shape[1])(norm, x)
 
 
 def fold_scale(norm: Norm, module: Layer, *names: str) -> tuple[Norm, Layer]:
@@ -336,9 +335,9 @@ class Block(nnx.Module):
         mlp = Branch(self, "mlp", keys, 2 * index + 2, generates=recent is not None)
 
         with jax.named_scope("attention"):
-            x = add_residual(x, attention(x, index, recent, documents))
+            x = x + attention(x, index, recent, documents)
         with jax.named_scope("mlp"):
-            x = add_residual(x, mlp(x, training))
+            x = x + mlp(x, training)
         return x, mlp.extras
 
 
