@@ -66,7 +66,6 @@ from research.parallel.rewrites.attention_axes import by_pairs, grouped, in_axes
 from research.parallel.rewrites.attention_blocks import replace_by_blocks
 from research.parallel.rewrites.attention_masks import (
     LARGEST_SCORE,
-    USUAL_SCORE,
     Masking,
     is_repeated,
     read_terms,
@@ -299,8 +298,6 @@ def _replace_by_kernel(
     text = kernel.describe()
     if masking.masks:
         text += ", with packed documents" if is_packed else ", with a mask"
-    if match.absorbed < LARGEST_SCORE:
-        text += f" (a query that sees no key must have scores within ±{match.absorbed:g})"
     if match.of_heads is not None:
         inputs.append(match.of_heads.array)
         text += ", with a bias" if masking.bias else ", with sinks"
@@ -534,16 +531,11 @@ def _misfit(
         return Obstacle(
             "would need a bias as large as the scores", edit=f"{ONE_PRODUCT}, or {NO_BIAS}"
         )
-    if match.absorbed < USUAL_SCORE:
+    if match.absorbed < LARGEST_SCORE:
         return Obstacle(
             f"needs a mask that absorbs hidden scores, but it adds only {masking.fill:.3g}",
             edit=ABSORBING_MASK,
         )
-    if match.absorbed < LARGEST_SCORE:
-        # A bound of the scores is not worth memory too. A mask is like the scores of one head.
-        heads = max(_call(match).heads // (num_parts("heads") * num_parts("sequence")), 1)
-        if not scores._replace(size=scores.size // heads).fit():
-            return Obstacle("has no room for the whole mask", edit=ABSORBING_MASK)
     return None
 
 

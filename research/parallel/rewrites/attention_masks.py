@@ -34,10 +34,8 @@ from research.parallel.rewrites.masks import MOVES, NO_AXES, Diagonals, MaskRead
 from research.parallel.rewrites.patterns import Graph, NearMiss
 
 LARGEST_SCORE = 2.0**12
-"""Bound of the scores that an added mask must absorb in a row that it hides wholly."""
-USUAL_SCORE = 2.0**4
-"""The lower bound with which cuDNN still gets such a mask, and a note. -1e9 in float32 has 32:
-plain JAX rounds larger scores of such a row to multiples of 64, where the kernel ignores them."""
+"""Bound of the scores that an added mask must absorb in a row that it hides wholly. -1e9 in
+float32 absorbs only 32: plain JAX rounds larger scores to multiples of 64, unlike a kernel."""
 
 
 class Masking(NamedTuple):

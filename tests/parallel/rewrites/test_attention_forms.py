@@ -327,9 +327,18 @@ def test_the_operands_of_cudnn_give_the_plain_values_and_gradients(name, xla_for
     assert "runs in cuDNN" in notes[0].text
 
 
-def test_padding_of_minus_1e9_has_the_plain_results_in_rows_without_keys(xla_for_cudnn):
-    assert_same_results(partial(like_transformers, lowest=-1e9), notes := [], inputs())
-    assert "runs in cuDNN" in notes[0].text and "within ±32" in notes[0].text
+def test_padding_of_minus_1e9_has_the_plain_results_in_rows_without_keys(
+    xla_for_cudnn, monkeypatch
+):
+    monkeypatch.setattr(attention_choice, "_misfit", lambda facts: facts.misfit)
+
+    def attend(q, *others):  # its largest scores exceed 32
+        return like_transformers(30 * q, *others, lowest=-1e9)
+
+    notes, arrays = [], inputs()
+    found = jax.jit(rewritten(attend, notes))(*arrays)
+    np.testing.assert_allclose(found, jax.jit(attend)(*arrays), atol=1e-4)  # scores of about 100
+    assert "runs in cuDNN" not in notes[0].text
     assert np.float32(-1e9) + np.float32(31.9) == -1e9 != np.float32(-1e9) + np.float32(32.1)
 
 

@@ -97,11 +97,10 @@ TERMS = {
         ("parameter", 64, "runs in cuDNN, with a bias"),
         ("parameter", 256, "gradients of all scores"),  # 2 bytes for each are 34 GB
         ("slopes", 64, "no learned table"),
-        ("padding", 64, "runs in cuDNN, with a mask"),
-        ("padding", 1024, "no room for the whole mask"),
+        ("padding", 64, "needs a mask that absorbs hidden scores"),
     ],
 )
-def test_cudnn_takes_a_long_bias_or_added_padding_if_it_has_room(term, batch, words):
+def test_cudnn_takes_a_long_bias_if_it_has_room(term, batch, words):
     def model(w, x):
         return attend(x, lambda scores: scores + TERMS[term](w, x))
 
