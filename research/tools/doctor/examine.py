@@ -142,8 +142,11 @@ def check_network(group: Group) -> None:
     with contextlib.ExitStack() as stack:
         port = None
         if group.process in addresses:
-            anywhere = "::" if any(":" in address for address in first_at) else ""
-            listener = Listener((anywhere, 0), group.credentials, Channel.close)
+            # The others reach this host where its first connection to another host ends.
+            remote = [number for number in group.channels if number == 0 or members[number].address]
+            listener = Listener(
+                (group.channels[min(remote)].address, 0), group.credentials, Channel.close
+            )
             stack.callback(listener.close)
             port = listener.port
         ports = group.gather(port)
