@@ -3,8 +3,8 @@
     research train configs/python_mixture.py --cpu-devices 8
 
 2.41 M parameters over data 2 × expert 4: 8 experts in every layer, of which a byte goes to 2, so
-that it meets as many as in `python_stdlib`. Expect a validation loss of 2.03 in 300 steps, about
-two minutes on 2 cores.
+that it meets as many as in `python_stdlib`. Expect a loss of about 2 nats a byte in 300 steps,
+about two minutes on 2 cores.
 """
 
 from research import (
@@ -27,7 +27,7 @@ experiment = Experiment(
         capacity_factor=1.25,
         initial_deviation=0.05,
     ),
-    data=TextConfig(source="python_stdlib", tokenizer="byte", context=128, batch=16),
+    data=TextConfig(source="python_stdlib_clean", tokenizer="byte", context=128, batch=16),
     optimizer=AdamW(
         learning_rate=2e-3, warmup_steps=20, final_learning_rate=2e-4, weight_decay=0.1, beta2=0.99
     ),

@@ -28,7 +28,8 @@ SYNCHRONOUS_RATE = 1.2e-2  # of 8, 12 and 18e-3 the best
 
 def variants(quick: bool) -> Mapping[str, Experiment]:
     """Two ways to learn from the same batches by four replicas."""
-    diloco = Experiment.load(CONFIG)
+    # The stored curves validate on all passages, also on those that repeat the training text.
+    diloco = Experiment.load(CONFIG).replace({"data.source": "python_stdlib"})
     run = replace(diloco.run, sample_tokens=0, tensorboard=False)
     if quick:
         run = replace(run, steps=500, evaluate_every=100, evaluate_batches=50)
