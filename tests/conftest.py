@@ -317,7 +317,7 @@ def one_error(errors: str) -> str:
     """Returns the single line in stderr, without its `error: `."""
     assert "Traceback" not in errors
     # XLA logs notices about the machine, and tiny data sets can repeat examples.
-    notice = r"[WIE]\d{4} |WARNING: All log|warning: .* also occur in training"
+    notice = r"[WIE]\d{4} |WARNING: All log|note: .* also occur in training"
     lines = [line for line in errors.splitlines() if not re.match(notice, line)]
     assert len(lines) == 1 and lines[0].startswith("error: "), errors
     return lines[0].removeprefix("error: ")

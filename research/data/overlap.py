@@ -59,7 +59,7 @@ def held_out_in_training(data: Dataset) -> list[str]:
     return [
         f"{count:,} of {len(own):,} {split} {noun} also occur in training"
         + " (in a sample, so there may be more)" * bool(unfinished)
-        + f": scores on {data.name} may look too good, unless you remove or hold out all copies"
+        + f": to score {data.name} on new {noun.split()[0]} alone, remove these copies"
         for split, own in zip(SPLITS[1:], held_out, strict=False)
         if (count := np.isin(own, trained).sum())
     ]

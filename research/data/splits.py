@@ -15,15 +15,18 @@ from research.base.configuration import nearest
 from research.data.copies import originals_of
 from research.data.dataset import SPLITS, NaturalClients, split_by_permutation
 from research.data.privacy_units import numbered
-from research.data.source import Example, Source, map_arrays
+from research.data.source import Example, Source, map_arrays, read_rows
 from research.data.user_examples import (
     Selected,
     SequenceExamples,
     collect,
     count,
     describe,
+    fingerprint,
     is_sequence,
     leaves,
+    sample,
+    seeding,
     to_arrays,
     with_target_type,
 )
@@ -31,6 +34,9 @@ from research.errors import UserError
 
 KEEPS_COPIES = "some examples are copies of others, and are in the same split as those"
 NONE_HELD_OUT = "the data are too few to hold any out"
+COMPARED_EXAMPLES = 2**13
+COMPARED_VALUES = 2**26
+"""Largest source that is read whole before it is split."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -102,8 +108,7 @@ def split_examples(
     held_out = shares.get("validation", 0.0), shares.get("test", 0.0)
     indexes = draw_splits(len(part), part.owners, *held_out)
     notes: list[str] = []
-    if units is None and any(held_out) and isinstance(part.examples, dict):
-        arrays = [array for _, array in leaves(part.examples)]
+    if units is None and any(held_out) and (arrays := _comparable(part)):
         indexes = draw_with_copies(arrays, part.owners, *held_out, notes)
     if units is not None:  # `draw_splits` has checked the shares
         part = Part(part.examples, part.owners, hashes := units(part))
@@ -217,6 +222,21 @@ def draw_splits(
     else:
         indexes = split_by_client(owners, validation, test)
     return [np.sort(split) for split in indexes]
+
+
+def _comparable(part: Part) -> list[np.ndarray]:
+    """Returns the arrays in which to look for copies, or none if a source is large or random."""
+    source = part.examples
+    if isinstance(source, dict):
+        return [array for _, array in leaves(source)]
+    if len(source) > COMPARED_EXAMPLES:
+        return []
+    with seeding(source):  # restores the generators with which a user's code augments
+        known = sample(source)
+        values = len(source) * sum(array[0].size for _, array in leaves(known))
+        if values > COMPARED_VALUES or fingerprint(source, known).random:
+            return []
+        return [array for _, array in leaves(read_rows(source, np.arange(len(source))))]
 
 
 def draw_with_copies(

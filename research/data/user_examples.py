@@ -287,9 +287,7 @@ def checked_example(read: Callable[[], Any], where: str) -> Example:
     """
     try:
         example = to_example(retried(read), where)  # in targets, palette indexes are classes
-        example = map_arrays(
-            np.asarray, example | {"inputs": _checked_for_palette(example["inputs"])}
-        )
+        example = map_arrays(np.asarray, example | {"inputs": _with_colors(example["inputs"])})
     except UserError:
         raise
     except Exception as error:
@@ -452,7 +450,7 @@ class Preparation:
         inputs = {name: row[name] for name in names}
         example = {"inputs": inputs[names[0]] if len(names) == 1 else inputs}
         example = map_arrays(
-            lambda x: np.atleast_3d(_checked_for_palette(x)) if is_image(x) else x, example
+            lambda x: np.atleast_3d(_with_colors(x)) if is_image(x) else x, example
         )
         return example | ({"targets": row[self.target]} if self.target else {})
 
@@ -500,16 +498,10 @@ def is_image(value: Any) -> bool:
     return isinstance(value, getattr(sys.modules.get("PIL.Image"), "Image", ()))
 
 
-def _checked_for_palette(inputs: Any) -> Any:
-    """Returns `inputs`. They stay as they are, since a user's model expects their channels."""
-    if is_image(inputs) and inputs.mode in ("P", "PA"):
-        from research.hosts.group.log import warn_once
-
-        warn_once(
-            "the inputs have an image with a palette, so the model sees its indexes: for its "
-            'colors, call `image.convert("RGB")` in your data or in both transforms'
-        )
-    return inputs
+def _with_colors(inputs: Any) -> Any:
+    """Returns the colors of an image with a palette, whose indexes mean nothing to a model."""
+    has_palette = is_image(inputs) and inputs.mode in ("P", "PA")
+    return inputs.convert("RGB") if has_palette else inputs
 
 
 def _copied(example: Any) -> Any:

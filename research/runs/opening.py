@@ -124,7 +124,11 @@ from research.runs.preparation.saved_experiment import (
     with_lost_data,
 )
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
-from research.runs.preparation.wrong_results import check_batch_statistics, check_evaluation
+from research.runs.preparation.wrong_results import (
+    check_batch_statistics,
+    check_evaluation,
+    check_ignored_label,
+)
 from research.runs.results.load import Run, forget
 from research.runs.storage.origin_list import write_origins
 from research.runs.storage.parent import Parent
@@ -410,6 +414,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
     check_no_rare_classes(setup.data)
     check_trainable(setup.training)
     check_evaluation(setup)
+    check_ignored_label(setup)
     setup.training.check_new_run()
     setup = _checked(setup)
     _ = setup.training.batches  # raises UserError if the data is too small

@@ -31,9 +31,10 @@ def test_arrays_and_streams(train):
     assert not counts(own_dataset(train, 0.1, 0.1))
 
 
-def test_a_finite_repeat():
+def test_our_split_keeps_the_copies_of_a_lazy_repeat_together():
     repeated = grain.MapDataset.source(PAIRS).shuffle(0).repeat(5)
-    assert counts(own_dataset(repeated)) == ["50 of 50 validation examples"]
+    data = own_dataset(repeated)
+    assert not counts(data) and len(data.validation) == 50  # 10 examples with their copies
     assert not counts(own_dataset(lambda: iter(PAIRS * 5)))  # training skips these copies
 
 

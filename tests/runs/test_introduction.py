@@ -9,7 +9,10 @@ import pytest
 import research
 from research import ArraysConfig, ChatConfig, LinearConfig, TextConfig, TransformerConfig
 from research.data.tokenizers.tokenizer import ByteTokenizer, write_tokenizer
+from research.errors import UserError
 from research.experiment import Experiment
+from research.losses import CrossEntropy
+from research.runs.opening import new_setup
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.summary import describe_data, print_inferred
 
@@ -78,3 +81,11 @@ def test_only_a_run_without_privacy_counts_held_out_copies(capsys):
     assert "also occur" not in capsys.readouterr().err
     prepare(experiment)
     assert "validation examples also occur in training" in capsys.readouterr().err
+
+
+def test_the_label_minus_one_of_whole_examples_must_be_explained():
+    data = ArraysConfig(train=(np.eye(100, dtype=np.float32), np.arange(100) % 3 - 1), batch=8)
+    experiment = Experiment(model=LinearConfig(), data=data)
+    with pytest.raises(UserError, match="label -1, which may be a class"):
+        new_setup(experiment, prepare)
+    new_setup(experiment.replace(loss=CrossEntropy(ignore=-1)), prepare)

@@ -12,7 +12,7 @@ import contextlib
 import math
 import struct
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -43,7 +43,7 @@ _ORIENTATION = 0x0112  # the number of this tag in Exif
 
 
 def decode(
-    files: Iterable["Path | Image"],
+    files: Sequence["Path | Image"],
     size: int,
     color: Color,
     interpolation: str = "bicubic",
@@ -68,7 +68,23 @@ def decode(
         raise UserError(
             failed[0][0] + (f"; these cannot be read either: {others}" if others else "")
         )
+    _check_depths(files, images)
     return np.stack(images)
+
+
+def _check_depths(files: Sequence["Path | Image"], images: list[np.ndarray]) -> None:
+    """Raises UserError if deep images use a small part of their scale, and others have 8 bits."""
+    deep = [number for number, image in enumerate(images) if image.dtype != np.uint8]
+    shallow = [number for number, image in enumerate(images) if image.dtype == np.uint8]
+    if not (deep and shallow):
+        return
+    brightest = max(images[number].max() for number in deep)
+    if 3 * brightest < max(images[number].max() for number in shallow):  # 14 bits, or fewer
+        raise UserError(
+            f"{files[deep[0]]} has 16 bits, but no such image exceeds {257 * brightest:,.0f} of "
+            f"65,535, and {files[shallow[0]]} has 8 bits: the model could tell both kinds apart "
+            "by their brightness, so save all images with the same scale"
+        )
 
 
 def read_pixels(
@@ -272,7 +288,8 @@ def read_images(
             inputs = _with_scale_of(pixels_of(sample, inputs), inputs)
         sources: list[Source] = [ImageFiles(split, inputs) for split in splits[1:]]
         return [ImageFiles(splits[0], inputs, augmentation), *sources], inputs
-    arrays = [pixels_of(split, inputs) for split in files]
+    together = pixels_of([file for split in files for file in split], inputs)
+    arrays = np.split(together, np.cumsum([len(split) for split in files[:-1]]))
     if inputs.is_open:
         inputs = _with_scale_of(arrays[0], inputs)
     sources = [

@@ -133,9 +133,11 @@ def _check_known(known: dict[ColumnReader, Any], shows: Evidence, reading: Readi
     for column, decimal in known.items():
         is_foreign = reading.separator == {".": ";", ",": ","}[decimal] and decimal not in shows
         for seen in column.doubts().values() if is_foreign and not contrary else ():
-            reading.note(
-                f"{describe(column, seen)} is read with the decimal separator `{decimal}` of the "
-                "training data: if this file has another one, add --data.decimal"
+            reading.problem(
+                "decimal",
+                seen.line,
+                f"{describe(column, seen)} has two meanings, because this file has other "
+                "separators than the training data: add --data.decimal with , or .",
             )
         for seen in column.doubts().values() if contrary else ():
             reading.problem(
@@ -185,14 +187,11 @@ def _find(shows: Evidence, doubts: Evidence, reading: Reading, must_agree: bool)
                 f"for {describe(*doubtful[0])}"
             )
         return decimal
-    if "," in doubts or grouped or is_european:
-        cell = (doubts.get(",") or grouped or doubtful)[0]
+    beside_whole = [cell for cell in doubtful if cell[0].count("whole")]
+    # Commas between the columns leave only the point as a decimal separator.
+    if "," in doubts or beside_whole or is_european or reading.separator != ",":
+        cell = (doubts.get(",") or grouped or beside_whole or doubtful)[0]
         ask([cell], "may have a decimal or a thousands separator")
-    elif reading.separator != "," or any(column.count("whole") for column, _ in doubtful):
-        reading.note(
-            f"the point of {describe(*doubtful[0])} is read as a decimal separator: if it "
-            "separates thousands, add --data.decimal ,"
-        )
     return "."
 
 

@@ -286,6 +286,24 @@ TINY_SHAKESPEARE = PublishedFile(
     "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt",
 )
 TOKENIZERS = ("byte", "character", "bpe")
+
+
+class _Unstated(str):
+    """A default that equals its text, but can be told from a user's statement of that text."""
+
+
+UNSTATED_BYTES = _Unstated("byte")
+
+
+def takes_tokenizer(config: "TextConfig", kind: str | None) -> bool:
+    """Returns whether a model's tokenizer of this `kind` may replace that of the text. A file in
+    Hugging Face's format has no kind."""
+    stated_kind = {"character": "character", "bpe": "subword"}.get(config.tokenizer)
+    if stated_kind is None:
+        return isinstance(config.tokenizer, _Unstated)
+    return kind in (None, stated_kind)
+
+
 NAMES = ("python_stdlib", CLEAN_STDLIB, "tiny_shakespeare", BY_ROLE)
 
 
@@ -311,11 +329,12 @@ class TextConfig:
     .txt, .py and .md files in it, or else its tables), or a pattern such as 'books/**/*.txt'. A
     table, such as JSON Lines, Parquet or CSV, has a document in each row."""
     tokenizer: Annotated[str, PathOr(TOKENIZERS)] = field(
-        default="byte", metadata=declare(ENCODING)
+        default=UNSTATED_BYTES, metadata=declare(ENCODING)
     )
     """How the text becomes tokens. byte: the 256 bytes. character: the characters of the text. bpe:
     byte pair encoding, learned from the training text. Else that of a pretrained model: its folder,
-    or its name on the Hugging Face Hub, such as openai-community/gpt2."""
+    or its name on the Hugging Face Hub, such as openai-community/gpt2. If you state none, a run
+    takes that of its initial weights from another run."""
     vocabulary_size: PositiveInt = 4096
     """Number of tokens for bpe. The other tokenizers ignore it."""
     context: PositiveInt = field(default=128, metadata=declare(TRAINING))

@@ -15,13 +15,13 @@ from research.data import DataConfig, Dataset, LabeledTextConfig, SoftLabels, lo
 from research.data.arrays import refuse_stream
 from research.data.corpus import TokensConfig
 from research.data.distillation import PATE
-from research.data.loading import check_splits, known_labels
+from research.data.loading import check_splits
 from research.data.overlap import held_out_in_training
 from research.data.schema.stated import without_schema_file
 from research.data.streams import Stream
 from research.errors import UserError
 from research.experiment import ChatConfig, Experiment
-from research.hosts.group.log import inform_once, log, warn_once
+from research.hosts.group.log import inform_once, log
 from research.hosts.group.processes import barrier, count
 from research.hosts.launcher.supervision import report_phase
 from research.losses import CrossEntropy
@@ -34,7 +34,7 @@ from research.runs.preparation.distillation import label_data
 from research.runs.preparation.memory_budget import setup_within_budget
 from research.runs.preparation.pretrained import with_known_base
 from research.runs.preparation.pretrained_inputs import with_data_for_model, with_model_for_data
-from research.runs.preparation.private_schema import warn_about_choices, with_private_schema
+from research.runs.preparation.private_schema import report_choices, with_private_schema
 from research.runs.preparation.restore import given_weights
 from research.runs.preparation.setup import RunSetup, mixes_conversations, tune_process
 
@@ -115,18 +115,10 @@ def prepare(
             )
     if isinstance(loss, CrossEntropy) and data.specification.predicts_classes:
         check_splits(loaded, loss.ignore)
-        is_guessed = data.tokenizer is None and getattr(experiment.loss, "ignore", None) is None
-        if loss.ignore == -1 and is_guessed:  # loaders of text mark their own padding with it
-            labels = known_labels(loaded.train)
-            warn_once(
-                f"{(labels == -1).sum():,} of {labels.size:,} training targets have the label -1 "
-                "and do not count: confirm it with --loss cross-entropy --loss.ignore -1, or add 1 "
-                "to all labels if -1 is a class"
-            )
-    warn_about_choices(given, experiment)
+    report_choices(given, experiment)
     if not loaded.is_decontaminated and not run_setup.needs_secret:  # ε would not cover this count
         for sentence in held_out_in_training(loaded):
-            warn_once(sentence)
+            inform_once(sentence)
     return run_setup
 
 

@@ -23,11 +23,11 @@ from research.data.streams import Stream
 from research.data.tables.config import TableFile
 from research.data.tables.labeled_texts import LabeledTextConfig
 from research.data.texts.chat import ChatConfig
-from research.data.texts.text import TOKENIZERS
+from research.data.texts.text import takes_tokenizer
 from research.data.tokenizers.tokenizer import as_subwords
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import inform, log
 from research.learner import ModelConfig
 from research.models import huggingface
 from research.models.classifiers import BertConfig, ImageClassifierConfig
@@ -83,9 +83,10 @@ def with_encoding_of(folder: Path, experiment: Experiment) -> Experiment:
     data: Any = experiment.data
     if isinstance(data, TextConfig):
         tokenizer = read_json(folder / "tokenizer.json")
-        is_learned = tokenizer and tokenizer.get("kind") != "byte" and data.tokenizer in TOKENIZERS
-        change = {"data.tokenizer": str(folder.absolute())}
-        return experiment.replace(change) if is_learned else experiment
+        kind = tokenizer.get("kind")
+        if not tokenizer or kind == "byte" or not takes_tokenizer(data, kind):
+            return experiment
+        return experiment.replace({"data.tokenizer": str(folder.absolute())})
     if not (takes_schema(data) and (folder / "schema.json").exists()):
         return experiment
     parent, stated = _as_stated(Schema.read(folder / "schema.json")), stated_schema(data)
@@ -108,7 +109,7 @@ def with_encoding_of(folder: Path, experiment: Experiment) -> Experiment:
     text = f"the data do not fit the encoding in {folder / 'schema.json'}"
     if isinstance(parent.inputs, TableInputs):
         raise UserError(f"{text} ({problem}): correct them, or state another with --data.schema")
-    warn(f"{text}, so they get their own ({problem})")
+    inform(f"{text}, so they get their own ({problem})")
     return experiment
 
 

@@ -184,7 +184,7 @@ def check_no_rare_classes(data: Dataset) -> None:
             raise UserError(sentence)
 
 
-def warn_about_choices(given: Any, experiment: Experiment) -> None:
+def report_choices(given: Any, experiment: Experiment) -> None:
     """Says what a private run has chosen for a text, if the `given` settings suggest more."""
     chosen: Any = experiment.data
     if not hasattr(given, "private_settings"):

@@ -1,7 +1,11 @@
 """Refuses the settings with which a run would train another model, or report a wrong score."""
 
+import numpy as np
+
 from research.base.risks import refuse_unless_accepted
+from research.data.user_examples import sample
 from research.errors import UserError
+from research.losses import CrossEntropy
 from research.runs.preparation.setup import RunSetup
 
 
@@ -39,4 +43,18 @@ def check_evaluation(setup: RunSetup) -> None:
             f"nothing shows over how many targets {training.setup.loss.name} is a mean, and "
             f"{count:,} validation examples do not fit into one batch: return `mean, count` and "
             "give `from_loss` has_count=True, or evaluate fewer with --run.evaluate-batches"
+        )
+
+
+def check_ignored_label(setup: RunSetup) -> None:
+    """Raises UserError if whole examples have the label -1, which may be a class or mean none."""
+    loss, data = setup.training.setup.loss, setup.data
+    is_stated = getattr(setup.experiment.loss, "ignore", None) is not None
+    if is_stated or not isinstance(loss, CrossEntropy) or data.specification.ignored != -1:
+        return
+    # In a sequence or an image of labels, -1 is the usual padding.
+    if data.tokenizer is None and np.ndim(sample(data.train)["targets"]) == 1:
+        raise UserError(
+            "some examples have the label -1, which may be a class: if it is one, number the "
+            "classes from 0, and otherwise add --loss cross-entropy --loss.ignore -1"
         )

@@ -6,11 +6,12 @@ import json
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
+import pytest
 from PIL import Image
 
 from research.data import ImageFolderConfig, load_data, own_dataset
 from research.data.source import as_bytes
-from research.hosts.group.log import forget_printed
+from research.errors import UserError
 
 
 def with_palette(red):
@@ -39,11 +40,22 @@ def test_parquet_files_give_colors_classes_and_splits(tmp_path, monkeypatch):
     assert len(ImageFolderConfig(str(max(folder.iterdir()))).load().train) == 16
 
 
-def test_images_from_python_keep_their_indexes_with_a_warning(capsys):
-    forget_printed()
+def test_images_from_python_have_colors_as_inputs_and_indexes_as_targets():
     rows = [{"image": with_palette(red), "mask": with_palette(0)} for red in range(4)]
     data = own_dataset(rows, rows, inputs="image", target="mask")
     example = as_bytes(data.train).source[3]
-    assert example["inputs"][0, 0].tolist() == [1]
-    assert "the model sees its indexes" in capsys.readouterr().err
+    assert example["inputs"][0, 0].tolist() == [3, 20, 30]
     np.testing.assert_array_equal(example["targets"], np.ones((4, 4)))
+
+
+@pytest.mark.parametrize("white", [4095, 65535])
+def test_12_bits_beside_8_bits_are_refused(white, tmp_path):
+    for split, value in (("train", np.uint8(255)), ("val", np.uint16(white))):
+        for name in ("a", "b"):
+            (folder := tmp_path / split / name).mkdir(parents=True)
+            Image.fromarray(np.full((4, 4), value)).save(folder / "1.png")
+    if white == 65535:
+        assert len(ImageFolderConfig(str(tmp_path)).load().validation) == 2
+        return
+    with pytest.raises(UserError, match=r"val/a/1.png has 16 bits.*train/a/1.png has 8"):
+        ImageFolderConfig(str(tmp_path)).load()

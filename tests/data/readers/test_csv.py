@@ -87,6 +87,8 @@ def test_missing_values(tmp_path: Path) -> None:
         ('a,b\n1,"2\n', ["line 2", "no CSV"]),
         ("a,b\n1,2\n\nunknown,3\n", ["line 4", "`a`", "'unknown'", "--data.missing-values"]),
         ("a;b\n950;x\n1.200;x\n", ["`1.200` in column `a`", "line 3", "--data.decimal"]),
+        ("a\tb\n1.200\tx\n", ["`1.200` in column `a`", "--data.decimal"]),
+        ("a,b\n950,x\n1.234,x\n", ["`1.234` in column `a`", "--data.decimal"]),
         ("a,b\n950,x\n1.200,x\n", ["`1.200` in column `a`", "--data.decimal"]),
         ("a;b\n1,659 €;x\n", ["`1,659 €`", "--data.decimal"]),
         ("a;b\n" + "1.234;x\n" * 20 + "1,5;x\n", ["`1,5`", "line 22", "alone", "20 numbers"]),

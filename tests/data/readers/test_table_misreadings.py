@@ -82,7 +82,8 @@ def test_few_odd_cells_do_not_decide_for_thousands_in_silence(tmp_path):
 
 def test_a_file_that_may_have_another_decimal_separator_than_in_training(tmp_path):
     options = ReadOptions(numbers={"x": NumberFormat(".")})
-    assert "`1,250`" in read_table(written(tmp_path, ["1,250"]), options).notes[0]
+    with pytest.raises(UserError, match=r"`1,250`.*two meanings.*--data.decimal"):
+        read_table(written(tmp_path, ["1,250"]), options)
     assert not read_table(written(tmp_path, ["1,250", "0.5"]), options).notes
 
 

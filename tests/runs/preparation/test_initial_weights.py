@@ -18,8 +18,9 @@ from research.privacy.accounting import SEEN_BY_PARENT
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.translation import by_path
 from research.runs.preparation.initial_state import new_state
-from research.runs.preparation.pretrained_inputs import with_fixed_start
+from research.runs.preparation.pretrained_inputs import with_encoding_of, with_fixed_start
 from research.runs.storage.guarantee import judge
+from research.tools.cli.options import override
 from tests.runs.test_branches import write_table
 from tests.runs.test_history import X, Y, files_of
 
@@ -185,3 +186,19 @@ def test_batch_norm_in_microbatches_is_a_risk():
     with pytest.raises(UserError, match="each of 2 microbatches alone.*microbatch-statistics"):
         research.Stepper(EXPERIMENT, microbatches=2, mesh={"data": 1})
     research.Stepper(EXPERIMENT, microbatches=2, mesh={"data": 1}, accept="microbatch-statistics")
+
+
+@pytest.mark.parametrize(
+    ("words", "is_replaced"),
+    [
+        ("--data.batch 2", True),
+        ("--data.tokenizer character", True),
+        ("--data.tokenizer byte", False),
+        ("--data.tokenizer bpe", False),
+    ],
+)
+def test_a_stated_tokenizer_is_not_replaced_by_another_kind(words, is_replaced, tmp_path):
+    (tmp_path / "tokenizer.json").write_text('{"kind": "character", "characters": "ab"}')
+    experiment = override(Experiment(), words.split(), "research train")
+    tokenizer = with_encoding_of(tmp_path, experiment).data.tokenizer
+    assert (tokenizer == str(tmp_path)) == is_replaced
