@@ -2,9 +2,12 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from research.base import Tree
+
+if TYPE_CHECKING:
+    from jax.sharding import Mesh
 
 
 class StepCall(NamedTuple):
@@ -17,6 +20,9 @@ class StepCall(NamedTuple):
     """The same object for all calls that run the same compiled program."""
     lower: Callable[..., Tree]
     """Returns that program for the arguments, as `jax.jit(function).lower` does."""
+    mesh: "Mesh"
+    rows: int | None
+    """The number of examples that its loss takes, if it has a batch."""
 
 
 _listeners: list[Callable[[StepCall], None]] = []

@@ -25,12 +25,17 @@ from research.base.configuration import is_shipped
 from research.communication.message import Expected
 from research.cost.expected_communication import Traffic, expected, traffic
 from research.cost.step import Step
-from research.cost.step_time import StepTime, step_time
 from research.hosts.system.hardware import Hardware, hardware_of
 from research.models.optional_methods import HasFlopsFormula
 from research.parallel.compiling.collectives import Collective, collectives
 from research.parallel.compiling.excess_traffic import excess_traffic
-from research.parallel.compiling.flops import flops_by_pass, is_attention, matrix_flops, scores_of
+from research.parallel.compiling.flops import (
+    flops_by_pass,
+    flops_without_remat,
+    is_attention,
+    matrix_flops,
+    scores_of,
+)
 from research.parallel.compiling.hlo import (
     Array,
     Computation,
@@ -40,6 +45,7 @@ from research.parallel.compiling.hlo import (
     pass_of,
 )
 from research.parallel.compiling.origins import Origins
+from research.parallel.compiling.step_time import StepTime, step_time
 from research.parallel.kernels.cudnn_attention import deterministic_workspace
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.pipelines.ticks import Ticks
@@ -281,7 +287,7 @@ class Inspection:
     compiling_seconds: float
     attention: str | None = None  # its kernel: cudnn, splash, or xla in our transformer
     model_flops: float | None = None  # per unit, by the formula 6 N + 12 layers · width · context
-    utilization: float | None = None  # model_flops per second and device, relative to the peak
+    utilization: float | None = None  # MFU: by that formula, or else by the program's matmuls
     derived: str = ""  # the options that were derived for a user's model
     remat_option: str = "--model.remat"
     passes: dict[str, str] = field(default_factory=dict)  # the lines of a run's summary
@@ -326,7 +332,7 @@ def inspect(
         *parts,
         deterministic=single.compiler.deterministic,
     )
-    flops, utilization = found.flops, None
+    flops, utilization = found.flops, found.utilization
     if load.steps is not None:
         flops = matrix_flops(program, load.steps, branches=False) * single.mesh.size
     if found.time and hardware and model_flops:
@@ -368,6 +374,8 @@ def read_step(
     placed = tuple(placed_parameters(weights, sizes, zero))
     bubble = stages and partial(Ticks(stages.schedule).bubble, shares_loss=stages.shares_loss)
     workspace = _unplanned_workspace(program, mesh) if is_deterministic(deterministic) else 0
+    time = hardware and step_time(program, sizes, hardware, bubble)
+    share = time and time.total and flops_without_remat(program) / time.total / hardware.flops
     inspection = Inspection(
         mesh=sizes,
         platform=device.platform,
@@ -381,7 +389,8 @@ def read_step(
         messages=_by_origin(found, program),
         unit="steps",
         flops=matrix_flops(program) * mesh.size,
-        time=hardware and step_time(program, sizes, hardware, bubble),
+        time=time,
+        utilization=share if share and share > 0 else None,  # it is NaN for a `while_loop`
         warnings=tuple(_warnings(_splitting(sizes, zero), placed)),
         lowering_seconds=seconds[0],
         compiling_seconds=seconds[1],

@@ -11,8 +11,8 @@ from typing import Any
 
 from research.cost.goodput import METHODS, Assumptions, goodput
 from research.cost.inspect_program import Memory
-from research.cost.step_time import StepTime
 from research.errors import UserError
+from research.parallel.compiling.step_time import StepTime
 from research.parallel.library.choice.plans import Plan as ChosenPlan
 from research.parallel.library.choice.ranking import Work
 from research.parallel.spmd.mesh import AXES

@@ -5,17 +5,15 @@ A hook gets the run, and can attach further hooks to it. `train` adds its own be
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
-
-import jax
+from statistics import fmean
 
 from research.base.step_calls import listening_to_steps
 from research.hosts.group.log import errors_as_warnings, spinner
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first
 from research.hosts.launcher.supervision import GROWTH
-from research.hosts.system.hardware import peak_flops
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.recorder import Agenda
 from research.run_folder.restoring import shared_segments
@@ -30,6 +28,7 @@ from research.run_folder.storage.metrics import (
 from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
 from research.run_folder.tally import TALLIES, Tally
 from research.run_folder.timing.pace import LoopPace
+from research.run_folder.timing.utilization import CalledSteps, utilization
 
 
 def attach_folder_features(run: OpenRun) -> None:
@@ -58,7 +57,7 @@ def keep_tally(run: OpenRun) -> None:
             run.tally = Tally(saved.get(run.step))
 
     def write() -> None:
-        if (run.tally.spreads or run.tally.totals) and not run.folder.loss():
+        if (run.tally.spreads or any(run.tally.totals.values())) and not run.folder.loss():
             with closing(JsonLines(path)) as lines:
                 lines.log({"step": run.step} | run.tally.to_json())
 
@@ -198,23 +197,38 @@ def name_slow_process(run: OpenRun) -> None:
     add_metric(run, "slowest_process", slowest)
 
 
-def log_loop_utilization(flops_per_step: float | None, run: OpenRun) -> None:
-    """Logs the `mfu` of a user's own loop, if the peak of its devices and its FLOPs are known."""
-    if (peak := peak_flops(jax.devices()[0].device_kind)) is None:
-        return
-    # Only accelerators need this module, which parses compiled programs.
-    from research.run_folder.timing.utilization import CalledFlops
+def measure_loop(per_step: Mapping[str, float], profile: Sequence[int], run: OpenRun) -> None:
+    """Logs the totals and the `mfu` of a user's own loop, and traces the steps of `profile`.
 
-    called = CalledFlops()
+    `per_step` has the amounts that the user states, by the names of their totals.
+    """
+    called = CalledSteps()
+    unread: dict[int, Mapping[str, float]] = {}  # the amounts of steps whose metrics are on the way
+    flops_since_record: list[float] = []
 
-    def utilization(record: Record) -> float | None:
-        if flops_per_step is None:
-            on_device = called.mean_until(int(record["step"]))
-        else:
-            on_device = flops_per_step / jax.device_count()
-        return on_device * record["steps_per_second"] / peak if on_device else None
+    def end_step(agenda: Agenda) -> None:
+        unread[run.step] = {**called.end_step(), **per_step}
 
-    if flops_per_step is None:
-        run.resources.enter_context(listening_to_steps(called.add))
-        run.on_step.append(lambda _: called.end_step(run.step))
-    add_metric(run, "mfu", utilization)
+    def add_totals(step: int, values: dict[str, float]) -> None:
+        totals = run.tally.totals
+        amounts = unread.pop(step)
+        flops_since_record.append(amounts["flops"])
+        for name, amount in amounts.items():
+            # Without a tally, as after `restore_or(step=...)`, earlier steps count like this one.
+            totals[name] = totals.get(name, (step - 1) * amount) + amount
+            if totals[name] > 0:
+                values.setdefault(name, totals[name])
+
+    def mfu(record: Record) -> float | None:
+        flops = fmean(flops_since_record)
+        flops_since_record.clear()
+        return utilization(flops * record["steps_per_second"], called.devices())
+
+    run.resources.enter_context(listening_to_steps(called.add))
+    run.on_step.append(end_step)
+    run.on_metrics.append(add_totals)
+    add_metric(run, "mfu", mfu)
+    if profile:
+        from research.run_folder.timing.profiler import Tracer  # imports the cost model
+
+        Tracer(run, profile, lambda: called.calls)

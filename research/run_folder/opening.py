@@ -8,7 +8,7 @@ import contextlib
 import os
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,6 +26,7 @@ from research.hosts.group.processes import (
 from research.hosts.launcher.supervision import ORPHAN_SECONDS, is_elastic, send_report
 from research.hosts.system.cpu import keep_threads, num_threads
 from research.hosts.system.jax_internals import has_backend
+from research.run_folder.lifecycle import OpenRun
 from research.run_folder.own_config import differences
 from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (
@@ -61,8 +62,8 @@ class LoopOpening(NamedTuple):
     """The user's `config` (None: those that the folder has)."""
     epochs: int | None = None
     """The length of the run, if it is not given in steps. Its `steps` are then 0."""
-    flops_per_step: float | None = None
-    """The model's FLOPs in a step, if the user states them."""
+    tools: Sequence[Callable[[OpenRun], object]] = ()
+    """The hooks that measure what the user asks for. Each gets the run before its first step."""
 
     def changed_hyperparameters(self) -> list[str]:
         """Returns a phrase for each hyperparameter that the folder has with another value."""

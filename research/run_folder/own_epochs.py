@@ -168,7 +168,7 @@ class EpochLoop(OwnLoop):
                 self.finish_step()
             if self.is_over:
                 return
-            self.is_in_step = True
+            self.begin_step()
             yield batch
             self.check_recorded()
             self._phase_of_epoch = _Phase.IN_BATCHES  # also after a step with an evaluation

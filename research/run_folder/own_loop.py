@@ -37,18 +37,23 @@ from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.creation.tracing import TracedState, traced_state
 from research.run_folder.hooks import (
     attach_folder_features,
-    log_loop_utilization,
     name_slow_process,
     take_snapshots,
 )
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
 from research.run_folder.own_arguments import FirstArguments, Repetition, may_begin_again
-from research.run_folder.own_metrics import COUNTERS, MetricNames, criterion_of, logged_numbers
+from research.run_folder.own_metrics import (
+    COUNTERS,
+    MetricNames,
+    criterion_of,
+    logged_numbers,
+    media_in,
+)
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
-from research.run_folder.recorder import Agenda
+from research.run_folder.recorder import Agenda, Dispatched
 from research.run_folder.storage.checkpoint_reader import FirstState, NoFiniteCheckpoint, OtherState
 from research.run_folder.storage.folder import Outcome, complete_steps
 from research.run_folder.storage.metrics import Record
@@ -103,8 +108,7 @@ def running(
             life_of_run(folder, config, stop, partial(kind, config)) as loop,
         ):
             attach_folder_features(loop)
-            loop.on_start += [take_snapshots, name_slow_process]
-            loop.on_start.append(partial(log_loop_utilization, opening.flops_per_step))
+            loop.on_start += [take_snapshots, name_slow_process, *opening.tools]
             # Flax leaves cycles that hold weights.
             loop.on_reading += [first_state.cache_clear, gc.collect]
             loop.first_step = first_step
@@ -349,10 +353,15 @@ class OwnLoop(OpenRun):
         """Yields the numbers of the remaining steps."""
         self.enter_loop()
         while not self.is_over:
-            self.is_in_step = True
+            self.begin_step()
             self._warn_of_late_change()
             yield self.step
             self.check_recorded()
+
+    def begin_step(self) -> None:
+        """Tells that the user's code begins a step."""
+        self.is_in_step = True
+        self.before_step()
 
     def _warn_of_late_change(self) -> None:
         if self._lengths and self._lengths != (lengths := self._objects.lengths()):
@@ -610,6 +619,12 @@ class OwnLoop(OpenRun):
 
     def _numbers_of(self, metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
         return logged_numbers(metrics)
+
+    def _read(self, dispatched: Dispatched, is_evaluated: bool) -> Record:
+        record = super()._read(dispatched, is_evaluated)
+        for name, medium in media_in(dispatched.metrics) if record else ():
+            self.on_media(dispatched.step, name, medium)
+        return record
 
     def _tallied(self, metrics: Mapping[str, ArrayLike]) -> Iterable[str]:
         return metrics.keys() - COUNTERS

@@ -1,6 +1,6 @@
 """Checks the metrics of a user's own loop, and tells its evaluations from its other steps."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cache
 from typing import cast
 
@@ -18,6 +18,7 @@ from research.hosts.group.processes import count, to_host
 from research.run_folder.own_tree import NUMBERS, Array
 from research.run_folder.recorder import as_floats
 from research.run_folder.storage.kept_steps import AUTO, EVALUATIONS, Criterion, words_of
+from research.run_folder.storage.metrics import Medium, as_result
 
 RENAMED = {name: f"loop_{name}" for name in ("step", "seconds", "steps_per_second")}
 """The run logs these metrics itself, so those of a loop get other names."""
@@ -28,8 +29,8 @@ COUNTERS = frozenset({"epoch", "examples", "tokens", "flops", *RENAMED.values()}
 MAX_ENTRIES = 64
 """Size of the largest array whose entries are all logged. Each one is a curve."""
 
-Metric = ArrayLike | None | Mapping[str, "Metric"]
-"""What `record` takes: a number or an array, None in a step without it, or a dict of these."""
+Metric = ArrayLike | str | None | Mapping[str, "Metric"]
+"""What `record` takes: a number, an array or a text, None without one, or a dict of these."""
 
 
 def flat_metrics(metrics: Mapping[str, Metric], prefix: str = "") -> dict[str, ArrayLike]:
@@ -55,10 +56,14 @@ def flat_metrics(metrics: Mapping[str, Metric], prefix: str = "") -> dict[str, A
 def _checked(name: str, value: Tree) -> ArrayLike:
     if isinstance(value, jax.core.Tracer):
         raise UserError(f"the metric `{name}` is traced: call `record` outside of `jax.jit`")
+    if isinstance(value, str):
+        return cast(ArrayLike, value)
+    if type(value).__module__.startswith("PIL."):
+        return np.asarray(value.convert("RGB"))
     if not isinstance(value, NUMBERS) or not np.size(value) or not _is_real(value):
         is_array = isinstance(value, Array)
         kind = f"{value.dtype}{list(value.shape)}" if is_array else f"{value!r:.40}"
-        raise UserError(f"the metric `{name}` is {kind}: give a real number, or an array of them")
+        raise UserError(f"the metric `{name}` is {kind}: give a real number, an array or a text")
     if isinstance(value, np.ndarray):  # an environment may fill the same array in its next step
         return value.copy()
     if isinstance(value, jax.Array) and value.ndim and not value.is_fully_addressable:
@@ -75,11 +80,27 @@ def _is_real_dtype(dtype: jax.typing.DTypeLike) -> bool:
     return any(jnp.issubdtype(dtype, kind) for kind in (jnp.floating, jnp.integer, jnp.bool_))
 
 
+def _is_medium(name: str, value: ArrayLike) -> bool:
+    """Returns whether a metric is a text or has images. A loss [batch, token, 1] has none."""
+    shape: tuple[int, ...] = getattr(value, "shape", ())
+    if len(shape) not in (3, 4):
+        return isinstance(value, str)
+    return shape[-1] in (1, 3) and np.size(value) > MAX_ENTRIES and "loss" not in words_of(name)
+
+
+def media_in(metrics: Mapping[str, ArrayLike]) -> Iterator[tuple[str, Medium]]:
+    """Yields the texts and the grids of images among the metrics, with their names."""
+    for name, value in metrics.items():
+        if _is_medium(name, value):
+            yield name, cast(Medium, as_result(value, f"the metric `{name}`"))
+
+
 def logged_numbers(metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
     """Returns the metrics on the host. An array gives its mean, and a number for each entry.
 
     So `loss=[1, 3]`, as from a `vmap` over two seeds, is {"loss": 2, "loss/0": 1, "loss/1": 3}.
     """
+    metrics = {name: value for name, value in metrics.items() if not _is_medium(name, value)}
     arrays = {name: value for name, value in metrics.items() if getattr(value, "ndim", 0)}
     numbers = as_floats({name: metrics[name] for name in metrics if name not in arrays})
     for name, array in arrays.items():
@@ -89,7 +110,7 @@ def logged_numbers(metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
         if entries.size > MAX_ENTRIES:
             warn_once(
                 f"the metric `{name}` has more than {MAX_ENTRIES} entries, so only their mean is "
-                "logged: record the statistics that you need"
+                "logged: record the statistics that you need, or images as [height, width, 1 or 3]"
             )
         elif entries.size > 1:
             for index, entry in np.ndenumerate(entries):

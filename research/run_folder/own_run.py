@@ -25,6 +25,8 @@ from research.hosts.group.consistency import check_same_run
 from research.hosts.group.processes import join_for_run
 from research.parallel.jaxprs.strict_flags import lifting_flags, with_user_flags
 from research.parallel.spmd.compilation import prepare_own_loop
+from research.run_folder.hooks import measure_loop
+from research.run_folder.lifecycle import OpenRun
 from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_config import hyperparameters
 from research.run_folder.own_epochs import Batch, EpochLoop
@@ -56,6 +58,10 @@ def open_run(
     wandb_project: str | None = None,
     keep_best: str | None = RunConfig.keep_best,
     flops_per_step: float | None = None,
+    examples_per_step: float | None = None,
+    tokens_per_step: float | None = None,
+    log_layers: bool = False,
+    profile: Sequence[int] = (),
     accept: str | Sequence[str] = (),
 ) -> Iterator["OwnRun"]:
     """Adds checkpoints and logs to your own training loop, so that it resumes after a failure.
@@ -89,8 +95,17 @@ def open_run(
         keep_best: the recorded metric by which the run chooses its best step, such as `val_acc` or
             `max:score`. That step's checkpoint is saved and kept too. The default, `auto`, uses
             `validation_loss` if there is only one process. With None, no best step is kept.
-        flops_per_step: the model's FLOPs in one step, on all devices together, for the metric
-            `mfu`. By default, Reigen counts the matmuls in `research.jit` and `sharded.jit`.
+        flops_per_step: the model's FLOPs in one step, on all devices together, for the metrics
+            `flops` and `mfu`. By default, Reigen counts the matmuls in each call of `research.jit`
+            or `sharded.jit` that computes a gradient.
+        examples_per_step: the examples in one step, for the metric `examples`, which counts all
+            steps so far. By default, Reigen counts the rows of the batches in these calls.
+        tokens_per_step: the tokens in one step, for the metric `tokens`. Plots take each of these
+            three totals as their horizontal axis.
+        log_layers: whether to log the norms of each layer's weights and gradients, as
+            `research.value_and_grad` or `research.grad` sees them in your step.
+        profile: the first and the last step to trace, such as `(10, 15)`. Read the trace with
+            `research inspect RUN`, Perfetto or XProf.
         accept: the names of risks with which the run continues, although its results may be wrong.
             A refusal prints the name. The folder records each risk that the run meets.
 
@@ -130,10 +145,7 @@ def open_run(
                 f"`data` is a {type(data).__name__}, but with `epochs`, `run.batches(loader)` "
                 "finds the position: leave `data` out"
             )
-    if flops_per_step is not None and not (
-        isinstance(flops_per_step, Real) and 0 < flops_per_step < math.inf
-    ):
-        raise UserError(f"`flops_per_step` is {flops_per_step!r:.60}, but must be a number above 0")
+    per_step = _amounts(flops=flops_per_step, examples=examples_per_step, tokens=tokens_per_step)
     given = {
         "directory": expand_home(os.fspath(directory)),
         "steps": steps if epochs is None else 0,
@@ -148,21 +160,47 @@ def open_run(
     }
     types = field_types(RunConfig)
     settings = {name: normalized(types[name], value) for name, value in given.items()}
+    of_this_start = {"accept": accept, "log_layers": log_layers, "profile": profile}
+    not_stored = {name: normalized(types[name], value) for name, value in of_this_start.items()}
     with spelled_as_arguments():
-        stated = RunConfig(**settings, accept=normalized(types["accept"], accept))
+        stated = RunConfig(**settings, **not_stored)
         check(stated, "open_run")
+        tools = _tools(stated, per_step, steps)
     Criterion.of_own_loop(keep_best)
     position = None if data is None else OwnPosition(data)
     values = None if config is None else hyperparameters(config, settings["directory"])
     join_for_run()
-    check_same_run(**settings, epochs=epochs)
+    check_same_run(**settings, epochs=epochs, log_layers=log_layers, profile=stated.profile)
     with opened_for_loop(settings) as opening, ExitStack() as life:
         life.enter_context(accepting_in(opening.folder.path, stated.accept))
         prepare_own_loop()
-        opening = opening._replace(
-            hyperparameters=values, epochs=epochs, flops_per_step=flops_per_step
-        )
+        opening = opening._replace(hyperparameters=values, epochs=epochs, tools=tools)
         yield OwnRun(opening, position, life)
+
+
+def _amounts(**per_step: float | None) -> dict[str, float]:
+    """Returns the amounts that are not None. Raises UserError unless they are positive numbers."""
+    stated = {name: amount for name, amount in per_step.items() if amount is not None}
+    for name, amount in stated.items():
+        if not (isinstance(amount, Real) and 0 < amount < math.inf):
+            raise UserError(f"`{name}_per_step` is {amount!r:.60}, but must be a number above 0")
+    return {name: float(amount) for name, amount in stated.items()}
+
+
+def _tools(
+    config: RunConfig, per_step: dict[str, float], steps: int | None
+) -> list[Callable[[OpenRun], object]]:
+    """Returns the hooks that measure the loop. Each imports what it needs only on request."""
+    tools: list[Callable[[OpenRun], object]] = [partial(measure_loop, per_step, config.profile)]
+    if config.profile:
+        from research.run_folder.timing.profiler import check_profile
+
+        check_profile(config.profile, steps)
+    if config.log_layers:
+        from research.run_folder.own_layers import log_layers
+
+        tools.append(log_layers)
+    return tools
 
 
 class OwnRun:
@@ -302,6 +340,7 @@ class OwnRun:
 
         Most metrics are logged only every `log_every` steps, but evaluations are always logged. An
         evaluation is a metric with a name like `validation_loss`, or one that other steps lack.
+        A logged step also gets the mean and the extremes since the last one, such as `loss_max`.
 
         Args:
             state: the training state after this step, with the same structure as in `restore_or`.
@@ -309,7 +348,9 @@ class OwnRun:
                 is flattened, so `train={"loss": loss}` is logged as `train/loss`. An array, as from
                 a `vmap` over seeds, is logged as its mean and as `loss/0`, `loss/1` and so on. The
                 run logs `step`, `seconds` and `steps_per_second` itself, so your metrics with these
-                names get the prefix `loop_`.
+                names get the prefix `loop_`. A text, a Pillow image, and an array of images
+                [count, height, width, 1 or 3] or of one image, go to the page, TensorBoard and
+                Weights & Biases. Pixels are floats from 0 to 1, or whole numbers to 255.
 
         Raises:
             UserError: if a resume could not restore this state, as when it has gained a new leaf.

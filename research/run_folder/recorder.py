@@ -60,7 +60,7 @@ class Agenda:
     """Other work with the state. It comes last, when all metrics so far are known to be finite."""
 
 
-class _Dispatched(NamedTuple):
+class Dispatched(NamedTuple):
     """A step whose metrics are not read yet."""
 
     step: int
@@ -86,6 +86,8 @@ class Recorder:
         self.step = 0
         self.end = config.steps
         self.progress = ProgressReport(0, self.end, "", quiet=True)
+        self.before_step: Hooks[[]] = Hooks()
+        """The next step is about to begin."""
         self.on_batch: Hooks[Tree] = Hooks()
         """The next step has its batch, and the state is still the old one."""
         self.on_step: Hooks[Agenda] = Hooks()
@@ -107,12 +109,12 @@ class Recorder:
         self._logger = logger
         self._start = self.step
         self._counts = self._counts if self.step else dict.fromkeys(self.counted, 0.0)
-        self._pending: deque[_Dispatched] = deque()
+        self._pending: deque[Dispatched] = deque()
         self._waited_until = -math.inf
 
     def record_step(self, metrics: Mapping[str, ArrayLike]) -> bool:
         """Does all that is due after the current step, and returns whether it was the last one."""
-        self._pending.append(_Dispatched(self.step, metrics, time.perf_counter()))
+        self._pending.append(Dispatched(self.step, metrics, time.perf_counter()))
         failures.check()
         agenda = self._plan_step()
         uses_state = agenda.evaluates or agenda.saves or agenda.tasks
@@ -142,6 +144,10 @@ class Recorder:
     def _is_logged(self, step: int) -> bool:
         return self._before(step) == 0 or self._has_passed(step, self.config.log_every)
 
+    def logs_next_step(self) -> bool:
+        """Returns whether the next step is logged, whatever its metrics will be."""
+        return self._is_logged(self.step + 1)
+
     def _read_pending(self, left: int, evaluates: bool = False) -> Record:
         """Logs all but `left` steps. If it `evaluates`, it returns the newest record instead."""
         while len(self._pending) > left:
@@ -152,7 +158,7 @@ class Recorder:
                 self.on_record(record)
         return {}
 
-    def _read(self, dispatched: _Dispatched, is_evaluated: bool) -> Record:
+    def _read(self, dispatched: Dispatched, is_evaluated: bool) -> Record:
         """Waits for the metrics of a step, and checks them. Returns its record, if it is logged."""
         step = dispatched.step
         waits_since = None if dispatched.is_ready() else time.perf_counter()

@@ -2,11 +2,11 @@
 
 import pytest
 
-from research.cost.step_time import SHORTEST, StepTime, step_time, time_at
 from research.hosts.system.hardware import BEST_MATMULS, HARDWARE, best_case
 from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.flops import flops_by_pass, matrix_flops
 from research.parallel.compiling.hlo import HloProgram, parse
+from research.parallel.compiling.step_time import SHORTEST, StepTime, step_time, time_at
 
 H200 = HARDWARE["h200"]
 SIDE = 8192

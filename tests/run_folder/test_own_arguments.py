@@ -22,7 +22,8 @@ def batch(number):
 
 def step(*arguments, **named):
     """Does what a compiled step does before it runs."""
-    announce_step(StepCall(step, arguments, named, step, jax.jit(step).lower))
+    mesh = jax.make_mesh((1,), ("data",))
+    announce_step(StepCall(step, arguments, named, step, jax.jit(step).lower, mesh, None))
 
 
 def warnings_of(capsys):

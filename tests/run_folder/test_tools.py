@@ -1,13 +1,22 @@
 """The tools of a run in a user's own loop: spikes, totals, media, layers, traces and branches."""
 
 import contextlib
+from dataclasses import replace
+from functools import partial
 
+import jax
+import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
+from PIL import Image
 
 import research
+from research.errors import UserError
+from research.hosts.system import hardware
 from research.run_folder.pages.html_page import content_of
-from tests.run_folder.test_own_run import open_run
+from research.tools.cli.main import main
+from tests.run_folder.test_own_run import open_run, train
 
 
 @pytest.mark.parametrize("failing_step", [None, 17])
@@ -27,3 +36,119 @@ def test_a_spike_between_logged_steps_is_in_the_table_the_plot_and_the_page(fail
     assert (row["loss_mean"], row["reward_min"]) == (losses[10:step].mean(), -1e4)
     assert research.plot_runs(tmp_path, "loss").axes[0].get_ylim()[1] >= 1e4
     assert 1e4 in content_of(tmp_path / "index.html")["columns"]["loss_max"]
+
+
+def create():
+    up, down = jax.random.normal(jax.random.key(0), (2, 24, 24)) / 5
+    return {"up": {"kernel": up, "bias": jnp.ones(24)}, "down": {"kernel": down}}
+
+
+def loss(weights, x):
+    with jax.named_scope("mlp"):
+        hidden = jnp.tanh(x @ weights["up"]["kernel"] + weights["up"]["bias"])
+    return ((hidden @ weights["down"]["kernel"]) ** 2).mean()
+
+
+def descend(weights, x):
+    value, gradients = research.value_and_grad(loss)(weights, x)
+    return jax.tree.map(lambda weight, gradient: weight - gradient, weights, gradients), value
+
+
+def batch(number, rows=16):
+    return np.random.default_rng(number).normal(size=(rows, 24)).astype(np.float32)
+
+
+FLOPS = 5 * 2 * 24 * 24
+"""For an example: two matmuls forward, two for the weights, and one for the hidden layer."""
+
+
+def test_totals_count_each_batch_across_a_resume_but_neither_remat_nor_evaluations(tmp_path):
+    step = research.jit(descend, mesh={"data": 2}, remat="full")
+    evaluate = research.jit(loss)
+    rows = [16, 16, 8, 16, 16, 16, 16, 16]
+    for failure in (4, None):
+        opened = open_run(tmp_path, 8, log_every=4, checkpoint_every=3, tokens_per_step=7)
+        with contextlib.suppress(OSError), opened as run:
+            weights = run.restore_or(create)
+            for number in run:
+                weights, value = step(weights, batch(number, rows[number]))
+                run.record(weights, loss=value, other=evaluate(weights, batch(0)))
+                if run.step == failure:
+                    raise OSError("a host has failed")
+    examples = np.cumsum(rows)[[0, 3, 7]]
+    axes = {"examples": examples, "flops": FLOPS * examples, "tokens": [7, 28, 56]}
+    for over, expected in axes.items():
+        [line] = research.plot_runs(tmp_path, "loss", over).axes[0].lines
+        np.testing.assert_array_equal(line.get_xdata(), expected)
+
+
+def test_images_and_texts_reach_the_page_and_tensorboard(tmp_path):
+    images = jnp.zeros((2, 8, 8, 1)).at[1].set(1)
+    with research.open_run(tmp_path, 9) as run:
+        run.restore_or(lambda: 0)
+        for number in run:
+            samples = {"images": images, "text": "a sample"} if number == 4 else None
+            run.record(0, loss=jnp.ones((8, 9, 1)), samples=samples)
+    grid = np.asarray(Image.open(tmp_path / "media/samples_images/5.png"))
+    assert (grid[:8, :8] == 0).all() and (grid[:8, 9:17] == 255).all()
+    image, text = content_of(tmp_path / "index.html")["media"]
+    assert image["image"] and (text["step"], text["text"]) == (5, "a sample")
+    [events] = (file.read_bytes() for file in (tmp_path / "tensorboard").iterdir())
+    assert b"a sample" in events and b"PNG" in events
+    metrics = research.load(tmp_path).metrics
+    assert "samples/images" not in metrics and metrics["loss"][-1] == 1
+
+
+@pytest.mark.parametrize("jit", [jax.jit, partial(research.jit, mesh={"fsdp": 2, "tensor": 2})])
+def test_the_norms_of_layers_are_those_of_the_logged_step(jit, tmp_path):
+    step = jit(descend)
+    with open_run(tmp_path, 4, log_every=3, log_layers=True) as run:
+        weights = run.restore_or(create)
+        for number in run:
+            weights, value = step(weights, batch(number))
+            run.record(weights, loss=value)
+    before, _ = descend(descend(create(), batch(0))[0], batch(1))
+    norms = research.load(tmp_path).norms(step=3)
+    for kind, tree in {"parameter": before, "gradient": jax.grad(loss)(before, batch(2))}.items():
+        expected = {layer: float(optax.tree.norm(tree[layer])) for layer in tree}
+        assert norms[kind].to_dict() == pytest.approx(expected, rel=1e-4)  # sums in float32
+
+
+def test_two_losses_in_a_scan_have_their_own_layers(tmp_path):
+    def critic(weights):
+        return 3 * weights["a"].sum()
+
+    def actor(weights):  # its inner gradient belongs to no layer
+        return research.grad(lambda x: (x * weights["a"]).sum())(1.0)
+
+    def turn(weights, _):
+        return weights, (research.grad(critic)(weights), research.grad(actor)(weights))
+
+    with open_run(tmp_path, 1, log_layers=True) as run:
+        weights = run.restore_or(lambda: {"a": jnp.ones(4)})
+        for _ in run:
+            run.record(jax.lax.scan(turn, weights, length=2)[0])
+    assert research.load(tmp_path).norms()["gradient"].to_dict() == {"critic/a": 6, "actor/a": 2}
+
+
+@pytest.mark.parametrize("jit", [jax.jit, partial(research.jit, mesh={"data": 2})])
+def test_a_loop_traces_its_steps_for_inspect(jit, tmp_path, capsys):
+    step = jit(descend)
+    with open_run(tmp_path, epochs=2, profile=(3, 9)) as run:
+        weights = run.restore_or(create)
+        for _ in run:
+            for x in run.batches(map(batch, range(2))):
+                weights, value = step(weights, x)
+                run.record(weights, loss=value)
+    assert main(["inspect", str(tmp_path)]) == 0
+    report = capsys.readouterr().out
+    assert "measured in steps 3 to 4" in report
+    assert ("own_module/mlp" in report) == (jit is not jax.jit)
+    with pytest.raises(UserError, match="must be a first and a last step"):
+        train(tmp_path / "late", 2, profile=(3, 4))
+
+
+def test_inspect_gives_the_utilization_of_a_step(monkeypatch):
+    monkeypatch.setitem(hardware.GPUS, "cpu", replace(hardware.GPUS["h100"], name="cpu"))
+    found = research.inspect(research.jit(descend, mesh={"data": 2}), create(), batch(0))
+    assert found.utilization == pytest.approx(16 * FLOPS / found.time.total / (2 * 989e12))

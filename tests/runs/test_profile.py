@@ -11,10 +11,10 @@ import pytest
 
 import research
 from research import ArraysConfig, Experiment, MLPConfig, RunConfig
-from research.cost.step_time import TRACED, measured_time
 from research.errors import UserError
 from research.hosts.system import hardware
 from research.parallel.compiling.hlo import parse
+from research.parallel.compiling.step_time import TRACED, instructions_of, measured_time
 from research.tools.cli.main import main
 
 X = np.random.default_rng(0).normal(size=(64, 24)).astype(np.float32)
@@ -108,7 +108,7 @@ def test_communication_counts_only_where_no_kernel_hides_it(kind, lines):
     text = plane("/host:CPU", {"python": [(TRACED, 0, 10)]})
     text += "".join(plane(f"/device:{kind}:{number}", lines) for number in range(2))
     trace = jax.profiler.ProfileData.from_text_proto(text)
-    measured = measured_time(trace, parse(PROGRAM), "jit_step", steps=2)
+    measured = measured_time(trace, {"jit_step": instructions_of(parse(PROGRAM))}, steps=2)
     assert measured.pop("scopes") == pytest.approx({"backward/mlp": 0.002})
     expected = {"compute": 0.002, "communication": 0.001, "waiting": 0.002, "total": 0.005}
     assert measured == pytest.approx(expected)

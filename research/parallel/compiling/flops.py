@@ -34,6 +34,16 @@ def matrix_flops(program: HloProgram, trips: float = 1, branches: bool = True) -
     return float(sum(map(work, program.visits(work))))
 
 
+def flops_without_remat(program: HloProgram) -> float:
+    """Returns a device's FLOPs without those that remat repeats. They are NaN if they depend on a
+    loop of unknown length."""
+    total = 0.0
+    for visit in program.visits(_work):
+        if "rematted_computation" not in visit.instruction.source and (work := _work(visit)):
+            total += math.nan if visit.unknown else work
+    return total
+
+
 def _work(visit: Visit) -> int:
     return visit.times * flops_of(visit.instruction, visit.computation)
 

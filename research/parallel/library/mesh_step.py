@@ -221,8 +221,7 @@ class MeshStep:
         local_arguments = self._local_arguments(plan.mesh)
         if local_arguments.is_due:
             return None
-        _warn_of_clash(plan.mesh)
-        announce_step(StepCall(self._function, arguments, named, prepared, self.lower))
+        self._announce((arguments, named), prepared)
         with jax.set_mesh(plan.mesh):
             returned = dispatch.if_known(*call)
         if returned is None:
@@ -231,6 +230,12 @@ class MeshStep:
         self._num_calls += 1
         self.last_plan = plan
         return Returned(restore_static(returned.result)) if self._has_static_results else returned
+
+    def _announce(self, call: Call, prepared: _Prepared) -> None:
+        mesh = prepared.plan.mesh
+        _warn_of_clash(mesh)
+        rows = prepared.plan.shardings.rows
+        announce_step(StepCall(self._function, *call, prepared, self.lower, mesh, rows))
 
     def in_full(self, flat: Flat, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         """Runs any call. It looks at each leaf, and may plan and compile."""
@@ -245,8 +250,7 @@ class MeshStep:
     def _run(self, flat: Flat, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         prepared = self._prepared(flat)
         plan, program, targets = prepared
-        _warn_of_clash(plan.mesh)
-        announce_step(StepCall(self._function, arguments, named, prepared, self.lower))
+        self._announce((arguments, named), prepared)
         is_in_trace = is_inner(flat.leaves)
         if is_in_trace:
             call = onto_devices(flat.call(), plan.mesh)

@@ -63,7 +63,7 @@ class StepShardings:
         self.unknown = NamedSharding(mesh, jax.P())
         """The replicated sharding of an array that belongs to no weight. Test for it with `is`."""
         self._whole_if_unplaced = NamedSharding(mesh, jax.P())
-        self._rows = rows
+        self.rows = rows
         self._carried = carried
         self._matrices = matrices or {
             shard.shape: shard.sharding
@@ -109,7 +109,7 @@ class StepShardings:
         return [target or self._whole_if_unplaced for target in targets]
 
     def _if_carried(self, array: jax.ShapeDtypeStruct) -> NamedSharding | None:
-        has_rows = array.shape[:1] == (self._rows,)
+        has_rows = array.shape[:1] == (self.rows,)
         if self._carried is None:
             is_small = array.ndim <= 1 and array.size <= SMALL_VECTOR
             is_array = array.dtype != jax.dtypes.float0

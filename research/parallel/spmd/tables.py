@@ -4,7 +4,7 @@
                         send the rows        all-gather the ids, look up a part of the features of
                                              all rows, and all-to-all [rows of a device, width]
 
-The gradients return in the same way. The faster one wins, by the time that `cost/step_time.py`
+The gradients return in the same way. The faster one wins, by the time that `step_time.py`
 gives these messages. A recommender's table may be too large to gather at all, whereas a small
 vocabulary has fewer rows than a device has tokens.
 

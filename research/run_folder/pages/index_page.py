@@ -6,7 +6,7 @@ own loop can read only runs of its kind. It keeps the entries that `train` has w
 
 import os
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from research.base.formats import Json
@@ -26,6 +26,9 @@ FORMAT = 8
 
 METRICS = ("step", "seconds", "loss", "accuracy", "validation_loss", "validation_accuracy")
 """Metrics that can be compared between runs."""
+
+TOTALS = ("tokens", "examples", "flops", "bytes_sent_total", "epsilon")
+"""Further metrics in the curves of this page."""
 
 Entries = Sequence[Json]
 
@@ -95,7 +98,7 @@ def _current_entry(folder: RunFolder, name: str, earlier: Json, read: Reader | N
         return read(folder.path, name) | {"version": version}
     if folder.is_of_own_loop:
         run = LoggedRun(folder, folder.read("config"), name)
-        return entry_of(run, METRICS) | {"version": version, "is_brief": True}
+        return entry_of(run) | {"version": version, "is_brief": True}
     if earlier.get("version", [])[:1] != [FORMAT]:
         raise UserError("use `research runs` to add it")
     # The entry keeps its old version, so that the next writer with `read` replaces it.
@@ -117,9 +120,9 @@ def _version(folder: Path) -> list[int]:
     return numbers
 
 
-def entry_of(run: LoggedRun, metrics: Iterable[str]) -> Json:
-    """Returns what the page of all runs has about a run, with thinned curves of these `metrics`."""
-    columns = {name: run.columns[name] for name in metrics if name in run.columns}
+def entry_of(run: LoggedRun) -> Json:
+    """Returns what the page of all runs has about a run, with thinned curves."""
+    columns = {name: run.columns[name] for name in (*METRICS, *TOTALS) if name in run.columns}
     return {
         "name": run.name,
         "kind": run.kind,

@@ -137,7 +137,7 @@ def as_result(value: object, origin: str) -> float | Medium:
 
 
 class MediaFiles:
-    """Writes the images and texts of evaluations into the folder of a run."""
+    """Writes the images and texts of a run into its folder."""
 
     def __init__(self, folder: Path, step: int):
         """Removes what an earlier process wrote after `step`: those steps run again."""
@@ -147,15 +147,15 @@ class MediaFiles:
                 file.unlink()
 
     def show(self, step: int, name: str, medium: Medium) -> None:
-        from PIL import Image
-
         with errors_as_warnings(f"`{name}` of step {step} was not written"):
-            folder = self._folder / name
+            folder = self._folder / re.sub(r"^\.|/", "_", name)
             folder.mkdir(parents=True, exist_ok=True)
             part = folder / f"{step}.part"
             if isinstance(medium, str):
                 part.write_text(medium, encoding="utf-8", errors="replace")
             else:
+                from PIL import Image
+
                 Image.fromarray(medium).save(part, "PNG")
             part.replace(part.with_suffix(".txt" if isinstance(medium, str) else ".png"))
 
@@ -204,7 +204,8 @@ class TensorBoard(LogFile):
     def show(self, step: int, name: str, medium: Medium) -> None:
         if isinstance(medium, str):
             self._add(step=step, summary=self._summary.text(name, medium))
-        else:
+            return
+        with errors_as_warnings(f"TensorBoard lacks `{name}`"):  # it needs Pillow
             self._add(step=step, summary=self._summary.image(name, medium, dataformats="HWC"))
 
     def _add(self, **fields: object) -> None:

@@ -1,60 +1,90 @@
-"""Counts the FLOPs of steps, for the model FLOPs utilization (MFU) of a run.
+"""Counts the work of steps: the totals on the axes of plots, and the model FLOPs utilization.
 
-    MFU = FLOPs of a device per second / its peak
+    MFU = FLOPs per second, without those that remat repeats / the peak of all devices
 
 A run of `train` knows its step. A user's own loop may call several programs in a step, as a GAN
-does. So it counts each call of `research.jit` or `sharded.jit`, unless the user states the FLOPs.
+does. So it counts each call of `research.jit` or `sharded.jit` that computes a gradient, unless the
+user states the amounts. An amount that cannot be counted is NaN, and so ends its total.
 """
 
-from collections import deque
+import math
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import jax
+from jax.sharding import Mesh
 
 from research.base.step_calls import StepCall
-from research.hosts.group.log import errors_as_warnings
+from research.hosts.system.hardware import peak_flops
 from research.hosts.system.jax_internals import is_tracing
-from research.parallel.compiling.flops import matrix_flops
-from research.parallel.compiling.hlo import HloProgram, parse
 
 
-def fixed_flops(program: HloProgram) -> float | None:
-    """Returns a device's FLOPs in matmuls, or None if they depend on a loop of unknown length."""
-    flops = matrix_flops(program)
-    return flops if flops == matrix_flops(program, trips=2) else None
+def utilization(flops_per_second: float, devices: int) -> float | None:
+    """Returns the MFU, or None if the FLOPs or the peak of this process's devices are unknown."""
+    peak = peak_flops(jax.devices()[0].device_kind)
+    return flops_per_second / (peak * devices) if peak and flops_per_second > 0 else None
 
 
-class CalledFlops:
-    """The FLOPs of the compiled steps that a loop calls, on one device."""
+@dataclass(frozen=True, eq=False)
+class Program:
+    """A compiled step."""
+
+    text: str
+    mesh: Mesh
+    flops: float = 0.0
+    """The FLOPs of a call, on all devices together."""
+    examples: float = 0.0
+
+
+class CalledSteps:
+    """The compiled steps that a user's own loop calls."""
 
     def __init__(self) -> None:
-        self._programs: dict[int, tuple[object, float | None]] = {}  # keeps each `id` in use
-        self._in_step: float | None = 0.0
-        self._unlogged: deque[tuple[int, float | None]] = deque()  # steps and their FLOPs
+        self.calls: Counter[Program] = Counter()
+        """The number of calls of each program, since this start."""
+        self._programs: dict[int, tuple[object, Program]] = {}  # keeps each `id` in use
+        self._flops = 0.0
+        self._examples: dict[object, float] = defaultdict(float)  # by function
 
     def add(self, call: StepCall) -> None:
         """Counts a call. All processes do so, because GPUs tune a new program together."""
         if is_tracing():  # the user's own `jit` may run it any number of times
+            self._flops = self._examples[call.function] = math.nan
             return
         if id(call.program) not in self._programs:
-            self._programs[id(call.program)] = call.program, _flops_of(call)
-        _, flops = self._programs[id(call.program)]
-        self._in_step = None if flops is None or self._in_step is None else self._in_step + flops
+            self._programs[id(call.program)] = call.program, _program_of(call)
+        _, program = self._programs[id(call.program)]
+        self.calls[program] += 1
+        self._flops += program.flops
+        self._examples[call.function] += program.examples
 
-    def end_step(self, step: int) -> None:
-        """Gives the calls so far to `step`."""
-        self._unlogged.append((step, self._in_step))
-        self._in_step = 0.0
+    def end_step(self) -> Mapping[str, float]:
+        """Returns the amounts of the calls since the step before."""
+        # The two functions of a GAN get the same batch, whereas calls of one function add up.
+        counts = self._examples.values()
+        examples = math.nan if math.isnan(sum(counts)) else max(counts, default=0.0)
+        amounts = {"examples": examples, "flops": self._flops}
+        self._flops = 0.0
+        self._examples.clear()
+        return amounts
 
-    def mean_until(self, step: int) -> float | None:
-        """Returns the mean of the steps since the last call, up to `step` (None: unknown)."""
-        of_steps = []
-        while self._unlogged and self._unlogged[0][0] <= step:
-            of_steps.append(self._unlogged.popleft()[1])
-        known = [flops for flops in of_steps if flops is not None]
-        return sum(known) / len(known) if known and len(known) == len(of_steps) else None
+    def devices(self) -> int:
+        """Returns the number of devices that the steps use."""
+        return max((program.mesh.size for program in self.calls), default=jax.device_count())
 
 
-def _flops_of(call: StepCall) -> float | None:
-    with errors_as_warnings("the run logs no mfu"):
-        # The call itself then finds this program in JAX's memory.
-        compiled = call.lower(*call.arguments, **call.named).compile()
-        return fixed_flops(parse(compiled.as_text() or ""))
-    return None
+def _program_of(call: StepCall) -> Program:
+    # A loop with plain `jax.jit` does not need the modules that parse programs.
+    from research.parallel.compiling.flops import flops_without_remat
+    from research.parallel.compiling.hlo import parse
+
+    # The call itself then finds this program in JAX's memory.
+    text = call.lower(*call.arguments, **call.named).compile().as_text() or ""
+    if "jvp(" not in text:  # an evaluation
+        return Program(text, call.mesh)
+    # A step that scans over several batches gets no array with the rows of its loss.
+    arrays = jax.tree.leaves((call.arguments, call.named))
+    has_batch = any(getattr(array, "shape", ())[:1] == (call.rows,) for array in arrays)
+    examples = call.rows if call.rows and has_batch else math.nan
+    return Program(text, call.mesh, flops_without_remat(parse(text)) * call.mesh.size, examples)

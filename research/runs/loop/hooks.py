@@ -7,6 +7,7 @@ import math
 import re
 import shlex
 import time
+from collections import Counter
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -35,10 +36,10 @@ from research.models.wrapping.sharding_annotations import (
 )
 from research.parallel.spmd.mesh import platform
 from research.run_folder.best_checkpoint import BestCheckpoint
-from research.run_folder.hooks import attach_folder_features, take_snapshots
+from research.run_folder.hooks import add_metric, attach_folder_features, take_snapshots
 from research.run_folder.recorder import Agenda, Hooks, first_not_finite
 from research.run_folder.storage.checkpoints import Checkpoints
-from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.folder import RunFolder, read_json
 from research.run_folder.storage.kept_steps import AUTO, PREFIX, Criterion
 from research.run_folder.storage.metrics import (
     Medium,
@@ -46,10 +47,11 @@ from research.run_folder.storage.metrics import (
     as_result,
 )
 from research.run_folder.timing.pace import NOTABLE
+from research.run_folder.timing.profiler import Tracer
+from research.run_folder.timing.utilization import Program, utilization
 from research.runs.loop.loop import SKIPPED, Loop, SkippedBatches, log_layers, name_diverged_layer
 from research.runs.migrations.upgrade import prepare_to_continue
 from research.runs.pages.run_page import RunPage
-from research.runs.planning.inspect import Tracer, log_utilization
 from research.runs.plots.run_pictures import draw_data
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_state import new_state
@@ -500,10 +502,15 @@ def _look_inside(run: ActiveRun) -> None:
 def _measure_steps(run: ActiveRun) -> None:
     if not run.training.has_examples:
         return
-    with errors_as_warnings("the run logs no mfu"):
-        log_utilization(run, run.setup)
-    if steps := run.config.profile:
-        run.resources.callback(Tracer(run, steps[0], steps[-1]).close)
+    mesh = run.setup.mesh
+    step = read_json(run.folder.path / "step.json") if is_first() else {}
+    if step.get("flops_from"):
+        flops_per_unit = step["flops_from"][-1][1] / step["units_from"][-1][1]
+        speed = f"{run.unit}_per_second"
+        add_metric(run, "mfu", lambda row: utilization(flops_per_unit * row[speed], mesh.size))
+    if run.config.profile:
+        program = Program(run.training.program_text(), mesh)
+        Tracer(run, run.config.profile, lambda: Counter({program: run.step}))
 
 
 # After the last step ------------------------------------------------------------------------------

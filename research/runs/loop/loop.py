@@ -71,6 +71,7 @@ class Steps(Recorder):
         self._pace = Pace()
         is_last = self.lacks_evaluation or self.step >= self.end
         while not is_last:
+            self.before_step()
             try:
                 with self._pace.loading():
                     batch = next(feed)

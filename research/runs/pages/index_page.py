@@ -6,7 +6,6 @@ from pathlib import Path
 from research.base.formats import Json
 from research.hosts.group.log import warn
 from research.run_folder.pages.index_page import (
-    METRICS,
     Entries,
     entry_of,
     read_entries,
@@ -14,9 +13,6 @@ from research.run_folder.pages.index_page import (
 )
 from research.run_folder.storage.metrics import page_columns
 from research.runs.storage.table import StoredRun
-
-TOTALS = ("tokens", "examples", "bytes_sent_total", "epsilon")
-"""Further metrics in the curves of this page."""
 
 
 def write_index(root: Path, states: Mapping[Path, str] | None = None, known: Entries = ()) -> Path:
@@ -41,5 +37,4 @@ def read_run(folder: Path) -> Json:
 
 def page_entry(run: StoredRun) -> Json:
     """Returns what the page of all runs has about a run. Its curves are thinned."""
-    entry = entry_of(run, (*METRICS, *TOTALS))
-    return entry | {"unit": run.unit, "privacy_warning": run.privacy_warning}
+    return entry_of(run) | {"unit": run.unit, "privacy_warning": run.privacy_warning}

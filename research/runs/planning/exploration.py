@@ -72,7 +72,7 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
         return MeshComparison([_row(each, topology, changes) for each in target])
     if isinstance(target, Path) and not arguments:
         has_mesh = any(name.split(".")[0] in {"mesh", *AXES} - {"data"} for name in changes)
-        with traced_run(target, bool(topology) or has_mesh, warns=False) as (experiment, _):
+        with traced_run(target, bool(topology) or has_mesh) as experiment:
             return inspect(experiment, topology=topology, **changes)
     is_step = callable(target) and hasattr(target, "lower") and not changes
     if not is_step and (arguments or not isinstance(target, Experiment)):

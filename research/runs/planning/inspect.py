@@ -1,15 +1,9 @@
-"""The cost of a step. `research inspect` reads it from the compiled step, without running it.
+"""The cost of a step. `research inspect` reads it from the compiled step, without running it."""
 
-A run measures it: `Tracer` traces the steps of `--run.profile`, and `log_utilization` logs MFU.
-"""
-
-import gzip
-import json
 import math
-import re
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import fields, is_dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -19,34 +13,26 @@ import jax
 
 from research.algorithms import Synchronous, Training
 from research.base.configuration import is_shipped, short_repr
+from research.base.formats import Json
 from research.cost.inspect_program import (
     Choices,
     Load,
-    formula_flops,
     inspect,
     slow_types,
 )
 from research.cost.step import Step
-from research.cost.step_time import TRACED, instructions_of, measured_time, scope_of, step_time
 from research.cost.topology import compiling_for
 from research.data import Dataset, TextConfig, load_data, shapes_only
 from research.errors import UserError
 from research.experiment import Experiment, TokensConfig
-from research.hosts.group.log import errors_as_warnings, inform, spinner
-from research.hosts.group.processes import barrier, is_first
-from research.hosts.system.hardware import Hardware, hardware_of, peak_flops
+from research.hosts.group.log import errors_as_warnings, spinner
+from research.hosts.system.hardware import Hardware
 from research.learner.findings import doubts_about_modes, unreached
 from research.models.specification import Specification
 from research.models.wrapping.compute import shares_settings
-from research.parallel.compiling.flops import matrix_flops
-from research.parallel.compiling.hlo import HloProgram, parse
 from research.parallel.spmd.compilation import compile_program
-from research.run_folder.hooks import add_metric
-from research.run_folder.recorder import Agenda
-from research.run_folder.storage.disk_errors import files_below, matching
 from research.run_folder.storage.folder import RunFolder, read_json
-from research.run_folder.timing.utilization import fixed_flops
-from research.runs.loop.loop import Loop
+from research.run_folder.timing.profiler import check_profile
 from research.runs.planning.problem import defaults_of, value_of
 from research.runs.plots.inspection import InspectionView
 from research.runs.preparation.chosen_plan import setup_with_chosen_plan
@@ -268,142 +254,29 @@ def check_measurements(setup: RunSetup) -> None:
             "--run.log-layers True logs gradients without noise, which the ε of a private run does "
             "not cover: use --run.log-layers False"
         )
-    steps = list(config.profile)
-    if steps and (len(steps) > 2 or steps != sorted(steps) or steps[0] > config.steps):
+    if config.profile:
+        check_profile(config.profile, config.steps)
+
+
+def profile_of(folder: RunFolder) -> Json:
+    """Returns a run's `profile.json`, if any. Raises UserError if an own loop has none."""
+    profile = read_json(folder.path / "profile.json")
+    if folder.is_of_own_loop and not profile:
         raise UserError(
-            f"--run.profile is {' '.join(map(str, steps))}, but must be a first and a last step of "
-            f"the {config.steps} steps, such as {min(10, config.steps)} {min(15, config.steps)}"
+            f"{folder.place} is the run of your own loop, and has no trace: pass profile=(10, 15) "
+            "to `open_run`, or call `research.inspect(step, ...)` in your script"
         )
+    return profile
 
 
 @contextmanager
-def traced_run(
-    path: Path, has_devices: bool, warns: bool = True
-) -> Iterator[tuple[Experiment, Any]]:
-    """Yields the experiment of a run, and its `profile.json` if it has one. The experiment has the
-    mesh of the run, unless the caller `has_devices` of its own."""
+def traced_run(path: Path, has_devices: bool) -> Iterator[Experiment]:
+    """Yields the experiment of a run. It has the mesh of the run's trace, or of its last steps,
+    unless the caller `has_devices` of its own."""
     folder = RunFolder.existing(path)
     with own_source(folder):
         experiment = saved_experiment(folder, callbacks=False)
-        if not (profile := read_json(folder.path / "profile.json")) and warns:
-            inform(
-                "this run has no measured times: train or resume it with --run.profile FIRST LAST"
-            )
-        sizes = (profile or read_json(folder.path / "step.json")).get("mesh")
+        sizes = (profile_of(folder) or read_json(folder.path / "step.json")).get("mesh")
         if sizes and not has_devices:
             experiment = replace(experiment, mesh=replace(experiment.mesh, **sizes))
-        yield experiment, profile or None
-
-
-def log_utilization(loop: Loop, setup: RunSetup) -> None:
-    """Adds `mfu` to the records of `loop`, if the peak of its devices and its FLOPs are known."""
-    peak = peak_flops(setup.mesh.devices.flat[0].device_kind)
-    if peak is None or not (flops := _flops_per_unit(setup)):
-        return
-    share, speed = flops / (peak * setup.mesh.size), f"{setup.data.unit}_per_second"
-    add_metric(loop, "mfu", lambda record: share * record[speed])
-
-
-def _flops_per_unit(setup: RunSetup) -> float | None:
-    """Returns the FLOPs of a token or an example: by a transformer's formula, or else those of the
-    program's matmuls. None if they depend on a loop of unknown length."""
-    experiment, training = setup.experiment, setup.training
-    step = Step.of(training.functions, experiment.model, experiment.data.batch, experiment.pipeline)
-    if (flops := formula_flops(step)) is not None:
-        return flops
-    program = parse(training.program_text())
-    if (local_steps := training.mean_client_steps) is not None:
-        flops = matrix_flops(program, local_steps, branches=False)
-    elif (flops := fixed_flops(program)) is None:
-        return None
-    return flops * setup.mesh.size / training.units_per_step
-
-
-class Tracer:
-    """Traces the steps `first` to `last` of a loop on process 0, and writes `profile.json`."""
-
-    def __init__(self, loop: Loop, first: int, last: int):
-        self._loop, self._first, self._last = loop, first, last
-        self._folder = loop.folder.path / "profile"
-        self._traced, self._step = ExitStack(), ExitStack()
-        self._begun: int | None = None  # the first step of the trace
-        self._is_tracing = False
-        loop.on_batch.append(self._before)
-        loop.on_step.append(self._after)
-
-    def _before(self, batch: Any) -> None:
-        loop, step = self._loop, self._loop.step + 1
-        if self._begun is None and self._first <= step <= self._last:
-            self._begun = step
-            jax.block_until_ready(loop.state)
-            with loop.paused("tracing"):
-                if is_first():
-                    self._start()
-                barrier("the start of the trace")
-            self._traced.enter_context(jax.profiler.TraceAnnotation(TRACED))
-        if self._begun is not None:
-            self._step.enter_context(jax.profiler.StepTraceAnnotation("step", step_num=step))
-
-    def _start(self) -> None:
-        options = jax.profiler.ProfileOptions()
-        options.python_tracer_level = 0  # it would slow the host down
-        with errors_as_warnings("--run.profile has written no trace"):
-            jax.profiler.start_trace(self._folder, profiler_options=options)
-            self._is_tracing = True
-
-    def _after(self, agenda: Agenda) -> None:
-        loop, first = self._loop, self._begun
-        self._step.close()
-        if first is None or not (loop.step in (self._last, loop.end) or agenda.stops):
-            return
-        jax.block_until_ready(loop.state)
-        self._traced.close()
-        with loop.paused("tracing"):
-            if self._is_tracing:
-                with errors_as_warnings("the trace of --run.profile was not read"):
-                    self.close()
-                    self._write(first)
-            barrier("the end of the trace")
-        self._begun = None
-
-    def close(self) -> None:
-        """Ends the trace, if there is one. An error can leave one open."""
-        self._step.close()
-        self._traced.close()
-        if self._is_tracing:
-            self._is_tracing = False
-            jax.profiler.stop_trace()
-
-    def _write(self, first: int) -> None:
-        loop, mesh = self._loop, self._loop.training.setup.mesh
-        text, device = loop.training.program_text(), mesh.devices.flat[0].device_kind
-        program, module = parse(text), re.split(r"[ ,]", text, maxsplit=2)[1]
-        traces = files_below(self._folder / "plugins" / "profile")
-        file = max(path for path in traces if path.match("*.xplane.pb"))  # named by their times
-        for events in matching(file.parent, "*.trace.json.gz"):
-            _with_scopes(events, self._folder / "perfetto.json.gz", program, module)
-        trace = jax.profiler.ProfileData.from_file(str(file))
-        content = {
-            "steps": [first, loop.step],
-            "device": device,
-            "mesh": dict(mesh.shape),
-            "measured": measured_time(trace, program, module, loop.step - first + 1),
-            "estimated": None,
-        }
-        if (hardware := hardware_of(device)) is not None:
-            content["estimated"] = step_time(program, mesh.shape, hardware).parts()
-        loop.folder.write("profile", content)
-        command = f"research inspect {loop.folder.place}"
-        loop.progress.line(f"traced steps {first} to {loop.step} into {self._folder}: `{command}`")
-
-
-def _with_scopes(source: Path, target: Path, program: HloProgram, module: str) -> None:
-    """Copies a trace for Perfetto, with the scope of each operation in front of its name."""
-    instructions = instructions_of(program)
-    trace = json.loads(gzip.decompress(source.read_bytes()))
-    trace.pop("metadata", None)  # Perfetto does not read it
-    for event in trace["traceEvents"]:
-        arguments = event.get("args", {})
-        if arguments.get("hlo_module") == module and arguments.get("hlo_op") in instructions:
-            event["name"] = f"{scope_of(instructions[arguments['hlo_op']])}: {event['name']}"
-    target.write_bytes(gzip.compress(json.dumps(trace).encode(), compresslevel=1))
+        yield experiment

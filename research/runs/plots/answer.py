@@ -10,9 +10,9 @@ from humanize import naturalsize
 from research.base.spelling import setting
 from research.cost.advice import SMALLEST_GAIN, best_change, limit_of, parts_of_time
 from research.cost.inspect_program import Inspection
-from research.cost.step_time import KernelTime
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.hosts.system.hardware import GPUS, Hardware, hardware_of
+from research.parallel.compiling.step_time import KernelTime
 from research.parallel.rewrites.attention import WITHOUT_KERNEL
 from research.runs.plots.console import Answer, time_text
 from research.runs.plots.placement import mesh_text

@@ -232,7 +232,7 @@ def print_profile(profile: dict[str, Any], inspection: Inspection | None = None)
     table.add_section()
     for scope, seconds in [*measured["scopes"].items()][:MAX_ROWS]:
         add(f"compute: {scope}", seconds)
-    note = f"{device} has no estimate: --topology h100:8 gives one for GPUs"
+    note = f"{device} has no estimate" + (": --topology h100:8 gives one" if inspection else "")
     console = report_console()
     console.print(table, highlight=False)
     console.print(Text(printable(f"the estimate is for {device}" if estimated else note)))

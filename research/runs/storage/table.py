@@ -147,8 +147,6 @@ class StoredRun(LoggedRun):
             self.seed = int(self.settings.get(SEED, 0))
             self.data = _data_of(self.path, config)
             self._totals = total_parts(folder, self._step_content)
-            flops = self._step_content.get("flops_from", ())
-            self._totals["flops"] = [(int(step), int(count)) for step, count in flops]
             self.parameters = int(self._step_content.get("parameters", 0))
             """The number of trained and frozen parameters of one model (0: not stored)."""
 
@@ -355,8 +353,8 @@ Parts = list[tuple[int, int]]
 
 
 def total_parts(folder: RunFolder, content: dict[str, Any]) -> dict[str, Parts]:
-    """Returns the tokens or examples per step, and the bytes that a device sends in a step, by the
-    names of their totals. `content` is that of `step.json`."""
+    """Returns the tokens or examples and the FLOPs of a step, and the bytes that a device sends, by
+    the names of their totals. `content` is that of `step.json`."""
     if not content:
         return {}
     sent = [(int(part["from"]), int(part["bytes"])) for part in content["bytes_per_step"]]
@@ -364,7 +362,8 @@ def total_parts(folder: RunFolder, content: dict[str, Any]) -> dict[str, Parts]:
         sizes = read_json(folder.path / "batch_sizes.json").get("from_steps", [[0, 1]])
         newest = [size for step, size in sizes if step <= sent[-1][0]][-1]
         units = [(step, content["units_per_step"] * size // newest) for step, size in sizes]
-    return {content["unit"]: [(int(s), int(n)) for s, n in units], BYTES: sent}
+    flops = [(int(step), int(count)) for step, count in content.get("flops_from", ())]
+    return {content["unit"]: [(int(s), int(n)) for s, n in units], "flops": flops, BYTES: sent}
 
 
 def with_totals(columns: dict[str, np.ndarray], parts: dict[str, Parts]) -> dict[str, np.ndarray]:

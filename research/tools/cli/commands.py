@@ -13,18 +13,24 @@ import contextlib
 import json
 import os
 import shlex
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from research.base.configuration import NonNegativeFloat, PositiveInt, PositiveShare, Range, Seed
 from research.base.destinations import writing
+from research.base.formats import Json
 from research.base.paths import expand_home, is_address, shipped_configs
 from research.base.risks import NAMES
 from research.errors import UserError
 from research.hosts.group.log import inform, spinner
+from research.hosts.launcher.program import module_command
 from research.tools.cli.options import Parser, change, number, override, path, place
+
+if TYPE_CHECKING:
+    from research.runs.plots.inspection import InspectionView
 
 GROUPS = {
     "train": {
@@ -246,48 +252,65 @@ def inspect(command: str, parser: Parser, rest: list[str]) -> int:
         "--topology",
         help="compile for these GPUs or TPUs, such as h200:8 or v5e:2x4, which need not exist",
     )
-    target, options, fields = connected_target(command, parser, rest)
-    from research.experiment import Experiment
-    from research.runs.planning.inspect import traced_run
-
-    with contextlib.ExitStack() as stack:
-        if is_address(target) or (target / "config.json").exists():
-            has_devices = bool(options.topology or options.devices or options.cpu_devices)
-            experiment, profile = stack.enter_context(traced_run(target, has_devices))
-        else:
-            experiment, profile = Experiment.load(target), None
-        return _inspect(
-            override(experiment, fields, f"research inspect {target}"), profile, options
-        )
-
-
-def _inspect(experiment: Any, profile: dict[str, Any] | None, options: argparse.Namespace) -> int:
-    if options.topology and (options.devices or options.cpu_devices):
+    add_cpu_devices(parser)
+    target, options, fields = read_target(command, parser, rest)
+    devices = options.cpu_devices or options.devices
+    if options.topology and devices:
         raise UserError("--topology defines the devices: leave out --devices and --cpu-devices")
     from research.hosts.group import processes
+    from research.hosts.system.jax_internals import has_backend
 
-    if not options.topology and options.cpu_devices is None:
-        needed = experiment.mesh.named_devices
-        if options.devices is None and needed > MAX_DEVICES:
-            raise UserError(
-                f"this mesh has {needed:,} devices, but at most {MAX_DEVICES:,} can be simulated: "
-                "use smaller --mesh sizes"
-            )
-        processes.initialize(options.devices or needed)
-        experiment.mesh.sizes(options.devices or needed)  # the mesh must use all --devices
-    from research.runs.planning.inspect import inspect_experiment
+    processes.initialize(devices)
+    had_backend = has_backend()
+    from research.experiment import Experiment
+    from research.run_folder.storage.folder import RunFolder
+    from research.runs.planning.inspect import inspect_experiment, profile_of, traced_run
+
+    with contextlib.ExitStack() as stack:
+        profile = None
+        if is_address(target) or (target / "config.json").exists():
+            folder = RunFolder.existing(target)
+            if folder.is_of_own_loop and not (fields or devices or options.topology):
+                return _print_inspection(None, profile_of(folder), options.json)
+            profile = profile_of(folder)
+            experiment = stack.enter_context(traced_run(target, bool(options.topology or devices)))
+        else:
+            experiment = Experiment.load(target)
+        experiment = override(experiment, fields, f"research inspect {target}")
+        if not (options.topology or devices):
+            devices = experiment.mesh.named_devices
+            if devices > MAX_DEVICES:
+                raise UserError(
+                    f"this mesh has {devices:,} devices, but at most {MAX_DEVICES:,} can be "
+                    "simulated: use smaller --mesh sizes"
+                )
+            if has_backend() and not had_backend:
+                # The user's file has made an array, and so has fixed the devices of this process.
+                again = [*module_command("research"), command, *rest, f"--devices={devices}"]
+                return subprocess.call(again)
+            processes.initialize(devices)
+        if devices and not options.cpu_devices:
+            experiment.mesh.sizes(devices)  # the mesh must use all --devices
+        has_only_trace = profile and experiment.algorithm.varying_steps
+        inspection = None if has_only_trace else inspect_experiment(experiment, options.topology)
+        return _print_inspection(inspection, profile, options.json)
+
+
+def _print_inspection(
+    inspection: "InspectionView | None", profile: Json | None, as_json: bool
+) -> int:
     from research.runs.plots.inspection import print_inspection, print_profile
 
-    has_only_trace = profile is not None and experiment.algorithm.varying_steps
-    inspection = None if has_only_trace else inspect_experiment(experiment, options.topology)
-    if options.json:
+    if as_json:
         content = inspection.to_json() if inspection else {}
         print(json.dumps(content | ({"profile": profile} if profile else {}), indent=1))
         return 0
     if inspection is not None:
         print_inspection(inspection)
-    if profile is not None:
+    if profile:
         print_profile(profile, inspection)
+    elif profile is not None:
+        inform("this run has no measured times: train or resume it with --run.profile FIRST LAST")
     return 0
 
 

@@ -17,13 +17,13 @@ from typing import Any, get_args, get_type_hints
 import jax
 
 from research.algorithms import DPSGD, AsyncSGD, DeepEnsemble, DiLoCo, FedAvg
-from research.cost.step_time import step_time
 from research.data import IID
 from research.errors import UserError
 from research.experiment import SGD, Experiment, PipelineConfig, RunConfig, TableConfig, TextConfig
 from research.hosts.system.hardware import hardware_of
 from research.models import MLPConfig, TransformerConfig
 from research.parallel.compiling.hlo import parse
+from research.parallel.compiling.step_time import step_time
 from research.parallel.layer_stacks.rows import LayerOrder, rows_of
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
 from research.run_folder.storage.translation import leaf_name

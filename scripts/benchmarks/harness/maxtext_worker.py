@@ -31,13 +31,13 @@ import numpy as np
 from flax.core.spmd import logical_axis_rules
 
 from harness.workers import serve, timed
-from research.cost.step_time import step_time
 from research.cost.topology import compiling_for
 from research.hosts.system.cpu import keep_freed_memory
 from research.hosts.system.hardware import GPUS
 from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
+from research.parallel.compiling.step_time import step_time
 from research.parallel.spmd.compilation import compile_program
 
 with contextlib.redirect_stdout(sys.stderr):  # its stubs print, and the output is for answers

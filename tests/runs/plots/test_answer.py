@@ -15,9 +15,9 @@ import pytest
 import research
 from research.cost.advice import best_change
 from research.cost.inspect_program import Memory, Pipeline
-from research.cost.step_time import Causes, StepTime
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS
+from research.parallel.compiling.step_time import Causes, StepTime
 from research.parallel.rewrites.attention import WITHOUT_KERNEL
 from research.runs.plots.answer import answer
 from research.runs.plots.console import report_console

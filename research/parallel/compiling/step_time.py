@@ -13,12 +13,13 @@ XLA's `xplane_schema.cc` and `cupti_collector.cc`, and of XProf's `xplane_to_ste
 """
 
 import re
-from collections import defaultdict
+from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
+from jax.profiler import ProfileData
 
 from research.hosts.system.hardware import Hardware, Rates, best_case, calibrated
 from research.parallel.compiling.collectives import KINDS, Collective, collectives_of
@@ -482,17 +483,20 @@ def instructions_of(program: HloProgram) -> dict[str, Instruction]:
     return {name: each for part in computations for name, each in part.instructions.items()}
 
 
-def measured_time(trace: Any, program: HloProgram, module: str, steps: int) -> dict[str, Any]:
-    """Returns the seconds of an average step on an average device, from a `ProfileData`.
+def measured_time(
+    trace: ProfileData, modules: Mapping[str, Mapping[str, Instruction]], steps: int
+) -> dict[str, Any]:
+    """Returns the seconds of an average step on an average device.
 
     `compute` is the time in which a device runs kernels, `communication` the time in which it only
-    has collectives, and `waiting` the rest. `scopes` divides the kernels. `module` is the name of
-    the step's `program`. Raises ValueError if the trace has no operations.
+    has collectives, and `waiting` the rest. `scopes` divides the kernels. `modules` has the
+    `instructions_of` each known program. Raises ValueError if the trace has no operations.
     """
     spans: dict[Any, list[Span]] = defaultdict(list)
-    known, scopes = instructions_of(program), defaultdict[str, list[Any]](list)
+    scopes: dict[str, list[list[Span]]] = defaultdict(list)
+    of_any_module = ChainMap(*map(dict, modules.values()))  # a TPU's events name none
     for device, start, end, name, of_module, is_nccl in _operations(trace):
-        instruction = known.get(name) if of_module in (module, None) else None
+        instruction = (modules.get(of_module, {}) if of_module else of_any_module).get(name)
         opcode = instruction.opcode if instruction else name.partition(".")[0]
         scope = scope_of(instruction) if instruction else "other"
         is_message = is_nccl or opcode.startswith((*KINDS, "send", "recv"))
