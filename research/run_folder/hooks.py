@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from functools import partial
+from functools import cache, partial
 from statistics import fmean
 
 from research.base.step_calls import listening_to_steps
@@ -224,7 +224,11 @@ def measure_loop(per_step: Mapping[str, float], profile: Sequence[int], run: Ope
         flops_since_record.clear()
         return utilization(flops * record["steps_per_second"], called.devices())
 
-    run.resources.enter_context(listening_to_steps(called.add))
+    @cache
+    def begin_counting() -> None:  # a `check` or a warm-up before the loop trains nothing
+        run.resources.enter_context(listening_to_steps(called.add))
+
+    run.before_step.append(begin_counting)
     run.on_step.append(end_step)
     run.on_metrics.append(add_totals)
     add_metric(run, "mfu", mfu)

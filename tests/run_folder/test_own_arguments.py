@@ -23,7 +23,9 @@ def batch(number):
 def step(*arguments, **named):
     """Does what a compiled step does before it runs."""
     mesh = jax.make_mesh((1,), ("data",))
-    announce_step(StepCall(step, arguments, named, step, jax.jit(step).lower, mesh, None))
+    announce_step(
+        StepCall(step, arguments, named, step, jax.jit(lambda *_, **__: 0).lower, mesh, None)
+    )
 
 
 def warnings_of(capsys):

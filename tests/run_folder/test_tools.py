@@ -70,6 +70,7 @@ def test_totals_count_each_batch_across_a_resume_but_neither_remat_nor_evaluatio
         opened = open_run(tmp_path, 8, log_every=4, checkpoint_every=3, tokens_per_step=7)
         with contextlib.suppress(OSError), opened as run:
             weights = run.restore_or(create)
+            step(weights, batch(0))  # a warm-up
             for number in run:
                 weights, value = step(weights, batch(number, rows[number]))
                 run.record(weights, loss=value, other=evaluate(weights, batch(0)))
