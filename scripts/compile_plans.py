@@ -98,11 +98,6 @@ OTHERS = [
     (f"{LLAMA} --data.batch 8 --model.attention xla", "h200:8", mesh(fsdp=8)),
     (f"{GPT} --model.attention xla", "a100:8", ""),
     (f"{LONG} --data.batch 2 --model.context-parallelism ring", "h200:8", mesh(fsdp=2, context=4)),
-    (
-        f"{LONG} --data.batch 2 --model.context-parallelism gather",
-        "h200:8",
-        mesh(fsdp=2, context=4),
-    ),
     (f"{LONG} --data.batch 8 --model.window 2048", "a100:8", mesh(fsdp=8, remat="full")),
     (
         "mixtral_8x7b --data.batch 64 --model.capacity-factor 1.25",

@@ -150,7 +150,7 @@ def plan_of_trial(gpu, is_deterministic, traits):
     then refuses the program of the trial."""
     call = Call(2, 4, 2, 4096, 4096, 128, True, has_window=False, has_mask=False)._replace(**traits)
     with on_one(gpu, is_deterministic):
-        facts = Facts(call, jnp.dtype("bfloat16"), "gpu", Scores(1, None, True), is_split=False)
+        facts = Facts(call, jnp.dtype("bfloat16"), "gpu", Scores(1, None, True))
         is_refused = call.is_packed and not takes_documents(call)
         plan = {"call": call, "is_chosen": False}
         if is_refused or choose_attention(facts).kernel != "cudnn":

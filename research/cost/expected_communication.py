@@ -211,23 +211,19 @@ class LayerRuns:
         scatters = count + (self.remat in REPEATS_PROJECTIONS) * self.backward
         yield _along(self.mesh, "tensor", "reduce-scatter", "tokens", formula, size, scatters)
 
-    def context(self, method: str, query: float, key: float, itemsize: int) -> Iterator[Expected]:
+    def context(self, is_ring: bool, query: float, key: float, itemsize: int) -> Iterator[Expected]:
         """Yields the messages of attention. Recomputation repeats those of the forward pass."""
         devices, along = self.mesh["context"], partial(_along, self.mesh, "context")
         forward = self.forward + self.backward * (self.remat in REMAT_POLICIES)
-        if method == "all_to_all":  # of queries, keys, values and results
+        if not is_ring:  # of queries, keys, values and results
             size, count = (query + key) / 2, 4 * (forward + self.backward)
             yield along("all-to-all", "tokens for heads", "2 (Q + K) (n-1)/n", size, count)
-        elif method == "ring":
+        else:
             hops, calls = 2 * (devices - 1), forward + 2 * self.backward
             back = hops + hops * 4 // itemsize + 2  # float32 until the last hop
             formula = f"{hops} K per layer, and {back} K back"
             sent = (hops * forward + back * self.backward) * key
             yield Expected("collective-permute", ("context",), "ring of keys", formula, sent, calls)
-        else:
-            yield along("all-gather", "keys and values", "2 K (n-1)", devices * key, 2 * forward)
-            purpose = "gradients of keys and values"
-            yield along("reduce-scatter", purpose, "2 K (n-1)", devices * key, 2 * self.backward)
 
     def experts(self, size: float, further: float, has_capacity: bool) -> Iterator[Expected]:
         """Yields the exchanges with experts. Rows without a capacity may travel in rounds: the
@@ -264,12 +260,12 @@ def _layers(step: Step, passes: Passes) -> Iterator[Expected]:
         unused = is_unused * mlp * passes.ticks_back
         yield from runs.tensor_sums(step.activation, attention, mlp, separate, unused)
     if mesh["context"] > 1:
-        method = model.context_method(platform)
+        is_ring = model.context_method(platform) == "ring"
         heads = math.lcm(model.key_value_heads or model.heads, mesh["tensor"]) // mesh["tensor"]
-        heads = math.lcm(heads, mesh["context"]) if method == "all_to_all" else heads
+        heads = heads if is_ring else math.lcm(heads, mesh["context"])
         head = step.tokens * model.size_of_head * step.itemsize
         query = head * model.heads // mesh["tensor"]
-        yield from runs.context(method, query, head * heads, step.itemsize)
+        yield from runs.context(is_ring, query, head * heads, step.itemsize)
     if mesh["expert"] > 1:
         (sequence,), k, further = step.single.specification.shape, model.experts_per_token, 0
         if model.capacity_factor is not None:

@@ -525,7 +525,8 @@ class Learner(PlacedModel):
     def model(self, state: TrainState) -> Any:
         """Returns the trained model: a function of inputs [batch, ...]."""
         module = self.module(self.trained(state), state.buffers)
-        return module if isinstance(module, Model) else Predictor(module)
+        is_finished = isinstance(module, Model) and not module.takes_rewrites
+        return module if is_finished else Predictor(module)
 
     def parameters(self, state: TrainState) -> Tree:
         """Returns the parameters of `state` in the layout of the model. Stacked layers are in

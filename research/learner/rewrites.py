@@ -17,6 +17,7 @@ from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.layer_stacks.remat import REPEATS_SCORES, all_among
 from research.parallel.rewrites.logits import MAX_ON_CPUS
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
+from research.parallel.spmd.layout import is_split
 from research.parallel.spmd.mesh import platform
 
 Result = TypeVar("Result")
@@ -44,6 +45,8 @@ def _is_too_small(structure: Structure, batch: Batch) -> bool:
     would then only slow down its start. The inputs of other modules may have any form."""
     limit = structure.compute.max_logits
     if not (structure.is_model and limit and platform() == "cpu"):
+        return False
+    if is_split("sequence"):  # only a kernel divides attention
         return False
     if "inputs" not in batch or len(sizes := jax.tree.leaves(batch["inputs"])[0].shape) != 2:
         return False

@@ -75,7 +75,7 @@ def test_sequence_parallelism_computes_the_same(name: str, place: str) -> None:
 def test_padding_of_chunks_does_not_count() -> None:
     case = SMALL["text"].with_data(context=17, batch=1)
     whole, run = on_one_device(case), Run(case.with_model(max_logits=FEW_LOGITS))
-    assert run.case.model.loss_chunks(17, 80) == 4
+    assert run.functions.single.loss_chunks(1) == 4
     assert_equal_traces(run.trace(whole.initial), whole.trace)
     assert run.totals() == pytest.approx(whole.totals, rel=RELATIVE)
 

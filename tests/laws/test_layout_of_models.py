@@ -108,7 +108,7 @@ def test_no_choice_of_experts_depends_on_rounding(
 
 
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
-@pytest.mark.parametrize("method", ["gather", "all_to_all"])
+@pytest.mark.parametrize("method", ["all_to_all"])
 def test_gathered_keys_and_values_give_the_same(name: str, method: str) -> None:
     """On the meshes of the table a split sequence is attended to by a ring; here it is gathered."""
     expected = on_one_device(MODELS[name])

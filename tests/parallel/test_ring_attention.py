@@ -16,7 +16,6 @@ from jax.sharding import PartitionSpec as P
 
 from research.models import Specification, TransformerConfig
 from research.models.decoder.attention import Attention
-from research.parallel.kernels import blockwise_attention
 from research.parallel.kernels import sharded_attention as ring
 from research.parallel.spmd.mesh import MeshConfig
 
@@ -224,45 +223,22 @@ def temporaries(method: Any, length: int, parts: int) -> int:
     return int(analysis.temp_size_in_bytes)
 
 
-def test_gather_sends_keys_and_values_once_and_reduces_their_gradients() -> None:
-    """On a CPU, a reduce-scatter is an all-reduce, and every device keeps its part."""
-    program = compile_layer("gather", 96, 4).as_text()
-    assert collectives(program) == {"all-gather", "all-reduce"}
-    gathered = re.findall(r"= f32\[([\d,]+)\]\S* all-gather\(", program)
-    assert gathered == ["1,96,2,16"] * 2  # keys and values
-    reduced = " ".join(re.findall(r"= (.*?) all-reduce\(", program))
-    shapes = re.findall(r"f32\[([\d,]+)\]", reduced)
-    assert len([shape for shape in shapes if "96" in shape.split(",")]) == 2, shapes
-
-
 def test_memory_decreases_with_the_number_of_devices() -> None:
     ring_2, ring_4, ring_8 = (temporaries("ring", 8192, parts) for parts in (2, 4, 8))
     assert ring_4 < 0.6 * ring_2 and ring_8 < 0.6 * ring_4
-    gather_4, gather_8 = (temporaries("gather", 8192, parts) for parts in (4, 8))
-    # With `gather`, a device has the scores of one block of queries with all keys. So its memory is
-    # linear in the length, and below that of its share of the scores, but more devices do not help.
-    assert gather_4 == pytest.approx(2 * temporaries("gather", 4096, 4), rel=0.05)
-    scores_of_a_device = 4 * 4 * (8192 // 8) * 8192
-    assert gather_8 <= gather_4 < 0.6 * scores_of_a_device
-    assert ring_8 < gather_8 / 4  # the ring's block has twice the rows, and 1/16 of the keys
     # As in the paper, the context can grow with the devices, with constant memory for each.
     assert temporaries("ring", 4096, 4) == pytest.approx(ring_8, rel=0.1)
 
 
-@pytest.mark.parametrize(
-    ("method", "remat"), [("ring", "none"), ("ring", "full"), ("gather", "none")]
-)
-def test_no_array_of_a_loop_over_layers_grows_with_the_square_of_the_length(
-    method: Any, remat: Any
-) -> None:
+@pytest.mark.parametrize("remat", ["none", "full"])
+def test_no_array_of_a_loop_over_layers_grows_with_the_square_of_the_length(remat: Any) -> None:
     """JAX computes what is equal in all layers before their loop, such as masks."""
     length, parts = 2**16, 8
-    config = TransformerConfig(2, 2, 1, context_parallelism=method, remat=remat)
+    config = TransformerConfig(2, 2, 1, context_parallelism="ring", remat=remat)
     model = nnx.eval_shape(lambda: config.build(Specification((length,), outputs=2), nnx.Rngs(0)))
     graph, state = nnx.split(model)
     gradient = jax.grad(lambda state, tokens: nnx.merge(graph, state)(tokens).sum())
     with jax.set_mesh(MeshConfig(data=1, context=parts).build(jax.devices())):
         text = jax.jit(gradient).lower(state, np.zeros((1, length), int)).as_text()
     shapes = {*re.findall(r"tensor<([\dx]+)x[a-z]", text)}
-    rows = ring.BLOCK if method == "ring" else parts * blockwise_attention.BLOCK  # on all devices
-    assert max(math.prod(map(int, shape.split("x"))) for shape in shapes) <= rows * length
+    assert max(math.prod(map(int, shape.split("x"))) for shape in shapes) <= ring.BLOCK * length

@@ -4,21 +4,14 @@ Vaswani et al. 2017, arXiv:1706.03762; grouped queries: Ainslie et al. 2023, arX
 rotary positions: Su et al. 2021, arXiv:2104.09864.
 
 `Attention.attend` is plain JAX. It gets its kernel from the rewrite that every model gets, also
-after you change it: cuDNN's on GPUs, splash on TPUs, or else XLA's. A ring refuses a changed one.
+after you change it: cuDNN's on GPUs, splash on TPUs, or else XLA's. That rewrite also divides it
+over `context`.
 
-`context_method` chooses the method for a sequence that `context` splits. The method determines the
-order of the tokens.
-
-all_to_all   devices exchange their tokens for heads, and attend to whole sequences
-             (DeepSpeed Ulysses, Jacobs et al. 2023, arXiv:2309.14509)
-ring         keys and values travel around a ring, and the tokens are in zig-zag order
-             (Liu et al. 2023, arXiv:2310.01889)
-gather       every device gets all keys and values
-             (Llama 3, Grattafiori et al. 2024, arXiv:2407.21783, section 3.3.2)
+Only a ring is the layer's own choice (Liu et al. 2023, arXiv:2310.01889). Keys and values then
+travel from device to device, and the tokens are in zig-zag order. It refuses a changed `attend`.
 """
 
 import math
-from collections.abc import Callable
 from functools import partial
 
 import jax
@@ -29,21 +22,17 @@ from jax.ad_checkpoint import checkpoint_name
 
 from research.base.configuration import multiples_near
 from research.errors import UserError
-from research.hosts.group.log import warn_of_cost
+from research.hosts.group.log import warn_once
 from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerSettings
 from research.models.decoder.matmuls import dot_general_of
 from research.models.kernels.elementwise import apply_layer
 from research.models.kernels.plain_attention import is_plain_and_causal, plain_attention
 from research.models.model import positions_in
-from research.parallel.jaxprs.rewriting import Note, warnings_of
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.kernels.attention_choice import (
-    FUSED,
     NAMES,
-    Facts,
     Obstacle,
-    has_fused_kernel,
-    split_sequence,
+    refusal,
 )
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.kernels.sharded_attention import (
@@ -51,95 +40,18 @@ from research.parallel.kernels.sharded_attention import (
     ring_attention,
     zigzag,
 )
-from research.parallel.layer_stacks.remat import ATTENDED, REPEATS_SCORES, all_among
-from research.parallel.rewrites.attention import Layer, with_kernel
+from research.parallel.layer_stacks.remat import ATTENDED
+from research.parallel.rewrites.attention import asking_for
 from research.parallel.rewrites.patterns import AS_WRITTEN
 from research.parallel.spmd.layout import constrain, num_parts
 from research.parallel.spmd.mesh import platform
 from research.parallel.spmd.sequence_parallel import can_split
 
 
-def attend_with_kernel(
-    config: TransformerSettings,
-    attend: Callable[..., jax.Array],
-    query: jax.Array,
-    *others: jax.Array | None,
-) -> jax.Array:
-    """Returns the plain attention `attend(query, *others)`, by the kernel that `config` asks for.
-
-    Warns once if `auto` cannot use a fused kernel on an accelerator, for bfloat16 or for a long
-    sequence. Raises UserError if the config demands a kernel where it does not apply.
-    """
-    if OUTERMOST.value.is_counted:
-        return attend(query, *others)
-    keeps_queries_split = num_parts("sequence") > 1 and context_method(config) != "all_to_all"
-    wanted = config.attention
-    if keeps_queries_split and wanted in NAMES:  # a prompt: `check_context` refuses it in training
-        wanted = "xla"
-    recognized = list[Facts]()
-
-    def on_choice(facts: Facts, obstacle: Obstacle | None) -> None:
-        recognized.append(facts)
-        if obstacle is None:
-            return
-        if wanted in NAMES:
-            raise _error(wanted, obstacle)
-        is_long = facts.scores.is_long and has_fused_kernel(facts.platform)
-        if facts.platform in FUSED and (is_long or query.dtype == jnp.bfloat16):
-            _warn(facts.fused, obstacle)
-
-    num_live = 1 if all_among(config.remat, ("attention", *REPEATS_SCORES)) else config.layers
-    layer = Layer(wanted, num_live, keeps_queries_split, on_choice)
-    attended, notes = with_kernel(attend, layer, query, *others)
-    is_changed = not recognized or len(recognized) < len(notes)
-    if is_changed and wanted != "xla" and query.shape[1] > 1:  # one token needs no kernel
-        _report_other_form(wanted, notes)
-    return attended
-
-
-def _report_other_form(wanted: str, notes: list[Note]) -> None:
-    """Raises or warns if somebody has changed the attention into a form that no kernel has."""
-    if wanted in NAMES:
-        cause = "; ".join(note.text for note in notes) or "`attend` has no softmax of scores"
-        raise UserError(
-            f"--model.attention {wanted} does not apply ({cause}): use --model.attention auto"
-        )
-    for warning in warnings_of(notes):
-        warn_of_cost(warning)
-
-
-def _error(kernel: str, obstacle: Obstacle) -> UserError:
-    """Returns the error for a user who has demanded the `kernel`."""
-    return UserError(
-        f"--model.attention {kernel} {obstacle.reason}: use --model.attention auto, or "
-        f"{obstacle.remedy}"
-    )
-
-
-def _warn(kernel: str, obstacle: Obstacle) -> None:
-    """Says once what it costs that `auto` cannot use the `kernel`."""
-    warn_of_cost(
-        "attention falls back to XLA's kernel, which writes and reads about 16 bytes of memory "
-        f"per score and pass, because {NAMES[kernel]} {obstacle.reason}: use {obstacle.remedy}, or "
-        "accept it with --model.attention xla"
-    )
-
-
-def warn_of_ring(config: TransformerSettings, platform: str) -> None:
-    """Warns once if a ring keeps `auto` from using the fused kernel of an accelerator."""
-    if config.attention == "auto" and config.fuses_attention(platform):
-        _warn(FUSED[platform], split_sequence())
-
-
-def context_method(config: TransformerSettings) -> str:
-    """Returns the method for the current mesh."""
-    return config.context_method(platform())
-
-
 def uses_ring(config: TransformerSettings, length: int) -> bool:
     """Returns whether the current mesh computes attention over `length` tokens in a ring."""
     parts = num_parts("sequence")
-    return parts > 1 and context_method(config) == "ring" and length % (2 * parts) == 0
+    return parts > 1 and config.context_method(platform()) == "ring" and length % (2 * parts) == 0
 
 
 def token_order(config: TransformerSettings, length: int) -> jax.Array:
@@ -170,8 +82,8 @@ def _permute(x: jax.Array, order: np.ndarray) -> jax.Array:
 def check_context(config: TransformerSettings, length: int) -> None:
     """Raises UserError if the current mesh cannot split attention to `length` tokens."""
     parts = num_parts("sequence")
-    method = context_method(config)
-    halves = 2 if method == "ring" else 1
+    is_ring = parts > 1 and config.context_method(platform()) == "ring"
+    halves = 2 if is_ring else 1
     chunks = halves * parts
     if config.sequence_parallel and num_parts("heads") > 1 and not can_split(length):
         devices = parts * num_parts("heads")
@@ -179,8 +91,9 @@ def check_context(config: TransformerSettings, length: int) -> None:
             f"--model.sequence-parallel True cannot divide {length} tokens over context × tensor = "
             f"{devices}: use --data.context {multiples_near(length, devices)}, or turn it off"
         )
-    if config.attention in NAMES and parts > 1 and method != "all_to_all":
-        raise _error(config.attention, split_sequence())
+    if is_ring and config.attention in NAMES:
+        reason = f"needs whole sequences, but a ring over --mesh.context {parts} splits them"
+        raise refusal(config.attention, Obstacle(reason, "--model.context-parallelism all_to_all"))
     if parts == 1 or length % chunks == 0:
         return
     below = length - length % chunks
@@ -192,22 +105,6 @@ def check_context(config: TransformerSettings, length: int) -> None:
         f"context {product} does not divide the sequence of {length} tokens: use --data.context "
         f"{nearest}, or --mesh.context {smaller}"
     )
-
-
-@jax.custom_vjp
-def gather_sequence(x: jax.Array) -> jax.Array:
-    """Gathers the sequence of `x` [batch, sequence, key_value_heads, head_dim] on every device.
-
-    The backward pass sums the gradients of all devices, and each device keeps its part.
-    """
-    return constrain(x, "batch", None, "key_value_heads", None)
-
-
-def _scatter_sequence(_: None, gradient: jax.Array) -> tuple[jax.Array]:
-    return (constrain(gradient, "batch", "sequence", "key_value_heads", None),)
-
-
-gather_sequence.defvjp(lambda x: (gather_sequence(x), None), _scatter_sequence)
 
 
 class Attention(nnx.Module):
@@ -324,17 +221,22 @@ class Attention(nnx.Module):
         batch, length = query.shape[:2]
         if uses_ring(config, length):
             self._check_ring(query, key, value, layer, documents)
-            warn_of_ring(config, platform())
+            if config.fuses_attention(platform()):
+                warn_once(
+                    "a ring has no flash attention, and takes several times as long: use "
+                    "--model.context-parallelism auto, or accept it with --model.attention xla"
+                )
             key, value = heads_for_all_devices(key), heads_for_all_devices(value)
             earliest = self._earliest(batch, length, layer, documents)
             with jax.named_scope(AS_WRITTEN):
                 return ring_attention(query, key, value, parts, earliest)
-        if parts > 1 and context_method(config) != "all_to_all":
-            key, value = gather_sequence(key), gather_sequence(value)
+        # A run on CPUs does not even search a small model for its attention.
+        if config.attention in NAMES and platform() == "cpu" and not OUTERMOST.value.is_counted:
+            raise refusal(config.attention, Obstacle("does not run on a CPU"))
 
         def attend(window: int | None, has_no_window: jax.Array | None = None) -> jax.Array:
             arrays = query, key, value, has_no_window, documents, mask
-            run = partial(attend_with_kernel, config, partial(self.attend, window))
+            run = asking_for(config.attention)(partial(self.attend, window))
             if config.remat == "attention" and length <= LONGEST_WHOLE:
                 return checkpoint_name(jax.checkpoint(run)(*arrays), ATTENDED)
             return run(*arrays)

@@ -160,11 +160,11 @@ class TransformerSettings:
     """Implementation of attention (auto: for bfloat16, cudnn on a GPU and splash on a TPU, else
     xla; warns if other settings rule them out)."""
 
-    context_parallelism: Literal["auto", "all_to_all", "ring", "gather"] = "ring"
-    """Attention over a sequence that --mesh.context splits. all_to_all: devices exchange tokens for
-    heads, and can use flash attention. ring: sends keys and values around a ring; 2 × context must
-    divide the sequence. gather: every device gets all keys and values (auto: all_to_all for flash
-    attention, else ring)."""
+    context_parallelism: Literal["auto", "all_to_all", "ring", "gather"] = "auto"
+    """Attention over a sequence that --mesh.context splits. all_to_all: as in any other model,
+    devices exchange tokens for heads, and gather keys if heads are few. It can use flash attention.
+    gather is another name for it. ring: sends keys and values around a ring; 2 × context must
+    divide the sequence (auto: all_to_all for flash attention, else ring)."""
 
     expert_kernel: Literal["auto", "xla", "pallas"] = "auto"
     """Grouped matmul of experts without a capacity. pallas: JAX's kernels for TPUs, H100 and H200;
@@ -276,18 +276,10 @@ class TransformerSettings:
         return platform != "cpu" and self.dtype == "bfloat16" and self.attention != "xla"
 
     def context_method(self, platform: str, devices: int = 1) -> str:
-        """Returns `context_parallelism` on a `platform`, never auto, for any number of devices."""
-        if self.context_parallelism != "auto":
-            return self.context_parallelism
-        return "all_to_all" if self.fuses_attention(platform) else "ring"
-
-    def loss_chunks(self, tokens: int, vocabulary: int) -> int:
-        """Returns the number of chunks for a device's logits [tokens, vocabulary].
-
-        Up to twice as many chunks as needed are preferred if they need no padding.
-        """
-        fewest = math.ceil(tokens / max(self.max_logits // vocabulary, 1))
-        return next((n for n in range(fewest, 2 * fewest) if tokens % n == 0), fewest)
+        """Returns ring or all_to_all for a `platform`, for any number of devices."""
+        if self.context_parallelism == "auto":
+            return "all_to_all" if self.fuses_attention(platform) else "ring"
+        return "ring" if self.context_parallelism == "ring" else "all_to_all"
 
     @property
     def gated(self) -> bool:

@@ -25,9 +25,9 @@ from research.parallel.spmd.layout import constrain
 class SelfAttention(Attention):
     """Self-attention over `x` [batch, sequence, width], with its four projections.
 
-    `--mesh.tensor` splits the heads, and `--mesh.context` the sequence. With bfloat16 on a GPU, it
-    uses cuDNN's flash attention. The parameters have the shapes of `nnx.MultiHeadAttention`, whose
-    `out` is `output` here. There is no dropout of attention weights.
+    `--mesh.tensor` splits the heads, and `--mesh.context` the sequence. In a run, `research.jit`
+    or `shard`, it gets flash attention like any other attention. The parameters have the shapes of
+    `nnx.MultiHeadAttention`, whose `out` is `output` here. Attention weights have no dropout.
 
     Args:
         width: features of `x`.

@@ -19,6 +19,7 @@ import numpy as np
 from research.errors import UserError
 from research.models.decoder.transformer import Transformer
 from research.models.sampling.cached_transformer import CachedTransformer
+from research.models.wrapping.any_module import Predictor
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import constrain, is_split
 
@@ -137,8 +138,10 @@ class _Reader:
 
         def model(state: Any) -> Any:
             model = model_of(state)
-            if cached and isinstance(model, Transformer) and not is_split("sequence"):
-                return CachedTransformer(model)
+            module = model.module if isinstance(model, Predictor) else model
+            # The cache has its own attention, and so would ignore the changes in a copy.
+            if cached and isinstance(module, Transformer) and not is_split("sequence"):
+                return CachedTransformer(module)
             return WholeText(model)
 
         def sample(logits: jax.Array, number: jax.Array, keys: jax.Array) -> jax.Array:

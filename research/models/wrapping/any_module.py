@@ -161,12 +161,14 @@ def linen_collections(module: nnx.Module) -> list[str]:
 
 
 class Predictor:
-    """A user's module as a function of inputs [batch, ...], in evaluation mode."""
+    """A module as a function of inputs [batch, ...], in evaluation mode."""
 
     def __init__(self, module: nnx.Module):
         self.module = module
 
     def __call__(self, inputs: Any) -> Any:
+        if isinstance(self.module, Model):  # `forward` may have another order of tokens
+            return predicted(lambda module: module(inputs), self.module)
         return predicted(lambda module: forward(module, inputs)[0], self.module)
 
 

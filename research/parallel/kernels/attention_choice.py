@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 
 from research.base.spelling import setting
+from research.errors import UserError
 from research.hosts.system.hardware import Hardware
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
@@ -32,7 +33,6 @@ from research.parallel.kernels.cudnn_attention import (
     widest_head,
 )
 from research.parallel.spmd.compilation import HOPPER, compute_capability
-from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.side_by_side import is_side_by_side
 
 KernelName = Literal["cudnn", "splash", "blocks", "whole"]
@@ -92,8 +92,6 @@ class Facts(NamedTuple):
     dtype: jnp.dtype
     platform: str
     scores: Scores
-    is_split: bool
-    """Whether a device has only some tokens of a sequence, also during attention."""
     wanted: Wanted = "auto"
     """A fused kernel that is named gets no trial."""
     misfit: Obstacle | None = None
@@ -131,6 +129,14 @@ def choose_attention(facts: Facts) -> Choice:
     return Choice("whole" if scores.fit() else "blocks", obstacle)
 
 
+def refusal(kernel: str, obstacle: Obstacle) -> UserError:
+    """Returns the error for a user who has demanded the `kernel`."""
+    alternative = f", or {obstacle.remedy}" if obstacle.remedy else ""
+    return UserError(
+        f"--model.attention {kernel} {obstacle.reason}: use --model.attention auto{alternative}"
+    )
+
+
 def has_fused_kernel(platform: str) -> bool:
     """Returns whether the current devices have a fused kernel for any attention. A T4 has none."""
     return platform == "tpu" or (platform == "gpu" and widest_head(compute_capability()) > 0)
@@ -147,14 +153,6 @@ def suits_fused_kernel(hardware: Hardware, width: int, has_cap: bool) -> bool:
     return width % 8 == 0 and width <= widest_head(capability) and not has_cap
 
 
-def split_sequence() -> Obstacle:
-    """Returns the obstacle of a sequence that the current mesh splits."""
-    return Obstacle(
-        f"needs whole sequences, but --mesh.context {num_parts('sequence')} splits them",
-        "--model.context-parallelism all_to_all",
-    )
-
-
 def _misfit(facts: Facts) -> Obstacle | None:
     if FUSED.get(facts.platform) != facts.fused:
         devices = "NVIDIA GPUs" if facts.fused == "cudnn" else "TPUs"
@@ -167,8 +165,6 @@ def _misfit(facts: Facts) -> Obstacle | None:
             "--model.dtype bfloat16",
             f"round it to bfloat16 with {setting('compute.bfloat16_attention', True)}",
         )
-    if facts.is_split:
-        return split_sequence()
     of_kernel = _misfit_of_cudnn if facts.fused == "cudnn" else _misfit_of_splash
     return of_kernel(facts.call) or facts.misfit
 

@@ -29,16 +29,18 @@ A long attention without the fused kernel of its accelerator also gets a warning
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ContextDecorator
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, jaxpr_as_fun, jaxprs_in_params
+from jax.extend.core import JaxprEqn, jaxprs_in_params
 
-from research.base import Tree
+from research.errors import UserError
+from research.hosts.system.jax_internals import scopes_of
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.rewriting import JAX, Note, equations_of, rewritten_program, shape_of
+from research.parallel.jaxprs.rewriting import JAX, equations_of, shape_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.attention_choice import (
     NAMES,
@@ -50,6 +52,7 @@ from research.parallel.kernels.attention_choice import (
     Wanted,
     choose_attention,
     has_fused_kernel,
+    refusal,
 )
 from research.parallel.kernels.attention_division import Division, divide
 from research.parallel.kernels.attention_inputs import Form, Mask, Operands, Terms
@@ -85,14 +88,12 @@ from research.parallel.rewrites.hidden_rows import result_of_hidden_rows
 from research.parallel.rewrites.mask_formulas import arrays_of_leaves, inputs_of, mask_of
 from research.parallel.rewrites.masks import repeats
 from research.parallel.rewrites.patterns import (
-    AS_WRITTEN,
     Costly,
     Fallback,
     Graph,
     NearMiss,
     Replacement,
     is_call_of,
-    replacing,
     sums_products,
 )
 from research.parallel.rewrites.tiling import Region
@@ -109,18 +110,6 @@ WITHOUT_KERNEL = "without a fused kernel, because"
 ABSORBING_MASK = "add `jnp.finfo(dtype).min` to hidden scores, or select with `jnp.where`"
 
 
-class Layer(NamedTuple):
-    """The wishes and facts of a layer that has its own attention rewritten: `with_kernel`."""
-
-    wanted: Wanted
-    num_live: int
-    """Number of such layers whose scores would be in memory together."""
-    keeps_queries_split: bool
-    """Whether it has gathered the keys over `context`, so that no tokens are exchanged."""
-    on_choice: Callable[[Facts, Obstacle | None], None]
-    """Gets the facts of each recognized attention, and any reason against the wanted kernel."""
-
-
 class AttentionOptions(NamedTuple):
     """The settings of the rewrite, which `order.py` takes from those of a run or of `shard`."""
 
@@ -130,45 +119,24 @@ class AttentionOptions(NamedTuple):
     """Whether float32 is rounded to bfloat16 for a fused kernel. See `ComputeConfig`."""
     has_remat: bool = False
     """Whether the layers will get a checkpoint that saves no scores."""
-    layer: Layer | None = None
-    """The layer, if the program is only its attention and so shows nothing of the step."""
-
-    @property
-    def wanted(self) -> Wanted:
-        return self.layer.wanted if self.layer else "auto"
-
-    @property
-    def divides(self) -> bool:
-        """Whether the kernel divides the attention over `context`."""
-        return is_split("sequence") and not (self.layer and self.layer.keeps_queries_split)
-
-    def report(self, facts: Facts, obstacle: Obstacle | None) -> None:
-        """Tells a layer why its attention gets the wanted kernel, or does not."""
-        if self.layer:
-            self.layer.on_choice(facts, obstacle)
+    wanted: Wanted | None = None
+    """The kernel that the attention at hand is `asking_for`, if it is in such a scope."""
 
 
 DEFAULTS = AttentionOptions()
 
 
-def with_kernel(
-    attend: Callable[..., jax.Array], layer: Layer, query: jax.Array, *others: Tree
-) -> tuple[jax.Array, list[Note]]:
-    """Returns the plain attention `attend(query, *others)` after this rewrite, and its notes.
+def asking_for(kernel: Wanted) -> ContextDecorator:
+    """Marks a function of attention, which then gets this `kernel` at any length.
 
-    A layer that calls this keeps its kernel also where no front end rewrites the model, as under
-    a bare `jax.jit`. `query` is [batch, tokens, heads, features].
+    The rewrite raises UserError if a fused kernel that is named does not apply.
     """
-    options = AttentionOptions(layer=layer)
-    notes = list[Note]()
-    if query.shape[1] <= _longest_plain_sequence(options):
-        return attend(query, *others), notes
-    program = make_jaxpr(attend)(query, *others)
-    rewrite = replacing("attention", partial(find_attention, options=options), notes)
-    attend_by_kernel = jaxpr_as_fun(rewritten_program(program, rewrite))
-    with jax.named_scope(AS_WRITTEN):  # a front end must not search it again
-        (attended,) = attend_by_kernel(*jax.tree.leaves((query, others)))
-    return attended, notes
+    return jax.named_scope(f"wants_{kernel}")
+
+
+def _wanted_by(equation: JaxprEqn) -> Wanted | None:
+    scopes = scopes_of(equation).split("/")
+    return next((kernel for kernel in get_args(Wanted) if f"wants_{kernel}" in scopes), None)
 
 
 def find_attention(
@@ -182,6 +150,7 @@ def find_attention(
         return partial(divide_over_context, graph, first)  # the model calls cuDNN itself
     if not sums_products(first):
         return None
+    options = options._replace(wanted=_wanted_by(first))
     _, (batch_axes, _) = first.params["dimension_numbers"]
     origins = [graph.origin(operand) for operand in first.invars]
     # With one example and one head, `@` squeezes both batch dimensions away.
@@ -200,14 +169,16 @@ def find_attention(
         return None
     region = Region.after(graph, first)
     replace = partial(_replace, graph, region, options)
-    subject = _subject_of_warning(first, options)
+    subject = _subject_of_warning(graph, first, options)
     return Costly(replace, "scores", region.gigabytes(_num_devices()), subject)
 
 
-def _subject_of_warning(first: JaxprEqn, options: AttentionOptions) -> str:
+def _subject_of_warning(graph: Graph, first: JaxprEqn, options: AttentionOptions) -> str:
     """Returns the name of an attention that is slow without a fused kernel, and "" for others."""
-    is_long = _has_more_tokens(first, LONGEST_WHOLE)
-    if options.is_portable or not is_long or not has_fused_kernel(platform()):
+    is_long = _has_more_tokens(first, LONGEST_WHOLE) and has_fused_kernel(platform())
+    expects_kernel = options.wanted == "auto" and was_bfloat16(graph, first.invars[0])
+    is_accepted = options.is_portable or options.wanted == "xla" or platform() == "cpu"
+    if is_accepted or not (is_long or expects_kernel):
         return ""
     _, (batch_axes, _) = first.params["dimension_numbers"]
     return f"attention over {max(shape(first.outvars[0])[len(batch_axes) :]):,} tokens"
@@ -229,10 +200,10 @@ def _has_more_tokens(first: JaxprEqn, count: int) -> bool:
 
 def _longest_plain_sequence(options: AttentionOptions) -> int:
     """Returns the number of tokens up to which no kernel is worth it."""
-    if options.divides:
+    if is_split("sequence"):
         return 1  # only a kernel exchanges tokens for heads
-    if options.wanted in NAMES or (options.layer and platform() == "gpu"):
-        return 1  # the layer is known to be an attention, so no other matmul gets a note
+    if options.wanted in NAMES or (options.wanted and platform() == "gpu"):
+        return 1  # it is known to be an attention, so no other matmul gets a note
     # A fused kernel gains from one block of tokens on, and the blockwise one only from several.
     return LONGEST_WHOLE if platform() == "cpu" else BLOCK - 1
 
@@ -246,6 +217,11 @@ def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str | F
     try:
         return _replace_by_kernel(graph, region, scores, options)
     except NearMiss as reason:
+        if options.wanted in NAMES:
+            raise UserError(
+                f"--model.attention {options.wanted} does not apply, because {reason}: use "
+                "--model.attention auto"
+            ) from None
         if scores.fit():
             raise
         miss = reason
@@ -271,8 +247,6 @@ def _scores(graph: Graph, region: Region, options: AttentionOptions) -> Scores:
     is_long = _has_more_tokens(first, LONGEST_WHOLE)
     if options.is_portable or platform() == "cpu" or options.wanted == "xla":
         return Scores(count, layers=None, is_long=is_long)
-    if options.layer:
-        return Scores(count, options.layer.num_live, is_long)
     layers = graph.footprint.layers_like(first, options.has_remat)
     return Scores(count, layers, is_long, graph.footprint.spare_bytes(options.has_remat))
 
@@ -415,40 +389,33 @@ def _choose_kernel(
     band = match.masking.band
     form = Form(weights.scale, band, weights.cap)
     call = _call(match)
-    in_blocks = divide(call, band, is_fused=False) if options.divides else None
+    in_blocks = divide(call, band, is_fused=False)
     # The tokens of a short attention, as in Swin's windows, are rarely those that `context` splits.
-    is_short = min(call.queries, call.keys) < BLOCK and options.layer is None
+    is_short = min(call.queries, call.keys) < BLOCK and options.wanted is None
     if in_blocks and in_blocks.by_heads().is_padded and is_short:
         raise NearMiss("it is short, and its heads or tokens would need padding for `context`")
 
     misfit = _misfit(graph, match, scores, options)
-    is_undivided = is_split("sequence") and not options.divides
-    for division, on_device in _fused_forms(match, scores.is_long, options.divides):
-        facts = Facts(
-            on_device,
-            match.dtype,
-            platform(),
-            scores,
-            is_split=is_undivided,
-            wanted=options.wanted,
-            misfit=misfit,
-        )
+    wanted = options.wanted or "auto"
+    for division, on_device in _fused_forms(match, scores.is_long):
+        facts = Facts(on_device, match.dtype, platform(), scores, wanted, misfit)
         name, obstacle = choose_attention(facts)
         if name in NAMES:
-            options.report(facts, None)
             return _Choice(Kernel(name, form, division), on_device.is_packed)
 
-    options.report(facts, obstacle)
-    miss = _miss(facts, obstacle or Obstacle("is switched off"))
-    needs_kernel = name == "blocks" or options.divides  # only a kernel divides the attention
+    obstacle = obstacle or Obstacle("is switched off")
+    if wanted in NAMES:
+        raise refusal(wanted, obstacle)
+    if options.wanted:  # its layer has settings, so the user need not edit it
+        obstacle = obstacle._replace(edit="")
+    miss = _miss(facts, obstacle)
+    needs_kernel = name == "blocks" or is_split("sequence")  # only a kernel divides the attention
     if not (needs_kernel and _gains_from_blocks(match, scores.is_long)):
         raise miss
     return _Choice(Kernel("blocks", form, in_blocks), miss=miss)
 
 
-def _fused_forms(
-    match: _Match, is_long: bool, divides: bool
-) -> Iterator[tuple[Division | None, Call]]:
+def _fused_forms(match: _Match, is_long: bool) -> Iterator[tuple[Division | None, Call]]:
     """Yields the divisions for a fused kernel, with the call on each device, the best one first.
 
     The later ones ask less of the kernel, and so may pass a trial that an earlier one has failed.
@@ -459,7 +426,7 @@ def _fused_forms(
     if match.masking.packing is not None:
         calls.insert(0, calls[0]._replace(has_mask=False, is_packed=True))
     for call in calls:
-        best = divide(call, band, is_fused=True) if divides else None
+        best = divide(call, band, is_fused=True)
         for division in [best, best.by_heads()] if best and best.is_balanced else [best]:
             on_device = division.on_device() if division else call
             if call.has_mask and chunk_for_mask(on_device.queries, band):
@@ -470,7 +437,7 @@ def _fused_forms(
 
 
 def _miss(facts: Facts, obstacle: Obstacle) -> NearMiss:
-    """Returns an `obstacle` in the words for a user's own model."""
+    """Returns an `obstacle` in the words of a note."""
     if facts.platform == "cpu":
         return NearMiss("no fused kernel is faster for so few tokens")
     reason = f"{NAMES[facts.fused]} {obstacle.reason}"

@@ -21,6 +21,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.kernels.choices import WORKSPACE_SHARE, max_workspace
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, REPEATS_SCORES
 from research.parallel.rewrites.roles import MATMULS
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.side_by_side import num_side_by_side
@@ -115,5 +116,6 @@ def _count(program: Jaxpr) -> _Matmuls:
 
 def _saves_no_scores(call: JaxprEqn) -> bool:
     policies = jax.checkpoint_policies
-    known = None, policies.nothing_saveable, policies.dots_with_no_batch_dims_saveable
+    ours = (REMAT_POLICIES[level] for level in REPEATS_SCORES)
+    known = None, policies.dots_with_no_batch_dims_saveable, *ours
     return call.primitive.name == "remat2" and call.params["policy"] in known

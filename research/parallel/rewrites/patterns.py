@@ -374,9 +374,10 @@ def _with_warning(note: Note, pattern: Costly, miss: NearMiss | None) -> CostlyN
     costly = CostlyNote(*note)
     if miss is not None:
         # It names no slower form, which depends on the batch. So all traces give one warning.
+        place = f" at {note.place}" if note.place else ""
         costly.warning = (
-            f"{pattern.subject} at {note.place or 'a library'} gets no fused kernel, and writes "
-            f"all its {pattern.arrays} to memory, because {miss}"
+            f"{pattern.subject}{place} gets no fused kernel, and writes all its {pattern.arrays} "
+            f"to memory, because {miss}"
         )
         if miss.remedy:
             costly.warning += f": {miss.remedy}"

@@ -19,6 +19,7 @@ from research.models import TransformerConfig
 from research.models.decoder.attention import Attention
 from research.models.decoder.mixture import Mixture
 from research.models.specification import Specification
+from research.models.wrapping.any_module import predicted
 from research.parallel.kernels import grouped_matmul
 from research.parallel.kernels.custom_kernels import difference
 from research.parallel.spmd.compilation import AMPERE, HOPPER, compiler_options, compute_capability
@@ -80,7 +81,8 @@ def _with_gradients(layer: nnx.Module, **arguments: Any) -> list[np.ndarray]:
     x, gradient = np.random.default_rng(0).normal(size=(2, 2, LENGTH, CONFIG.width))
 
     def apply(state: Any, x: jax.Array) -> jax.Array:
-        return jax.tree.leaves(nnx.merge(graph, state)(x, **arguments))[0].astype(jnp.float32)
+        outputs = predicted(lambda layer: layer(x, **arguments), nnx.merge(graph, state))
+        return jax.tree.leaves(outputs)[0].astype(jnp.float32)
 
     def both(state: Any, x: jax.Array, gradient: jax.Array) -> Any:
         output, backward = jax.vjp(apply, state, x)

@@ -10,6 +10,7 @@ from flax import nnx
 
 from research.models import Specification, Transformer, TransformerConfig
 from research.models.model import PackedTokens
+from research.models.wrapping.any_module import Predictor
 from research.parallel.spmd.mesh import MeshConfig
 
 CONFIG = TransformerConfig(layers=2, width=32, heads=4, key_value_heads=2, positions="rotary")
@@ -29,19 +30,19 @@ def mesh_of(**sizes: int) -> Any:
     return jax.set_mesh(MeshConfig(**({"data": 1} | sizes)).build(devices))
 
 
-@pytest.mark.parametrize("method", ["ring", "gather", "all_to_all"])
+@pytest.mark.parametrize("method", ["ring", "all_to_all"])
 @pytest.mark.parametrize("positions", ["rotary", "learned"])
 @pytest.mark.parametrize("length", [16, 12, 10])
 def test_logits_are_in_the_order_of_the_inputs(method: Any, positions: Any, length: int) -> None:
     """This also holds for prompts whose length does not divide over the devices.
 
-    All methods can split 16 tokens, two can split 12, and none can split 10. The float32 sums have
+    Both methods can split 16 tokens, one can split 12, and none can split 10. The float32 sums have
     another order: 1e-5 of logits of order 0.1.
     """
     model = model_of(replace(CONFIG, positions=positions, context_parallelism=method))
     expected = model(tokens(length))
     with mesh_of(context=4):
-        logits = jax.jit(lambda rows: model(rows))(tokens(length))
+        logits = jax.jit(Predictor(model))(tokens(length))
     np.testing.assert_allclose(logits, expected, rtol=0, atol=1e-5)
 
 
@@ -72,7 +73,7 @@ def test_documents_and_windows_hide_the_same_tokens_as_on_one_device(method: Any
     documents = np.array([[0] * 3 + [1] * 9 + [2] * 4, [0] * 16, [0] * 15 + [1]], np.int32)
 
     def loss(state: Any) -> Any:
-        logits = nnx.merge(graph, state)(PackedTokens(tokens(), documents))
+        logits = Predictor(nnx.merge(graph, state))(PackedTokens(tokens(), documents))
         return (logits**2).mean(), logits
 
     expected = jax.jit(jax.grad(loss, has_aux=True))(state)

@@ -13,6 +13,7 @@ from research.errors import UserError
 from research.experiment import ChatConfig
 from research.learner.rewrites import notes_of
 from research.models import decoder
+from research.models.wrapping.any_module import predicted
 from research.runs.preparation.prepare import without_separator
 from tests.laws.models import SMALL, Case
 from tests.laws.run import RELATIVE, Run
@@ -88,8 +89,7 @@ def test_plain_attention_in_a_copy_gets_a_kernel(copied):
     long = TEXT.with_data(context=1100, batch=1)
     plain = "jax.nn.dot_product_attention(query, key, value, is_causal=True)"
     edits = {"self._attend_on_mesh(query, key, value, layer, documents, mask)": plain}
-    assert notes(long) == []
-    assert notes(copied(long, edits)) == ["attention runs in blocks, causal"]
+    assert notes(long) == notes(copied(long, edits)) == ["attention runs in blocks, causal"]
 
 
 @pytest.mark.parametrize(("name", "value"), [("remat", "deep_dots"), ("max_logits", 100)])
@@ -131,15 +131,12 @@ def attention_of_copy(copied, attend: str, **settings):
     config = copied(TEXT.with_model(positions="learned", **settings), {plain: attend}).model
     package = type(config).__module__.removesuffix(".transformer")
     layer = importlib.import_module(f"{package}.attention").Attention(config, nnx.Rngs(0))
-    return jax.make_jaxpr(layer)(jnp.ones((1, 1100, config.width)))
+    return jax.make_jaxpr(lambda x: predicted(lambda m: m(x), layer))(
+        jnp.ones((1, 1100, config.width))
+    )
 
 
 def test_a_copy_keeps_the_precision_that_its_attention_states(copied):
     scores = "jnp.einsum('bqhd,bkhd->bhqk', query, key, precision='high')"
     attend = f"jnp.einsum('bhqk,bkhd->bqhd', jax.nn.softmax({scores}), value)"
     assert "Precision.HIGH," in str(attention_of_copy(copied, attend))
-
-
-def test_a_named_kernel_is_refused_for_an_attention_without_scores(copied):
-    with pytest.raises(UserError, match="no softmax of scores.*--model.attention auto"):
-        attention_of_copy(copied, "jnp.cumsum(key * value, axis=1) * query", attention="cudnn")

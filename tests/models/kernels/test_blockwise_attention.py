@@ -14,6 +14,7 @@ from research.layers import SelfAttention
 from research.models import Specification, TransformerConfig
 from research.models.decoder import attention
 from research.models.kernels import elementwise
+from research.models.wrapping.any_module import predicted
 from research.parallel.kernels import blockwise_attention
 from research.parallel.rewrites import attention as rewrite
 from research.parallel.spmd.mesh import MeshConfig
@@ -34,12 +35,13 @@ def windowed(x):
         context_parallelism="gather",
     )
     layer = attention.Attention(config, nnx.Rngs(0))
-    return sum(layer(x, number, documents=jnp.asarray(DOCUMENTS)) for number in (0, 1))
+    documents = jnp.asarray(DOCUMENTS)
+    return predicted(lambda m: sum(m(x, number, documents=documents) for number in (0, 1)), layer)
 
 
 def masked(x):
     layer = SelfAttention(WIDTH, 2, causal=False, initial_deviation=0.5, rngs=nnx.Rngs(0))
-    return layer(x, (DOCUMENTS == 0)[:, None, None])
+    return predicted(lambda m: m(x, (DOCUMENTS == 0)[:, None, None]), layer)
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,9 @@ from flax import nnx
 import research
 from research.errors import RunError, UserError
 from research.hosts.group.log import forget_printed
+from research.learner import rewrites as learner_rewrites
 from research.models.decoder import attention as our_attention
+from research.models.wrapping.any_module import predicted
 from research.parallel.kernels import blockwise_attention, choices, cudnn_attention
 from research.parallel.kernels.attention_trials import AttentionTrial
 from research.parallel.kernels.choices import TARGET, KernelChoices, has_fault
@@ -79,7 +81,9 @@ def test_our_transformer_tries_splash_attention_on_a_tpu(monkeypatch, capsys):
     layer = our_attention.Attention(config, nnx.Rngs(0))
 
     def traced():
-        attend = jax.make_jaxpr(lambda x, documents: layer(x, documents=documents))
+        attend = jax.make_jaxpr(
+            lambda x, documents: predicted(lambda m: m(x, documents=documents), layer)
+        )
         return str(attend(jnp.zeros((1, 128, 64)), jnp.zeros((1, 128), int)))
 
     monkeypatch.setattr(rewrite, "platform", lambda: "tpu")
@@ -115,7 +119,7 @@ def test_a_resumed_run_keeps_its_kernels(monkeypatch, tmp_path, capsys):
         calls.append(operands.query.shape)
         return jax.nn.dot_product_attention(*operands, is_causal=form.band.is_causal)
 
-    for module in (rewrite, kernels):
+    for module in (rewrite, kernels, learner_rewrites):
         monkeypatch.setattr(module, "platform", lambda: "gpu")
     model = research.TransformerConfig(layers=1, width=16, heads=2, dtype="bfloat16")
     experiment = research.Experiment(model, research.TextConfig(context=8, batch=8))
@@ -125,7 +129,7 @@ def test_a_resumed_run_keeps_its_kernels(monkeypatch, tmp_path, capsys):
     stored = json.loads(file.read_text())
     assert [*stored["faults"]] == ["cuDNN's attention (heads of width 8, causal)"]
     assert stored["max_workspace"] == 1e9
-    assert "attention falls back to XLA's kernel" in capsys.readouterr().err
+    assert "gets no fused kernel" in capsys.readouterr().err
 
     def continued():
         with opened(Continued(file.parent, lambda saved: saved)) as opening:

@@ -18,6 +18,7 @@ from research.cost.topology import compiling_for
 from research.data import shapes_only
 from research.hosts.group.log import forget_printed
 from research.layers import SelfAttention
+from research.models.wrapping.any_module import predicted
 from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.choices import TARGET
@@ -49,7 +50,7 @@ def users_attention(notes, x, mask):
 
 def our_attention(x, mask):
     layer = SelfAttention(16, heads=2, dtype=jnp.bfloat16, rngs=nnx.Rngs(0))
-    return layer(x.reshape(*x.shape[:2], 16), mask)
+    return predicted(lambda layer: layer(x.reshape(*x.shape[:2], 16), mask), layer)
 
 
 def with_mask(length):

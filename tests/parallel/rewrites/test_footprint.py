@@ -8,8 +8,8 @@ import pytest
 from flax import nnx
 
 from research import TransformerConfig
-from research.models.decoder.attention import Attention
-from research.parallel.jaxprs.rewriting import equations_of, with_rewrites
+from research.models import Specification
+from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.kernels.choices import TARGET
 from research.parallel.rewrites.logits import MAX_LOGITS
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
@@ -74,14 +74,13 @@ def test_long_scores_leave_a_full_device_alone(weights, form):
     assert form in note_of(lambda w, x: scanned(x * w.sum()), w, x, has_remat=True)
 
 
-@pytest.mark.parametrize(("remat", "kernel"), [("none", "blocks"), ("full", "whole")])
-def test_our_transformer_counts_its_layers_too(remat, kernel):
+@pytest.mark.parametrize(("remat", "form"), [("none", "in blocks"), ("narrow_dots", "stays")])
+def test_the_layers_of_our_transformer_count_too(remat, form):
     config = TransformerConfig(layers=8, width=HEADS * 8, heads=HEADS, remat=remat)
-    layer = Attention(config, nnx.Rngs(0))
-    with on_absent_gpu("h100"), TARGET.changed(absent_memory=MEMORY):
-        program = jax.make_jaxpr(layer)(array(64, 512, config.width, dtype=jnp.float32))
-    has_loop = any(each.primitive.name == "scan" for each in equations_of(program.jaxpr))
-    assert has_loop == (kernel == "blocks")
+    model = nnx.eval_shape(lambda: config.build(Specification((512,), 8), nnx.Rngs(0)))
+    graph, weights = nnx.split(model)
+    tokens = array(64, 512, dtype=jnp.int32)
+    assert form in note_of(lambda w, x: nnx.merge(graph, w, copy=True)(x), weights, tokens)
 
 
 TERMS = {

@@ -17,6 +17,7 @@ from research.errors import UserError
 from research.experiment import Experiment, ImagesConfig, TextConfig, TransformerConfig
 from research.hosts.group.log import forget_printed
 from research.models.decoder.attention import Attention
+from research.models.wrapping.any_module import predicted
 from research.parallel.kernels import blockwise_attention, grouped_matmul
 from research.parallel.rewrites import attention as attention_rewrite
 from research.parallel.spmd.compilation import compile_on_all_processes
@@ -148,7 +149,7 @@ def test_an_h100_keeps_cudnn_for_wide_heads_and_masks(capsys):
     assert "__cudnn$" in lowered(
         "h100:1", "--model.head-dim 256 --model.separator 10 --data.context 15"
     )
-    assert "falls back" not in capsys.readouterr().err
+    assert "no fused kernel" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -163,7 +164,11 @@ def test_cudnn_needs_bfloat16_on_a_recent_gpu(platform, gpu, dtype, reason, monk
     def traced(attention):
         layer = Attention(replace(MODEL, dtype=dtype, attention=attention), nnx.Rngs(0))
         with on_absent_gpu(gpu):
-            return str(jax.make_jaxpr(layer)(np.zeros((1, 16, MODEL.width), np.float32)))
+            return str(
+                jax.make_jaxpr(lambda x: predicted(lambda m: m(x), layer))(
+                    np.zeros((1, 16, MODEL.width), np.float32)
+                )
+            )
 
     monkeypatch.setattr(attention_rewrite, "platform", lambda: platform)
     plain = traced("auto")  # too short for splash
