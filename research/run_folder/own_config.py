@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+import json
 import math
 import os
 import re
@@ -19,8 +20,28 @@ from research.errors import UserError
 FOLDER = re.compile(r"dir|path|folder|out|run", re.IGNORECASE)
 """Names of arguments that may give the run's directory."""
 
+SWEPT_RUN = "RESEARCH_SWEPT_RUN"
+"""Variable in which `research sweep` gives a script the folder and the options of its run."""
+
+_swept_directories: dict[str, str] = {}
+"""For the run of a sweep, the directory that the script has named for it."""
+
 MAX_NUMBERS = 100
 """Size of the largest array that counts as a hyperparameter."""
+
+
+def in_sweep(directory: str, values: Json | None) -> tuple[str, Json | None]:
+    """Returns the directory and the hyperparameters of a run. A sweep replaces the first, and gives
+    its options to a run without the second. Raises UserError for a second run in a sweep."""
+    if not (swept := os.environ.get(SWEPT_RUN)):
+        return directory, values
+    if (first := _swept_directories.setdefault(swept, directory)) != directory:
+        raise UserError(
+            f"this script opens {first} and {directory}, but a sweep gives it one run folder: let "
+            "an option choose the run"
+        )
+    of_sweep, options = json.loads(swept)
+    return of_sweep, hyperparameters(options, of_sweep) if values is None else values
 
 
 def hyperparameters(config: object, directory: str) -> Json:

@@ -28,7 +28,7 @@ from research.parallel.spmd.compilation import prepare_own_loop
 from research.run_folder.hooks import measure_loop
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.opening import LoopOpening, opened_for_loop
-from research.run_folder.own_config import hyperparameters
+from research.run_folder.own_config import hyperparameters, in_sweep
 from research.run_folder.own_epochs import Batch, EpochLoop
 from research.run_folder.own_loop import OwnLoop, running
 from research.run_folder.own_metrics import Metric, flat_metrics
@@ -72,7 +72,7 @@ def open_run(
 
     Args:
         directory: the run folder, or an address in a bucket, such as s3://BUCKET/run. If it already
-            holds a run, that run continues.
+            holds a run, that run continues. Under `research sweep`, the sweep chooses the folder.
         steps: the total number of training steps, including those before a resume. Give either
             `steps` or `epochs`.
         data: the source of your batches, whose position each checkpoint then includes. It can be a
@@ -169,6 +169,7 @@ def open_run(
     Criterion.of_own_loop(keep_best)
     position = None if data is None else OwnPosition(data)
     values = None if config is None else hyperparameters(config, settings["directory"])
+    settings["directory"], values = in_sweep(settings["directory"], values)
     join_for_run()
     check_same_run(**settings, epochs=epochs, log_layers=log_layers, profile=stated.profile)
     with opened_for_loop(settings) as opening, ExitStack() as life:

@@ -15,12 +15,14 @@ host. A setting of exactly 0 or 1 needs its own program. So does each value of a
 optimizer of objectives that take turns.
 
 `research sweep` starts a new process after a failed run, for another config file, and for each run
-with pretrained weights. Each run imports the modules beside the config anew, so their global
-variables start fresh.
+of a script or with pretrained weights. Each run imports the modules beside the config anew, so
+their global variables start fresh.
 """
 
+import ast
 import contextlib
 import gc
+import hashlib
 import itertools
 import json
 import os
@@ -40,6 +42,7 @@ from typing import Any, NamedTuple
 
 from research.base import formats
 from research.base.configuration import check_storable
+from research.base.masking import masked_command
 from research.base.meanings import KERNEL
 from research.base.paths import expand_home, is_address, with_absolute_paths
 from research.errors import (
@@ -61,9 +64,11 @@ from research.hosts.launcher.launch import last_error
 from research.hosts.launcher.program import module_command
 from research.hosts.launcher.signals import WARNINGS, handled
 from research.hosts.system.accelerators import job_environments
+from research.run_folder.own_config import SWEPT_RUN, hyperparameters
 from research.run_folder.storage.disk_errors import names_in
 from research.run_folder.storage.folder import (
     OUTCOME,
+    OWN_LOOP,
     Outcome,
     RunFolder,
     complete_steps,
@@ -179,8 +184,9 @@ def combinations(options: Iterable[list[str]], needs_several: bool = True) -> li
     and the sweep `needs_several`.
     """
     values: dict[str, list[str]] = {}
+    spellings: dict[str, str] = {}  # a script knows only its own one
     for option, *words in options:
-        values.setdefault(option.replace("_", "-"), []).extend(words)
+        values.setdefault(spellings.setdefault(option.replace("_", "-"), option), []).extend(words)
     for option, words in values.items():
         if not words or len(set(words)) < len(words):
             raise UserError(
@@ -193,10 +199,11 @@ def combinations(options: Iterable[list[str]], needs_several: bool = True) -> li
             "a sweep needs an option with several values, such as --optimizer.learning-rate 1e-3 "
             "3e-3, or variants: use `research train` for a single run"
         )
-    lasts = [option.rpartition(".")[-1].removeprefix("--") for option in varied]
+    names = [option.lstrip("-").replace("_", "-") for option in varied]
+    lasts = [name.rpartition(".")[-1] for name in names]
     short = {
-        option: last if lasts.count(last) == 1 else option.removeprefix("--")
-        for option, last in zip(varied, lasts, strict=True)
+        option: last if lasts.count(last) == 1 else name
+        for option, name, last in zip(varied, names, lasts, strict=True)
     }
     runs = []
     for chosen in itertools.product(*values.values()):
@@ -210,12 +217,35 @@ def combinations(options: Iterable[list[str]], needs_several: bool = True) -> li
 # One run ------------------------------------------------------------------------------------------
 
 
+class Script(NamedTuple):
+    """A user's script that calls `open_run`, with the options of one run."""
+
+    path: str
+    words: Sequence[str]
+    options: formats.Json
+    """The values of these options, by their names."""
+
+    def to_json(self) -> formats.Json:
+        """Returns all that decides what the run learns, in the form of its `config.json`."""
+        try:
+            code = ast.unparse(ast.parse(Path(self.path).read_bytes()))  # without comments
+        except SyntaxError as error:
+            raise UserError(f"{self.path} is no valid Python ({error}): correct it") from None
+        return {
+            "type": OWN_LOOP,
+            "run": {"steps": 0},
+            "config": hyperparameters(self.options, self.path),  # without secrets
+            "script": hashlib.sha256(code.encode()).hexdigest()[:8],
+            "command": shlex.join(masked_command(self.words)),
+        }
+
+
 class Job(NamedTuple):
     """A run that is needed."""
 
     name: str
     """Name of its folder."""
-    experiment: Experiment
+    experiment: Experiment | Script
     words: Sequence[str] = ()
     """Arguments of `research` that train it in a process of its own."""
     title: str = ""
@@ -348,7 +378,8 @@ def claim_missing(
     settled, is_waiting, recorded = set(), False, read_json(folder / "sweep.json")
 
     def is_missing(job: Job) -> bool:
-        check_same(job.experiment, folder / job.name, digests, job.name in recorded)
+        if isinstance(job.experiment, Experiment):  # `record_settings` compares a script
+            check_same(job.experiment, folder / job.name, digests, job.name in recorded)
         if is_done(folder / job.name):
             settled.add(job.name)
         return job.name not in settled
@@ -403,7 +434,7 @@ def train_sweep(
     check_settings(jobs)
     stay_alone()  # the tasks of `srun` share the runs
     record_settings(folder, {job.name: job.experiment.to_json() for job in jobs})
-    if any(reads_private_data(job.experiment) for job in jobs):
+    if any(isinstance(each, Experiment) and reads_private_data(each) for _, each, *_ in jobs):
         close(folder)  # it gets their logs and tables
     attempt = os.environ.get("SLURM_ARRAY_JOB_ID") or secrets.token_hex(8)
     earlier = {job.name: read_json(folder / job.name / OUTCOME).get("attempt") for job in jobs}
@@ -422,7 +453,10 @@ def train_sweep(
     def end(job: Job, error: str | None) -> None:
         """Keeps the `error` of this attempt, also if the run was killed or could not begin."""
         path = folder / job.name
-        if (state := state_at(path)) != "diverged" and error:
+        state = state_at(path)
+        if not (state or error):
+            error = "the script has trained no run: let it call `research.open_run`"
+        if state != "diverged" and error:
             step = StoredRun(path).step if state else 0
             config = formats.RUN.numbered(job.experiment.to_json())
             Outcome("failed", step, error=error).write(path, attempt=attempt, config=config)
@@ -442,13 +476,14 @@ def train_sweep(
         _in_processes(folder, claims(), min(processes, len(jobs)), devices, end)
     else:
         for job, lock in claims():
+            assert isinstance(job.experiment, Experiment)  # a script needs a process
             with lock:
-                end(job, _error_of(job, folder / job.name))
+                end(job, _error_of(job.experiment, folder / job.name))
             gc.collect()  # cycles hold the state of the run, also after an error
     return sum(bool(Outcome.read(folder / job.name).error) for job in jobs)
 
 
-def _error_of(job: Job, path: Path) -> str | None:
+def _error_of(experiment: Experiment, path: Path) -> str | None:
     """Trains a run, and returns its error. That of a signal's handler ends the sweep instead."""
     raised: list[Exception] = []
 
@@ -461,7 +496,7 @@ def _error_of(job: Job, path: Path) -> str | None:
 
     try:
         with handled(pass_on, [n for n in WARNINGS if callable(signal.getsignal(n))]) as handlers:
-            train_or_resume(job.experiment, path)
+            train_or_resume(experiment, path)
     except Exception as error:
         if raised:
             raise raised[0] from None
@@ -474,10 +509,20 @@ def _can_follow(last: Job, job: Job) -> bool:
     """Returns whether `job` can use the process in which `last` has finished. Another config
     may have left global state there, and pretrained weights change JAX's mode."""
     is_plain = all(
-        each.run.initialize_from is None and each.run.compilation_cache
+        isinstance(each, Experiment)
+        and each.run.initialize_from is None
+        and each.run.compilation_cache
         for each in (last.experiment, job.experiment)
     )
     return is_plain and last.words[:2] == job.words[:2]
+
+
+def _variables_of(job: Job, path: Path) -> dict[str, str]:
+    """Returns the variables that lead a script's `open_run` to its folder."""
+    if isinstance(job.experiment, Experiment):
+        return {}
+    directory = str(path.absolute())
+    return {"RUN": directory, SWEPT_RUN: json.dumps([directory, job.experiment.options])}
 
 
 def _in_processes(
@@ -513,6 +558,7 @@ def _in_processes(
         """Returns whether a user's code has failed before its run began. A library may refuse to
         register a class twice."""
         job = active[child][0]
+        assert isinstance(job.experiment, Experiment)  # a script shares no process
         has_failed = child.status in (1, 2) and not stops
         return has_failed and needs_trust(job.experiment) and not is_run(folder / job.name)
 
@@ -534,7 +580,8 @@ def _in_processes(
             while free and (claim := take()):
                 (job, lock), environment = claim, free.pop(0)
                 command = [*module_command("research"), *job.words]
-                child = Child(command, environment | own, lifeline, events.put)
+                variables = environment | own | _variables_of(job, folder / job.name)
+                child = Child(command, variables, lifeline, events.put)
                 active[child] = job, lock, environment
             if not active:
                 break
@@ -582,7 +629,8 @@ def _in_processes(
 def record_settings(folder: Path, settings: dict[str, dict[str, Any]]) -> None:
     """Writes `sweep.json`, with the planned content of `config.json` for each run.
 
-    Raises UserError if a run of version 0.5 or older, which has no identity, had other settings.
+    Raises UserError if a run without an identity had other settings. That is the run of a script,
+    or one of version 0.5 or older.
     """
     path = folder / "sweep.json"
     known = formats.SWEEP.read(read_json(path), path)

@@ -153,3 +153,37 @@ def test_inspect_gives_the_utilization_of_a_step(monkeypatch):
     monkeypatch.setitem(hardware.GPUS, "cpu", replace(hardware.GPUS["h100"], name="cpu"))
     found = research.inspect(research.jit(descend, mesh={"data": 2}), create(), batch(0))
     assert found.utilization == pytest.approx(16 * FLOPS / found.time.total / (2 * 989e12))
+
+
+SCRIPT = """
+import argparse, research
+
+parser = argparse.ArgumentParser()
+parser.add_argument("name")
+parser.add_argument("--twice", action="store_true")
+parser.add_argument("--learning_rate", type=float)
+options = parser.parse_args()
+assert options.name == "a b"
+with research.open_run("mine", 1, tensorboard=False) as run:
+    run.restore_or(lambda: 0)
+    for _ in run:
+        run.record(0, loss=options.learning_rate * (1 + options.twice))
+"""
+
+
+@pytest.mark.exhaustive
+def test_a_sweep_gives_each_run_of_a_script_its_options_and_its_folder(
+    tmp_path, monkeypatch, mistake
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text(SCRIPT)
+    command = ["sweep", "train.py", "a b", "--twice", "--learning_rate", "-1", "0.5", "wrong"]
+    with pytest.raises(SystemExit, match="1"):
+        main(command)
+    table = research.run_table("runs/train-sweep").set_index("config.learning_rate")
+    assert table["loss"].dropna().to_dict() == {-1: -2, 0.5: 1}
+    assert "invalid float value" in table["error"]["wrong"] and not (tmp_path / "mine").exists()
+    assert main(["sweep", "--", "python", *command[1:-1]]) == 0
+    assert "another config.twice" in mistake(*command[:3], *command[4:])
+    (tmp_path / "train.py").write_text(SCRIPT.replace("1 +", "2 +"))
+    assert "another script" in mistake(*command)

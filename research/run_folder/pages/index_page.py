@@ -93,6 +93,8 @@ def _current_entry(folder: RunFolder, name: str, earlier: Json, read: Reader | N
     version = _version(folder.path)
     can_be_completed = read is not None and earlier.get("is_brief", False)
     if earlier.get("version") == version and not can_be_completed:
+        if not earlier["has_begun"]:
+            return earlier
         return earlier | {"state": state_of(folder, earlier["step"], earlier["steps"])}
     if read is not None:
         return read(folder.path, name) | {"version": version}

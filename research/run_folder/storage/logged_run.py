@@ -86,7 +86,7 @@ class LoggedRun:
     @cached_property
     def state(self) -> str:
         """Running, finished, diverged, failed or stopped."""
-        return state_of(self.folder, self.step, self.steps)
+        return state_of(self.folder, self.step, self.steps) if self.has_begun else "failed"
 
     @property
     def error(self) -> str | None:

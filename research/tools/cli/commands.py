@@ -41,7 +41,7 @@ GROUPS = {
         "branch": ("RUN", "train a new run from any kept step of a run"),
         "rewind": ("RUN", "take a run back to a kept step, in its own folder"),
         "launch": ("-- train CONFIG", "train with several processes, or `-- python SCRIPT`"),
-        "sweep": ("CONFIG", "train with every combination of some settings"),
+        "sweep": ("CONFIG", "train it or a script with every combination of values"),
         "federate": ("prepare CONFIG", "train across owners who keep their data"),
         "reproduce": ("NAME", "repeat a paper's experiment; without NAME, list them"),
     },

@@ -6,19 +6,30 @@ research reproduce   repeats a paper's experiment
 """
 
 import argparse
+import contextlib
 import itertools
+import json
 import os
+import re
 import shlex
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from research.base.configuration import PositiveInt, Seed
+from research.base.formats import Json
 from research.base.paths import PACKAGE, expand_home, find_config, own_or_shipped
 from research.base.user_code.modules import load_file
 from research.errors import Preempted, UserError
+from research.hosts.launcher.launch import SCRIPT, check_command
 from research.tools.cli.commands import DEVICES, add_cpu_devices
 from research.tools.cli.options import Parser, number, override, path, split_options
+
+if TYPE_CHECKING:
+    from research.experiment import Experiment
+
+FLAG = re.compile(r"--?[^\W\d]")
+"""The beginning of a script's option, such as --rate or -r, but not of the value -1."""
 
 
 def sweep(command: str, parser: Parser, rest: list[str]) -> int:
@@ -27,6 +38,7 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
     parser.epilog = (
         "example: research sweep digits --optimizer.learning-rate 1e-3 1e-2 --run.seed 0 1. "
         "Several configs, or one that defines `variants = {NAME: Experiment(...)}`, are variants. "
+        "A script that calls `open_run` can stand in place of CONFIG, with its own options. "
         "To share the runs, start the same command several times, as in a SLURM job array."
     )
     parser.add_argument(
@@ -50,10 +62,18 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
     parser.add_argument(
         "--cpu-devices", type=DEVICES, metavar="N", help="number of virtual CPU devices of a run"
     )
-    options, fields = parser.parse_known_args(rest)
+    end = rest.index("--") if "--" in rest else len(rest)
+    options, fields = parser.parse_known_args(rest[:end])
+    fields += rest[end + 1 :]
+    is_script = fields[:1] == [SCRIPT]
+    fields = fields[is_script:]
     configs = [*map(expand_home, itertools.takewhile(lambda word: word[:1] != "-", fields))]
     if not configs:
-        raise UserError("give the CONFIG right after `research sweep`")
+        raise UserError("give the CONFIG or the script right after `research sweep`")
+    if is_script or _opens_run(Path(configs[0])):
+        check_command([SCRIPT, configs[0]])
+        is_script = True
+        del configs[1:]  # the script's own arguments
     fields, prog = fields[len(configs) :], f"research sweep {configs[0]}"
     if options.worker is not None:
         from research.hosts.group import processes
@@ -65,19 +85,27 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
     from research.runs.pages.server import write_pages
     from research.runs.results.compare_runs import compare_runs, print_runs
 
-    variants = _variants(configs, options.variant)
     if options.worker is not None:
-        [experiment] = [each for name, each, *_ in variants if name == options.worker]
+        [experiment] = [each for name, each, _ in _experiments(configs) if name == options.worker]
         sweeps.train_or_resume(override(experiment, fields, prog), options.directory)
         return 0
     folder = options.directory or Path("runs", f"{Path(configs[0]).stem}-sweep")
     devices = [] if options.cpu_devices is None else [f"--cpu-devices={options.cpu_devices}"]
+    if is_script and devices:
+        os.environ.update(JAX_PLATFORMS="cpu", JAX_NUM_CPU_DEVICES=str(options.cpu_devices))
+    bases = [("", None, [SCRIPT, configs[0]])] if is_script else _experiments(configs)
+    variants = [*map(_variant, options.variant)] or [("", [])]
+    fixed, swept = _script_options(fields) if is_script else ([], split_options(fields))
     jobs = []
-    for run in sweeps.combinations(split_options(fields), needs_several=not variants[0][0]):
-        for variant, experiment, start, own in variants:
-            name = sweeps.folder_name(",".join(filter(None, (variant, run.name))))
-            _check_apart(variant, own, run.options)
-            settings = [*own, *run.options]
+    runs = sweeps.combinations(swept, needs_several=not (options.variant or bases[0][0]))
+    for run, (variant, own), (base, experiment, start) in itertools.product(runs, variants, bases):
+        name = sweeps.folder_name(",".join(filter(None, (base, variant, run.name))))
+        _check_apart(variant, own, run.options)
+        settings = [*fixed, *own, *run.options]
+        if experiment is None:
+            script = sweeps.Script(configs[0], settings, _values_of(settings))
+            jobs.append(sweeps.Job(name, script, [*start, *settings]))
+        else:
             words = [*start, *devices, *settings, f"--run.directory={folder / name}"]
             jobs.append(sweeps.Job(name, override(experiment, settings, prog), words))
     pages = write_pages(root := index_folder(folder / jobs[0].name) or folder)
@@ -94,33 +122,69 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
     return status
 
 
-def _variants(configs: list[str], texts: list[str]) -> list[tuple[str, Any, list[str], list[str]]]:
-    """Returns each variant: its name, which may be empty, the experiment in its file, the words
-    that train it, and its own options. `texts` are the values of --variant."""
+def _experiments(configs: list[str]) -> list[tuple[str, "Experiment", list[str]]]:
+    """Returns each experiment of these files, with a name that may be empty, and with the words
+    that train it."""
     from research.experiment import Experiment
     from research.runs.sweep import named
 
-    bases = []
+    found = []
     for config in configs:
-        module, stem = load_file(find_config(Path(config))), Path(config).stem * (len(configs) > 1)
+        module = load_file(find_config(Path(config)))
+        stem = Path(config).stem if len(configs) > 1 else ""
         if hasattr(module, "variants") and not callable(module.variants):
             for name, experiment in named(module.variants).items():
-                bases.append(([stem, name], experiment, ["sweep", config, f"--worker={name}"]))
+                full_name = f"{stem},{name}" if stem else name
+                found.append((full_name, experiment, ["sweep", config, f"--worker={name}"]))
         else:
-            bases.append(([stem], Experiment.load(config), ["train", config]))
-    found = []
-    for text in texts or [""]:
-        name, _, options = text.partition(":")
-        try:
-            words = shlex.split(options)
-        except ValueError:
-            words = ["a quote is open"]
-        is_named = name.strip() and not name.startswith("-") and " --" not in name
-        if texts and not (is_named and all(word[:2] == "--" for word in words[:1])):
-            raise UserError(f'--variant {text!r} must have the form "NAME: --option value ..."')
-        for names, experiment, start in bases:
-            found.append((",".join(filter(None, [*names, name.strip()])), experiment, start, words))
+            found.append((stem, Experiment.load(config), ["train", config]))
     return found
+
+
+def _variant(text: str) -> tuple[str, list[str]]:
+    """Returns the name and the options in a value of --variant."""
+    name, _, options = text.partition(":")
+    try:
+        words = shlex.split(options)
+    except ValueError:
+        words = ["a quote is open"]
+    is_named = name.strip() and not name.startswith("-") and " --" not in name
+    if not is_named or (words and not FLAG.match(words[0])):
+        raise UserError(f'--variant {text!r} must have the form "NAME: --option value ..."')
+    return name.strip(), words
+
+
+def _opens_run(file: Path) -> bool:
+    """Returns whether a file is a script. Unlike a config, it would train if it were imported."""
+    return file.is_file() and bool(re.search(rb"^[^#\n]*\bopen_run\(", file.read_bytes(), re.M))
+
+
+def _script_options(words: list[str]) -> tuple[list[str], list[list[str]]]:
+    """Returns the words that a script gets as they are, and each other option with its values.
+
+    `data --amp --name=a -r 1 2` gives `data --amp --name=a`, and `-r` with 1 and 2.
+    """
+    groups: list[list[str]] = []
+    for word in words:
+        if groups and FLAG.match(groups[-1][0]) and not FLAG.match(word):
+            groups[-1].append(word)
+        else:
+            groups.append([word])
+    fixed = [word for word, *values in groups if not values]
+    swept = [group for group in groups if len(group) > 1]
+    return fixed, [[*flag.split("=", 1), *values] for flag, *values in swept]
+
+
+def _values_of(words: list[str]) -> Json:
+    """Returns a script's options for tables: `--amp --rate 1e-3` is {"amp": True, "rate": 1e-3}."""
+    fixed, others = _script_options(words)
+    values: Json = {}
+    for flag, *texts in [word.split("=", 1) for word in fixed if FLAG.match(word)] + others:
+        name = flag.lstrip("-").replace("-", "_")
+        values[name] = " ".join(texts) or "true"
+        with contextlib.suppress(ValueError):
+            values[name] = json.loads(values[name])
+    return values
 
 
 def _check_apart(variant: str, own: list[str], shared: list[str]) -> None:
