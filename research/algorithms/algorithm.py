@@ -49,7 +49,7 @@ from research.data.source import Workers, as_bytes, read_rows, reading
 from research.data.streams import Stream, StreamBatches
 from research.data.texts.client_texts import ClientWindows, ScoredOnce
 from research.errors import UserError
-from research.hosts.group.log import silenced, warn_once
+from research.hosts.group.log import inform_once, silenced
 from research.hosts.launcher.supervision import expect_slow_steps
 from research.hosts.system.cpu import release_freed_memory
 from research.learner import Batch, Learner, ModelConfig, StepMetrics, num_rows
@@ -662,7 +662,7 @@ class Training:
         if isinstance(self.setup.loss, TargetLoss):
             return ScoredOnce(source)
         if source.repeated_targets:  # a user's function expects no weights for single targets
-            warn_once(
+            inform_once(
                 f"your loss gets no mask, so {source.repeated_targets:,} of the "
                 f"{len(source) * source.context:,} targets of an evaluation repeat others, where a "
                 "client's text does not fill its last window: the default loss scores each once"

@@ -20,15 +20,15 @@ from research.data.source import Example
 from research.data.trees import as_examples, form_of
 from research.data.user_examples import count
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 
 
-def warn_of_short_batches(training: Training, sizes: np.ndarray) -> None:
-    """Warns if clients with these `sizes` fill a last batch by repeating only some examples."""
+def report_short_batches(training: Training, sizes: np.ndarray) -> None:
+    """Says if clients with these `sizes` fill a last batch by repeating only some examples."""
     batch = training.batches.batch
     rest = sizes % batch
     if training.setup.loss.compares_examples and (batch % rest[rest > 0]).any():
-        warn_once(
+        inform_once(
             f"a client fills its last batch of {batch} by repeating examples, so some count more "
             "than others: if your loss is a mean of single examples, state "
             "independent_examples=True to weigh them equally"
@@ -50,7 +50,7 @@ class OwnBatches:
         layout = self._training.layouts.at(step)
         if isinstance(batches, Cohorts):
             rows = batches.of_given(self._clients(given, len(batches.clients)))
-            warn_of_short_batches(self._training, rows["examples"][rows["present"]])
+            report_short_batches(self._training, rows["examples"][rows["present"]])
         elif isinstance(batches, PoissonBatches):
             if self._training.data.units is not None:
                 raise UserError(

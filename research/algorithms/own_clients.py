@@ -4,6 +4,7 @@
 `research train`. `own_state.py` describes the user's functions and their state.
 """
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -31,12 +32,12 @@ from research.algorithms.own_state import (
     checked_step,
     joins_arrays,
     leaves_of,
+    refuse_constant_key,
+    refuse_legacy_keys,
     replaced,
     select,
     stored_state,
     used_part,
-    warn_of_constant_key,
-    warn_of_legacy_keys,
     with_folded_keys,
     with_used_part,
 )
@@ -45,7 +46,7 @@ from research.algorithms.replicated.engine.rule import with_dtypes_of
 from research.base import Tree
 from research.base.plain_text import listed
 from research.errors import UserError
-from research.hosts.group.log import inform_once, warn_once
+from research.hosts.group.log import inform_once
 from research.hosts.group.processes import join
 from research.learner.placed_model import Compiler
 from research.parallel.compiling.checked_programs import is_traced
@@ -180,7 +181,7 @@ class FederatedLoop:
         `weights` are those of the clients in the mean, such as their numbers of examples (None: all
         are equal).
 
-        A client without batches, or whose change is not finite, is left out with a warning. If too
+        A client without batches, or whose change is not finite, is left out and named. If too
         few clients remain for the aggregation, the round changes nothing.
         """
         check_kind(server, ServerState)
@@ -202,12 +203,12 @@ class FederatedLoop:
         after, outcome = self._finish(server, updates, weight)
         name = "a round" if is_traced(server.round) else f"round {int(server.round) + 1}"
         if idle := [str(client) for client, has_any in enumerate(has_batches) if not has_any]:
-            warn_once(
+            inform_once(
                 f"{name} leaves out {len(idle)} of {len(updates)} clients, which have no batches "
                 f"(client {listed(idle, 5)}): {_RENEW_ITERATORS}"
             )
         if not is_traced(outcome):
-            self._warn_of(jax.device_get(outcome), int(server.round) + 1)
+            self._report(jax.device_get(outcome), int(server.round) + 1)
         return after
 
     def _train(self, server: ServerState, client: int, batches: Iterator[Tree]) -> Tree | None:
@@ -230,34 +231,37 @@ class FederatedLoop:
         return state[0]
 
     def _examine_step(self, before: dict[str, jax.Array], state: State, batch: Tree) -> None:
-        """Warns of what clients repeat or lose. `before` are the `_unsent_sums` of `init`."""
-        self._has_examined_step = True
+        """Raises UserError if clients repeat random numbers or lose statistics. `before` are the
+        `_unsent_sums` of `init`."""
         if self._folds_keys:
-            warn_of_legacy_keys(state, "clients and rounds")
+            refuse_legacy_keys(state, "clients and rounds")
             if isinstance(self._step, _JITTED):  # any other step may have side effects
                 program = self._step.trace(state, batch).jaxpr
-                warn_of_constant_key(program.jaxpr, (state, batch), "clients and rounds")
+                refuse_constant_key(program.jaxpr, (state, batch), "clients and rounds")
         lost = [
             f"state.{name}"
             for name, total in _unsent_sums(state).items()
             if is_traced(total) or name not in before or total != before[name]
         ]
-        if lost:
-            warn_once(
-                f"clients lose their changes of {listed(lost, 3)} after each round: if these are "
-                "BatchNorm's statistics, give them to `loop.init` and keep them in the first entry "
-                "of the state, as in {'params': ..., 'batch_stats': ...} or `nnx.state(model)`"
+        if statistics := [name for name in lost if re.search(r"batch_stats|\.(mean|var)$", name)]:
+            raise UserError(
+                f"clients would lose their changes of {listed(statistics, 3)} after each round: "
+                "give BatchNorm's statistics to `loop.init` and keep them in the first entry of "
+                "the state, as in {'params': ..., 'batch_stats': ...} or `nnx.state(model)`"
             )
+        if lost:  # such as the momentum of a handwritten optimizer
+            inform_once(f"clients begin each round with {listed(lost, 3)} of your `init`")
+        self._has_examined_step = True
 
-    def _warn_of(self, outcome: _Outcome, round_number: int) -> None:
+    def _report(self, outcome: _Outcome, round_number: int) -> None:
         if dropped := [str(client) for client in np.flatnonzero(~outcome.is_finite)]:
-            warn_once(
+            inform_once(
                 f"round {round_number} leaves out {len(dropped)} of {len(outcome.is_finite)} "
                 f"clients, whose updates are not finite: check the data and the learning rate of "
                 f"client {listed(dropped, 5)}"
             )
         if not outcome.has_enough:
-            warn_once(
+            inform_once(
                 f"round {round_number} changes nothing, because its aggregation needs "
                 f"{self._aggregation.min_updates} or more finite updates with a weight: use more "
                 "clients"

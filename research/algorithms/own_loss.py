@@ -40,7 +40,7 @@ from research.base.plain_text import listed
 from research.data.arrays import InMemory
 from research.data.trees import as_tree
 from research.errors import UserError
-from research.hosts.group.log import inform_once, warn_once
+from research.hosts.group.log import inform_once
 from research.learner import Batch, Learner
 from research.losses.loss import OWN_COUNT, RESERVED, Objective, scaled
 from research.losses.means import Count, Finding, Formulas, find_counts
@@ -201,7 +201,7 @@ class TreeModel:
     def initial_weights(self, functions: Functions) -> Tree:
         """Returns the given parameters for `functions.init` (None: `build` creates them)."""
         if isinstance(self.parameters, InMemory) and functions.is_ensemble and functions.copies:
-            warn_once(
+            inform_once(
                 "all members start from the same parameters: give `from_loss` a function of a key "
                 "that returns them, so that each member has its own"
             )

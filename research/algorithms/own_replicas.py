@@ -33,12 +33,12 @@ from research.algorithms.own_state import (
     is_float,
     is_of_optimizer,
     leaves_of,
+    refuse_constant_key,
+    refuse_legacy_keys,
     replaced,
     select,
     stored_state,
     used_part,
-    warn_of_constant_key,
-    warn_of_legacy_keys,
     with_folded_keys,
     with_used_part,
 )
@@ -53,7 +53,7 @@ from research.communication import Replicas, StepContext, sent
 from research.communication.collective import DEVICE, leaves_by_name
 from research.data import Partition
 from research.errors import UserError
-from research.hosts.group.log import inform_once, warn_of_cost, warn_once
+from research.hosts.group.log import inform_once, warn_of_cost
 from research.hosts.group.processes import join
 from research.learner.placed_model import Compiler, ModelProgram, shardings_of
 from research.learner.stack import check_divides, stacked_sharding
@@ -146,11 +146,11 @@ class ReplicatedLoop:
                 devices as possible). Its other axes are free for your functions. For a step that
                 uses `research.shard`, pass `sharded.mesh`.
             stacks: the paths, such as `encoder.layers`, below which arrays are [layers, ...]
-                (None: `blocks`, as in versions up to 0.6, with a warning).
+                (None: `blocks`).
             optimizer_index: the position of the optimizer's state in the tuple that `init` returns,
                 for algorithms that change it (None: the only state of optax).
             learning_rate: that of your optimizer, for algorithms that compute with it, such as
-                SlowMo (None: a constant, with a warning).
+                SlowMo.
             shared_keys: whether all replicas keep the keys of `init`. Otherwise each gets its own.
             donate: whether a step reuses the memory of the state that it gets, and deletes that
                 state. An interrupt during a step can then lose the training.
@@ -237,7 +237,7 @@ class ReplicatedLoop:
         own, _ = shapes
         self._find_optimizer(own)
         if self._folds_keys:
-            warn_of_legacy_keys(own, "replicas")
+            refuse_legacy_keys(own, "replicas")
         with jax.sharding.use_abstract_mesh(self._mesh.abstract_mesh):
             # A new function, since a cached trace would keep the arrays that `init` once read.
             start = make_jaxpr(partial(self._start))(parameters)
@@ -370,7 +370,7 @@ class ReplicatedLoop:
             is_stack = any(_is_below(name, path) for path in self._stacks)
             return Parameter(layers=1, depth="each") if is_stack else Parameter()
         if without_model(name).layers:
-            warn_once(
+            inform_once(
                 "ReplicatedLoop takes the arrays below `blocks` for stacks of layers: confirm that "
                 "with their path, as in stacks=['blocks'], or pass stacks=[]"
             )
@@ -464,7 +464,7 @@ class ReplicatedLoop:
     def _train(self, before: State, part: Tree) -> tuple[State, Tree]:
         """Returns one replica's state after the user's step, and its metrics."""
 
-        @partial(jax.jit, inline=True)  # so that one trace serves both the warning and the call
+        @partial(jax.jit, inline=True)  # so that one trace serves both the check and the call
         def step(state: State, part: Tree) -> tuple[State, Tree]:
             after, metrics = checked_step(self._step, state, part, "a replica")
             check_arrays(after, "state")
@@ -473,7 +473,7 @@ class ReplicatedLoop:
 
         after, metrics = step(before, part)
         if self._folds_keys:
-            warn_of_constant_key(step.trace(before, part).jaxpr.jaxpr, (before, part), "replicas")
+            refuse_constant_key(step.trace(before, part).jaxpr.jaxpr, (before, part), "replicas")
         check_same_arrays(before[0], after[0], "step")
         given = [len(jax.tree.leaves(entry)) for entry in before]
         returned = [len(jax.tree.leaves(entry)) for entry in after]
@@ -558,7 +558,7 @@ def _is_state_of_optax(tree: Tree) -> bool:
 
 
 def _check_algorithm(algorithm: ReplicatedAlgorithm) -> None:
-    """Raises UserError for settings that a run refuses, and warns of those that a loop lacks."""
+    """Raises UserError for settings that a run refuses, or that a loop lacks."""
     kind = type(algorithm)
     if not isinstance(algorithm, ReplicatedAlgorithm):
         raise UserError(
@@ -580,9 +580,9 @@ def _check_algorithm(algorithm: ReplicatedAlgorithm) -> None:
             "ReplicatedLoop cannot time schedule='auto', and uses 'scan': choose it or 'vmap'"
         )
     if kind.build is not ReplicatedAlgorithm.build:
-        warn_once(
+        raise UserError(
             f"ReplicatedLoop applies only the `rule` of {kind.__name__}, and not its `build`: "
-            "use `research.train` if that changes the training"
+            "use `research.train`"
         )
 
 
@@ -601,11 +601,10 @@ class _LoopSetup:
     def learning_rate_schedule(self) -> optax.Schedule:
         rate = self._learning_rate
         if rate is None:
-            warn_once(
-                f"{self._name} computes with your optimizer's learning rate, and takes it for the "
-                "constant 1: give ReplicatedLoop the number or the schedule as learning_rate="
+            raise UserError(
+                f"{self._name} computes with your optimizer's learning rate: give ReplicatedLoop "
+                "the number or the schedule as learning_rate="
             )
-            return optax.constant_schedule(1.0)
         return rate if callable(rate) else optax.constant_schedule(rate)
 
     def __getattr__(self, name: str) -> Any:

@@ -28,7 +28,6 @@ from jax.extend.core import Jaxpr
 from research.base import Tree
 from research.base.plain_text import listed
 from research.errors import UserError, in_one_line, place_of_error
-from research.hosts.group.log import warn_once
 from research.parallel.jaxprs.primitives import DRAWS
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.layer_stacks.paths import Path
@@ -51,7 +50,7 @@ class Role(Enum):
 
     PARAMETER = auto()  # floats of which nothing else is known
     DOUBTFUL = auto()  # floats beside those that Flax calls parameters
-    STATISTIC = auto()  # of BatchNorm
+    STATISTIC = auto()  # of BatchNorm, and other NNX variables that do not train
     OPTIMIZER = auto()
     KEY = auto()
     LOCAL = auto()  # no floats, such as a counter
@@ -74,9 +73,7 @@ def leaves_of(tree: Tree, path: Path = (), role: Role = Role.PARAMETER) -> Itera
     if is_of_optimizer(tree):
         role = Role.OPTIMIZER
     elif isinstance(tree, nnx.Variable) and role in TRAINED:
-        role = Role.PARAMETER if isinstance(tree, nnx.Param) else Role.DOUBTFUL
-        if isinstance(tree, nnx.BatchStat):
-            role = Role.STATISTIC
+        role = Role.PARAMETER if isinstance(tree, nnx.Param) else Role.STATISTIC
     if jax.tree_util.all_leaves([tree]):
         name = path_text(names_of(path))
         yield Leaf(name, tree, _role_of_array(name, tree, role))
@@ -240,23 +237,23 @@ def _folded(keys: list[jax.Array], *numbers: jax.Array | int) -> list[jax.Array]
     return jax.tree.map(fold, keys)
 
 
-def warn_of_legacy_keys(state: State, owners: str) -> None:
-    """Warns of arrays that may be keys or data. `owners` names those that have a copy."""
+def refuse_legacy_keys(state: State, owners: str) -> None:
+    """Refuses arrays that may be keys or data. `owners` names those that have a copy."""
     for leaf in leaves_of(state):
         if leaf.role is not Role.KEY and may_be_legacy_key(leaf.name, leaf.value):
-            warn_once(
+            raise UserError(
                 f"if state.{leaf.name} is a key of `jax.random.PRNGKey`, all {owners} draw the "
-                "same random numbers: create it with `jax.random.key`, so that each gets its own"
+                "same random numbers: create it with `jax.random.key`, or else use another dtype"
             )
 
 
-def warn_of_constant_key(step: Jaxpr, inputs: Tree, owners: str) -> None:
-    """Warns if a `step` draws random numbers, although its `inputs` have no key."""
+def refuse_constant_key(step: Jaxpr, inputs: Tree, owners: str) -> None:
+    """Refuses a `step` that draws random numbers, although its `inputs` have no key."""
     for leaf in leaves_of(inputs):
         if leaf.role is Role.KEY or may_be_legacy_key(leaf.name, leaf.value):
             return
     if any(equation.primitive.name in DRAWS for equation in equations_of(step)):
-        warn_once(
+        raise UserError(
             f"your `step` draws random numbers but gets no key, so all {owners} may draw the "
             "same ones: put a key of `jax.random.key` into the state, and draw from that"
         )
@@ -289,7 +286,7 @@ def check_arrays(tree: Tree, name: str) -> None:
 
 
 def check_parameters(parameters: Tree) -> None:
-    """Raises UserError if nothing can train, and warns of arrays that may be no parameters."""
+    """Raises UserError if nothing can train, or for arrays that may be no parameters."""
     leaves = [*leaves_of(parameters)]
     if not any(leaf.role in OF_MODEL for leaf in leaves):
         raise UserError(
@@ -297,9 +294,9 @@ def check_parameters(parameters: Tree) -> None:
             "them, and put a graph, a counter or the optimizer's state after them"
         )
     if doubtful := [leaf.name for leaf in leaves if leaf.role is Role.DOUBTFUL]:
-        warn_once(
-            f"the loop updates {listed(doubtful, 3)} like parameters, although Flax does not mark "
-            "them as such: move what does not train to a later entry of your state"
+        raise UserError(
+            f"the loop would update {listed(doubtful, 3)} like the `params` beside them: move what "
+            "trains into `params`, and the rest to a later entry of your state"
         )
 
 

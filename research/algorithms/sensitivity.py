@@ -20,7 +20,6 @@ import optax
 
 from research.algorithms.algorithm import State, Training
 from research.base import Tree
-from research.hosts.group.log import warn_once
 from research.learner import Batch
 from research.losses.function import random_like
 from research.models.specification import Specification
@@ -91,11 +90,7 @@ def excess_influence(
 def _problem(changes: Changes) -> str | None:
     influence = changes.left_out.max()
     if changes.repeated > TOLERANCE * influence:  # as with a callback that draws on the host
-        warn_once(
-            "the influence of one example was not tested, because the model has other gradients "
-            "in each call: draw its random numbers with JAX"
-        )
-        return None
+        return "the model draws random numbers outside of JAX, which hide an example's influence"
     if influence > 1 + TOLERANCE:
         return f"one example changes the clipped sum by {influence:.3g} clipping norms instead of 1"
     if changes.replaced.max() > TOLERANCE * influence:

@@ -389,7 +389,7 @@ class _SteadyPass:
             self._pass.close()
 
     def _open_at_known(self) -> _Pass:
-        """Returns a new pass at the last known position. Warns if it has another example there."""
+        """Returns a new pass at the last known position. Refuses another example there."""
         known = self._known
         place = f"its position, after {known['count']:,} examples"
         self._pass = self._open()  # so that an error closes it
@@ -403,10 +403,9 @@ class _SteadyPass:
             self._pass = self._open()
             self._pass.move_to({"count": known["count"]})
         if not self._pass.is_at(known):
-            print(
-                f"warning: the stream now has another example at {place}, so this run may repeat "
-                "or skip some: keep the stream's content and order fixed",
-                file=sys.stderr,
+            raise UserError(
+                f"the stream now has another example at {place}, so this run would repeat or skip "
+                "some: restore its content and order, or start a new run with --run.initialize-from"
             )
         return self._pass
 
@@ -560,11 +559,6 @@ class Stream:
         if index in self.held_out:
             return True
         return bool(self.contents) and self.content_of(example, index) in self.contents
-
-    def check_held_out(self) -> None:
-        """Raises UserError if a new run would train on its held-out examples."""
-        if self.leak:
-            raise UserError(self.leak)
 
     def content_of(self, example: Any, index: int) -> bytes:
         """Returns the digest of an example before the run's augmentation."""
@@ -734,8 +728,6 @@ class StreamBatches:
 
         All processes must call. Raises UserError if the stream has no further batch.
         """
-        if not self._offset + self._sizes.before(start):  # a stored run continues, with a warning
-            self.source.check_held_out()
         if self._saved["examples"] > self._offset + self._sizes.before(start):  # Steppers go back
             self._saved = self._first
         of_steps = Piecewise.of(rows).map(lambda own: [*map(int, own)])
@@ -804,7 +796,7 @@ class StreamBatches:
 
     def _start_of(self, part: int, parts: int) -> dict[str, Any]:
         """Returns the position at which a part continues, and says what that repeats or skips."""
-        from research.hosts.group.log import log, warn
+        from research.hosts.group.log import inform, log
 
         saved = self._saved["parts"]
         if len(saved) == parts:
@@ -814,16 +806,14 @@ class StreamBatches:
             used = sum(each["count"] for each in saved)
             start = {"epoch": epoch, "count": used // parts}
             if used:
-                warn(
+                inform(
                     f"the stream had {len(saved)} parts, and now has {parts}, which continue "
                     f"after {start['count']:,} examples each: up to {used:,} used examples are "
                     "repeated, and as many unused ones are skipped; only parts that take turns "
                     f"example by example repeat fewer than {parts}, and skip none"
                 )
-        if self.source.leak:
-            warn(f"the validation scores of this run do not hold: {self.source.leak}")
-        elif self.source.held_out and start["count"] and "held_out" not in start:
-            warn(
+        if self.source.held_out and start["count"] and "held_out" not in start:
+            inform(
                 "an earlier version began this run, and did not skip copies of held-out examples: "
                 "if the stream has repeated so far, start a new run for true validation scores"
             )

@@ -14,7 +14,7 @@ from flax import nnx
 from research.base import Tree
 from research.base.configuration import is_shipped
 from research.errors import UserError, place_of_error
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 from research.losses.cross_entropy import BinaryCrossEntropy, CrossEntropy
 from research.losses.function import ROWS, FunctionLoss, LossFunction, examined, is_proven_sum
 from research.losses.loss import Batch, Loss, TargetLoss, Totals
@@ -143,15 +143,14 @@ def _function_loss(
     if is_trusted and not is_proven_sum(loss, outputs, batch, parameters, max(batch_size, ROWS)):
         loss = replace(loss, is_unproven=True)
         if not loss.takes_weights:
-            warn_once(
-                f"the loss {loss.name} may compare the examples of a batch, but gets them one by "
-                "one in a batch with padding or weights, and in private training: give it a "
-                "parameter `weights`, or state --independent-examples True if it is a sum"
+            inform_once(
+                f"a trial shows that the loss {loss.name} is a sum over examples, so it gets those "
+                "of a padded batch one by one: --independent-examples states True or False"
             )
-    if loss.guess:
-        warn_once(loss.guess)
     weights = batch.get("weights")
-    is_stuck = weights is not None and (loss.needs_whole_batch or weights.ndim > 1)
+    is_stuck = weights is not None and (
+        loss.needs_whole_batch or loss.is_unproven or weights.ndim > 1
+    )
     if is_stuck and not loss.takes_weights:
         raise UserError(
             f"the data have `weights`, which cannot be applied to the sums of {loss.name}: give it "

@@ -11,8 +11,8 @@ other metrics by name. It may have further parameters:
     key             a random key (also called `rng`)
     weights         the weights of the examples [batch], which are 0 for padding
 
-A parameter keeps its default, unless it has one of these names and the default is None. A required
-parameter with another name gets the weights too, and the run warns about this guess.
+A parameter keeps its default, unless it has one of these names and the default is None. In a stored
+run, a required parameter with another name gets the weights too. A new run refuses that guess.
 
 Batches can contain padding: examples that only fill up a device. A function without weights need
 not know. If its sums are those of the single examples, padding is left out here. Otherwise it gets
@@ -21,7 +21,7 @@ the batch's own examples again in place of the padding, and its sums are scaled 
 `examined` finds out whether the function is a sum over examples, or compares them. The function
 gets random outputs: for all examples together, and for each one. Many losses are defined only for
 positive numbers or for probabilities, so the first kind of outputs for which it is finite decides.
-A function without such a kind counts as a sum, with a warning. One that draws random numbers gets
+A function without such a kind counts as a sum. One that draws random numbers gets
 two batches instead, and the same with some examples exchanged: the total of a sum stays the same.
 `Experiment.independent_examples` states the answer instead.
 
@@ -43,7 +43,6 @@ from flax import nnx
 
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.group.log import warn_once
 from research.losses.loss import Batch, Loss, Totals, checked_totals, scaled
 from research.models.specification import with_positions
 from research.parallel.microbatches.row_sums import RowSums
@@ -98,11 +97,11 @@ class FunctionLoss(Loss):
 
     @property
     def guess(self) -> str | None:
-        """A warning, if the weights go to a parameter whose name does not ask for them."""
+        """A sentence, if the weights go to a parameter whose name does not ask for them."""
         if (name := self._name_of_weights) is None or name in WEIGHTS:
             return None
         return (
-            f"the parameter `{name}` of the loss {self.name} has no default, so it gets the "
+            f"the parameter `{name}` of the loss {self.name} has no default, so it would get the "
             "weights of the examples: call it `weights` to confirm this, or give it a default"
         )
 
@@ -283,10 +282,6 @@ def examined(
             pairs = zip(jax.tree.leaves(together), jax.tree.leaves(sums), strict=True)
             is_sum = all(np.allclose(a, b, RELATIVE, RELATIVE, equal_nan=True) for a, b in pairs)
             return replace(loss, compares_examples=not is_sum)
-    warn_once(
-        f"the loss {loss.name} is not finite for random outputs, so it is taken for a sum over "
-        "single examples: state --independent-examples True or False"
-    )
     return loss
 
 

@@ -29,7 +29,7 @@ from flax import nnx
 from flax.errors import InvalidRngError, TraceContextError
 
 from research.errors import UserError, in_one_line, place_of_error
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 from research.hosts.group.stopping import stop_point
 from research.losses.loss import Batch, Objective, Totals, checked_totals, scaled
 from research.models.decoder.mixture import Mixture
@@ -298,7 +298,7 @@ def traced_objective(
             'multiply its losses and its count by batch["weights"]'
         )
     if isinstance(module, Model) and any(isinstance(n, Mixture) for _, n in nnx.iter_graph(module)):
-        warn_once(
+        inform_once(
             f"a call of {type(module).__name__} leaves out the penalties of its routers: let the "
             "objective add those that its method `forward` returns"
         )

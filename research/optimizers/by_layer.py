@@ -20,7 +20,8 @@ from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.parallel.jaxprs.primitives import ELEMENTWISE
+from research.parallel.jaxprs.rewriting import equations_of, shape_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import Rows, StackedLists, keys_of
 from research.parallel.layer_stacks.rows import Position, arranged, layer_at
@@ -51,18 +52,29 @@ def by_layer(
                     f"the optimizer fails for the module's parameters ({error}): correct its "
                     "masks or labels, whose paths have the numbers of layers"
                 ) from error
-        result = function(*trees)
-        warn_once(
-            "the optimizer takes stacked layers for one array, with one norm: write its masks and "
-            "labels for the module's own tree"
-        )
-        return result
+        # `init` goes on, so that the state of a stored run can be read.
+        if len(trees) > 1 and not _is_elementwise(function, trees):
+            raise UserError(
+                "the optimizer's masks or labels take stacked layers for one array, which would "
+                "get one norm: write them for the module's own tree, with the numbers of layers"
+            )
+        return function(*trees)
 
     def update(updates: Tree, state: Tree, params: Tree = None, **extra: Any) -> Any:
         return call(optimizer.update, updates, state, params, **extra)
 
     return optax.GradientTransformationExtraArgs(
         lambda params: call(optimizer.init, params), update
+    )
+
+
+def _is_elementwise(function: Callable[..., Tree], trees: Tree) -> bool:
+    """Returns whether `function` is proven to treat a stack as it would treat each layer."""
+    equations = equations_of(make_jaxpr(function)(*trees).jaxpr)
+    return all(
+        equation.primitive.name in ELEMENTWISE | {"jit"}
+        or not any(shape_of(variable).shape for variable in equation.invars)
+        for equation in equations
     )
 
 

@@ -39,7 +39,7 @@ def convert(
     check: bool,
 ) -> TorchModule:
     """Returns the NNX module for `research.from_torch`, which describes the arguments."""
-    _check_version()
+    _check_version(is_compared=True)
     _refuse_other_objects(module)
     refuse_backward_hooks(module)
     refuse_overlaps(tensors_of(module))
@@ -54,6 +54,7 @@ def convert(
     with outside_of_traces():  # a run builds its model inside of a trace
         _try_rules(module, graph, signature, rules)
         if check and (reason := _reason_not_to_compare(module, graph, arrays)):
+            _check_version(is_compared=False)
             warnings.warn(
                 f"the converted {type(module).__name__} was not compared with PyTorch, because "
                 f"{reason}: convert a small version of it once, and pass check=False here",
@@ -65,15 +66,18 @@ def convert(
     return model
 
 
-def _check_version() -> None:
+def _check_version(is_compared: bool) -> None:
+    """Refuses an untested PyTorch, unless it is newer and the comparison tests this module."""
     oldest, newest = TESTED_VERSIONS
     version = tuple(map(int, torch.__version__.split(".")[:2]))
     untested = f"PyTorch {torch.__version__} is untested"
     if version < oldest:  # with 2.8, a block under `no_grad` gets wrong gradients
         raise UserError(f"{untested}, and too old: run `{install_command('torch')}`")
-    if version > newest:
-        advice = f"if the conversion fails, run `{install_command('torch')}`"
-        warnings.warn(f"{untested}: {advice}", stacklevel=4)
+    if version > newest and not is_compared:
+        raise UserError(
+            f"{untested}, and this module cannot be compared with it: run "
+            f"`{install_command('torch')}`, or check a small version once and pass check=False"
+        )
 
 
 def _refuse_other_objects(module: object) -> None:

@@ -23,11 +23,10 @@ from research.base.paths import is_address
 from research.base.user_code.modules import is_installed
 from research.base.user_code.source import source_of
 from research.data import DataConfig, Dataset
-from research.data.streams import Stream
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.consistency import check_hosts, check_same_run
-from research.hosts.group.log import inform, log, print_summary, spinner, warn
+from research.hosts.group.log import inform, log, print_summary, spinner
 from research.hosts.group.processes import (
     barrier,
     broadcast_from_process_0,
@@ -128,6 +127,8 @@ from research.runs.preparation.wrong_results import (
     check_batch_statistics,
     check_evaluation,
     check_ignored_label,
+    check_stream,
+    check_weights_of_loss,
 )
 from research.runs.results.load import Run, forget
 from research.runs.storage.origin_list import write_origins
@@ -393,6 +394,7 @@ def _checked(setup: RunSetup, saved: Experiment | None = None) -> RunSetup:
     """Returns `setup` with its fastest schedule. Raises UserError for what no run may do."""
     Criterion.of(setup.experiment.run.keep_best)
     check_measurements(setup)
+    check_stream(setup)
     if saved is None or saved.optimizer.microbatches != setup.experiment.optimizer.microbatches:
         check_batch_statistics(setup)
     for task in setup.tasks():
@@ -415,11 +417,10 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
     check_trainable(setup.training)
     check_evaluation(setup)
     check_ignored_label(setup)
+    check_weights_of_loss(setup)
     setup.training.check_new_run()
     setup = _checked(setup)
     _ = setup.training.batches  # raises UserError if the data is too small
-    if isinstance(examples := setup.data.train, Stream):
-        examples.check_held_out()
     if (place := setup.experiment.run.initialize_from) is not None:
         check_tokenizer(place, setup.data)
         if (weights := setup.given_weights()) is not None:
@@ -432,7 +433,7 @@ def _check_repeated_data(run_setup: RunSetup, repeated: RunFolder) -> None:
     recorded = repeated.read("data", missing_ok=True)
     digest, data = recorded.get("loaded_digest", recorded.get("digest")), run_setup.data
     if digest not in (None, data.digest, data.loaded_digest, data.earlier_digest):
-        warn(f"the data {data.name} are not those of {repeated.path}, so the losses will differ")
+        inform(f"the data {data.name} are not those of {repeated.path}, so the losses will differ")
 
 
 def _warn_of_higher_rate(saved: Experiment, experiment: Experiment, step: int) -> None:
@@ -454,7 +455,7 @@ def print_changes(saved: Experiment, experiment: Experiment) -> None:
     for option, value, before in changed_options(experiment, saved):
         print_summary(changes=f"{option} {value}" + (f" (was {before})" if before else ""))
         if option == "--run.initialize-from" and experiment.adapter is None:
-            warn(f"{option} does not replace the weights of a checkpoint: use `research train`")
+            inform(f"{option} does not replace the weights of a checkpoint: use `research train`")
 
 
 # The folder ---------------------------------------------------------------------------------------

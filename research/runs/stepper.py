@@ -26,7 +26,7 @@ from research.base.user_code.modules import stop_saved_script
 from research.data.streams import StreamBatches
 from research.errors import BudgetReached, Diverged, UserError
 from research.experiment import Experiment
-from research.hosts.group.log import errors_as_warnings, warn, warn_once
+from research.hosts.group.log import errors_as_warnings, inform, inform_once, warn_of_failure
 from research.hosts.group.processes import is_first, join, on_process_0, to_host
 from research.optimizers import Parametrization
 from research.optimizers.groups import name_of
@@ -119,12 +119,12 @@ class _ByHand(Steps):
         return self._record
 
     def warn(self, text: str) -> None:
-        warn(text)
+        warn_of_failure(text)
 
     def _skip(self, step: int, values: dict[str, float]) -> None:
         values.pop(SKIPPED_IN_STEP, None)
         if self._skips and first_not_finite(values) and math.isfinite(values["parameter_norm"]):
-            warn(f"step {step}: skipped a batch that is not finite")
+            warn_of_failure(f"step {step}: skipped a batch that is not finite")
             for name in [name for name in values if not math.isfinite(values[name])]:
                 del values[name]
 
@@ -243,7 +243,7 @@ class Stepper:
             functions = setup.training.functions
             shapes, model = functions.abstract_state, lambda: functions.single.descriptions
             self._step, self._state = checkpoints.restore(
-                shapes, warn, opening.step, model, first_state=setup.untrained_state
+                shapes, warn_of_failure, opening.step, model, first_state=setup.untrained_state
             )
             setup.read_base()
         self._guard.allow_inherited(by_path(self._state))
@@ -319,7 +319,7 @@ class Stepper:
                     moved = by_path(translation.read(names))
                 arrays |= {name: moved[name] for name in names}
         if unknown & rivals:
-            warn_once(
+            inform_once(
                 "this state has copies of stacked layers, which are taken to be in this Stepper's "
                 "order: assign the state of a Stepper with another schedule before you change it"
             )
@@ -366,7 +366,7 @@ class Stepper:
             self._loop = None  # an error ends a loop
             self._last = loop.take(self._state, self._step, batch, self._seconds)
         if step == config.steps + 1 and self._last.get("learning_rate") == 0:
-            warn(
+            inform(
                 f"the learning rate is 0 after step {config.steps}, where its schedule ends: "
                 "to train longer, give the Stepper more `steps`"
             )
@@ -404,7 +404,7 @@ class Stepper:
         if self._training.account is not None:
             self._training.account = None
             self._has_lost_epsilon = True
-            warn(
+            inform(
                 "the steps still clip and add noise, but have no ε and no budget, since Reigen has "
                 "not drawn all their batches: for an ε, call only `step()`, without a batch"
             )
@@ -430,7 +430,7 @@ class Stepper:
     @contextlib.contextmanager
     def _looking(self) -> Iterator[Probe]:
         if self._training.account is not None or self._has_lost_epsilon:
-            warn_once(NOT_PRIVATE)
+            inform_once(NOT_PRIVATE)
         with jax.set_mesh(self._setup.mesh):
             yield self._probe
 
@@ -456,7 +456,7 @@ class Stepper:
             before = log.before(self._state, batch)
             table = norms_in(log.metrics(log.after(self._after(self._state, batch)[0], before)))
         if not table["update"].any():
-            warn(f"step {self._step + 1} changes no parameter, as with a learning rate of 0")
+            inform(f"step {self._step + 1} changes no parameter, as with a learning rate of 0")
         return table
 
     def activations(self, inputs: Any = None, layers: str | Iterable[str] | None = None) -> Arrays:

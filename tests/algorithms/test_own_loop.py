@@ -223,6 +223,7 @@ def test_a_dropped_replica_is_left_out_of_the_metrics():
         ({"algorithm": StreamingDiLoCo(replicas=2, period=2, overlap=2)}, "overlap must be below"),
         ({"algorithm": DiLoCo(replicas=3)}, r"array \[2\], whose rows do not divide over 3"),
         ({"mesh": jax.sharding.Mesh(jax.devices()[:1], ("data",))}, "need one named `replica`"),
+        ({"learning_rate": None}, "SlowMo computes with your optimizer's learning rate"),
         ({"init": lambda w: {"w": w}}, "must return a tuple that begins with the parameters"),
         ({"init": lambda w: (w, w)}, "optimizer_index=None does not find"),
         ({"init": init, "optimizer_index": 0}, "optimizer_index=0 does not find"),
@@ -231,7 +232,8 @@ def test_a_dropped_replica_is_left_out_of_the_metrics():
 def test_a_loop_refuses_what_it_cannot_do(changes, message):
     slowmo = SlowMo(replicas=2, optimizer_momentum="reset")
     with pytest.raises(UserError, match=message):
-        loop = ReplicatedLoop(**{"init": alone, "step": move, "algorithm": slowmo} | changes)
+        usual = {"init": alone, "step": move, "algorithm": slowmo, "learning_rate": 0.1}
+        loop = ReplicatedLoop(**usual | changes)
         loop.step(loop.init(jnp.zeros(2)), jnp.ones(2))
 
 

@@ -217,21 +217,33 @@ def on_clients(init=alone, step=move, first=ZERO, batch=ROWS, state=None):
 
 
 @pytest.mark.parametrize("train", [on_replicas, on_clients])
-def test_a_loop_says_what_it_cannot_know(train, capsys):
-    train(lambda w: (w, jax.random.PRNGKey(0)), first={"params": ZERO, "average": ZERO})
-    train(step=jax.jit(lambda state, batch: (state, jax.random.bits(jax.random.key(0)))))
-    doubtful, legacy, constant = capsys.readouterr().err.splitlines()
-    assert "updates average like parameters" in doubtful
-    assert "if state.1 is a key" in legacy
-    assert "draws random numbers but gets no key" in constant
+def test_a_loop_refuses_what_it_cannot_know(train):
+    with pytest.raises(UserError, match="would update average like the `params`"):
+        train(first={"params": ZERO, "average": ZERO})
+    with pytest.raises(UserError, match="if state.1 is a key"):
+        train(lambda w: (w, jax.random.PRNGKey(0)))
+    with pytest.raises(UserError, match="draws random numbers but gets no key"):
+        train(step=jax.jit(lambda state, batch: (state, jax.random.bits(jax.random.key(0)))))
+
+
+def test_the_server_applies_no_optimizer_to_a_variable_that_is_no_parameter():
+    def step(state, batch):
+        return jax.tree.map(lambda x: x + 1, state), {}
+
+    loop = FederatedLoop(alone, step, server_optimizer=optax.sgd(3.0))
+    first = {"weight": nnx.Param(ZERO), "average": nnx.Variable(ZERO)}
+    after = loop.round(loop.init(first), [[ROWS]]).parameters
+    assert (after["weight"][0], after["average"][0]) == (3, 1)
 
 
 def test_clients_name_the_changes_that_they_lose(capsys):
     def step(state, batch):
         return (*jax.tree.map(lambda x: x + 1, state[:3]), state[3]), {}
 
-    on_clients(lambda w: (w, OPTIMIZER.init(w), {"mean": ZERO}, {"frozen": ZERO}), step)
-    assert "lose their changes of state.2.mean after" in capsys.readouterr().err
+    with pytest.raises(UserError, match="lose their changes of state.2.mean after"):
+        on_clients(lambda w: (w, OPTIMIZER.init(w), {"mean": ZERO}, {"frozen": ZERO}), step)
+    on_clients(lambda w: (w, OPTIMIZER.init(w), {"velocity": ZERO}, {"frozen": ZERO}), step)
+    assert "begin each round with state.2.velocity of" in capsys.readouterr().err
 
 
 def test_an_exhausted_client_is_left_out_and_named(capsys):

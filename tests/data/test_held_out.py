@@ -4,12 +4,15 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from research import CSVConfig, ParquetConfig
+from research import ArraysConfig, CSVConfig, Experiment, LinearConfig, ParquetConfig
+from research.base.risks import accepting
 from research.data import own_dataset
 from research.data.dataset import split_by_permutation
 from research.data.readers.table import Column
 from research.data.schema.encoding import UNKNOWN, numbers_of
 from research.errors import UserError
+from research.runs.opening import new_setup
+from research.runs.preparation.prepare import prepare
 
 RANDOM = np.random.default_rng(0)
 X, Y = RANDOM.normal(size=(60, 4)).astype("f4"), RANDOM.integers(0, 2, 60)
@@ -94,8 +97,16 @@ def test_a_category_is_found_in_another_case_if_that_is_clear():
 
 def test_a_sorted_stream_gives_no_validation_share():
     def stream(labels):
-        return own_dataset(lambda: ((np.float32([n]), label) for n, label in enumerate(labels)))
+        return lambda: ((np.float32([n]), label) for n, label in enumerate(labels))
 
-    stream(np.arange(4000) % 2).train.check_held_out()
-    with pytest.raises(UserError, match="sorted by its classes"):
-        stream(np.arange(4000) // 2500).train.check_held_out()
+    def setup_of(labels):
+        return new_setup(
+            Experiment(model=LinearConfig(), data=ArraysConfig(stream(labels))), prepare
+        )
+
+    setup_of(np.arange(4000) % 2)
+    with pytest.raises(UserError, match="sorted by its classes.*accept leaked-validation"):
+        setup_of(np.arange(4000) // 2500)
+    with accepting(["leaked-validation"]) as met:
+        setup_of(np.arange(4000) // 2500)
+    assert [risk.name for risk in met] == ["leaked-validation"]

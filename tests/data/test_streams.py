@@ -110,15 +110,15 @@ def test_a_state_that_leads_to_another_example_is_not_used(make, capsys):
     assert "state does not restore its position, after 24" in capsys.readouterr().err
 
 
-def test_another_example_at_the_position_is_a_warning(capsys):
+def test_another_example_at_the_position_is_refused():
     size = streams.SAMPLED + 8  # beyond the examples that identify a stream
     numbers = list(range(3 * size))
     first, second = (batches_of(lambda: map(example, numbers), size) for _ in range(2))
     inputs_of(first, steps=1)
     del numbers[size - 2]
     second.restore(first.position(), 1)
-    inputs_of(second, 1, 1)
-    assert "now has another example at its position" in capsys.readouterr().err
+    with pytest.raises(UserError, match="now has another example at its position"):
+        inputs_of(second, 1, 1)
 
 
 def test_a_shift_skips_examples_after_the_position():
@@ -243,11 +243,8 @@ def test_a_run_counts_the_held_out_examples_that_it_skips(tmp_path):
         long("unseeded order", in_random_order),
     ],
 )
-def test_only_a_stored_run_may_have_a_share_that_cannot_be_held_out(make, capfd):
-    batches = batches_of(make(), validation=0.1)
-    with pytest.raises(UserError, match="give separate validation examples"):
-        inputs_of(batches, steps=1)
-    assert len(inputs_of(batches, 3, 1)) == 8 and "do not hold" in capfd.readouterr().err
+def test_a_share_that_cannot_be_held_out_is_noticed(make):
+    assert "give separate validation examples" in batches_of(make(), validation=0.1).source.leak
 
 
 def test_a_stream_of_only_held_out_examples_does_not_hang(monkeypatch):

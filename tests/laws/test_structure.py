@@ -26,6 +26,7 @@ from research.algorithms import (
     StreamingDiLoCo,
 )
 from research.communication import QSGD, Int8, PowerSGD, Sign, TopK
+from research.errors import UserError
 from research.optimizers import OwnOptimizer, groups_by_name, matrix_dimensions
 from tests.laws.run import RELATIVE
 
@@ -255,9 +256,22 @@ def test_optax_sees_single_layers_that_stay_on_their_stages(function, stages):
         assert not re.search(rf"{WIDTH},{WIDTH}\].* (all-|collective-)[a-z-]+\(", program)
 
 
-def for_stacks():
+def for_stacks(optimizer):
     labels = {"layers": {"kernel": "trained", "bias": "frozen"}, "head": "trained"}
-    return optax.partition({"trained": optax.sgd(0.1), "frozen": optax.set_to_zero()}, labels)
+    return optax.partition({"trained": optimizer(0.1), "frozen": optax.set_to_zero()}, labels)
+
+
+def with_norms_of_stacks():
+    return for_stacks(optax.lamb)
+
+
+def test_an_optimizer_may_not_take_the_norm_of_a_stack():
+    with pytest.raises(UserError, match="which would get one norm"):
+        updated(with_norms_of_stacks, **STAGED)
+
+
+def adam_for_stacks():
+    return for_stacks(optax.adam)
 
 
 def named_stacks():
@@ -265,10 +279,9 @@ def named_stacks():
     return optax.partition({"trained": optax.sgd(0.1), "frozen": optax.set_to_zero()}, labels)
 
 
-@pytest.mark.parametrize("function", [for_stacks, named_stacks])
-def test_an_optimizer_may_name_the_stacks(function, capsys):
+@pytest.mark.parametrize("function", [adam_for_stacks, named_stacks])
+def test_an_optimizer_may_name_the_stacks(function):
     assert np.sum(updated(function, **STAGED)[0] == 0) == LAYERS * WIDTH  # biases begin at 0
-    assert ("module's own tree" in capsys.readouterr().err) == (function is for_stacks)
 
 
 NOVOGRAD = research.Optax(name="novograd", learning_rate=0.1, schedule="constant", microbatches=2)

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from research import ArraysConfig, Experiment, LinearConfig
 from research.errors import UserError
 from research.hosts.group.log import forget_printed
 from research.losses import (
@@ -21,6 +22,8 @@ from research.losses import (
 from research.losses import function as examination
 from research.losses.fit import fitting_loss
 from research.models.specification import ArrayType, Specification
+from research.runs.opening import new_setup
+from research.runs.preparation.prepare import prepare
 from tests.own_models.prices import Layers
 
 RANDOM = np.random.default_rng(0)
@@ -152,12 +155,13 @@ def test_a_function_keeps_its_defaults_and_gets_the_weights_by_name(function, ex
     assert (totals.loss, totals.targets) == (5 * expected, 5)
 
 
-def test_weights_for_an_unknown_name_are_announced(capsys) -> None:
+def test_weights_for_an_unknown_name_are_refused() -> None:
     def scaled(outputs, batch, beta):
         return (beta * outputs[:, 0]).sum(), len(outputs), {}
 
-    fitting_loss(scaled, Layers(), THREE_NUMBERS)
-    assert "`beta` of the loss scaled has no default" in "".join(capsys.readouterr())
+    data = ArraysConfig((np.eye(20, dtype=np.float32), np.arange(20) % 2), batch=8)
+    with pytest.raises(UserError, match="`beta` of the loss scaled has no default"):
+        new_setup(Experiment(model=LinearConfig(), data=data, loss=scaled), prepare)
 
 
 def test_own_examples_replace_padding_if_examples_are_compared() -> None:
@@ -231,7 +235,7 @@ def test_an_error_in_the_users_model_has_its_shapes() -> None:
     [(lambda x: x, True), (lambda x: jnp.sort(x)[-8:], False), (lambda x: x[:8], False)],
     ids=["all", "hardest", "first"],
 )
-def test_only_a_proof_at_the_size_of_the_batch_spares_a_loss_its_warning(kept, is_sum, capsys):
+def test_only_a_proof_at_the_size_of_the_batch_spares_a_loss_its_note(kept, is_sum, capsys):
     def loss(outputs, batch):
         errors = kept(jnp.square(outputs - batch["targets"]).sum(1))
         return errors.sum(), len(errors), {}
@@ -240,4 +244,4 @@ def test_only_a_proof_at_the_size_of_the_batch_spares_a_loss_its_warning(kept, i
     fitting_loss(loss, Layers(), THREE_NUMBERS, is_independent=True, batch_size=32)
     assert capsys.readouterr().err == ""
     fitting_loss(loss, Layers(), THREE_NUMBERS, batch_size=32)
-    assert ("may compare the examples" in capsys.readouterr().err) != is_sum
+    assert ("a trial shows that" in capsys.readouterr().err) != is_sum

@@ -202,9 +202,15 @@ def test_check_measures_the_influence_on_a_grid():
     assert "changes the gradients of the others" in problem  # and its own by no more than C
 
 
-def test_random_numbers_of_the_host_are_not_taken_for_mixing(capfd):
-    research.Stepper(experiment(Model("noise")))
-    assert "the influence of one example was not tested" in capfd.readouterr().err
+def test_random_numbers_of_the_host_are_not_taken_for_mixing():
+    with pytest.raises(UserError, match="draws random numbers outside of JAX"):
+        research.Stepper(experiment(Model("noise")))
+
+
+def test_a_model_that_mixes_examples_is_not_trained_on_single_ones(monkeypatch):
+    monkeypatch.setitem(IDIOMS, "centered", lambda x: x - x.mean(0))
+    with pytest.raises(UserError, match="mixes the examples of a batch at .*test_own_models.py"):
+        research.Stepper(experiment(Model("centered")))
 
 
 @pytest.mark.parametrize(

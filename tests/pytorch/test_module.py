@@ -344,8 +344,10 @@ def test_a_version_beyond_those_of_the_extra_is_named(monkeypatch):
     project = (Path(__file__).parents[2] / "pyproject.toml").read_text()
     assert f'"torch>=2.{oldest},<2.{newest + 1}"' in project
     monkeypatch.setattr(torch, "__version__", f"2.{newest + 1}.0+cpu")
-    with pytest.warns(UserWarning, match=rf"PyTorch 2.{newest + 1}.0\+cpu is untested"):
-        research.from_torch(nn.Tanh(), X, check=False)
+    research.from_torch(nn.Tanh(), X)
+    with monkeypatch.context() as patch, pytest.raises(UserError, match=r"\+cpu is untested"):
+        patch.setattr("research.pytorch.convert._reason_not_to_compare", lambda *_: "it is large")
+        research.from_torch(nn.Tanh(), X)
     monkeypatch.setattr(torch, "__version__", f"2.{oldest - 1}.1")
     with pytest.raises(UserError, match="too old: run"):
         research.from_torch(nn.Tanh(), X, check=False)

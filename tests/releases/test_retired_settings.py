@@ -199,8 +199,9 @@ def test_other_examples_need_the_users_acceptance(tmp_path, capsys):
     with pytest.raises(UserError, match="only the documents are read.*accept changed-examples"):
         research.resume(run, steps=3)
     assert contents(run) == files
-    assert research.evaluate(run)["step"] == 2
-    assert "today's readers give this run other examples" in said(capsys)
+    with pytest.raises(UserError, match="give this run other examples.*accept changed-examples"):
+        research.evaluate(run)
+    assert research.evaluate(run, ACCEPT)["risks"][0]["name"] == "changed-examples"
 
     resumed = research.resume(run, steps=3, **ACCEPT)
     data = resumed.experiment.data.load()

@@ -142,10 +142,10 @@ def test_keep_every_saves_its_steps(tmp_path):
     assert complete_steps(run / "checkpoints") == [3, 6, 9, 10]
 
 
-def test_evaluate_names_the_options_without_an_effect(run, capsys):
-    assert evaluate(run, with_run(steps=2, evaluate_batches=1))["step"] == 4
-    [warning] = [line for line in capsys.readouterr().err.splitlines() if "no effect" in line]
-    assert "--run.steps has no effect on a trained model: choose a checkpoint with" in warning
+def test_evaluate_refuses_the_options_without_an_effect(run):
+    assert evaluate(run, with_run(evaluate_batches=1))["step"] == 4
+    with pytest.raises(UserError, match="--run.steps has no effect on a trained model: choose a"):
+        evaluate(run, with_run(steps=2))
 
 
 def test_a_callback_never_keeps_a_run_from_loading(tmp_path, capsys):

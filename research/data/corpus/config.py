@@ -51,7 +51,7 @@ from research.data.splits import split_by_unit
 from research.data.texts.text import IGNORED, TokenWindows, UnitWindows, pretrained_tokenizer
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 
 GPT2_END = "<|endoftext|>"
 
@@ -260,7 +260,7 @@ class TokensConfig:
                     f"{problem}, which --data tokens cannot apply: name only the files of tokens "
                     "in --data.sources, or state --data.token-bits to train on it as text"
                 )
-            warn_once(f"{problem}, but it is trained on as text: leave it out of --data.sources")
+            inform_once(f"{problem}, but it is trained on as text: leave it out of --data.sources")
         for form, number in Counter(each.form for each in opened.values() if each.form).items():
             notes.append(f"{number:,} {'file is' if number == 1 else 'files are'} read as {form}")
         name = " ".join(Path(source).name for source in self.sources)
@@ -424,12 +424,12 @@ def _end_token(tokenizer: SubwordTokenizer) -> int | None:
 
 
 def _check_ends(corpus: Tokens, tokenizer: SubwordTokenizer) -> None:
-    """Warns of a folder whose documents lack the token for their end."""
+    """Names a folder whose documents lack the token for their end."""
     if not (corpus.place / DESCRIPTION).exists() or not len(corpus.files[-1]):
         return
     end = _end_token(tokenizer)
     if end is not None and corpus.files[-1][-1] != end:
-        warn_once(
+        inform_once(
             f"the documents in {corpus.place} have no end token between them: repeat "
             "`research tokenize` with the model's name as --tokenizer, into a new folder"
         )

@@ -29,7 +29,7 @@ from research.data.tokenizers.tokenizer import (
     write_tokenizer,
 )
 from research.errors import UserError
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import inform, log
 
 SHARD_BYTES = 2**22
 """Maximum size of the files that share a file of tokens."""
@@ -179,7 +179,7 @@ def _finish(
 ) -> int:
     """Writes the tokenizer and, last of all, the description. Returns the number of tokens."""
     if tokenizer.special("eos_token") is None:
-        warn(
+        inform(
             "the tokenizer has no end token, so nothing separates the documents: end each one with "
             "a mark of your own, or use the tokenizer of a pretrained model"
         )

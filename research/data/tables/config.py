@@ -37,7 +37,7 @@ from research.data.tables.examples import (
 from research.data.tables.inference import with_all_options
 from research.data.user_examples import specification_of
 from research.errors import UserError
-from research.hosts.group.log import warn, warn_once
+from research.hosts.group.log import inform, inform_once
 
 if TYPE_CHECKING:
     from research.models.specification import Specification
@@ -116,11 +116,11 @@ class TableFile(TableSettings):
         if self.scaling == "client":
             return stated
         schema, weak = private_schema(self.rows(), self._completed(), stated, noise)
-        if weak:
-            warn(
+        if weak:  # a refusal would invite new attempts, whose noise no ledger counts
+            inform(
                 f"there are too few {'clients' if noise.sample == 'clients' else 'rows'} to "
-                f"estimate the scales or categories of {', '.join(weak)} privately: state them "
-                "with --data.schema"
+                f"estimate the scales or categories of {', '.join(weak)} well under noise: the "
+                "model may learn more if --data.schema states them"
             )
         return schema
 
@@ -183,7 +183,7 @@ class TableFile(TableSettings):
             )
         inferred = self.load().schema
         assert inferred is not None
-        warn_once(
+        inform_once(
             f"all sites get the scales and categories that were inferred from {self.path}, and can "
             "read them: --data.schema states others"
         )

@@ -6,7 +6,7 @@ site reads anything else. Only a pretrained language model is loaded by each mem
 """
 
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from research.algorithms.federated.engine.base import FederatedAlgorithm
 from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.round import FederatedState
 from research.base.configuration import option_name
+from research.base.plain_text import listed
 from research.base.private_folders import write_private
 from research.data import Natural
 from research.data.dataset import OF_SITES
@@ -41,9 +42,8 @@ from research.deployment.federation.messages import (
 from research.deployment.federation.submissions import SUBMISSION
 from research.errors import UserError
 from research.experiment import ChatConfig, Experiment, MeshConfig, PipelineConfig
-from research.hosts.group.log import warn
 from research.run_folder.storage.folder import RunFolder
-from research.runs.preparation.initial_weights import initial_weights, pretrained_weights
+from research.runs.preparation.initial_weights import initial_weights, is_below, pretrained_weights
 from research.runs.preparation.prepare import without_separator
 from research.runs.preparation.pretrained import find_start
 from research.runs.preparation.restore import LoadedRun
@@ -198,10 +198,12 @@ PARAMETERS, BUFFERS, STEP = "0/", "1/", "2"
 """Beginnings of the names of the arrays in the file of a model."""
 
 
-def write_start(path: Path, place: str, functions: FederatedFunctions) -> None:
+def write_start(
+    path: Path, place: str, functions: FederatedFunctions, new_layers: Sequence[str]
+) -> None:
     """Writes the weights at `place` into the folder `path`.
 
-    Raises UserError if there are none, or if they are of another model.
+    Raises UserError if there are none, or if they lack other parameters than `new_layers`.
     """
     single = functions.single.abstract_state
     if functions.algorithm.num_server_models() is not None:
@@ -224,9 +226,17 @@ def write_start(path: Path, place: str, functions: FederatedFunctions) -> None:
             f"--run.initialize-from {place} has no weights of this model ({reason}): use the same "
             "--model and the same columns or image size"
         ) from None
-    if missing:
-        names = ", ".join(sorted(name.partition("/")[2] for name in missing))
-        warn(f"{place} lacks {len(missing)} of {len(arrays)} arrays, which start new: {names:.300}")
+    paths = (name.removeprefix(PARAMETERS) for name in missing if name.startswith(PARAMETERS))
+    unnamed = [
+        path
+        for path in sorted(path.replace("/", ".") for path in paths)
+        if not any(is_below(path, layer) for layer in new_layers)
+    ]
+    if unnamed:
+        raise UserError(
+            f"{place} lacks {listed(unnamed, 4)}: name the layers that start new in "
+            "--run.new-layers"
+        )
     write_private(path / START, encode(SiteMessage("model", {}, arrays)))
 
 

@@ -36,7 +36,7 @@ from research.deployment.federation.receipt import (
 from research.deployment.federation.server_setup import setup_of_server
 from research.deployment.federation.submissions import read_declined
 from research.errors import UserError
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import log
 from research.learner.evaluation.scores import describe_scores, score_sums, scores_of
 from research.run_folder.storage.folder import read_json, write_atomically
 from research.runs.preparation.saved_experiment import SCHEMA, own_source
@@ -67,7 +67,9 @@ def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
         if name == file.name:
             raise UserError(f"{file} is damaged, or is not what this site has trained: restore it")
         if name == SCHEMA and (folder.path / SCHEMA).exists():
-            warn(f"{folder.path / SCHEMA} is not the schema with which this site has trained")
+            raise UserError(
+                f"{folder.path / SCHEMA} is not what this site has trained with: restore it"
+            )
     with own_source(folder.run):
         setup = setup_of_server(experiment, folder.sites)
     functions: Any = setup.training.functions

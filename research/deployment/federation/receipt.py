@@ -63,7 +63,7 @@ from research.deployment.federation.secure_sums import read_sums, secure_stage
 from research.deployment.federation.server_setup import setup_of_server
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn, warn_of_failure
+from research.hosts.group.log import inform, log, warn_of_failure
 from research.privacy import Account, Event
 from research.privacy.accounting import (
     ONLY_SITES_KNOW,
@@ -167,7 +167,7 @@ def print_receipt(folder: FederationFolder, policy: Path | None = None) -> None:
         lines = verify(folder, saved_experiment(folder.run))
     log("\n".join(lines))
     if (caveat := on_the_servers_word(folder, read_receipt(folder))) not in lines:
-        warn(caveat)
+        inform(caveat)
 
 
 def verify(folder: FederationFolder, experiment: Experiment) -> list[str]:
@@ -314,7 +314,7 @@ def _check_own_files(folder: FederationFolder) -> list[str]:
     sealed = read_json(folder.path / SEALS)
     names = [name for name in (SCHEMA, PERSONAL) if (folder.path / name).exists()]
     if unknown := [name for name in names if name not in sealed]:
-        warn(f"{SEALS} has no digest of {' and '.join(unknown)}, so a change would go unnoticed")
+        inform(f"{SEALS} has no digest of {' and '.join(unknown)}, so a change would go unnoticed")
     if not (folder.path / MODEL).exists():
         warn_of_failure(
             f"{folder.path / MODEL} is missing: `research federate join` fetches it again"

@@ -20,7 +20,7 @@ from jax.extend.core import Jaxpr
 
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 from research.optimizers.groups import check_patterns, first_match, name_of
 from research.optimizers.matrix_parameters import uses_in
 from research.optimizers.mup.parametrization import (
@@ -302,7 +302,7 @@ def _width_multipliers(
         if site.kind == "activations" and site not in base.products.found:
             unknown_places.append(product.place or "the model")
     for place in unknown_places:
-        warn_once(
+        inform_once(
             f"{place}: μP cannot compare this kernel or matmul with the base model's: if it is "
             f"attention with wider heads, {SCALE_ATTENTION}"
         )

@@ -24,7 +24,7 @@ from jax.extend.random import define_prng_impl, threefry2x32_p
 from jax.typing import ArrayLike
 
 from research.base.spelling import setting
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 from research.parallel.dimensions.rules import shape as shape_of_atom
 from research.parallel.jaxprs.primitives import BY_POSITION, RANDOM
 from research.parallel.jaxprs.rewriting import equations_of
@@ -93,7 +93,7 @@ def ambiguous_shape(draws: frozenset[Draw], rows: int) -> Shape | None:
 def _generator(rows: int, total: int, draws: frozenset[Draw]) -> Hashable:
     """Returns a generator whose keys are [2 + rows] words: JAX's key, and the numbers of rows."""
     if (shape := ambiguous_shape(draws, rows)) is not None:
-        warn_once(
+        inform_once(
             f"the model draws two kinds of random arrays {list(shape)} in a microbatch of {rows} "
             "examples, so they depend on the microbatches: use another "
             f"{setting('optimizer.microbatches')} for the numbers of one device"

@@ -1,7 +1,7 @@
 """Finds out whether today's readers give a run of an earlier release other examples.
 
-Such a run keeps its tokenizer and its encoding, so that its weights keep their meaning. An
-evaluation warns, and the training goes on only if the user accepts that.
+Such a run keeps its tokenizer and its encoding, so that its weights keep their meaning. It is
+evaluated or trains on only if the user accepts that.
 """
 
 import json

@@ -9,7 +9,7 @@ import json
 from research.algorithms.own_loss import has_count_of_kind
 from research.base.configuration import Json, to_json
 from research.experiment import Experiment
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform
 from research.losses.means import Count
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.kept_steps import SPLIT, Evaluated
@@ -31,7 +31,7 @@ def warn_of_means_of_means(setup: RunSetup, folder: RunFolder) -> None:
     by_rows = _digest(_num_evaluated(setup), _form(setup.experiment))
     last = [start.digests.get(SPLIT) for start in Evaluated.read(folder)][-1:]
     if _counts_targets(setup) and last == [by_rows]:
-        warn(
+        inform(
             f"{setup.training.setup.loss.name} is a mean over the targets that it counts, but "
             "earlier steps have weighed its batches by their rows: do not compare the earlier "
             "validation losses with the next ones"

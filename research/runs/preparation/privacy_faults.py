@@ -20,7 +20,7 @@ from research.base import Tree
 from research.base.user_code.source import own_parts
 from research.errors import UserError
 from research.experiment import MeshConfig
-from research.hosts.group.log import spinner, warn
+from research.hosts.group.log import inform, spinner
 from research.hosts.group.processes import on_process_0
 from research.learner import Batch, Learner, TrainState
 from research.parallel.gradients.accumulation import batch_gradient
@@ -40,6 +40,13 @@ def check_influence(setup: RunSetup) -> None:
             f"{problem}, so ε would not hold: let the model and the loss compute each example "
             "alone, also in a `custom_vmap` or a callback"
         )
+    functions = setup.training.functions
+    mixing = functions.single.analysis.mixing(True) if hasattr(functions, "clipping") else None
+    if mixing and mixing.is_certain:
+        raise UserError(
+            f"the model mixes the examples of a batch at {mixing.place or 'some line'}, but "
+            "private training computes each example alone: remove what mixes them"
+        )
 
 
 def note_faults_of_model(setup: RunSetup, folder: RunFolder) -> None:
@@ -49,7 +56,7 @@ def note_faults_of_model(setup: RunSetup, folder: RunFolder) -> None:
         return
     faults = on_process_0(lambda: list(_faults_of_earlier_steps(setup, folder)))
     if problem := _excess_influence(setup):
-        warn(problem)
+        inform(problem)
         faults.append(UNBOUNDED_INFLUENCE)
     account.violations = (*account.violations, *faults)
 

@@ -17,7 +17,7 @@ from research.data import Dataset, Natural, TableConfig, privacy_units
 from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema
 from research.experiment import Experiment
-from research.hosts.group.log import errors_as_warnings, print_summary, warn
+from research.hosts.group.log import errors_as_warnings, inform, print_summary
 from research.hosts.group.processes import is_first, on_process_0
 from research.privacy.accounting import (
     CANARIES,
@@ -166,7 +166,7 @@ def report_guarantee(
     if account.violations:
         _warn(account.violations, experiment, "in a new run")
     if step is None and experiment is not None and _keeps_best(experiment):
-        warn(
+        inform(
             f"--run.keep-best {experiment.run.keep_best} chooses a step by held-out records "
             "without noise, which ε does not cover: publish the last step, and not the best one"
         )
@@ -252,7 +252,7 @@ def print_guarantee(guarantee: Mapping[str, Any] | None) -> None:
     warning = warning_for(guarantee["violations"])
     print_summary(privacy=spent + as_clause(warning))
     if warning:
-        warn(warning)
+        inform(warning)
 
 
 def _keeps_best(experiment: Experiment) -> bool:
@@ -272,7 +272,7 @@ def warn_about_votes(
 def _warn(violations: Sequence[str], experiment: Experiment | None, where: str) -> None:
     fix = "" if experiment is None else advice(violations, experiment, where)
     has_fix = fix not in ("", MISSING_PROOF)
-    warn(does_not_hold(violations) + (f": {fix}" if has_fix else ""))
+    inform(does_not_hold(violations) + (f": {fix}" if has_fix else ""))
 
 
 def _update_page(folder: RunFolder) -> None:

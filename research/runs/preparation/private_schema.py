@@ -75,7 +75,7 @@ def _settings_of_text(experiment: Experiment, has_clients: bool) -> dict[str, An
     settings: dict[str, Any] = _local(experiment.data).private_settings(has_clients)
     size = getattr(experiment.model, "vocabulary_size", None) or ByteTokenizer.size
     if experiment.run.initialize_from is not None or size < ByteTokenizer.size:
-        settings.pop("tokenizer", None)  # the model needs it, and the run warns
+        settings.pop("tokenizer", None)  # the model needs it, and its origin is judged
     return settings
 
 

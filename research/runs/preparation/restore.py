@@ -15,7 +15,7 @@ from research.base import Tree
 from research.data import Dataset, shapes_of_run
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import inform, warn, warn_once
+from research.hosts.group.log import inform, warn
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.jaxprs.rewriting import pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -84,7 +84,7 @@ class LoadedRun:
         self.saved = saved = self._saved(step=expected)
         """The settings with which the checkpoint was trained."""
         experiment = with_known_base(change(saved))
-        _warn_of_unused_options(saved, experiment)
+        _refuse_unused_options(saved, experiment)
         self.data = folder.read("data")
         shapes = shapes_of_run(self.data, context_at(folder, expected))
         self.specification = shapes.specification
@@ -210,7 +210,7 @@ def given_weights(experiment: Experiment) -> Weights:
         names = [name for name in stored.shapes if name.startswith(("parameters.", "buffers."))]
         if config.get("adapter") or not names:
             raise
-        warn(f"the model of {path} is not built ({error}), so its arrays are read as saved")
+        inform(f"the model of {path} is not built ({error}), so its arrays are read as saved")
         return stored._replace(shapes={name: stored.shapes[name] for name in names})
     if run.functions.is_ensemble:
         inform(f"{path} has an ensemble, and this run starts from one of its members")
@@ -249,13 +249,13 @@ READ_OPTIONS = (
 """The options of the run and its optimizer that matter after the training."""
 
 
-def _warn_of_unused_options(saved: Experiment, experiment: Experiment) -> None:
+def _refuse_unused_options(saved: Experiment, experiment: Experiment) -> None:
     options = [each.option for each in changed_options(experiment, saved)]
     options += ["--run.directory"] * (experiment.run.directory != saved.run.directory)
     for option in options:
         if option.startswith(("--run.", "--optimizer.")) and option not in READ_OPTIONS:
             fix = "choose a checkpoint with --step" if option == "--run.steps" else "leave it out"
-            warn_once(f"{option} has no effect on a trained model: {fix}")
+            raise UserError(f"{option} has no effect on a trained model: {fix}")
 
 
 def _shards(sizes: Mapping[str, int]) -> int:

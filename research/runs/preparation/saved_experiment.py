@@ -56,7 +56,7 @@ from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.data.source import reading
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import errors_as_warnings, inform, log, warn, warn_once
+from research.hosts.group.log import errors_as_warnings, inform, inform_once, log
 from research.hosts.system.cpu import create_virtual_devices
 from research.migrations.retired_settings import without_retired
 from research.models.specification import Specification
@@ -158,7 +158,7 @@ def _found_callbacks(named: Any, folder: RunFolder) -> tuple[Any, ...]:
             check_trust(folder)
             found += from_json(field_types(Experiment)["callbacks"], [callback], "callbacks", find)
         except UserError as error:
-            warn_once(f"a callback of {folder.path} is left out: {error}")
+            inform_once(f"a callback of {folder.path} is left out: {error}")
     return found
 
 
@@ -177,7 +177,7 @@ def own_source(folder: RunFolder, for_training: bool = False) -> Iterator[None]:
             check_trust(folder)
             files = read_source(folder.source)
     size = _size_in_memory(folder, configs[0])  # for the user's own calls of `own_dataset`
-    with importable(files, folder.source, warn_once), reading(stored_size=size):
+    with importable(files, folder.source, inform_once), reading(stored_size=size):
         yield
 
 
@@ -526,7 +526,7 @@ def take_over(folder: RunFolder, saved: Experiment, step: int) -> None:
         and algorithm.weighting == "examples"
         and algorithm.clients_per_round < folder.read("data").get("clients", 0)
     ):
-        warn(
+        inform(
             "an earlier version computed this run's server state wrongly if its clients have "
             "different sizes, and resuming does not repair it: start a new run"
         )

@@ -20,7 +20,7 @@ import optax
 from flax import nnx
 
 from research.algorithms import Algorithm, Setup, Training
-from research.algorithms.own_batches import warn_of_short_batches
+from research.algorithms.own_batches import report_short_batches
 from research.algorithms.own_loss import (
     SummedLoss,
     TreeLoss,
@@ -294,7 +294,7 @@ def check_trainable(training: Training) -> None:
             "from that"
         )
     if isinstance(learner.shapes, TreeModule) and isinstance(training.data, FederatedDataset):
-        warn_of_short_batches(training, training.data.train_clients.sizes)
+        report_short_batches(training, training.data.train_clients.sizes)
     is_own = learner.has_own_objective or isinstance(learner.loss, FunctionLoss)
     if is_own and training.account is not None and training.account.budget.unit != "client":
         _check_single_examples(training)

@@ -18,7 +18,7 @@ from research.data.schema_report import short_form
 from research.data.source import size_of
 from research.data.texts.chat import ChatConfig
 from research.experiment import Experiment
-from research.hosts.group.log import print_summary, warn, warn_of_cost
+from research.hosts.group.log import inform, print_summary, warn_of_cost
 from research.learner.findings import findings
 from research.losses import CrossEntropy
 from research.optimizers import SGD, SOAP, Muon, Shampoo, describe_groups
@@ -79,7 +79,7 @@ def print_result(folder: RunFolder, unit: str, start: int = 0) -> None:
         spent += f" per {recorded_guarantee(folder.path).get('unit', 'example')}"
         print_summary(privacy=spent + as_clause(warning))
         if warning:
-            warn(warning)
+            inform(warning)
 
 
 def print_next(path: Path) -> None:

@@ -3,9 +3,10 @@
 import numpy as np
 
 from research.base.risks import refuse_unless_accepted
+from research.data.streams import Stream
 from research.data.user_examples import sample
 from research.errors import UserError
-from research.losses import CrossEntropy
+from research.losses import CrossEntropy, FunctionLoss
 from research.runs.preparation.setup import RunSetup
 
 
@@ -58,3 +59,17 @@ def check_ignored_label(setup: RunSetup) -> None:
             "some examples have the label -1, which may be a class: if it is one, number the "
             "classes from 0, and otherwise add --loss cross-entropy --loss.ignore -1"
         )
+
+
+def check_weights_of_loss(setup: RunSetup) -> None:
+    """Raises UserError if a parameter of the user's loss would get weights by a guess."""
+    loss = setup.training.setup.loss
+    if isinstance(loss, FunctionLoss) and loss.guess:
+        raise UserError(loss.guess)
+
+
+def check_stream(setup: RunSetup) -> None:
+    """Raises UserError if the held-out share of a stream gives no true validation scores."""
+    if isinstance(stream := setup.data.train, Stream) and stream.leak:
+        cause, _, fix = stream.leak.rpartition(": ")
+        refuse_unless_accepted("leaked-validation", cause, fix)

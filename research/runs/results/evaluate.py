@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from research.base.plain_text import printable
+from research.base.risks import refuse_unless_accepted
 from research.data import DataConfig, Source, evaluated_examples, read_rows
 from research.data.new_records import Chunk, NewRecords
 from research.data.schema import Classes, Values
@@ -18,7 +19,7 @@ from research.data.schema.encoding import decoded, in_units
 from research.data.source import map_arrays
 from research.errors import UserError, is_interactive
 from research.experiment import Change
-from research.hosts.group.log import errors_as_warnings, inform, log, spinner, warn
+from research.hosts.group.log import errors_as_warnings, inform, log, spinner
 from research.hosts.group.processes import is_first
 from research.learner.evaluation.scores import (
     describe_scores,
@@ -173,7 +174,7 @@ def _setup_with_same_data(loaded: LoadedRun, folder: RunFolder) -> RunSetup:
         experiment = with_lost_data(loaded.experiment, folder)
         run = prepare(experiment, loaded.mesh)
         if cause := why_other_examples(folder, loaded.saved, run):
-            warn(cause)
+            refuse_unless_accepted("changed-examples", cause, "evaluate a file of new records")
             return with_stored_encoding(
                 folder, loaded.saved, experiment, lambda kept: prepare(kept, loaded.mesh)
             )

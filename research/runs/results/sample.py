@@ -16,7 +16,7 @@ from research.data.texts.chat import ChatConfig
 from research.data.texts.conversations import ChatTemplate, with_template
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, spinner, warn_once
+from research.hosts.group.log import log, spinner
 from research.hosts.group.processes import is_first
 from research.hosts.group.stopping import stop_point
 from research.models.optional_methods import context_limits
@@ -94,11 +94,9 @@ def read_tokenizer(folder: RunFolder) -> Tokenizer:
         return tokenizer
     path = data.get("template")  # versions up to 0.5 kept only this
     if path is not None and not is_address(path) and not Path(path).is_file():
-        warn_once(
-            f"the run was trained with the chat template {path}, which is missing, so it now has "
-            "that of its tokenizer: bring the file back"
+        raise UserError(
+            f"the run was trained with the chat template {path}, which is missing: restore it"
         )
-        return tokenizer
     return with_template(tokenizer, path, data.get("template_text", ""))
 
 

@@ -484,13 +484,15 @@ def predict(command: str, parser: Parser, rest: list[str]) -> int:
 
 def _predict(target: Path, options: argparse.Namespace) -> None:
     from research.deployment.load import load
-    from research.hosts.group.log import log, warn
+    from research.hosts.group.log import log
     from research.hosts.group.processes import is_first
     from research.run_folder.storage.folder import RunFolder
     from research.runs.preparation.saved_experiment import own_source
     from research.runs.results.predictions import write_csv
     from research.runs.results.trained_model import predict_chunks
 
+    if options.to and options.to.suffix.lower() in OTHER_FORMATS:
+        raise UserError(f"--to {options.to} would be plain CSV: give it the ending .csv")
     with own_source(RunFolder.existing(target)):
         with contextlib.redirect_stdout(sys.stderr):
             model = load(target, options.step, options.personal).model
@@ -503,8 +505,6 @@ def _predict(target: Path, options: argparse.Namespace) -> None:
         else:
             count = _write_file(options.to, parts, options.keep)
             log(f"wrote {count:,} predictions of step {model.step} to {options.to}")
-            if (ending := options.to.suffix.lower()) in OTHER_FORMATS:
-                warn(f"{options.to} is plain CSV, and no {ending} file: give it the ending .csv")
     for note in records.notes:
         inform(note)
 

@@ -158,9 +158,8 @@ print(json.dumps({name: values.tolist() for name, values in results.items()}))
 """
 
 
-def test_predictions_under_the_name_of_another_format_get_a_warning(run, new, tmp_path, capsys):
-    assert main(["predict", str(run), str(new), "--to", str(tmp_path / "result.XLSX")]) == 0
-    assert "is plain CSV, and no .xlsx file" in capsys.readouterr().err
+def test_predictions_under_the_name_of_another_format_are_refused(run, new, tmp_path, mistake):
+    assert "would be plain CSV" in mistake("predict", run, new, "--to", tmp_path / "result.XLSX")
 
 
 def test_an_export_predicts_without_this_package(run, loaded, new, tmp_path):

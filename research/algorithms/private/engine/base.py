@@ -56,7 +56,7 @@ from research.data.dataset import by_unit
 from research.data.privacy_units import UnitExamples
 from research.data.shapes import ShapesOnly
 from research.errors import UserError
-from research.hosts.group.log import warn_of_cost, warn_once
+from research.hosts.group.log import warn_of_cost
 from research.learner import Batch, Learner, StepMetrics, TrainState, num_rows
 from research.learner.placed_model import shardings_of
 from research.learner.state import without_shardings
@@ -401,6 +401,11 @@ def check_separable(single: Learner) -> None:
             f"private training clips the gradient of each example, but {single.loss.name} may "
             "compare them: state --independent-examples True if it does not"
         )
+    if single.loss.is_unproven and not single.has_own_objective:
+        raise UserError(
+            f"private training computes each example alone, but the loss {single.loss.name} may "
+            "compare them: state --independent-examples True if it does not"
+        )
     if compares_examples:
         raise UserError(
             f"the loss {single.loss.name} compares the examples of a batch, so that clipping does "
@@ -413,11 +418,6 @@ def check_separable(single: Learner) -> None:
         )
     if single.has_batch_statistics:
         raise UserError(MIXED_EXAMPLES)
-    if (mixing := single.analysis.mixing(True)) and mixing.is_certain:
-        warn_once(
-            f"the model mixes the examples of a batch at {mixing.place or 'some line'}, but "
-            "private training computes each example alone: remove what mixes them"
-        )
     _check_axes(single.mesh.shape)
 
 
