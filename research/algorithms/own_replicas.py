@@ -65,7 +65,7 @@ from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.library.meshes import OtherMesh, on_mesh, with_axes
 from research.parallel.library.tree_shardings import LARGE_MATRIX
 from research.parallel.pipelines.schedules import PipelineConfig
-from research.parallel.rewrites.cpu_convolutions import with_fast_convolutions
+from research.parallel.rewrites.operations.cpu_convolutions import with_fast_convolutions
 from research.parallel.spmd.compilation import prepare_process
 from research.parallel.spmd.layout import axes_of_spec
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe

@@ -51,8 +51,8 @@ from research.parallel.gradients.step import partitionable
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order_for
 from research.parallel.layer_stacks.stored_parameters import Parameter
-from research.parallel.rewrites.cpu_convolutions import with_fast_convolutions
-from research.parallel.rewrites.cpu_matmuls import FEWEST_WEIGHTS, with_fast_matmuls
+from research.parallel.rewrites.operations.cpu_convolutions import with_fast_convolutions
+from research.parallel.rewrites.operations.cpu_matmuls import FEWEST_WEIGHTS, with_fast_matmuls
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like, whole_on_stages, without_fsdp
 from research.parallel.spmd.layout import (

@@ -32,7 +32,7 @@ from flax import nnx
 import research
 from research.errors import UserError
 from research.hosts.group.log import forget_printed
-from research.parallel.rewrites import attention
+from research.parallel.rewrites.attention import replacement as attention
 from tests.laws import random_models as models
 from tests.laws.random_models import depth_of
 

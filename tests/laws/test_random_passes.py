@@ -17,7 +17,7 @@ import pytest
 
 import research
 from research.parallel.jaxprs.rewriting import with_rewrites
-from research.parallel.rewrites import attention
+from research.parallel.rewrites.attention import replacement as attention
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from tests.laws import random_losses
 from tests.laws.random_losses import TOLERANCE, largest_error

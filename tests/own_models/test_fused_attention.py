@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from research import MeshConfig
-from research.parallel.rewrites.user_cudnn import on_each_device
+from research.parallel.rewrites.attention.user_cudnn import on_each_device
 from research.runs.planning.inspect import inspect_experiment
 from tests.runs.test_plan_by_compiling import BASE, Config, needs_compiler
 

@@ -15,7 +15,8 @@ import optax
 import pytest
 
 import research
-from research.parallel.rewrites import embeddings, logits
+from research.parallel.rewrites import logits
+from research.parallel.rewrites.locality import embeddings
 from research.tools.cli.main import main
 from tests.parallel.rewrites.test_local_experts import SHAPES, mixture
 

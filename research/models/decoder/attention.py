@@ -41,7 +41,7 @@ from research.parallel.kernels.sharded_attention import (
     zigzag,
 )
 from research.parallel.layer_stacks.remat import ATTENDED
-from research.parallel.rewrites.attention import asking_for
+from research.parallel.rewrites.attention.replacement import asking_for
 from research.parallel.rewrites.patterns import AS_WRITTEN
 from research.parallel.spmd.layout import constrain, num_parts
 from research.parallel.spmd.mesh import platform

@@ -101,7 +101,7 @@ def _convolution(equation: JaxprEqn, axis: int, parts: int) -> bool:
     )
     low, high = window.padding
     if low < 0 and window.input_dilation > 1:
-        # In a periodic U-Net, `rewrites/grouped_convolutions.py` crops the result instead.
+        # In a periodic U-Net, `grouped_convolutions.py` crops the result instead.
         window = window._replace(padding=(0, high), result_length=window.result_length - low)
     return window.is_known(parts)
 

@@ -191,7 +191,7 @@ def examples_of_stage(part: Batch, select: Own) -> Batch | None:
 
 def sharded_as_batch(array: jax.Array) -> jax.Array:
     """Returns `array`, whose examples the mesh splits. Its tokens follow the matmuls that read
-    them, whose constraints come from `rewrites/local_examples.py`."""
+    them, whose constraints come from `rewrites/locality/local_examples.py`."""
     if is_split("sequence"):
         return constrain_only(array, {0: "batch"})
     return constrain(array, "batch", *[None] * (array.ndim - 1))

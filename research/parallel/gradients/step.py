@@ -58,12 +58,18 @@ from research.parallel.pipelines.piece_stages import Uncut, in_pieces
 from research.parallel.pipelines.pipeline import Batch, on_current_mesh, sums_and_rows, with_rows
 from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.pipelines.stages import Stages
-from research.parallel.rewrites.cpu_convolutions import fast_convolutions
-from research.parallel.rewrites.cpu_matmuls import fast_weight_gradients
-from research.parallel.rewrites.grouped_convolutions import aligned_groups, aligned_when_lowered
-from research.parallel.rewrites.local_examples import with_local_examples, with_local_lookups
+from research.parallel.rewrites.attention.user_cudnn import local_attention
+from research.parallel.rewrites.locality.local_examples import (
+    with_local_examples,
+    with_local_lookups,
+)
+from research.parallel.rewrites.operations.cpu_convolutions import fast_convolutions
+from research.parallel.rewrites.operations.cpu_matmuls import fast_weight_gradients
+from research.parallel.rewrites.operations.grouped_convolutions import (
+    aligned_groups,
+    aligned_when_lowered,
+)
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for, rewrites_of_share
-from research.parallel.rewrites.user_cudnn import local_attention
 from research.parallel.spmd.fsdp import (
     are_whole,
     gather_once,

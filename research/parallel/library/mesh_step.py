@@ -73,7 +73,7 @@ from research.parallel.library.trees import (
     restore_static,
     with_contents,
 )
-from research.parallel.rewrites.matrix_owners import with_owners
+from research.parallel.rewrites.locality.matrix_owners import with_owners
 from research.parallel.spmd.mesh import describe
 
 SLOW_CALLS = 4

@@ -13,11 +13,11 @@ from research.parallel.jaxprs.conversions import types_in_use
 from research.parallel.jaxprs.rewriting import Note, Rewrite, with_rewrites
 from research.parallel.jaxprs.side_effects import checkpoint_without_refs
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.rewrites.attention import AttentionOptions, find_attention
-from research.parallel.rewrites.embeddings import sharded_embeddings
-from research.parallel.rewrites.experts import with_local_experts
+from research.parallel.rewrites.attention.replacement import AttentionOptions, find_attention
+from research.parallel.rewrites.experts.one_hot import with_sent_tokens
+from research.parallel.rewrites.experts.sorted_tokens import with_local_experts
+from research.parallel.rewrites.locality.embeddings import sharded_embeddings
 from research.parallel.rewrites.logits import find_head, find_sliced_head
-from research.parallel.rewrites.one_hot_experts import with_sent_tokens
 from research.parallel.rewrites.patterns import Find, replacing
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
 from research.parallel.spmd.layout import is_split

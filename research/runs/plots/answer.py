@@ -13,7 +13,7 @@ from research.cost.inspect_program import Inspection
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.hosts.system.hardware import GPUS, Hardware, hardware_of
 from research.parallel.compiling.step_time import KernelTime
-from research.parallel.rewrites.attention import WITHOUT_KERNEL
+from research.parallel.rewrites.attention.replacement import WITHOUT_KERNEL
 from research.runs.plots.console import Answer, time_text
 from research.runs.plots.placement import mesh_text
 

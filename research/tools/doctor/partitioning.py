@@ -30,8 +30,8 @@ from research.parallel.dimensions.safe_splits import RUNS_WHOLE, safely_split
 from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.library.meshes import as_mesh
-from research.parallel.rewrites.grouped_convolutions import aligned_groups
-from research.parallel.rewrites.local_examples import with_local_examples
+from research.parallel.rewrites.locality.local_examples import with_local_examples
+from research.parallel.rewrites.operations.grouped_convolutions import aligned_groups
 from research.tools.doctor.random_operations import KINDS, Operation
 
 TOLERANCES = {"float32": 1e-4, "bfloat16": 4e-2, "float16": 5e-3}

@@ -16,7 +16,7 @@ from research.models.decoder import attention
 from research.models.kernels import elementwise
 from research.models.wrapping.any_module import predicted
 from research.parallel.kernels import blockwise_attention
-from research.parallel.rewrites import attention as rewrite
+from research.parallel.rewrites.attention import replacement as rewrite
 from research.parallel.spmd.mesh import MeshConfig
 from research.runs.planning.inspect import inspect_experiment
 

@@ -24,7 +24,7 @@ from research.models.wrapping.any_module import predicted
 from research.parallel.kernels import blockwise_attention, choices, cudnn_attention
 from research.parallel.kernels.attention_trials import AttentionTrial
 from research.parallel.kernels.choices import TARGET, KernelChoices, has_fault
-from research.parallel.rewrites import attention as rewrite
+from research.parallel.rewrites.attention import replacement as rewrite
 from research.runs.opening import Continued, New, opened
 from research.runs.preparation import kernels
 from research.runs.preparation.prepare import prepare
@@ -162,7 +162,8 @@ processes.initialize(1)
 import jax, jax.numpy as jnp
 import research
 from research.parallel.kernels import cudnn_attention
-from research.parallel.rewrites import attention, order
+from research.parallel.rewrites.attention import replacement as attention
+from research.parallel.rewrites import order
 
 def only_process_0_has_cudnn(form, operands, terms):
     assert processes.index() == 0, "no cuDNN"

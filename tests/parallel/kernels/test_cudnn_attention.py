@@ -23,7 +23,7 @@ from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.choices import TARGET
 from research.parallel.kernels.cudnn_attention import Call, obstacle_to_cudnn
-from research.parallel.rewrites.attention import find_attention
+from research.parallel.rewrites.attention.replacement import find_attention
 from research.parallel.rewrites.patterns import replacing
 from research.parallel.spmd.side_by_side import side_by_side
 from research.runs.preparation.setup import RunSetup

@@ -18,7 +18,7 @@ from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels import attention_choice, attention_kernel, blockwise_attention
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
-from research.parallel.rewrites import attention
+from research.parallel.rewrites.attention import replacement as attention
 from research.parallel.spmd.mesh import AXES
 from tests.absent_gpus import on_absent_gpu
 from tests.cudnn_stand_in import use_stand_in

@@ -11,7 +11,7 @@ from flax import linen, nnx
 from research import MeshConfig
 from research.parallel.jaxprs.rewriting import equations_of, with_rewrites
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.rewrites import attention
+from research.parallel.rewrites.attention import replacement as attention
 from research.parallel.rewrites.patterns import replacing
 from tests.absent_gpus import on_absent_gpu
 

@@ -18,7 +18,7 @@ from research.cost.topology import compiling_for
 from research.hosts.group.log import forget_printed
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.choices import TARGET
-from research.parallel.rewrites.attention import AttentionOptions
+from research.parallel.rewrites.attention.replacement import AttentionOptions
 from research.parallel.spmd.mesh import AXES
 from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.kernels import choose_kernels

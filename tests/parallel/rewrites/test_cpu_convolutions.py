@@ -14,8 +14,8 @@ from jax.sharding import PartitionSpec as P
 import research
 from research.algorithms import LocalSGD, ReplicatedLoop
 from research.data import shapes_only
-from research.parallel.rewrites import cpu_convolutions
-from research.parallel.rewrites.cpu_convolutions import patches, with_fast_convolutions
+from research.parallel.rewrites.operations import cpu_convolutions
+from research.parallel.rewrites.operations.cpu_convolutions import patches, with_fast_convolutions
 from research.runs.preparation.setup import RunSetup
 
 LAYOUTS = {3: ("NWC", "WIO", "NWC"), 4: ("NHWC", "HWIO", "NHWC"), 5: ("NDHWC", "DHWIO", "NDHWC")}

@@ -10,8 +10,8 @@ import pytest
 import research
 from research.data import shapes_only
 from research.parallel.jaxprs.rewriting import equations_of
-from research.parallel.rewrites import cpu_matmuls
-from research.parallel.rewrites.cpu_matmuls import with_fast_matmuls
+from research.parallel.rewrites.operations import cpu_matmuls
+from research.parallel.rewrites.operations.cpu_matmuls import with_fast_matmuls
 from research.runs.preparation.setup import RunSetup
 
 

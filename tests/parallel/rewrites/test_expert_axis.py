@@ -12,7 +12,7 @@ from flax import nnx
 
 import research
 from research.errors import UserError
-from research.parallel.rewrites import experts
+from research.parallel.rewrites.experts import sorted_tokens as experts
 from tests.models.experts.test_dropless import use_the_form_for_accelerators
 from tests.models.experts.test_expert_parallelism import collectives
 from tests.own_models.axes import (

@@ -7,7 +7,7 @@ import pytest
 import research
 from research.checks import Trial
 from research.parallel.gradients.step import partitionable
-from research.parallel.rewrites import cpu_convolutions
+from research.parallel.rewrites.operations import cpu_convolutions
 from research.tools.checks.trial import first_steps
 from research.tools.cli.options import override
 

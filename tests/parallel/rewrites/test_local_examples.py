@@ -11,8 +11,8 @@ import research
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
-from research.parallel.rewrites import embeddings
-from research.parallel.rewrites.local_examples import with_local_examples
+from research.parallel.rewrites.locality import embeddings
+from research.parallel.rewrites.locality.local_examples import with_local_examples
 
 SIZE = 8  # of every dimension, so that no shape tells the axes apart
 replicated = partial(jax.lax.with_sharding_constraint, shardings=jax.P())

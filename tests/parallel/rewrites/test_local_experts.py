@@ -12,8 +12,8 @@ from research import ComputeConfig, MeshConfig
 from research.learner.findings import findings
 from research.parallel.jaxprs.rewriting import equations_of, pruned, with_rewrites
 from research.parallel.jaxprs.tracing import known_primitives, make_jaxpr
-from research.parallel.rewrites import experts
-from research.parallel.rewrites.experts import with_local_experts
+from research.parallel.rewrites.experts import sorted_tokens as experts
+from research.parallel.rewrites.experts.sorted_tokens import with_local_experts
 from tests.models.experts.test_dropless import use_the_form_for_accelerators
 from tests.own_models.axes import (
     VOCABULARY,

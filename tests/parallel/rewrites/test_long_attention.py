@@ -23,7 +23,7 @@ from research.parallel.kernels import (
 from research.parallel.kernels.attention_inputs import Band, Gathered, Terms
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.custom_kernels import TOLERANCE
-from research.parallel.rewrites import attention
+from research.parallel.rewrites.attention import replacement as attention
 from tests import cudnn_stand_in
 from tests.absent_gpus import on_absent_gpu
 from tests.cudnn_stand_in import use_stand_in

@@ -6,7 +6,7 @@ import pytest
 
 from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.rewrites import order
-from research.parallel.rewrites.masks import constant
+from research.parallel.rewrites.attention.masks import constant
 
 
 def find_sine(graph, equation):

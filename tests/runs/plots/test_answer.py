@@ -18,7 +18,7 @@ from research.cost.inspect_program import Memory, Pipeline
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS
 from research.parallel.compiling.step_time import Causes, StepTime
-from research.parallel.rewrites.attention import WITHOUT_KERNEL
+from research.parallel.rewrites.attention.replacement import WITHOUT_KERNEL
 from research.runs.plots.answer import answer
 from research.runs.plots.console import report_console
 from research.runs.plots.inspection import print_inspection

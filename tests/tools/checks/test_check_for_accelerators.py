@@ -19,7 +19,7 @@ from research.hosts.group.log import forget_printed
 from research.models.decoder.attention import Attention
 from research.models.wrapping.any_module import predicted
 from research.parallel.kernels import blockwise_attention, grouped_matmul
-from research.parallel.rewrites import attention as attention_rewrite
+from research.parallel.rewrites.attention import replacement as attention_rewrite
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.side_by_side import side_by_side
 from research.runs.planning.inspect import inspect_experiment

@@ -63,7 +63,7 @@ from research.parallel.dimensions.steps import Value
 from research.parallel.gradients.accumulation import Objective, scattered_once
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
-from research.parallel.rewrites.cpu_convolutions import patches
+from research.parallel.rewrites.operations.cpu_convolutions import patches
 from research.parallel.spmd.layout import LAYOUT, into_microbatches
 from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy import ClipFactors, Groups, clip_factors, scaled_sum

@@ -3,8 +3,7 @@
 Whatever lies between the two matmuls stays as it is written: soft caps, biases, ALiBi, sinks and
 dropout. Each block also computes its own rows of the masks and the random numbers.
 
-A block is a tile of `tiling.py`. The kernel "blocks" of `attention.py` is another thing: it has its
-own softmax.
+A block is a tile of `tiling.py`. The kernel "blocks" is another thing: it has its own softmax.
 """
 
 import math

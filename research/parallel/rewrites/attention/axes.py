@@ -1,6 +1,6 @@
 """Moves the arrays of an attention from the user's axes to those of a kernel, and its result back.
 
-A kernel's arrays are [batch, tokens, heads, features]. `attention_pattern.py` has labelled the axes
+A kernel's arrays are [batch, tokens, heads, features]. `pattern.py` has labelled the axes
 of the user's arrays, which may come in any order, and may be split or merged.
 """
 
@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from research.parallel.jaxprs.rewriting import shape_of
-from research.parallel.rewrites.attention_pattern import (
+from research.parallel.rewrites.attention.pattern import (
     FEATURES,
     VALUE_FEATURES,
     Attention,

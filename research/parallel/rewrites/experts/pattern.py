@@ -19,7 +19,7 @@ from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.sorted_rows import is_histogram
 from research.parallel.dimensions.steps import Step
 from research.parallel.jaxprs.rewriting import JAX, is_from, needed_for, shape_of
-from research.parallel.rewrites.by_row import is_by_row
+from research.parallel.rewrites.experts.by_row import is_by_row
 from research.parallel.spmd.mesh import AXES
 
 Sources = Mapping[int, JaxprEqn]

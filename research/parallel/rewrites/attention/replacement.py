@@ -7,18 +7,18 @@
 
 `find_attention` is the entry, and `_replace_by_kernel` has the steps:
 
-    match_softmax          follows the scores to the second matmul      attention_pattern.py
-    identify_operands      finds q, k and v, and labels their axes      attention_pattern.py
-    read_terms             finds a band, documents, formulas, a bias    attention_masks.py
+    match_softmax          follows the scores to the second matmul      pattern.py
+    identify_operands      finds q, k and v, and labels their axes      pattern.py
+    read_terms             finds a band, documents, formulas, a bias    terms.py
     _choose_kernel         states the facts that decide on a kernel     attention_choice.py
     divide                 divides it over `context`                    attention_division.py
-    _in_terms_of_kernel    moves the user's axes to the kernel's        attention_axes.py
+    _in_terms_of_kernel    moves the user's axes to the kernel's        axes.py
 
 An attention has one of four outcomes. Its note says which:
 
     runs in cuDNN, or in splash attention       a *fused* kernel of a GPU or a TPU
     runs in blocks                              our kernel, `kernels/blockwise_attention.py`
-    runs blockwise, with its own operations     the user's equations, `attention_blocks.py`
+    runs blockwise, with its own operations     the user's equations, `blocks.py`
     stays as it is written                      a near miss, or its scores fit
 
 A long attention without the fused kernel of its accelerator also gets a warning, with a remedy.
@@ -65,16 +65,12 @@ from research.parallel.kernels.blockwise_attention import (
     sees_any_key,
 )
 from research.parallel.kernels.cudnn_attention import chunk_for_mask, takes_documents
-from research.parallel.rewrites.attention_axes import by_pairs, grouped, in_axes_of_output
-from research.parallel.rewrites.attention_blocks import replace_by_blocks
-from research.parallel.rewrites.attention_masks import (
-    LARGEST_SCORE,
-    Masking,
-    is_repeated,
-    read_terms,
-    was_bfloat16,
-)
-from research.parallel.rewrites.attention_pattern import (
+from research.parallel.rewrites.attention.axes import by_pairs, grouped, in_axes_of_output
+from research.parallel.rewrites.attention.blocks import replace_by_blocks
+from research.parallel.rewrites.attention.hidden_rows import result_of_hidden_rows
+from research.parallel.rewrites.attention.mask_formulas import arrays_of_leaves, inputs_of, mask_of
+from research.parallel.rewrites.attention.masks import repeats
+from research.parallel.rewrites.attention.pattern import (
     DTYPES,
     FEATURES,
     VALUE_FEATURES,
@@ -84,9 +80,14 @@ from research.parallel.rewrites.attention_pattern import (
     identify_operands,
     match_softmax,
 )
-from research.parallel.rewrites.hidden_rows import result_of_hidden_rows
-from research.parallel.rewrites.mask_formulas import arrays_of_leaves, inputs_of, mask_of
-from research.parallel.rewrites.masks import repeats
+from research.parallel.rewrites.attention.terms import (
+    LARGEST_SCORE,
+    Masking,
+    is_repeated,
+    read_terms,
+    was_bfloat16,
+)
+from research.parallel.rewrites.attention.user_cudnn import divide_over_context
 from research.parallel.rewrites.patterns import (
     Costly,
     Fallback,
@@ -97,7 +98,6 @@ from research.parallel.rewrites.patterns import (
     sums_products,
 )
 from research.parallel.rewrites.tiling import Region
-from research.parallel.rewrites.user_cudnn import divide_over_context
 from research.parallel.spmd.layout import is_split, num_parts
 from research.parallel.spmd.mesh import platform
 from research.parallel.spmd.side_by_side import num_side_by_side

@@ -27,7 +27,7 @@ from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, inlined
 from research.parallel.jaxprs.stand_ins import StandIn
-from research.parallel.rewrites.cpu_convolutions import fast_convolutions
+from research.parallel.rewrites.operations.cpu_convolutions import fast_convolutions
 
 
 def aligned_groups(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:

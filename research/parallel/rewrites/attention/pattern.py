@@ -28,7 +28,7 @@ from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.jaxprs.rewriting import shape_of
-from research.parallel.rewrites.masks import constant, is_same_array
+from research.parallel.rewrites.attention.masks import constant, is_same_array
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
 
 Axis = tuple[int, ...]

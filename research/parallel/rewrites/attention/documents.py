@@ -20,8 +20,8 @@ from jax.extend.core import Literal
 
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.kernels.attention_inputs import Documents
-from research.parallel.rewrites.attention_pattern import Attention
-from research.parallel.rewrites.mask_formulas import Formula
+from research.parallel.rewrites.attention.mask_formulas import Formula
+from research.parallel.rewrites.attention.pattern import Attention
 
 
 class Reading(NamedTuple):

@@ -7,7 +7,7 @@
 
 A formula is a tree of elementwise operations. Its leaves are the small arrays, which may lie
 outside of the loop over layers. A kernel evaluates it for any examples, queries and keys. The
-search passes through operations that only move axes, and keeps the labels of `attention_pattern.py`
+search passes through operations that only move axes, and keeps the labels of `pattern.py`
 for the axes of each array. An array that it cannot explain is a leaf, even if it is a whole mask.
 """
 
@@ -24,8 +24,14 @@ from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, rule_of, shape
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.kernels.attention_inputs import Mask
-from research.parallel.rewrites.attention_pattern import Attention, Axis, Labelled, Term
-from research.parallel.rewrites.masks import IN_NUMPY, MOVES, Diagonals, MaskReader, repeats
+from research.parallel.rewrites.attention.masks import (
+    IN_NUMPY,
+    MOVES,
+    Diagonals,
+    MaskReader,
+    repeats,
+)
+from research.parallel.rewrites.attention.pattern import Attention, Axis, Labelled, Term
 from research.parallel.rewrites.patterns import Graph
 
 OPERATIONS = *IN_NUMPY, "abs", "rem", "sign", "floor"

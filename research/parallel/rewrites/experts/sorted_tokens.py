@@ -36,8 +36,8 @@ from research.parallel.jaxprs.rewriting import (
 )
 from research.parallel.kernels.expert_exchange import dispatch
 from research.parallel.kernels.grouped_matmul import grouped, obstacle_to_kernel
-from research.parallel.rewrites.by_row import call_by_row
-from research.parallel.rewrites.experts_pattern import Mixture, is_ragged, match_mixture
+from research.parallel.rewrites.experts.by_row import call_by_row
+from research.parallel.rewrites.experts.pattern import Mixture, is_ragged, match_mixture
 from research.parallel.spmd.layout import num_parts, partition_spec
 from research.parallel.spmd.mesh import summable
 

@@ -27,10 +27,16 @@ from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.kernels.attention_choice import NO_BIAS, ONE_PRODUCT
 from research.parallel.kernels.attention_inputs import Band
-from research.parallel.rewrites.attention_documents import Packing, Reading, prove_packing
-from research.parallel.rewrites.attention_pattern import HIDDEN, Attention, Labelled, Term
-from research.parallel.rewrites.mask_formulas import Formula, formula_of
-from research.parallel.rewrites.masks import MOVES, NO_AXES, Diagonals, MaskReader, repeats
+from research.parallel.rewrites.attention.documents import Packing, Reading, prove_packing
+from research.parallel.rewrites.attention.mask_formulas import Formula, formula_of
+from research.parallel.rewrites.attention.masks import (
+    MOVES,
+    NO_AXES,
+    Diagonals,
+    MaskReader,
+    repeats,
+)
+from research.parallel.rewrites.attention.pattern import HIDDEN, Attention, Labelled, Term
 from research.parallel.rewrites.patterns import Graph, NearMiss
 
 LARGEST_SCORE = 2.0**12

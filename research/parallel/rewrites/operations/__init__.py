@@ -1,0 +1,1 @@
+"""Faster or safer forms of single convolutions and matmuls, with the same results."""
