@@ -167,7 +167,7 @@ class Setup(NamedTuple):
         )
         learner.inputs = inputs
         learner.analysis.independent_examples = self.independent_examples
-        learner.loss_by_microbatch = self.loss_by_microbatch
+        learner.analysis.loss_by_microbatch = self.loss_by_microbatch
         if outside and is_schedule_free(learner.abstract_state.optimizer):
             raise UserError(
                 "a schedule-free optimizer evaluates other parameters than it trains, and this "

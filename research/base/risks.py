@@ -12,7 +12,7 @@ from typing import NamedTuple
 from research.base.scoped import Scoped
 from research.errors import UserError
 
-STANDING = ("simulated-privacy", "microbatch-statistics", "leaked-validation")
+STANDING = ("simulated-privacy", "leaked-validation")
 """Risks that follow from a run's settings. Their acceptance stays in these settings."""
 
 EVENTS = ("changed-examples",)

@@ -16,8 +16,8 @@ from research.losses import Context
 from research.losses.objective import at_step, described, explaining
 from research.models.frozen import is_frozen
 from research.models.wrapping.any_module import buffers_of
-from research.models.wrapping.tracing import on_one_device
 from research.parallel.layer_stacks.paths import Path
+from research.parallel.spmd.mesh import on_one_device
 
 
 class AfterStep:

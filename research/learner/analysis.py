@@ -7,7 +7,6 @@ with a second one for twice as many: a dimension that has grown holds examples.
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import cache, cached_property, partial
 from typing import Any
 
@@ -19,8 +18,7 @@ from jax.sharding import Mesh
 from research import models
 from research.base import Tree
 from research.base.configuration import is_shipped
-from research.errors import UserError
-from research.learner.objectives import row_sums, totals_of
+from research.learner.objectives import totals_of
 from research.learner.rewrites import rewritten
 from research.learner.state import Batch
 from research.learner.traits import Traits, rate_of, traits_of
@@ -33,7 +31,6 @@ from research.models.wrapping.effects import layers_of
 from research.models.wrapping.pipeline_stages import user_class
 from research.models.wrapping.tracing import Trace, outputs_of, trace_of
 from research.optimizers.matrix_parameters import scanned_dimensions
-from research.parallel.dimensions.row_keys import Draw, RowKeys, find_draws
 from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.conversions import types_in_use
 from research.parallel.layer_stacks.paths import Path
@@ -50,6 +47,8 @@ class Analysis:
 
     independent_examples: bool | None = None
     """The user's statement about the examples of a batch, if there is one."""
+    loss_by_microbatch: bool = False
+    """See `Experiment.loss_by_microbatch`."""
 
     def __init__(
         self, structure: Structure, loss: Objective, specification: Specification, mesh: Mesh
@@ -66,11 +65,6 @@ class Analysis:
         """`trace(train)`: that of `call`."""
         self.mixing: Callable[[bool], Mixing | None] = cache(self._mixing)
         """`mixing(train)`: how the module mixes the examples of a batch, or None."""
-        self.draws: Callable[[bool], frozenset[Draw] | None] = cache(self._draws)
-        """`draws(train)`: the random arrays of the module and its loss. See `find_draws`."""
-        self.traces_whole_batch: Callable[[bool], bool] = cache(self._traces_whole_batch)
-        """`traces_whole_batch(train)`: whether a microbatch needs the program of the whole batch
-        for its random numbers or row numbers, and can run its part of that program."""
 
     def call(self, module: nnx.Module, batch: Batch, train: bool = True) -> list[jax.Array]:
         """Returns the arrays that the module returns, or the objective that calls it."""
@@ -96,15 +90,28 @@ class Analysis:
         has_dropout = any(rate_of(layer) != 0 for layer in layers)
         return traits_of(self.traced(without_dropout) if has_dropout else self.trace(True))
 
-    @property
-    def has_shared_noise(self) -> bool:
-        """Whether a step draws random numbers that the keys of single examples do not give."""
-        return self.loss.uses_key or self._plain_traits.draws > 0
+    def separates_examples(self, train: bool = True) -> bool:
+        """Returns whether a call with a part of a batch gives that part's share of the results."""
+        traits = self._plain_traits
+        # Only dropout has a key for each example. Other noise belongs to the whole batch.
+        has_shared_noise = self.loss.uses_key or traits.draws > 0
+        if self.loss.may_compare_examples or has_shared_noise or traits.has_custom_gradient:
+            return False
+        return self.keeps_examples_apart(train)
+
+    def keeps_examples_apart(self, train: bool = True) -> bool:
+        """Returns whether the module can run on the examples of a single device."""
+        if self._plain_traits.mapped_axes is not None or (train and self.has_batch_statistics):
+            return False
+        return self.mixing(train) is None
 
     @property
-    def maps_axes(self) -> bool:
-        """Whether the module has a `shard_map` that needs whole batches."""
-        return self._plain_traits.mapped_axes is not None
+    def has_batch_statistics(self) -> bool:
+        """Whether the forward or the backward pass changes buffers."""
+        buffers = nnx.to_pure_dict(self.structure.buffers)
+        if self.structure.overwritten(buffers):
+            return True
+        return bool(jax.tree.leaves(buffers)) and any(jax.tree.leaves(self.traits.changes))
 
     @property
     def _plain_traits(self) -> Traits:
@@ -177,26 +184,3 @@ class Analysis:
         if mixing and self.independent_examples and not mixing.is_certain:
             return None  # the user's statement settles a doubt, but not a certainty
         return mixing
-
-    def _traces_whole_batch(self, train: bool) -> bool:
-        lacks_keys = self.has_shared_noise and self.draws(train) is None
-        if self.loss.needs_whole_batch or not (lacks_keys or self._is_objective):
-            return False
-        if any(jax.tree.leaves(self.trace(train).changes)):
-            return False
-        verdicts = []
-
-        def call(module: nnx.Module, batch: Batch) -> None:
-            sums = row_sums(self.loss, module, batch, train, batch["keys"][0], ROWS)
-            verdicts.append(sums is not None and (lacks_keys or sums.reads_positions))
-
-        with suppress(UserError):  # such as a callback, which only the function itself may run
-            self.traced(call, ROWS)
-        return any(verdicts)
-
-    def _draws(self, train: bool) -> frozenset[Draw] | None:
-        def call(module: nnx.Module, batch: Batch) -> Tree:
-            row_keys = RowKeys.of(jax.random.key(0), len(batch["keys"]), frozenset())
-            return totals_of(self.loss, module, batch | {"row_keys": row_keys}, train)
-
-        return find_draws(lambda rows: self.traced(call, rows).program.jaxpr)

@@ -1,6 +1,5 @@
 """Describes the facts that a learner has inferred about a user's module and loss."""
 
-import math
 import operator
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -10,7 +9,6 @@ from typing import NamedTuple
 import jax
 import numpy as np
 from flax import nnx
-from jax.sharding import Mesh
 
 from research.base import Tree
 from research.base.plain_text import listed
@@ -20,7 +18,7 @@ from research.learner.learner import Learner
 from research.learner.objectives import Turns, switches_fields
 from research.learner.state import Batch
 from research.learner.traits import Traits, traits_of
-from research.losses import CrossEntropy, FunctionLoss, Loss
+from research.losses import CrossEntropy, FunctionLoss
 from research.losses.objective import function_name
 from research.models.model import inputs_of
 from research.models.wrapping import any_module, modes
@@ -28,12 +26,10 @@ from research.models.wrapping.code_words import words_in
 from research.models.wrapping.compute import types_of
 from research.models.wrapping.pipeline_stages import large_lists, staged_layers, staged_list
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
-from research.models.wrapping.tracing import Trace
 from research.optimizers.groups import name_of
 from research.parallel.jaxprs.rewriting import warnings_of
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.library.undivided_work import warning_of_idle_context
-from research.parallel.pipelines.schedules import Schedule
 from research.parallel.pipelines.work import Estimate, Staging
 from research.parallel.rewrites.precision import IN_FLOAT8, STAYS_WIDE
 from research.parallel.spmd.layout import path_text
@@ -65,7 +61,6 @@ def findings(learner: Learner) -> dict[str, str]:
         "objective": _objective(learner),
         "after step": _after_step(learner),
         "microbatch": _microbatches(learner),
-        "noise": _noise(learner),
         "blocks": _blocks(learner),
     }
     lines |= {name: estimate.line for name, estimate in _estimates(learner).items()}
@@ -120,26 +115,14 @@ def _estimates(learner: Learner) -> dict[str, Estimate]:
     if pipeline and pipeline.has_pieces:
         estimates |= work.in_pieces(pipeline.schedule)
     elif pipeline and layers:
-        is_separable = isinstance(learner.loss, Loss) and pipeline.separates_examples
         rows = learner.batch_size or learner.mesh.size * learner.microbatches
-        staging = staging_of(trace, pipeline.schedule, learner.mesh, rows, is_separable)
+        staging = Staging.of(pipeline.config, learner.mesh, learner.microbatches, rows)
+        staging = staging._replace(schedule=pipeline.schedule)
         others = large_lists(learner.shapes, work.paths)
         estimates["work"] = work.on_stages(layers, others, staging)
     if has_remat:
         estimates["memory"] = work.with_remat(layers)
     return estimates
-
-
-def staging_of(
-    trace: Trace, schedule: Schedule, mesh: Mesh, rows: int, is_separable: bool
-) -> Staging:
-    """Returns how a run's pipeline treats a batch of so many `rows`. It pads a stage's examples."""
-    in_microbatch = max(rows // (schedule.microbatches * mesh.shape["data"]), 1)
-    own_examples = None
-    if is_separable:
-        own_examples = math.ceil(in_microbatch / schedule.stages) / in_microbatch
-    may_share = not any(jax.tree.leaves(trace.changes))
-    return Staging(schedule, own_examples, may_share, may_differ=mesh.shape["context"] == 1)
 
 
 def _missed_rewrites(learner: Learner) -> Iterator[str]:
@@ -426,44 +409,11 @@ def _after_step(learner: Learner) -> str:
 
 
 def _microbatches(learner: Learner) -> str:
-    if learner.microbatches == 1:
+    count = learner.microbatches
+    if count == 1 or learner.separates_examples:
         return ""
     if learner.sees_whole_batch:
-        return f"{learner.loss.name} sees the whole batch, in {learner.microbatches} microbatches"
-    if learner.loss.compares_examples:
-        return (
-            f"{learner.loss.name} compares only the examples within each of {learner.microbatches} "
-            "microbatches, so it differs from the loss of the whole batch"
-        )
-    count = learner.microbatches
-    lines = []
-    if mixing := learner.analysis.mixing(True):
-        line = f"the model {'mixes' if mixing.is_certain else 'may mix'} the examples of a batch"
-        if mixing.place:
-            line += f" at {mixing.place}"
-        if mixing.is_certain:
-            lines.append(f"{line}, so its results depend on the {count} microbatches")
-        else:
-            lines.append(
-                f"{line}, so its results may depend on the {count} microbatches: if they do not, "
-                "--independent-examples True saves collectives"
-            )
-    elif learner.loss.needs_whole_batch:
-        lines.append(
-            f"{learner.loss.name} gets outputs of the whole batch in each of {count} microbatches, "
-            "which changes the loss unless it multiplies them by its count"
-        )
-    if learner.has_batch_statistics:
-        lines.append(f"each of {count} microbatches updates the statistics of the model")
-    return "; ".join(lines)
-
-
-def _noise(learner: Learner) -> str:
-    if not learner.divides_noise or learner.draws(True) is not None:
-        return ""
-    if learner.analysis.traces_whole_batch(True):
-        return ""
-    return (
-        "depends on the microbatches and the mesh, because it is not drawn as arrays [batch, ...] "
-        "or from `jax.random.split(key, batch)`"
-    )
+        return f"{learner.loss.name} sees the whole batch"
+    if learner.loss.may_compare_examples:
+        return f"{learner.loss.name} compares only the examples within each of {count} microbatches"
+    return f"layers that mix examples see each of {count} microbatches alone"

@@ -11,7 +11,7 @@ Stages 1 and 2 of ZeRO are a placement around any way to compute a gradient, in 
 
     `gathered` → gradient → `scattered_once` → the family's exchange → `apply_update`
 
-`research.parallel.gradients.step` has the passes of a gradient in their order.
+`module_loss.py` hands the module to the engine that also computes the gradient of a user's step.
 """
 
 import math
@@ -38,20 +38,12 @@ from research.learner.gradient_average import (
     without_gradients,
     zeros_if_fixed,
 )
-from research.learner.model_parts import (
-    check_remat,
-    nothing_changes,
-    only_changed,
-    with_changed,
-    with_cut_blocks,
-)
+from research.learner.module_loss import ModuleLoss, check_remat, has_full_remat
 from research.learner.objectives import Turns, evaluation_keys, totals_of
-from research.learner.pipelined import Pipelined
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
-from research.learner.rewrites import most_logits, notes_of, rewrite_settings, rewritten
-from research.learner.state import Batch, Gradient, StepMetrics, Sums, TrainState
+from research.learner.rewrites import most_logits, notes_of, rewritten
+from research.learner.state import Batch, StepMetrics, Sums, TrainState
 from research.learner.traits import Traits
-from research.learner.whole_batch import WholeBatch
 from research.losses import CrossEntropy, Loss, Objective, Totals
 from research.losses.loss import divisor, mean_loss
 from research.losses.objective import ROWS
@@ -60,26 +52,21 @@ from research.models.parameters import describe_parameters
 from research.models.specification import Specification
 from research.models.wrapping.any_module import (
     Predictor,
-    buffers_of,
-    check_same_buffers,
     with_overwritten,
 )
 from research.models.wrapping.lora import merged
-from research.models.wrapping.pipeline_stages import user_class
+from research.models.wrapping.pipeline_stages import staged_layers, user_class
 from research.optimizers import trained_parameters, with_parameter_layout
 from research.optimizers.mup.running import NO_MUP, RunningMuP, following
-from research.parallel.dimensions.row_keys import RowKeys
 from research.parallel.gradients.step import (
     Division,
-    SummedFunction,
-    Weights,
-    summed_gradient,
-    summed_report,
 )
 from research.parallel.jaxprs.rewriting import Note
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_parameters import Parameter
+from research.parallel.pipelines.pipeline import empty_sums
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.pipelines.stages import Stages
 from research.parallel.spmd.fsdp import gather_once, placed_like
 from research.parallel.spmd.layout import constrain, fsdp_axes, num_parts
 from research.parallel.weight_rules.optimizer_sharding import placed_state
@@ -90,9 +77,6 @@ class Learner(PlacedModel):
 
     Raises UserError if the model cannot use the mesh.
     """
-
-    loss_by_microbatch: bool = False
-    """See `Experiment.loss_by_microbatch`."""
 
     def __init__(
         self,
@@ -171,11 +155,17 @@ class Learner(PlacedModel):
         )
         """Whether each parameter stays as it starts: a bool, or a mask of a stack's layers."""
 
-        self.draws = self.analysis.draws
-        self.pipeline = None
+        self.pipeline: Stages | None = None
         if stages > 1:
-            self.pipeline = Pipelined(
-                self.analysis, pipeline, mesh, microbatches, self.shards, bool(self.order)
+            _, num_layers = staged_layers(self.shapes) or ((), None)
+            self.pipeline = Stages(
+                pipeline,
+                mesh,
+                microbatches,
+                num_layers,
+                has_full_remat(self.structure),
+                is_arranged=bool(self.order),
+                stores_rounds=True,
             )
             self.compiler.pipeline = self.pipeline
 
@@ -239,27 +229,13 @@ class Learner(PlacedModel):
     ) -> tuple[Tree, Sums, Tree]:
         rows = jnp.arange(num_rows(batch))
         keys = jax.vmap(lambda row: jax.random.fold_in(key, row))(rows)
-        keys = constrain(keys, "batch")
-        division = self._division(len(rows))
-        if self.sees_whole_batch:
-            division = replace(division, keeps_sent_dtypes=False, in_bucket=False)
-            step = WholeBatch(
-                placed=self,
-                analysis=self.analysis,
-                stages=self.pipeline,
-                fixed=self.fixed,
-                division=division,
-                parameters=parameters,
-                buffers=buffers,
-                changes=self.traits.changes
-                if self.has_batch_statistics
-                else nothing_changes(buffers),
-                batch=batch | {"keys": keys},
-            )
-            total, (sums, buffers) = step.gradient(self.loss)
+        batch = batch | {"keys": constrain(keys, "batch")}
+        passes = partial(self._module_loss(len(rows)).in_parts, parameters, buffers, batch)
+        if isinstance(self.loss, Turns) and (self.pipeline or self.microbatches > 1):
+            total, (sums, buffers) = self.loss.one_by_one(passes, empty_sums(parameters), buffers)
         else:
-            batch = self._with_keys(batch, keys, train=True)
-            total, (sums, buffers) = self._sum_of_parts(division, parameters, buffers, batch)
+            total, (sums, buffers) = passes(self.loss, backward=True)
+        total = zeros_if_fixed(total, self.fixed)
         scale = 1 / divisor(sums.totals.targets)  # multiplication is faster than division
 
         def mean(gradient: jax.Array) -> jax.Array:
@@ -268,49 +244,35 @@ class Learner(PlacedModel):
 
         return jax.tree.map(mean, total), sums, buffers
 
-    def _sum_of_parts(
-        self, division: Division, parameters: Tree, buffers: Tree, batch: Batch
-    ) -> Gradient:
-        """Calls the objective for each microbatch, and adds the results."""
-        on_stages = self._pipelined_gradient if self.pipeline else None
-        # The "gradient" of a float8 layer's scales is their new value.
-        parameters = parameters | self.structure.overwritten(buffers)
-        total, sums, buffers = summed_gradient(
-            self.objective, on_stages, division, parameters, buffers, batch
-        )
-        total, buffers = with_overwritten(total, buffers)
-        return total, (sums, buffers)
-
     @property
     def sees_whole_batch(self) -> bool:
-        """Whether the proof divides the objective, so that microbatches do not change it."""
-        is_settled = self.analysis.independent_examples or self.loss_by_microbatch
-        if self.microbatches == 1 or is_settled or not self.loss.may_compare_examples:
+        """Whether the results are those of one microbatch, because no option asks for others."""
+        facts = self.analysis
+        if self.microbatches == 1:
+            return True
+        if facts.loss_by_microbatch and self.loss.may_compare_examples:
             return False
-        return not self.structure.overwritten(self.abstract_model.buffers)  # as float8's scales are
+        return not facts.independent_examples or facts.keeps_examples_apart()
 
-    def _division(self, rows: int) -> Division:
-        """Returns how microbatches and devices divide a batch with this number of `rows`."""
-        in_bucket = self.zero == 3 and self._sends_bucket and rows % self.mesh.size == 0
+    def _module_loss(self, rows: int) -> ModuleLoss:
+        """Returns the loss of a batch with this number of `rows`."""
         scales = self.structure.overwritten(self.abstract_model.buffers)
-        has_whole_gradients = self.zero < 3 or self.mesh.shape["data"] > 1
-        return Division(
+        division = Division(
             microbatches=self.microbatches,
             zero=self.zero,
             stored=self.abstract_model.parameters | scales,
             sent=self.sent_shards | scales,
-            shards=self.shards if self.pipeline else self.shards | scales,
-            by_device=has_whole_gradients and self.accumulates_by_device,
+            shards=self.shards | scales,
             keeps_sent_dtypes=self._takes_narrow_weights,
-            in_bucket=in_bucket,
+            in_bucket=self.zero == 3 and self._sends_bucket and rows % self.mesh.size == 0,
         )
+        return ModuleLoss(self, self.analysis, division, self.pipeline)
 
-    def _pipelined_gradient(self, parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
-        assert self.pipeline is not None
-        total, (sums, buffers) = self.pipeline.gradients(parameters, buffers, batch)
-        total, buffers = with_overwritten(total, buffers)
-        total = jax.tree.map(lambda g, shard: g.astype(shard.dtype), total, self.shards)
-        return zeros_if_fixed(total, self.fixed), (sums, buffers)
+    def _at_once(
+        self, parameters: Tree, buffers: Tree, batch: Batch, train: bool
+    ) -> tuple[Sums, Tree]:
+        division = Division(zero=3, stored=self.shards, sent=self.shards, shards=self.shards)
+        return ModuleLoss(self, self.analysis, division).at_once(parameters, buffers, batch, train)
 
     def gathered(self, parameters: Tree, narrow: bool = False) -> Tree:
         """Returns the parameters for a gradient, which are whole over `fsdp` in stages 1 and 2 of
@@ -319,70 +281,14 @@ class Learner(PlacedModel):
             return parameters
         return gather_once(parameters, self.abstract_model.parameters, self.sent_shards, narrow)
 
-    def _with_keys(self, batch: Batch, keys: jax.Array, train: bool) -> Batch:
-        """Returns `batch` with the `keys` of its examples, and with `row_keys` if it needs them."""
-        is_divided = self.pipeline is not None or self.microbatches > 1
-        if is_divided and (row_keys := self.row_keys(keys, train)):
-            batch = batch | {"row_keys": row_keys}
-        return batch | {"keys": keys}
-
-    def row_keys(self, keys: jax.Array, train: bool) -> RowKeys | None:
-        """Returns the entry of a batch with these `keys` that gives its microbatches the random
-        numbers and the row numbers of the whole batch, if they need one and can use it."""
-        if self.analysis.traces_whole_batch(train):
-            return RowKeys.of(keys[0], len(keys), None)
-        if self.analysis.has_shared_noise and (draws := self.draws(train)) is not None:
-            return RowKeys.of(keys[0], len(keys), draws)
-        return None
-
     def objective(
         self, parameters: Tree, buffers: Tree, batch: Batch
     ) -> tuple[jax.Array, tuple[Sums, Tree]]:
         """Returns the sum of losses and penalties over `batch`, for differentiation, and (the sums
         over the batch, the updated buffers)."""
-        parameters, buffers = with_overwritten(parameters, buffers)
         parameters = without_gradients(parameters, self.fixed)
-        sums, updated = self._forward(parameters, buffers, batch, train=True)
-        check_same_buffers(buffers, updated)
-        if "padding" in batch:  # a microbatch may have no examples
-            updated = jax.tree.map(partial(jnp.where, jnp.all(batch["padding"])), buffers, updated)
+        sums, updated = self._at_once(parameters, buffers, batch, train=True)
         return sums.totals.loss + sum(sums.extras.penalties.values()), (sums, updated)
-
-    def _forward(
-        self, parameters: Tree, buffers: Tree, batch: Batch, train: bool
-    ) -> tuple[Sums, Tree]:
-        """Returns the sums over `batch`, and the updated buffers."""
-        if self.scans_blocks:
-            return self._forward_in_a_scan(parameters, buffers, batch, train)
-
-        def function(weights: Weights, batch: Batch, buffers: Tree) -> Tree:
-            module = self.module(weights.trained, buffers)
-            return ((), Sums(*totals_of(self.loss, module, batch, train))), buffers_of(module)
-
-        model = SummedFunction(
-            function,
-            rewrite_settings(self.structure, batch),
-            self.frozen.values,
-            remat=self.compute.remat if train else None,
-        )
-        (_, sums), buffers = model(parameters, buffers, batch)
-        return sums, buffers
-
-    def _forward_in_a_scan(
-        self, parameters: Tree, buffers: Tree, batch: Batch, train: bool
-    ) -> tuple[Sums, Tree]:
-        """Is `_forward`, with the blocks cut out of the module's program and run in a scan."""
-        changes = self.traits.changes if train and buffers else nothing_changes(buffers)
-        model = with_cut_blocks(
-            self.structure, self.loss, self.shards, buffers, changes, batch, train
-        )
-        with located(user_class(self.shapes)):
-            (_, report), changed = model(parameters, only_changed(buffers, changes), batch)
-        return Sums(*report), with_changed(buffers, changes, changed)
-
-    def _evaluation_totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
-        sums, _ = self._forward(parameters, buffers, batch, train=False)
-        return sums.totals
 
     def fitted(self, optimizer: optax.GradientTransformation, is_outer: bool = False) -> Any:
         """Returns `optimizer`, which knows how this model's parameters are stored, and leaves the
@@ -478,14 +384,17 @@ class Learner(PlacedModel):
 
     def totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
         """Returns the totals of an evaluation over `batch`."""
-        is_divisible = not (self.has_own_objective or self.loss.may_compare_examples)
-        if self.pipeline is not None and is_divisible:
-            if "keys" not in batch and (self.loss.uses_key or not self.structure.is_model):
-                batch = self._with_keys(batch, evaluation_keys(batch), train=False)
-            return self.pipeline.totals(parameters, buffers, batch)
-        is_divided = self.evaluates_microbatches and num_rows(batch) % self.microbatches == 0
-        evaluated = partial(self._evaluation_totals, parameters, buffers)
-        return summed_report(evaluated, batch, self.microbatches if is_divided else 1)
+        is_sum = not (self.has_own_objective or self.loss.may_compare_examples)
+        has_parts = self.pipeline is not None or self.evaluates_microbatches
+        rows = num_rows(batch)
+        if not (is_sum and has_parts and rows % self.microbatches == 0):
+            sums, _ = self._at_once(parameters, buffers, batch, train=False)
+            return sums.totals
+        if "keys" not in batch and (self.loss.uses_key or not self.structure.is_model):
+            batch = batch | {"keys": evaluation_keys(batch)}
+        passes = self._module_loss(rows).in_parts
+        _, (sums, _) = passes(parameters, buffers, batch, self.loss, backward=False, train=False)
+        return sums.totals
 
     def totals_of_each(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
         """Returns the totals of each example, [batch] each.
@@ -555,7 +464,7 @@ class Learner(PlacedModel):
     def notes(self) -> list[Note]:
         """The patterns that rewrites replace in the model, and those that they leave."""
         rows = self.batch_size or ROWS * self.mesh.size * self.microbatches
-        if not self.sees_whole_batch:  # or the objective may refuse a smaller batch
+        if not self.loss.may_compare_examples:  # or the objective may refuse a smaller batch
             rows //= self.microbatches
         return notes_of(self, self.loss, max(rows, 1))
 
@@ -582,9 +491,7 @@ class Learner(PlacedModel):
     @property
     def has_batch_statistics(self) -> bool:
         """Whether the forward or the backward pass itself changes buffers."""
-        if self.structure.overwritten(self.abstract_model.buffers):
-            return True
-        return self.keeps_statistics and any(jax.tree.leaves(self.traits.changes))
+        return self.analysis.has_batch_statistics
 
     def with_statistics(self, buffers: Tree, changed: Callable[..., Any], *others: Tree) -> Tree:
         """Returns `buffers` with `changed(buffer, *others)` in place of those that steps change.
@@ -597,12 +504,6 @@ class Learner(PlacedModel):
             buffers,
             *others,
         )
-
-    @property
-    def divides_noise(self) -> bool:
-        """Whether parts of a batch draw random numbers that the keys of examples do not give."""
-        is_divided = self.pipeline is not None or self.microbatches > 1
-        return is_divided and not self.sees_whole_batch and self.analysis.has_shared_noise
 
     @cached_property
     def sent_shards(self) -> Tree:
@@ -631,7 +532,7 @@ class Learner(PlacedModel):
     @property
     def accumulates_by_device(self) -> bool:
         """Whether a device can add up the gradients of its microbatches before it sends them."""
-        return self.microbatches > 1 and (self.pipeline or self).separates_examples
+        return self.microbatches > 1 and self.analysis.keeps_examples_apart()
 
     @property
     def _sends_bucket(self) -> bool:
@@ -649,14 +550,12 @@ class Learner(PlacedModel):
     @property
     def separates_examples(self) -> bool:
         """Whether a part of a batch can be computed without the others, with the same result."""
-        if self.loss.may_compare_examples or self.has_batch_statistics:
-            return False
-        facts = self.analysis
-        return not (facts.has_shared_noise or facts.maps_axes or facts.mixing(True))
+        return self.analysis.separates_examples()
 
     @property
     def evaluates_microbatches(self) -> bool:
-        """Whether an evaluation divides its batches as a pipeline does, because that matters."""
+        """Whether the model mixes examples in evaluation too, so that its batches must not be cut
+        into smaller ones."""
         if self.microbatches == 1 or self.loss.may_compare_examples:
             return False
         return all(map(self.analysis.mixing, (True, False)))

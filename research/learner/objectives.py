@@ -34,9 +34,8 @@ from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer, 
 from research.optimizers.by_layer import by_layer
 from research.optimizers.groups import check_patterns, first_match, name_of, names_in
 from research.parallel.layer_stacks.paths import NO_LISTS, Path, StackedLists
-from research.parallel.microbatches.row_sums import RowSums
 
-OF_THE_LEARNER = ("keys", "row_keys", "padding")
+OF_THE_LEARNER = ("keys", "padding")
 """The entries of a batch that an objective does not get."""
 
 
@@ -48,47 +47,11 @@ def totals_of(
     of_each: bool = False,
 ) -> tuple[Totals, Extras]:
     """Returns the totals of `batch`, or of each of its examples, and the model's extras."""
-    row_keys = batch.get("row_keys")
-    if row_keys is None:
-        return _totals(objective, module, batch, train, of_each, key=None)
-    if row_keys.draws is not None:  # the key draws these rows' share of the batch's noise
-        return _totals(objective, module, batch, train, of_each, row_keys.key())
-
-    # No such key exists for this model. So a part computes its terms of the whole batch's sums.
-    batch = {name: leaf for name, leaf in batch.items() if name != "row_keys"}
-    key = row_keys.whole_key()
-    is_part = len(row_keys.rows) < row_keys.total and not of_each
-    if is_part and (sums := row_sums(objective, module, batch, train, key, row_keys.total)):
-        return sums(batch, key, row_keys.rows)
-    return _totals(objective, module, batch, train, of_each, key=None)
-
-
-def row_sums(
-    objective: Objective, module: nnx.Module, batch: Batch, train: bool, key: jax.Array, count: int
-) -> RowSums | None:
-    """Returns the totals and extras of `count` examples like those of `batch`, if a microbatch
-    can compute its terms of them. The module must change no buffers."""
-    graph, state = nnx.split(module)
-
-    def of_batch(batch: Batch, key: jax.Array) -> tuple[Totals, Extras]:
-        return _totals(objective, nnx.merge(graph, state, copy=True), batch, train, False, key)
-
-    return RowSums.of(of_batch, batch, key, count)
-
-
-def _totals(
-    objective: Objective,
-    module: nnx.Module,
-    batch: Batch,
-    train: bool,
-    of_each: bool,
-    key: jax.Array | None,
-) -> tuple[Totals, Extras]:
     keys = batch.get("keys")
     if keys is None and (needs_keys(objective) or not isinstance(module, Model)):
         keys = evaluation_keys(batch)
     present = ~batch["padding"] if train and "padding" in batch else None
-    context = Context(train, keys, key, present)
+    context = Context(train, keys, present=present)
     if isinstance(objective, Loss):
         return objective_of_loss(objective, module, _examples(batch), context, of_each)
     return objective.compute(module, _examples(batch), context, of_each)
@@ -102,11 +65,9 @@ def objective_of_loss(
     keys = context.keys
     rows = arranged(module, batch)
     outputs, extras = forward(
-        module, inputs, train=context.training, keys=keys, present=context.present, key=context.key
+        module, inputs, train=context.training, keys=keys, present=context.present
     )
     loss = loss.of_model(module, keys)
-    if context.key is not None and loss.uses_key:
-        loss = replace(loss, key=context.key)  # type: ignore[call-arg]
     of_outputs = loss.totals_of_each if of_each else loss.totals
     with jax.named_scope("loss"):
         return of_outputs(outputs, rows), extras
@@ -237,7 +198,7 @@ class Turns(Objective):
         return jax.lax.switch(self._number(), branches, *operands)
 
     def one_by_one(self, passes: Callable[..., Gradient], zeros: Tree, buffers: Tree) -> Gradient:
-        """Returns the gradient of a step, and (its sums, the new buffers), for a pipeline.
+        """Returns the gradient of a step, and (its sums, the new buffers), in microbatches.
 
         `passes(objective, backward)` returns these for one objective, which calls the model once.
         """

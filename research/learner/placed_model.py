@@ -336,11 +336,15 @@ class PlacedModel:
         if self.has_pieces:
             frozen = whole_on_stages(self.frozen.values, self.frozen.abstract)
             return self.structure.merge(whole_on_stages(parameters, self.shards), buffers, frozen)
+        frozen = self.in_order(self.frozen.values, self.spreads_layers)
+        return self.structure.merge(self.in_order(parameters, self.spreads_layers), buffers, frozen)
+
+    @property
+    def spreads_layers(self) -> bool:
+        """Whether each stage computes a part of every layer, outside of a pipeline."""
         # XLA can swap examples in a matmul that `stage` splits, if two further axes split them.
         axes = "data", "fsdp", "expert", "context"
-        spreads = sum(self.mesh.shape[axis] > 1 for axis in axes) < 2
-        frozen = self.in_order(self.frozen.values, spreads)
-        return self.structure.merge(self.in_order(parameters, spreads), buffers, frozen)
+        return sum(self.mesh.shape[axis] > 1 for axis in axes) < 2
 
     def shard_buffers(self, chosen: Tree) -> None:
         """Shards the `chosen` buffers like parameters. Pipeline stages need whole ones."""

@@ -15,8 +15,7 @@ from research.parallel.spmd.layout import ArrayPath
 Batch = dict[str, Any]
 """Arrays [batch, ...] by name: `inputs`, and usually `targets`. Optional entries are `weights` (of
 the examples; 0 for padding), `padding` (true for rows that only fill up a training batch), `keys`
-(random keys), `row_keys` (a `RowKeys`, if the batch is divided), and `soft` (probabilities of a
-teacher)."""
+(random keys), and `soft` (probabilities of a teacher)."""
 
 StepMetrics = dict[str, jax.Array]
 """Metrics of a step over the global batch, [] float32 each: `loss` (mean over the targets, before

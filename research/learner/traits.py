@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import optax
 from flax import linen, nnx
 from jax.extend.core import Jaxpr, Literal
-from jax.tree_util import KeyPath
 
 from research.base import Tree
 from research.learner.state import TrainState, without_shardings
@@ -20,7 +19,7 @@ from research.models.wrapping.effects import (
 )
 from research.models.wrapping.tracing import Trace
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
+from research.parallel.jaxprs.rewriting import equations_of, is_custom_gradient, is_float, pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
 
 
@@ -40,8 +39,8 @@ class Traits(NamedTuple):
     has_dropout: bool = False
     has_batch_norm: bool = False
     """Whether it has such layers of Flax, except those that `eval()` has switched off."""
-    reads: frozenset[KeyPath] = frozenset()
-    """If it changes any buffers: the paths of those on which its results depend."""
+    has_custom_gradient: bool = False
+    """Whether it has a user's `custom_vjp`, which need not be linear in the examples."""
     mapped_axes: frozenset[str] | None = None
     """The names by which its own `shard_map`s split arrays (None: it has none)."""
     scores: str | None = None
@@ -57,7 +56,6 @@ def traits_of(trace: Trace) -> Traits:
     equations = list(equations_of(jaxpr))
     results = [result for equation in equations for result in equation.outvars]
     num_bytes = sum(4 * math.prod(shape(result)) for result in results)  # as if all were float32
-    used = trace.used().buffers if any(jax.tree.leaves(trace.changes)) else {}
     return Traits(
         changes=trace.changes,
         draws=count_draws(jaxpr),
@@ -66,7 +64,7 @@ def traits_of(trace: Trace) -> Traits:
         noise=place_of_noise(jaxpr, layers),
         has_dropout=any(map(is_dropout, layers)),
         has_batch_norm=any(map(_is_batch_norm, layers)),
-        reads=frozenset(path for path, is_used in jax.tree.leaves_with_path(used) if is_used),
+        has_custom_gradient=any(map(is_custom_gradient, equations)),
         mapped_axes=mapped_axes(equations),
         scores=place_of_scores(equations),
         axis_names=trace.axis_names,

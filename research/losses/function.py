@@ -198,14 +198,11 @@ class _GivenLoss(FunctionLoss):
 
     parameters: Any = field(default=None, kw_only=True)
     keys: Any = field(default=None, kw_only=True)
-    key: Any = field(default=None, kw_only=True)
-    """The key of the whole batch (None: that of its first example)."""
 
     def _arguments(self, row: Any = 0) -> dict[str, Any]:
         given = {name: self.parameters for name in self._further if name in PARAMETERS}
         for name in set(KEYS) & set(self._further):
-            key = self.key if self.key is not None and isinstance(row, int) else self.keys[row]
-            given[name] = jax.random.fold_in(key, 2**31 - 2)
+            given[name] = jax.random.fold_in(self.keys[row], 2**31 - 2)
         return given
 
 

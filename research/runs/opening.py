@@ -124,7 +124,6 @@ from research.runs.preparation.saved_experiment import (
 )
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.preparation.wrong_results import (
-    check_batch_statistics,
     check_evaluation,
     check_ignored_label,
     check_stream,
@@ -395,8 +394,6 @@ def _checked(setup: RunSetup, saved: Experiment | None = None) -> RunSetup:
     Criterion.of(setup.experiment.run.keep_best)
     check_measurements(setup)
     check_stream(setup)
-    if saved is None or saved.optimizer.microbatches != setup.experiment.optimizer.microbatches:
-        check_batch_statistics(setup)
     for task in setup.tasks():
         is_new = saved is None or task.name not in saved.run.tasks  # or each scoring warns
         if is_new and setup.data.tokenizer is not None:

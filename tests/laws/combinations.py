@@ -389,7 +389,6 @@ def experiment_of(d):
         sample_tokens=0,
         tensorboard=False,
         evaluate_batches=2,
-        accept=("microbatch-statistics",),  # the law compares runs with the same microbatches
     )
     plain = research.Experiment(model=model, data=data_of(d), run=run, **placement(d, "none"))
     experiment = plain.replace(optimizer=optimizer, algorithm=algorithm_of(d), **goal)

@@ -265,7 +265,7 @@ def judge(program):
         loss=function,
         optimizer=research.optimizers.OwnOptimizer(function=Chosen(optimizer)),
         after_step=models.after_step if "after_step" in has else None,
-        run=research.RunConfig(steps=STEPS, tensorboard=False, accept="microbatch-statistics"),
+        run=research.RunConfig(steps=STEPS, tensorboard=False),
     )
     try:
         stepper = research.Stepper(experiment.replace(settings))

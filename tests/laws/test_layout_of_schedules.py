@@ -156,7 +156,7 @@ class WithStatistics:
 )
 def test_batch_statistics_are_those_of_whole_microbatches_without_stages(form, pipeline):
     place = {"mesh": {"stage": 2, "data": 2}, "pipeline": {"blocks": "layers"} | pipeline}
-    assert_same_steps(place, model=WithStatistics(form), accept="microbatch-statistics")
+    assert_same_steps(place, model=WithStatistics(form), independent_examples=True)
 
 
 def assert_same_steps(place, **settings):

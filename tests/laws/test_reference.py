@@ -19,7 +19,7 @@ import research
 from research.algorithms import DPSGD, AsyncSGD, DeepEnsemble, DiLoCo, FedAvg
 from research.data import IID
 from research.errors import UserError
-from research.learner import learner
+from research.learner import module_loss
 from research.learner.state import without_shardings
 from research.models.sampling.generation import Sampling
 from research.models.wrapping import any_module
@@ -103,7 +103,12 @@ def test_a_step_and_a_prediction_equal_those_of_plain_flax(name, fixed_noise):
     ("name", "owner", "function", "fault"),
     [
         ("vit", any_module, "call_arguments", lambda *arguments: {}),
-        ("resnet", learner, "buffers_of", lambda m: jax.tree.map(abs, any_module.buffers_of(m))),
+        (
+            "resnet",
+            module_loss,
+            "buffers_of",
+            lambda m: jax.tree.map(abs, any_module.buffers_of(m)),
+        ),
     ],
     ids=["flag", "statistics"],
 )

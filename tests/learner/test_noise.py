@@ -7,28 +7,8 @@ import pytest
 from flax import nnx
 
 from research import SGD, MeshConfig
-from research.learner.findings import findings
-from research.parallel.dimensions.row_keys import Draw, RowKeys
 
 X = np.random.default_rng(0).normal(size=(12, 5)).astype(np.float32)
-
-
-def test_rows_get_the_numbers_of_jax_for_the_whole_batch():
-    def draw(key, rows):
-        first, second, third, fourth = jax.random.split(jax.random.fold_in(key, 7), 4)
-        return (
-            jax.random.bits(first, (rows * 2, 5), jnp.uint16).reshape(rows, 2, 5),
-            jax.random.bits(second, (7, rows)).T,
-            jax.vmap(jax.random.bits)(jax.random.split(third, rows)),
-            jnp.broadcast_to(jax.random.bits(fourth, (3,)), (rows, 3)),
-        )
-
-    key, rows = jax.random.key(5), np.array([1, 5, 9])
-    draws = frozenset({Draw(False, (2, 5), 0), Draw(False, (7, 1), 1), Draw(True, (1,), 0)})
-    part = jax.tree.map(lambda words: words[rows], RowKeys.of(key, 12, draws))
-    ours, whole = jax.jit(lambda: (draw(part.key(), 3), draw(key, 12)))()
-    for found, expected in zip(ours, whole, strict=True):
-        np.testing.assert_array_equal(found, expected[rows])
 
 
 class Noisy(nnx.Module):
@@ -67,7 +47,6 @@ def test_microbatches_change_no_noise_of_a_model_or_its_loss(fit):
     jax.tree.map(
         lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), parts.parameters, whole.parameters
     )
-    assert "noise" not in findings(parts.learner)
 
 
 BY_POSITION = {
@@ -78,6 +57,7 @@ BY_POSITION = {
         [jax.random.normal(jax.random.fold_in(key, i), (5,)) for i in range(len(x))]
     ),
     "beta": lambda key, x: jax.random.beta(key, 1.5, 1.0, (len(x), 1)),
+    "pairs": lambda key, x: jax.random.normal(key, (len(x), len(x))) @ x,
     "poisson": lambda key, x: jax.random.poisson(key, 1.0, x.shape),
 }
 
@@ -86,7 +66,6 @@ BY_POSITION = {
 def test_noise_that_numbers_the_examples_comes_from_the_whole_batch(kind, fit):
     whole, parts = (train(fit, BY_POSITION[kind], count, steps=1) for count in (1, 3))
     assert parts.losses == pytest.approx(whole.losses, rel=1e-5)  # float32 sums in another order
-    assert "noise" not in findings(parts.learner)
 
 
 def stratified(model, batch, context):
@@ -113,8 +92,3 @@ def test_an_objective_gets_the_row_numbers_of_the_whole_batch(mesh, fit):
         return fit(TwoBlocks, (X, X), batch=12, steps=2, **options)
 
     assert run(3, mesh=mesh).losses == pytest.approx(run(1).losses, rel=1e-5)
-
-
-def test_noise_that_cannot_be_divided_is_announced(fit):
-    run = train(fit, lambda key, x: jax.random.normal(key, (len(x), len(x))) @ x, 3, steps=0)
-    assert "depends on the microbatches" in findings(run.learner)["noise"]

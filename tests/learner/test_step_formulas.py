@@ -19,7 +19,8 @@ def state_after(steps, build, **parts):
     return stepper.state
 
 
-def test_every_microbatch_updates_the_statistics():
+@pytest.mark.parametrize("statement", [None, True])
+def test_a_step_updates_the_statistics_once_with_any_microbatches(statement):
     def build(rngs):
         return nnx.BatchNorm(1, momentum=0.5, rngs=rngs)
 
@@ -27,9 +28,9 @@ def test_every_microbatch_updates_the_statistics():
         1,
         build,
         optimizer=research.SGD(microbatches=2),
-        run=research.RunConfig(accept="microbatch-statistics"),
+        independent_examples=statement,
     )
-    assert state.buffers["mean"] == pytest.approx(1 - 0.5**2)
+    assert state.buffers["mean"] == pytest.approx(1 - 0.5)
 
 
 class Players(nnx.Module):

@@ -116,7 +116,7 @@ def test_batch_norm_sees_a_microbatch_and_the_loss_after_it_the_whole_batch(sett
     optimizer = research.SGD(learning_rate=1.0, schedule="constant", clip=None, microbatches=2)
     mesh = research.MeshConfig(data=1)
     experiment = experiment_of(Built(Normalized), optimizer=optimizer, mesh=mesh, loss=largest)
-    experiment = experiment.replace(settings, warmup_steps=0, accept="microbatch-statistics")
+    experiment = experiment.replace(settings, warmup_steps=0, independent_examples=True)
     stepper = research.Stepper(experiment)
     module = jax.device_get(stepper.module)
     module.train()
@@ -136,6 +136,64 @@ def test_batch_norm_sees_a_microbatch_and_the_loss_after_it_the_whole_batch(sett
     statistics = after.layers[0].layers[0]
     np.testing.assert_allclose(statistics.mean[...], table[tokens].mean((0, 1)), atol=1e-6)
     np.testing.assert_allclose(statistics.var[...], table[tokens].var((0, 1)), atol=1e-6)
+
+
+@jax.custom_vjp
+def with_clipped_gradient(weight):
+    return weight
+
+
+with_clipped_gradient.defvjp(lambda w: (w, None), lambda _, g: (jnp.clip(g, -0.05, 0.05),))
+
+
+def with_capacity(layer, x):
+    is_chosen = x[..., :1] > 0
+    return layer.linear(x) * (jnp.cumsum(is_chosen, axis=0) <= len(x) // 4)
+
+
+def with_balance(layer, x):
+    gates = jax.nn.softmax(layer.linear(x))
+    return gates + jnp.square(gates.mean((0, 1))).sum()
+
+
+MIXING = {
+    "BatchNorm": lambda layer, x: layer.linear(layer.norm(x)),
+    "statistics that it reads": lambda layer, x: layer.linear(layer.norm(x) + layer.norm.mean[...]),
+    "capacity": with_capacity,
+    "balance": with_balance,
+    "clipped gradient": lambda layer, x: x @ with_clipped_gradient(layer.linear.kernel[...]),
+}
+
+
+class Mixes(nnx.Module):
+    def __init__(self, rngs, kind):
+        self.norm = nnx.BatchNorm(8, momentum=0.5, rngs=rngs)
+        self.linear = nnx.Linear(8, 8, rngs=rngs)
+        self.kind = kind
+
+    def __call__(self, x):
+        return x + jnp.tanh(MIXING[self.kind](self, x))
+
+
+def mixing_network(rngs, kind):
+    blocks = nnx.Sequential(Mixes(rngs, kind), Mixes(rngs, kind))
+    return nnx.Sequential(nnx.Embed(256, 8, rngs=rngs), blocks, nnx.Linear(8, 256, rngs=rngs))
+
+
+@pytest.mark.parametrize("kind", MIXING)
+@pytest.mark.parametrize("mesh", [{"data": 2}, exhaustive({"data": 1, "stage": 2})], ids=str)
+def test_layers_that_mix_examples_have_the_results_of_one_device(kind, mesh):
+    def state_after_a_step(experiment):
+        stepper = research.Stepper(experiment)
+        stepper.step(token_batch())
+        return jax.tree.leaves(nnx.state(stepper.module))
+
+    optimizer = research.SGD(learning_rate=0.5, warmup_steps=0, clip=None)
+    model = Built(lambda rngs: mixing_network(rngs, kind))
+    whole = experiment_of(model, optimizer=optimizer, mesh=research.MeshConfig(data=1))
+    divided = whole.replace({"optimizer.microbatches": 4, "mesh": research.MeshConfig(**mesh)})
+    for actual, expected in zip(*map(state_after_a_step, (divided, whole)), strict=True):
+        np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-6)  # rounding of float32
 
 
 def test_a_loss_by_microbatch_compares_only_its_examples():

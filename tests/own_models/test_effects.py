@@ -17,7 +17,6 @@ from research.data import Quantity
 from research.errors import UserError
 from research.layers import Blocks
 from research.learner.findings import findings
-from research.parallel.pipelines.pipeline import changed_on_any_stage
 from tests.laws.random_models import clip_gradient, with_auxiliary_loss
 
 X = np.random.default_rng(0).normal(size=(64, 8)).astype(np.float32)
@@ -220,14 +219,6 @@ def test_blocks_with_refs_and_custom_gradients_have_those_of_plain_flax(layers, 
         np.testing.assert_allclose(before - after, right / 16, atol=1e-5)  # sums in another order
 
 
-def test_a_changed_buffer_keeps_every_value():
-    old = np.array([-np.inf, np.nan, 1e8, np.nan, 1.0], np.float32)
-    first = np.array([3.0, np.nan, 1e-3, np.nan, 1.0], np.float32)
-    second = np.array([-np.inf, 2.0, 1e8, np.nan, np.inf], np.float32)
-    new = changed_on_any_stage(old, jnp.stack([first, second]))
-    np.testing.assert_array_equal(new, np.array([3.0, 2.0, 1e-3, np.nan, np.inf], np.float32))
-
-
 # Mixed examples -----------------------------------------------------------------------------------
 
 
@@ -326,7 +317,7 @@ def test_float8_scales_become_their_largest_gradients(settings):
         return jax.device_get({k: nnx.to_pure_dict(nnx.state(module, kinds[k])) for k in kinds})
 
     stepper, parts = (
-        stepper_of(Built("float8"), settings | {"run.accept": ("microbatch-statistics",)}),
+        stepper_of(Built("float8"), settings | {"independent_examples": True}),
         settings.get("optimizer.microbatches", 1),
     )
     gradient = jax.jit(jax.grad(lambda v, x, y: summed_loss(Float8().apply(v, x), y)))

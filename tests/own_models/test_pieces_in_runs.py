@@ -41,9 +41,7 @@ def test_a_run_on_stages_resumes_on_fsdp_with_the_same_losses(tmp_path):
 
 def test_each_piece_updates_its_own_statistics(capsys):
     def after_a_step(experiment):
-        stepper = research.Stepper(
-            experiment, model=NormalizedConfig(), accept="microbatch-statistics"
-        )
+        stepper = research.Stepper(experiment, model=NormalizedConfig(), independent_examples=True)
         stepper.step()
         return jax.tree.leaves((stepper.state.parameters, stepper.state.buffers))
 

@@ -239,11 +239,6 @@ class Counting(nnx.Module):
         return x if rngs is None else self.dropout(x, rngs=rngs)
 
 
-class Drifting(Counting):
-    def __call__(self, x):
-        return self.norm(x) + self.norm.mean[...]
-
-
 def test_blocks_update_statistics_as_a_list_does():
     rngs, x = nnx.Rngs(0), jax.random.normal(jax.random.key(0), (6, WIDTH))
     listed = [Counting(rngs) for _ in range(3)]
@@ -393,10 +388,6 @@ MISTAKES = {
     "twice in a list": (
         {"container": nnx.List, "run": lambda m, x, *rest: loop(m, loop(m, x, *rest), *rest)},
         "uses block 0 of encoder.layers after block 3",
-    ),
-    "state that it reads": (
-        {"make": lambda rngs, _: Drifting(rngs), "run": lambda m, x, *_: at_once(m, x)},
-        "training changes encoder.layers.norm.mean and computes with it",
     ),
 }
 

@@ -24,7 +24,6 @@ from tests.own_models.axes import (
 from tests.own_models.test_pipelines import (
     WIDTH,
     Classifier,
-    WithOwnParts,
     at_once,
     exhaustive,
     loop,
@@ -82,16 +81,6 @@ def test_our_transformer_takes_uneven_layers(settings):
     result = step_of(learner_of(model, {"stage": 2, "tensor": 2, "fsdp": 2}), batch)
     expected = step_of(learner_of(model), batch)
     assert_same(result, expected.metrics["loss"], expected.gradients)
-
-
-def test_a_model_that_runs_its_own_layers_may_have_uneven_ones():
-    def make(rngs):
-        model = WithOwnParts(rngs)
-        model.blocks = nnx.Param(jax.random.normal(rngs.params(), (3, WIDTH)), axes=(None,))
-        return model
-
-    result = step_of(learner_of(Built(make), {"stage": 2}), batch := token_batch())
-    assert_same(result, *in_plain_flax(make(nnx.Rngs(0)), result.parameters, batch))
 
 
 def two_views(model, x, *arguments):

@@ -132,12 +132,12 @@ def test_layers_are_of_one_kind_unless_their_operations_or_derivatives_differ():
         return function
 
     def function(layers, others):
-        x, buffers = others
+        x, _ = others
         for number, (w, slope) in enumerate(zip(layers, (1, 1, 2, 1, 1), strict=True)):
             with layer_scope(number):
                 x = with_slope(slope)(nnx.relu(x @ w) / (1 + number))
                 x = jnp.tanh(x) if number == 3 else x
-        return x.sum(), buffers
+        return x.sum()
 
     program = cut(
         LayerGraph(function, jnp.eye(2), 5, False, others := (jnp.ones((3, 2)), ())),
@@ -152,11 +152,11 @@ def kinds_of(*functions):
     """Returns the kinds of layers that each call `function(x, w)` on arrays of 128 × 128."""
 
     def function(layers, others):
-        x, buffers = others
+        x, _ = others
         for number, (w, layer) in enumerate(zip(layers, functions, strict=True)):
             with layer_scope(number):
                 x = layer(x, w)
-        return x.sum(), buffers
+        return x.sum()
 
     w = jnp.eye(128, dtype=jnp.bfloat16)
     return cut(

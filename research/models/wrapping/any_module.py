@@ -59,12 +59,11 @@ def forward(
     train: bool = False,
     keys: jax.Array | None = None,
     present: jax.Array | None = None,
-    key: jax.Array | None = None,
 ) -> tuple[Any, Extras]:
     """Returns the outputs of `module` for `inputs` [batch, ...], and its penalties and statistics.
 
     `keys` [batch] are the random keys of the examples (None: fixed ones). Each example has its own
-    dropout. Other random numbers of a user's module come from `key` (None: the first example's).
+    dropout. Other random numbers of a user's module come from the first example's key.
     `present` [batch] is false for padding, which BatchNorm leaves out.
     """
     if isinstance(module, Model):
@@ -80,7 +79,7 @@ def forward(
         filled, is_own = np.arange(count + missing) % count, np.arange(count + missing) < count
         inputs, keys, present = jax.tree.map(lambda x: x[filled], (inputs, keys, present))
         present = jnp.asarray(is_own if present is None else is_own & present)
-        outputs, extras = forward(module, inputs, train=train, keys=keys, present=present, key=key)
+        outputs, extras = forward(module, inputs, train=train, keys=keys, present=present)
         own = jax.tree.map(lambda y: y[:count] if y.shape[:1] == filled.shape else y, outputs)
         return own, extras
 
@@ -94,7 +93,7 @@ def forward(
         return outputs, reported()
 
     try:
-        return call_sharded(call, module, inputs, keys, present, keys[0] if key is None else key)
+        return call_sharded(call, module, inputs, keys, present, keys[0])
     except TraceContextError as error:
         raise UserError(
             f"{name_of(module)} draws from a stream or changes a variable inside a transform of "

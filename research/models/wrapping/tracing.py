@@ -1,14 +1,14 @@
 """Traces a call of a module from shapes. Whatever is inferred about a model reads such a trace."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
 from jax.extend.core import ClosedJaxpr
-from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
+from jax.sharding import Mesh
 
 from research.base import Tree
 from research.models.model import CALL, inputs_of, num_rows
@@ -20,6 +20,7 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.counters import with_scanned_stacks
 from research.parallel.layer_stacks.paths import keys_of
 from research.parallel.pipelines.work import Work
+from research.parallel.spmd.mesh import on_one_device
 
 
 class Inputs(NamedTuple):
@@ -112,16 +113,6 @@ def trace_of(
 def outputs_of(module: Any, batch: dict[str, Any], train: bool = True) -> Any:
     """Returns the outputs of `module` for a `batch` with `keys`."""
     return forward(module, inputs_of(module, batch), train=train, keys=batch["keys"])[0]
-
-
-@contextmanager
-def on_one_device(mesh: Mesh) -> Iterator[None]:
-    """Traces for the first device of `mesh`, so that any number of examples fits."""
-    first = mesh.devices.reshape(-1)[:1].reshape([1] * mesh.devices.ndim)
-    alone = Mesh(first, mesh.axis_names, mesh.axis_types).abstract_mesh
-    # A mesh can only replace one of its own size, or none.
-    with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(alone):
-        yield
 
 
 def _parameters_of(module: Any) -> dict[Any, jax.Array]:

@@ -34,32 +34,26 @@ from research.parallel.spmd.layout import (
 )
 from research.parallel.spmd.mesh import sum_of_devices, summable
 
-Objective = Callable[[Tree, Tree, Batch], tuple[jax.Array, tuple[Tree, Tree]]]
-"""`objective(parameters, buffers, batch)`: the sum to differentiate, and (sums, new buffers)."""
-Gradient = tuple[Tree, tuple[Tree, Tree]]
-"""The gradient of an objective, and (sums, new buffers), as `jax.grad` returns them."""
-GradientFunction = Callable[[Tree, Tree, Batch], Gradient]
-"""`gradient(parameters, buffers, batch)`."""
+Objective = Callable[[Tree, Batch], tuple[jax.Array, Tree]]
+"""`objective(parameters, batch)` returns the sum to differentiate, and a report of further sums."""
+Gradient = tuple[Tree, Tree]
+"""The gradient of an objective, and its report, as `jax.grad` returns them."""
+GradientFunction = Callable[[Tree, Batch], Gradient]
+"""`gradient(parameters, batch)`."""
 
 LARGEST_IN_BUCKET = 2**18
 """Number of values above which copying an array costs more than a message of its own."""
 
 
-def batch_gradient(objective: Objective, parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
-    """Returns the gradient of the objective summed over `batch`, and (sums, updated buffers)."""
-    return jax.grad(objective, has_aux=True)(parameters, buffers, batch)
-
-
 def accumulated_gradient(
     objective: Objective,
     parameters: Tree,
-    buffers: Tree,
     batch: Batch,
     microbatches: int,
     by_device: bool,
     in_bucket: bool = False,
 ) -> Gradient:
-    """Returns the same as `batch_gradient`, with the memory of one microbatch.
+    """Returns the gradient of the `objective` and its report, with the memory of one microbatch.
 
     XLA's partitioner would reduce the gradients of every microbatch over `data`. To reduce them
     only once, after the last microbatch, the loop is manual over `data` if `by_device` is true. It
@@ -67,26 +61,26 @@ def accumulated_gradient(
     reduction a `bucketed_sum`.
     """
 
-    def over_microbatches(parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
-        gradient = partial(batch_gradient, objective, parameters)
-        return _accumulated(gradient, buffers, batch, microbatches)
+    def over_microbatches(parameters: Tree, batch: Batch) -> Gradient:
+        gradient = partial(jax.grad(objective, has_aux=True), parameters)
+        return _accumulated(gradient, batch, microbatches)
 
     def of_device(*arguments: Tree) -> Tree:
-        gradients, (report, buffers) = over_microbatches(*arguments)
+        gradients, report = over_microbatches(*arguments)
         sums, rows = sums_and_rows(report)
         add = bucketed_sum if in_bucket else sum_of_devices
-        return add((gradients, sums), "data"), buffers, rows
+        return add((gradients, sums), "data"), rows
 
     if not by_device:
-        return over_microbatches(parameters, buffers, batch)
-    (gradients, sums), buffers, rows = jax.shard_map(
+        return over_microbatches(parameters, batch)
+    (gradients, sums), rows = jax.shard_map(
         of_device,
-        in_specs=(P(), P(), P("data")),
-        out_specs=(P(), P(), P("data")),
+        in_specs=(P(), P("data")),
+        out_specs=(P(), P("data")),
         axis_names={"data"},
         check_vma=False,
-    )(parameters, buffers, batch)
-    return gradients, (with_rows(sums, rows), buffers)
+    )(parameters, batch)
+    return gradients, with_rows(sums, rows)
 
 
 def bucketed_sum(tree: Tree, axis: str) -> Tree:
@@ -106,32 +100,30 @@ def bucketed_sum(tree: Tree, axis: str) -> Tree:
 
 
 def _accumulated(
-    gradient: Callable[[Tree, Batch], Gradient], buffers: Tree, batch: Batch, microbatches: int
+    gradient: Callable[[Batch], Gradient], batch: Batch, microbatches: int
 ) -> Gradient:
-    """Returns the sums of `gradient(buffers, rows)` over the microbatches, and the last buffers."""
+    """Returns the sums of `gradient(rows)` over the microbatches."""
     if microbatches == 1:
-        return gradient(buffers, batch)
+        return gradient(batch)
     split_batch = jax.tree.map(lambda rows: into_microbatches(rows, microbatches), batch)
-    shapes, (report, _) = jax.eval_shape(lambda rows: gradient(buffers, rows), at(split_batch, 0))
+    shapes, report = jax.eval_shape(gradient, at(split_batch, 0))
     sums, _ = sums_and_rows(report)
 
-    def accumulate(carry: tuple[Tree, Tree], part: Batch) -> tuple[tuple[Tree, Tree], Tree]:
-        total, buffers = carry
-        gradients, (report, buffers) = gradient(buffers, part)
+    def accumulate(total: Tree, part: Batch) -> tuple[Tree, Tree]:
+        gradients, report = gradient(part)
         sums, rows = sums_and_rows(report)
         with jax.named_scope("accumulation"):
-            return (jax.tree.map_with_path(add_gradient, total, (gradients, sums)), buffers), rows
+            return jax.tree.map_with_path(add_gradient, total, (gradients, sums)), rows
 
     start = empty_sums(shapes), zeros(sums)
-    ((gradients, sums), buffers), rows = jax.lax.scan(accumulate, (start, buffers), split_batch)
+    (gradients, sums), rows = jax.lax.scan(accumulate, start, split_batch)
     gradients = jax.tree.map(lambda total, like: total.astype(like.dtype), gradients, shapes)
-    return gradients, (with_rows(sums, map(from_microbatches, rows)), buffers)
+    return gradients, with_rows(sums, map(from_microbatches, rows))
 
 
 def scattered_gradient(
     objective: Objective,
     parameters: Tree,
-    buffers: Tree,
     batch: Batch,
     microbatches: int,
     shards: Tree,
@@ -141,19 +133,19 @@ def scattered_gradient(
     within `scattered_once`."""
     is_local = "fsdp" in jax.sharding.get_abstract_mesh().manual_axes
 
-    def gradient(buffers: Tree, rows: Batch) -> Gradient:
+    def gradient(rows: Batch) -> Gradient:
         with whole_parameters():
-            gradients, others = batch_gradient(objective, parameters, buffers, rows)
+            gradients, report = jax.grad(objective, has_aux=True)(parameters, rows)
         gradients = gradients if is_local else placed_like(gradients, shards)
-        return jax.tree.map(lambda g, shard: g.astype(shard.dtype), gradients, shards), others
+        return jax.tree.map(lambda g, shard: g.astype(shard.dtype), gradients, shards), report
 
-    return _accumulated(gradient, buffers, batch, microbatches)
+    return _accumulated(gradient, batch, microbatches)
 
 
 def scattered_once(
-    gradient: GradientFunction, shards: Tree, parameters: Tree, others: Tree, batch: Batch
+    gradient: GradientFunction, shards: Tree, parameters: Tree, batch: Batch
 ) -> Gradient:
-    """Returns `gradient(parameters, others, batch)`: gradients, and (sums, buffers).
+    """Returns `gradient(parameters, batch)`: the gradients, and a report.
 
     Each device computes whole gradients of its own examples, in any way. They are then reduced and
     scattered once, into the shardings of the abstract `shards`.
@@ -161,25 +153,25 @@ def scattered_once(
     mesh = jax.sharding.get_abstract_mesh()
     axes = tuple(axis for axis in ("data", "fsdp") if mesh.shape[axis] > 1)
     if not axes:  # only `context` shards the weights, and its devices share their examples
-        return gradient(parameters, others, batch)
+        return gradient(parameters, batch)
 
     def of_device(*arguments: Tree) -> Tree:
         # The gradients stay whole over `context` too, until `fsdp` has scattered them.
         with whole_parameters(), sharding_over_context(False):
-            gradients, (report, buffers) = gradient(*arguments)
+            gradients, report = gradient(*arguments)
         sums, rows = sums_and_rows(report)
         parts = jax.tree.map(lambda g: g[None], gradients)  # [data × fsdp, ...] outside
-        return (parts, rows), (jax.lax.psum(sums, axes), buffers)
+        return (parts, rows), jax.lax.psum(sums, axes)
 
-    (parts, rows), (sums, buffers) = jax.shard_map(
+    (parts, rows), sums = jax.shard_map(
         of_device,
-        in_specs=(P(), P(), P(axes)),
+        in_specs=(P(), P(axes)),
         out_specs=(P(axes), P()),
         axis_names={*axes},
         check_vma=False,
-    )(parameters, others, batch)
+    )(parameters, batch)
     gradients = jax.tree.map(partial(_scattered_sum, axes), parts, shards)
-    return gradients, (with_rows(sums, rows), buffers)
+    return gradients, with_rows(sums, rows)
 
 
 def _scattered_sum(

@@ -1,4 +1,4 @@
-"""The gradient of any loss of a whole batch, from its microbatches. Both front ends use it.
+"""The gradient of any loss of a whole batch, from its microbatches.
 
 `microbatches/` has divided the loss. A *part* is a microbatch, or the examples of it that one
 device or one stage computes:
@@ -20,21 +20,18 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, jaxprs_in_params
+from jax.extend.core import JaxprEqn
 
 from research.base import Tree
-from research.base.plain_text import listed
 from research.base.spelling import setting
-from research.hosts.group.log import warn_of_cost, warn_once
+from research.hosts.group.log import warn_of_cost
 from research.parallel.compiling.excess_traffic import SMALL_STEP
-from research.parallel.dimensions.rules import RULES
 from research.parallel.gradients.batch_sums import BatchSums, ForParts
 from research.parallel.gradients.step import add_notes
-from research.parallel.jaxprs.primitives import WITH_BODIES
-from research.parallel.jaxprs.rewriting import Note, equations_of, place_of
+from research.parallel.jaxprs.rewriting import Note, place_of
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.microbatches.phases import Plan, work_of_step
-from research.parallel.microbatches.planning import NoPlan, Request
+from research.parallel.microbatches.planning import Request
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
 from research.parallel.spmd.layout import constrain, constrain_only, is_split
 
@@ -51,7 +48,7 @@ summed over the parts. A part has its `examples`, and the numbers of their `rows
 
 AddUp = Callable[[OfPart, Batch, bool], tuple[Tree, Tree]]
 """`add_up(of_part, batch, backward)` returns the sum of the reports over the parts, and after a
-`backward` pass the gradient of the terms. A front end does this by `step.py`."""
+`backward` pass the gradient of the terms. The engine does this by `step.py`."""
 
 
 class Differentiated(NamedTuple):
@@ -61,7 +58,8 @@ class Differentiated(NamedTuple):
     through_parts: Tree
     """The gradient of the parts, in the form in which `AddUp` returns it."""
     direct: Tree
-    """The gradient of the code after the parts, such as weight decay, shaped like the weights."""
+    """The gradient of the code after the parts, such as weight decay, shaped like the weights
+    that the loss takes (None: there is no such code)."""
 
 
 class PlannedLoss:
@@ -131,46 +129,6 @@ class PlannedLoss:
         batch = with_row_numbers(by_row, self._num_rows)
         report, gradients = self._add_up(of_part, batch, backward)
         return jax.tree.leaves(report), gradients
-
-
-def warn_of_whole_batch(
-    finding: NoPlan, may_mix: bool = False, has_stages: bool = False, needs_statement: bool = False
-) -> None:
-    """Warns that no matmul may run in parts. That costs memory, but never changes a result.
-
-    If layers that `may_mix` examples can be the cause, no edit of the loss is known to help. A
-    loss that `needs_statement` can run in parts if the user accepts other results.
-    """
-    fix = "compute the examples side by side, with `jax.vmap`, and take their number from the batch"
-    if may_mix:
-        fix = "if a layer mixes examples there, as BatchNorm does, save memory with remat instead"
-    if needs_statement:
-        fix += ", or state independent_examples=True to run such layers by microbatch"
-    effect = "the whole batch runs at once" + (" and without a pipeline" if has_stages else "")
-    if finding.cause is not None:  # or the loss has no network at all
-        warn_of_cost(
-            f"{_place(finding.cause)}: microbatches cannot divide the network from here on"
-            f"{_unknown_in(finding.cause)}, so {effect}, with the same results but all its "
-            f"memory: {fix}"
-        )
-
-
-def warn_of_mixing(equation: JaxprEqn) -> None:
-    """Warns that a run's results depend on the microbatches from this `equation` on."""
-    warn_once(
-        f"{_place(equation)}: the loss may mix examples here, inside of the network"
-        f"{_unknown_in(equation)}, so each microbatch computes the layers from here on as if it "
-        "were the batch: --optimizer.microbatches 1 gives the results of the whole batch"
-    )
-
-
-def _unknown_in(equation: JaxprEqn) -> str:
-    """Returns a clause that names the primitives in `equation` about which nothing is proven."""
-    inner = (each for body in jaxprs_in_params(equation.params) for each in equations_of(body))
-    names = {each.primitive.name for each in (equation, *inner)} - {*RULES, *WITH_BODIES}
-    if not names:
-        return ""
-    return f" (Reigen has no rule for {listed([f'`{name}`' for name in sorted(names)], 3)})"
 
 
 def with_row_numbers(examples: Tree, num_rows: int) -> Batch:

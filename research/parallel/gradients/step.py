@@ -1,4 +1,4 @@
-"""The gradient of a sum over a batch on a mesh. Runs and `research.shard` both take this path.
+"""The gradient of a sum over a batch on a mesh, with all passes in their order.
 
     gather     stages 1 and 2 of ZeRO all-gather the parameters once       spmd/fsdp.py
     rewrite    mixed precision, kernels and constraints                    rewrites/
@@ -8,13 +8,12 @@
     add up     the gradients of microbatches and devices                   accumulation.py
     scatter    stages 1 and 2 of ZeRO reduce-scatter the gradients once    accumulation.py
 
-The two front ends are `learner/learner.py` for runs, and `library/sharded_loss.py`. Each states its
-model as a `SummedFunction`, which does the steps from "rewrite" to "run". `summed_gradient` puts
-the others around them:
+`engine.py` states a loss as a `SummedFunction`, which does the steps from "rewrite" to "run".
+`summed_gradient` puts the others around them:
 
     model = SummedFunction(function, rewrites, layers=layers, frozen=frozen, shards=shards)
     on_stages = partial(model.on_stages, stages, by_device=True) if stages else None
-    summed_gradient(model.objective, on_stages, division, parameters, buffers, batch)
+    summed_gradient(model.objective, on_stages, division, parameters, batch)
 
 The parameters are nested dicts with their layers in stacks. See `layer_stacks/`. Further words:
 
@@ -22,7 +21,6 @@ The parameters are nested dicts with their layers in stacks. See `layer_stacks/`
     terms      the scalars whose sum is differentiated
     report     any other results, such as a count of tokens; they are summed over the batch too,
                except for those `ByExample`
-    buffers    state without a gradient, as of BatchNorm; a microbatch passes it to the next one
 
 "Stage" has two meanings. `zero` is the stage of ZeRO, and `stages` are those of a pipeline.
 """
@@ -88,25 +86,15 @@ class Weights(NamedTuple):
     frozen: Tree
 
 
-class Summed(NamedTuple):
-    """The results of a step, summed over its batch."""
-
-    gradients: Tree
-    report: Tree
-    buffers: Tree
-    """The buffers after the last microbatch."""
-
-
-Function = Callable[[Weights, Batch, Tree], tuple[tuple[Tree, Tree], Tree]]
-"""`function(weights, batch, buffers)` returns ((terms, report), new buffers). The sum of the terms
-is differentiated. It gets the weights with their layers listed, as the user has written them."""
+Function = Callable[[Weights, Batch], tuple[Tree, Tree]]
+"""`function(weights, batch)` returns (terms, report). The sum of the terms is differentiated. It
+gets the weights with their layers listed, as the user has written them."""
 
 
 @dataclass(frozen=True)
 class Division:
     """How microbatches and devices divide the work on a gradient."""
 
-    microbatches: int
     zero: int
     """Stage of ZeRO: 1, 2 or 3. It is 3 if the mesh has no `fsdp`."""
     stored: Tree
@@ -115,7 +103,8 @@ class Division:
     """The parameters' shards, in the dtypes in which stages 1 and 2 of ZeRO all-gather them."""
     shards: Tree
     """The shapes and shardings of the gradients."""
-    by_device: bool
+    microbatches: int = 1
+    by_device: bool = False
     """Whether a device can add up the gradients of its microbatches before it sends them. It then
     sees only its own examples, so the model must not mix examples."""
     keeps_sent_dtypes: bool = False
@@ -124,8 +113,8 @@ class Division:
     """The path of the stacks that keep those dtypes, since a scan converts one layer at a time."""
     in_bucket: bool = False
     """Whether devices along `data` join their small gradients in one message (`bucketed_sum`).
-    Each device then computes its gradient alone, as with `by_device`. So the front end sets this
-    only for a model that does not mix examples."""
+    Each device then computes its gradient alone, as with `by_device`. So it holds only for a
+    model that does not mix examples."""
 
     def in_dtypes_of(self, parameters: Tree) -> "Division":
         """Returns the division for `parameters` that may have other dtypes than their example."""
@@ -155,10 +144,9 @@ def summed_gradient(
     on_stages: GradientFunction | None,
     division: Division,
     parameters: Tree,
-    buffers: Tree,
     batch: Batch,
-) -> Summed:
-    """Returns the results of `jax.grad(objective, has_aux=True)(parameters, buffers, batch)`.
+) -> Gradient:
+    """Returns the results of `jax.grad(objective, has_aux=True)(parameters, batch)`.
 
     With pipeline stages, `on_stages` computes that for all microbatches, in place of `objective`.
     """
@@ -166,8 +154,7 @@ def summed_gradient(
     gradient = _over_microbatches(objective, on_stages, division)
     if division.zero < 3 and division.by_device:  # otherwise, each microbatch scatters its own
         gradient = partial(scattered_once, gradient, division.shards)
-    gradients, (report, buffers) = gradient(parameters, buffers, batch)
-    return Summed(gradients, report, buffers)
+    return gradient(parameters, batch)
 
 
 def _over_microbatches(
@@ -224,16 +211,16 @@ class SummedFunction:
     remat: str | None = None
     """The remat policy of a function without `layers`."""
 
-    def __call__(self, parameters: Tree, buffers: Tree, batch: Batch) -> Tree:
+    def __call__(self, parameters: Tree, batch: Batch) -> Tree:
         """Returns the result of the `function` for one microbatch, without pipeline stages."""
         if self.layers is None:
             trained, frozen = whole_on_stages(Weights(parameters, self.frozen), self.shards)
-            call = partial(self._uncut, trained, frozen, batch, buffers)
+            call = partial(self._uncut, trained, frozen, batch)
             if policy := REMAT_POLICIES.get(first_policy(self.remat)):
                 return with_remat(call, batch, Remat(policy, ends_loss=True))
             return call()
         try:
-            return self._in_a_scan(self.layers, parameters, buffers, batch)
+            return self._in_a_scan(self.layers, parameters, batch)
         except NoLayers:
             if first_policy(self.remat) not in REMAT_POLICIES:
                 raise
@@ -242,44 +229,36 @@ class SummedFunction:
         listed = self.layers.stack.listed
         if self.layers.are_rounded:
             parameters = in_dtypes(parameters, self.shards.trained)
-        return replace(self, layers=None, frozen=listed(self.frozen))(
-            listed(parameters), buffers, batch
-        )
+        return replace(self, layers=None, frozen=listed(self.frozen))(listed(parameters), batch)
 
-    def _in_a_scan(
-        self, layers: ModelLayers, parameters: Tree, buffers: Tree, batch: Batch
-    ) -> Tree:
+    def _in_a_scan(self, layers: ModelLayers, parameters: Tree, batch: Batch) -> Tree:
         path = layers.stack.path
         trained, shared = split_at(parameters, path)
         frozen = split_at(self.frozen, path).layers
         stacks = jax.tree.map(on_current_mesh, (trained, frozen))
-        buffers = jax.tree.map(on_current_mesh, buffers)
         # The scan gathers the shared parameters, and scatters their gradients into these shards.
         shared_shards = split_at(self.shards.trained, path).shared
-        return in_a_scan(self._layered(layers), stacks, (shared, batch, buffers), shared_shards)
+        return in_a_scan(self._layered(layers), stacks, (shared, batch), shared_shards)
 
-    def objective(
-        self, parameters: Tree, buffers: Tree, batch: Batch
-    ) -> tuple[jax.Array, tuple[Tree, Tree]]:
-        """Returns the scalar to differentiate for one microbatch, and (report, new buffers)."""
-        (terms, report), buffers = self(parameters, buffers, batch)
-        return sum(jax.tree.leaves(terms), jnp.zeros(())), (report, buffers)
+    def objective(self, parameters: Tree, batch: Batch) -> tuple[jax.Array, Tree]:
+        """Returns the scalar to differentiate for one microbatch, and its report."""
+        terms, report = self(parameters, batch)
+        return sum(jax.tree.leaves(terms), jnp.zeros(())), report
 
     def on_stages(
         self,
         stages: Stages,
         parameters: Tree,
-        buffers: Tree,
         batch: Batch,
         by_device: bool,
         backward: bool = True,
     ) -> Gradient:
-        """Returns the gradient of the whole `batch` from a pipeline, and (report, new buffers).
+        """Returns the gradient of the whole `batch` from a pipeline, and its report.
 
         Without the `backward` pass, the gradient is None. See `Division` for `by_device`.
         """
         if self.layers is None:
-            return self._in_pieces(stages, parameters, buffers, batch, by_device, backward)
+            return self._in_pieces(stages, parameters, batch, by_device, backward)
         path = self.layers.stack.path
         trained, shared = split_at(parameters, path)
         frozen = split_at(self.frozen, path).layers
@@ -287,19 +266,18 @@ class SummedFunction:
         # [layers, ...] -> [rounds, layers per round, ...], since a stage may have several chunks
         stacks = jax.tree.map(stages.in_rounds, (trained, frozen), (trained_shards, frozen_shards))
         model = replace(self, rewrites=self.rewrites._replace(chunks_after_cut=True))
-        gradients, report, buffers = stages.run(
-            model._layered(self.layers), stacks, (shared, batch, buffers), by_device, backward
+        gradients, report = stages.run(
+            model._layered(self.layers), stacks, (shared, batch), by_device, backward
         )
         if not backward:
-            return None, (report, buffers)
+            return None, report
         of_layers = jax.tree.map(stages.in_order, gradients.layers, trained_shards)
-        return join_at(of_layers, gradients.shared, path), (report, buffers)
+        return join_at(of_layers, gradients.shared, path), report
 
     def _in_pieces(
         self,
         stages: Stages,
         parameters: Tree,
-        buffers: Tree,
         batch: Batch,
         by_device: bool,
         backward: bool,
@@ -307,25 +285,20 @@ class SummedFunction:
         """Is `on_stages` for a function without layers."""
         if schedule := stages.schedule_of_pieces(by_device, backward):
             model = Uncut(self._uncut, (parameters, self.frozen), self.shards, self.remat)
-            return in_pieces(model, schedule, batch, buffers, by_device)
+            return in_pieces(model, schedule, batch, by_device)
         count = stages.schedule.microbatches
         if backward:
-            return accumulated_gradient(
-                self.objective, parameters, buffers, batch, count, by_device=False
-            )
-        return None, (
-            summed_report(partial(self.report, parameters, buffers), batch, count),
-            buffers,
-        )
+            return accumulated_gradient(self.objective, parameters, batch, count, by_device=False)
+        return None, summed_report(partial(self.report, parameters), batch, count)
 
-    def report(self, parameters: Tree, buffers: Tree, batch: Batch) -> Tree:
+    def report(self, parameters: Tree, batch: Batch) -> Tree:
         """Returns the report of one microbatch."""
-        (_, report), _ = self(parameters, buffers, batch)
+        _, report = self(parameters, batch)
         return report
 
-    def _uncut(self, trained: Tree, frozen: Tree, batch: Batch, buffers: Tree) -> Tree:
+    def _uncut(self, trained: Tree, frozen: Tree, batch: Batch) -> Tree:
         weights = Weights(trained, frozen)
-        call = partial(self.function, weights, batch, buffers)
+        call = partial(self.function, weights, batch)
         # Nothing gathers the weights here, unlike in a scan of ours.
         if is_split("embed") or is_split("sequence"):
             return self._rewritten(call, weights, self._local_examples(batch))
@@ -342,7 +315,7 @@ class SummedFunction:
         stack = layers.stack
         shared_frozen = split_at(self.frozen, stack.path).shared
 
-        def as_written(of_layers: Tree, shared: Tree, batch: Batch, buffers: Tree) -> Tree:
+        def as_written(of_layers: Tree, shared: Tree, batch: Batch) -> Tree:
             # These arrays come from outside of the stages' `shard_map`, whose mesh has manual axes.
             frozen = jax.tree.map(on_current_mesh, shared_frozen)
             if stack.members:  # a pair of trained and frozen weights for each layer
@@ -353,10 +326,10 @@ class SummedFunction:
                 trained_stacks, frozen_stacks = of_layers
                 trained = join_at(trained_stacks, shared, stack.path)
                 frozen = join_at(frozen_stacks, frozen, stack.path)
-            return self.function(Weights(trained, frozen), batch, buffers)
+            return self.function(Weights(trained, frozen), batch)
 
-        def rewritten(of_layers: Tree, others: tuple[Tree, Batch, Tree]) -> Tree:
-            shared, batch, _ = others
+        def rewritten(of_layers: Tree, others: tuple[Tree, Batch]) -> Tree:
+            shared, batch = others
             weights = of_layers, shared, shared_frozen
             call = partial(as_written, of_layers, *others)
             if is_split("sequence"):
@@ -405,11 +378,11 @@ def summed_forward(
     parameters: Tree,
     batch: Batch,
 ) -> Tree:
-    """Returns the report of `summed_gradient` without a backward pass. It changes no buffers."""
+    """Returns the report of `summed_gradient` without a backward pass."""
     parameters = division.gathered(parameters)
     if on_stages is None:
-        return summed_report(partial(model.report, parameters, ()), batch, division.microbatches)
-    _, (report, _) = on_stages(parameters, (), batch)
+        return summed_report(partial(model.report, parameters), batch, division.microbatches)
+    _, report = on_stages(parameters, batch)
     return report
 
 

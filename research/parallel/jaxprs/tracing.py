@@ -32,3 +32,9 @@ def known_primitives() -> Iterator[None]:
 def make_jaxpr(function: Callable[..., Tree], **options: Tree) -> Callable[..., Tree]:
     """Returns `jax.make_jaxpr(function, **options)`, which traces to `known_primitives`."""
     return known_primitives()(jax.make_jaxpr(function, **options))
+
+
+def abstract_value(array: Tree) -> jax.ShapeDtypeStruct:
+    """Returns the shape and the dtype of a traced `array`, which may be weak, without its mesh."""
+    aval = jax.typeof(array)
+    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)

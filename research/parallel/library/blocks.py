@@ -110,7 +110,9 @@ def _layers_or_pieces(
     leading = _leading_tree(lists, name)
     tree = trees[leading]
     found = [*map(tree.among_all, find_layers(tree.paths, tree.jaxpr, name, has_flat_names))]
-    staging = _staging(settings, rows) if settings.stages > 1 else None
+    staging = None
+    if settings.stages > 1:
+        staging = Staging.of(settings.pipeline, settings.mesh, settings.microbatches, rows)
     # Without stages, the other lists get remat too, so the largest one runs in the scan.
     layers = work.best_for_stages(found, staging) if staging else found[0]
 
@@ -134,15 +136,6 @@ def _layers_or_pieces(
         return FoundBlocks(layers, [layers], work=work)
     frozen_lists = [candidate for candidates in lists[1:] for candidate in candidates]
     return FoundBlocks(layers, [*frozen_lists, layers], lists[leading], work, staging)
-
-
-def _staging(settings: Settings, rows: int) -> Staging:
-    config = settings.pipeline.on(settings.mesh.devices.flat[0].platform)
-    schedule = config.build(settings.stages, settings.microbatches)
-    parts = settings.microbatches * settings.mesh.shape["data"] * settings.stages
-    own_examples = 1 if rows % parts else 1 / settings.stages
-    may_differ = settings.mesh.shape["context"] == 1 and settings.pipeline.skip_idle is not False
-    return Staging(schedule, own_examples, may_differ=may_differ)
 
 
 def _trees(weights: Weights) -> list[_Tree]:

@@ -18,8 +18,7 @@ from research.base import Tree
 from research.parallel.dimensions import execution
 from research.parallel.dimensions.proof import as_steps
 from research.parallel.dimensions.steps import Part
-from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.library.trees import abstract_value
+from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
 from research.parallel.weight_rules.own_meshes import entered, moved_to, with_names
 
 ON_OUR_MESH = Part(size=1, count=1, rows=None, keeps_own_mesh=False)

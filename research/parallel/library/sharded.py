@@ -19,6 +19,7 @@ from research.parallel.compiling.checked_programs import Compilation, is_traced
 from research.parallel.compiling.excess_traffic import Needs
 from research.parallel.compiling.memory_budget import Limit
 from research.parallel.gradients.step import Division, guards
+from research.parallel.gradients.ways import Mixing
 from research.parallel.jaxprs.rewriting import Note, call_rewritten
 from research.parallel.jaxprs.strict_flags import has_lifted_flags, lifting_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt
@@ -197,18 +198,21 @@ class Sharded:
                 stored=nesting.stacked(self._trees.stored),
                 sent=shards,
                 shards=shards,
-                by_device=False,
             ),
             stages=self._compilation.pipeline,
             rewrites=settings.rewrites,
             remat=settings.remat,
             notes=self.notes,
-            independent_examples=settings.independent_examples,
+            mixing=self._mixing(),
             usual_rows=settings.usual_rows or self._rows,
-            # A traced loss has fixed sizes, so no microbatch can stand for the batch.
-            keeps_results=settings.keeps_results or self._loss.is_traced,
             on_whole_batch=self._note_whole_batch,
         )
+
+    def _mixing(self) -> Mixing:
+        # A traced loss has fixed sizes, so no microbatch can stand for the batch.
+        if self._settings.keeps_results or self._loss.is_traced:
+            return Mixing.NEVER
+        return Mixing.ACCEPTED if self._settings.independent_examples else Mixing.UNSTATED
 
     def _note_whole_batch(self) -> None:
         self._is_undivided = True

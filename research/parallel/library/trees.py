@@ -105,12 +105,6 @@ def shapes_of(tree: Tree) -> Tree:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x)), tree)
 
 
-def abstract_value(array: Tree) -> jax.ShapeDtypeStruct:
-    """Returns the shape and the dtype of a traced `array`, which may be weak, without its mesh."""
-    aval = jax.typeof(array)
-    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
-
-
 LAYERS = ("layers",)
 SHARED = ("shared",)
 

@@ -36,8 +36,6 @@ class Request:
     """The number of devices that divide a microbatch."""
     blocks: frozenset[int] = frozenset()
     """The numbers of the weights that only the parts can use, since they lie on stages."""
-    needs_whole_twin: bool = True
-    """Whether layers run alone only if the loss after them also accepts a microbatch."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +101,7 @@ def _alone(exact: _Attempt, request: Request) -> _Attempt | None:
     upstream = needed_for(traced.equations, results)
     network = {*results, *(v for equation in upstream for v in variables(equation.invars))}
     twin = _twin(request, exact.plan.count // request.microbatches)
-    if not twin.outputs and (request.needs_whole_twin or not _has_network(twin, traced, network)):
+    if not twin.outputs and not _has_network(twin, traced, network):
         return None
     if _needs_whole_gradient(traced, twin):
         return None

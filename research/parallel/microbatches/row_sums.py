@@ -14,11 +14,10 @@ from dataclasses import dataclass, replace
 import jax
 
 from research.base import Tree
-from research.parallel.dimensions.execution import run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction
 from research.parallel.dimensions.splits import Split
-from research.parallel.dimensions.steps import Part, Program, Value, all_steps
+from research.parallel.dimensions.steps import Program, Value, all_steps
 from research.parallel.microbatches.tracing import trace
 
 
@@ -55,13 +54,3 @@ class RowSums:
         bodies = [body for step in all_steps(self.program.steps) for body in step.bodies]
         selections = (value for each in (self.program, *bodies) for value in each.selections)
         return any(isinstance(value.form, Split) for value in selections)
-
-    def __call__(self, batch: Tree, key: jax.Array, rows: jax.Array) -> Tree:
-        """Returns the terms of the microbatch whose examples have the numbers `rows`."""
-        part = Part(len(rows), self.count, rows)
-        results = run(self.program, jax.tree.leaves((batch, key)), part)
-        terms = [
-            result if value.form else result * (part.size / part.count)
-            for result, value in zip(results, self.program.outputs, strict=True)
-        ]
-        return jax.tree.unflatten(jax.tree.structure(self.result), terms)

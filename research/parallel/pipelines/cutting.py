@@ -87,16 +87,15 @@ class _Layer(NamedTuple):
     inputs: list[Var]
     """The slots of a message, the parameters, and the `free` values."""
     outputs: list[Var]
-    """The values that the layer computes for the next message, and what it writes."""
+    """The values that the layer computes for the next message, and its rows of stacked results."""
     free: list[Var]
 
 
 def cut(graph: LayerGraph, others: Tree, name: str, runs_once: bool = False) -> "Cut":
     """Returns the parts of a `graph`, whose layers are at the path `name`.
 
-    The first of its `others` are the shared parameters. The last is a tuple of buffers, and the
-    function returns a result and their new values. A layer that `runs_once` may call `io_callback`.
-    Raises UserError if the layers do not run one after another.
+    The first of its `others` are the shared parameters. A layer that `runs_once` may call
+    `io_callback`. Raises UserError if the layers do not run one after another.
     """
     graph.flatten(unrolls=not graph.stacks)
     if graph.stacks:
@@ -126,16 +125,11 @@ class Cut:
     """The outputs of the function. Those that the layers `report` themselves are None."""
     _slots: list[Var]
     """An example of each value that stages send."""
-    _written: list[dict[int, Var]]
-    """For each layer, the new values of its buffers. A buffer's number counts from the end, so it
-    is the same among the inputs and the outputs of the graph."""
 
     def __init__(self, graph: LayerGraph, others: Tree):
         self.graph = graph
         self._num_layers = len(graph.parameters)
-        self._num_buffers = len(others[-1])
         self._shared = graph.others[: len(jax.tree.leaves(others[0]))]
-        self._buffers = graph.others[len(graph.others) - self._num_buffers :]
 
     def _follow_gradients(self) -> None:
         graph = self.graph
@@ -144,8 +138,8 @@ class Cut:
         traced = [v for v, value in graph.constants.items() if isinstance(value, jax.core.Tracer)]
         self._varying = connected(equations, [*graph.trained, *self._shared, *traced])
         """The values that have a derivative."""
-        results = graph.outputs[: len(graph.outputs) - self._num_buffers]
-        self._without_cotangent = self._varying - connected(equations, results, backward=True)
+        reached = connected(equations, graph.outputs, backward=True)
+        self._without_cotangent = self._varying - reached
         """The values that have a derivative but get no gradient, such as statistics."""
 
     # The three parts ----------------------------------------------------------------------------
@@ -211,20 +205,6 @@ class Cut:
         returns."""
         return self.graph.result.unflatten([None] * len(self.results))
 
-    def write(self, buffers: Values, written: list[jax.Array], first: jax.Array) -> Values:
-        """Returns `buffers` with what the layers from `first` on have `written`, [size, ...]."""
-        new = [*buffers]
-        for layer, numbers in enumerate(self._written):
-            for number, rows in zip(numbers, written, strict=False):
-                old = new[number]
-                position = layer % len(rows)
-                value = rows[position]
-                if old.ndim > value.ndim:  # one buffer stacks those of all layers
-                    value = old.at[layer].set(value)
-                is_on_this_stage = layer - position == first
-                new[number] = jnp.where(is_on_this_stage, value, old)
-        return tuple(new)
-
     # Questions about the program ----------------------------------------------------------------
 
     @property
@@ -288,7 +268,7 @@ class Cut:
 class _OfScan(Cut):
     """The parts of a function whose layers are the iterations of one `scan`.
 
-    Stages send its carry. Its stacked results are buffers, or terms of a sum such as a penalty.
+    Stages send its carry. Its stacked results are statistics, or terms of a sum such as a penalty.
     """
 
     def __init__(self, graph: LayerGraph, others: Tree, scan: JaxprEqn):
@@ -315,18 +295,11 @@ class _OfScan(Cut):
             else:
                 self.rest.append(operation)
 
-        # The layers write their buffers themselves, so `leave` returns those as it gets them.
-        outputs = [*graph.outputs]
-        buffers = {}
-        for number in range(-self._num_buffers, 0):
-            if outputs[number] in stacked_results:
-                buffers[number] = outputs[number]
-                outputs[number] = graph.others[number]
-        self._written = [buffers] * self._num_layers
+        outputs = graph.outputs
         self.results = [None if output in self._of_rows else output for output in outputs]
         self._reported = [output for output in outputs if output in self._of_rows]
         read = inputs_of(self._terms, self._reported)
-        self._stacked = [*buffers.values(), *(rows for rows in stacked_results if rows in read)]
+        self._stacked = [rows for rows in stacked_results if rows in read]
         """The stacked results of which a layer returns its row."""
 
     def is_exact(self) -> bool:
@@ -334,24 +307,18 @@ class _OfScan(Cut):
         return (
             self._scan.params["length"] == self._num_layers
             and not self._scan.params["reverse"]
-            and self._layers_own_their_buffers()
             and self._only_the_scan_reads_stacks()
             and self._terms_can_be_added()
             and self._keeps_gradients()
             and self._only_prints()
         )
 
-    @property
-    def _stacked_buffers(self) -> set[Var]:
-        """The old values of the buffers that the layers write."""
-        return {self.graph.others[number] for number in self._written[0]}
-
     @cached_property
     def _for_layers(self) -> "_Sources":
         """The values that every stage computes for its layers and their terms."""
         factors = {*inputs_of(self._terms, ())} - self._of_rows
         read = {*self._constants, *self._stacks, *factors}
-        return _Sources.of(self.rest, read - self.graph.stacks.keys() - self._stacked_buffers)
+        return _Sources.of(self.rest, read - self.graph.stacks.keys())
 
     @cached_property
     def _for_entry(self) -> "_Sources":
@@ -360,17 +327,6 @@ class _OfScan(Cut):
     @cached_property
     def _for_results(self) -> "_Sources":
         return _Sources.of(self.rest, _present(self.results))
-
-    def _layers_own_their_buffers(self) -> bool:
-        """Returns whether a layer reads and writes only its own row of a buffer, as BatchNorm does.
-        A stage lacks the current values of all other rows."""
-        new_buffers = self.results[len(self.results) - self._num_buffers :]
-        is_written_as_returned = None not in new_buffers
-        is_read_by_row = self._stacked_buffers <= {*self._stacks} - {*self._constants}
-        read_elsewhere = self._for_layers.inputs | self._for_entry.inputs
-        return (
-            is_written_as_returned and is_read_by_row and read_elsewhere.isdisjoint(self._buffers)
-        )
 
     def _only_the_scan_reads_stacks(self) -> bool:
         """Returns whether a stage can do with its own rows of the parameters, unlike a penalty on
@@ -490,7 +446,6 @@ class _OfLayers(Cut):
             self._limit = "a scan has one block at a time"
             causes = "remat" if has_arguments() else "--compute.scan and --compute.remat"
             self._way_out = f"leave out {causes}"
-        self._written = self._take_buffers()
         self._follow_gradients()
 
         # Give each operation to a part.
@@ -499,7 +454,6 @@ class _OfLayers(Cut):
         """For each operation: its layer, `_ENTRY`, `_rest_owner`, or None if it is free."""
         self._split_rest_from_last_layer()
         self._check_effects(runs_once and not graph.remat)
-        self._defer_updates_of_buffers()
         self.rest = [
             operation
             for operation, owner in zip(graph.operations, self._owners, strict=True)
@@ -516,39 +470,6 @@ class _OfLayers(Cut):
         """The values in the slots before each layer, and after the last (None: it is unused)."""
         self._messages[0] = self._first_message()
         self.sent = crossing[-1]
-
-    # Buffers ------------------------------------------------------------------------------------
-
-    def _take_buffers(self) -> list[dict[int, Var]]:
-        """Takes the buffers that layers write out of the result, so that no stage sends them."""
-        graph = self.graph
-        scope_of = {v: scope for equation, scope in graph.operations for v in equation.outvars}
-        in_layers = [equation for equation, scope in graph.operations if scope is not None]
-        operands = {variable for equation in in_layers for variable in equation.invars}
-        read_by_layers = _Sources.of(graph.operations, operands).inputs
-        written: list[dict[int, Var]] = [{} for _ in range(self._num_layers)]
-        for number in range(-self._num_buffers, 0):
-            old = graph.others[number]
-            new = graph.outputs[number]
-            if old not in read_by_layers:
-                continue
-            graph.outputs[number] = old
-            for part in graph.rows.get(new, [new]):
-                layer = scope_of.get(part)
-                if layer is None:
-                    raise self._unequal_buffers()
-                written[layer][number] = part
-        if len({tuple(map(type_of_value, buffers.values())) for buffers in written}) > 1:
-            raise self._unequal_buffers()
-        results = [*graph.outputs, *(new for buffers in written for new in buffers.values())]
-        graph.operations = needed_operations(graph.operations, results, keeps_effects=True)
-        return written
-
-    def _unequal_buffers(self) -> UserError:
-        return NoLayers(
-            f"the blocks of {self._name} share buffers or change unequal ones, which is not "
-            f"implemented for stages and scans: give each block its own, or {self._way_out}"
-        )
 
     # The owner of each operation ----------------------------------------------------------------
 
@@ -612,29 +533,13 @@ class _OfLayers(Cut):
     def _split_rest_from_last_layer(self) -> None:
         """Moves the operations on data that the last layer does not need to the rest."""
         of_data = _downstream(self.graph.operations, self.graph.others)
-        self._move_to_rest(
-            owners={self._num_layers - 1}, may_move=lambda equation: reads(equation, of_data)
-        )
-
-    def _defer_updates_of_buffers(self) -> None:
-        """Moves the updates of buffers between the layers to the rest. Only the last stage has the
-        current values of these buffers."""
-        of_buffers = _downstream(self.graph.operations, self._buffers)
-        self._move_to_rest(
-            owners={_ENTRY, *range(self._num_layers)},
-            may_move=lambda equation: not of_buffers.isdisjoint(equation.outvars),
-        )
-
-    def _move_to_rest(self, owners: set[int], may_move: Callable[[JaxprEqn], bool]) -> None:
-        """Moves the operations of these `owners` that `may_move`, unless they are in a layer's
-        scope, read its parameters, or have a reader that stays."""
         read_by_staying: set[Var] = set()
         for number, (equation, scope) in reversed([*enumerate(self.graph.operations)]):
-            if self._owners[number] not in owners:
+            if self._owners[number] != self._num_layers - 1:
                 continue
             is_bound = scope is not None or reads(equation, self.graph.layer_of)
             is_needed = not read_by_staying.isdisjoint(equation.outvars)
-            if is_bound or is_needed or not may_move(equation):
+            if is_bound or is_needed or not reads(equation, of_data):
                 read_by_staying.update(equation.invars)
             else:
                 self._owners[number] = self._rest_owner
@@ -724,7 +629,7 @@ class _OfLayers(Cut):
             for operation, owner in zip(self.graph.operations, self._owners, strict=True)
             if layer == (operation.scope if owner is None else owner)
         ]
-        results = [*_present(self._messages[layer + 1]), *self._written[layer].values()]
+        results = _present(self._messages[layer + 1])
         return needed_operations(operations, results, keeps_effects=True)
 
     def _made_by(self, layer: int) -> list[Var]:
@@ -745,7 +650,7 @@ class _OfLayers(Cut):
         received = zip(self._slots, self._messages[layer], strict=True)
         inputs = [Var(slot.aval) if variable is None else variable for slot, variable in received]
         inputs += self.graph.parameters[layer]
-        outputs = [*self._made_by(layer), *self._written[layer].values()]
+        outputs = self._made_by(layer)
         given = set(inputs)
         free = [variable for variable in inputs_of(operations, outputs) if variable not in given]
         return _Layer(operations, inputs + free, outputs, free)
@@ -809,7 +714,7 @@ class _OfLayers(Cut):
         sources = zip(*map(self._sources_of, alike.tolist()), strict=True)
         message = [_routed(rank, of_slot, candidates) for of_slot in sources]
         lack_cotangents = zip(*map(self._lack_cotangents, (alike + 1).tolist()), strict=True)
-        return _stopped(message, map(all, lack_cotangents)), y[len(made) :]
+        return _stopped(message, map(all, lack_cotangents)), []
 
 
 def _routed(rank: jax.Array, sources: Sequence[int], candidates: list[jax.Array]) -> jax.Array:

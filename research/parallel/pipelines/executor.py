@@ -75,7 +75,6 @@ class Carry(NamedTuple):
     saved: dict[str, list[jax.Array]]  # [slots, ...] each: the residuals of each pass
     gradients: Gradients
     reports: dict[str, Tree]  # sums that the layers and the loss report
-    buffers: Tree  # with the changes that this stage has made
 
 
 class _Place(NamedTuple):
@@ -101,7 +100,6 @@ class _LayerInputs(NamedTuple):
     microbatch: jax.Array
     frozen: Tree
     first_layer: jax.Array
-    buffers: Tree
 
 
 _Linearized = tuple[Tree, Callable[[Tree], Tree] | None]
@@ -109,8 +107,8 @@ _Linearized = tuple[Tree, Callable[[Tree], Tree] | None]
 
 
 def run(model: StagedModel, context: StageContext) -> tuple[Gradients, Tree]:
-    """Returns this device's share of the gradients, and (its share of the reports of the layers
-    and of the loss, its buffers). Without a backward pass, there are no gradients.
+    """Returns this device's share of the gradients, and of the reports of the layers and of the
+    loss. Without a backward pass, there are no gradients.
     """
     homes = context.schedule.homes
     layers, frozen = _moved((context.layers, context.frozen), homes)
@@ -120,7 +118,7 @@ def run(model: StagedModel, context: StageContext) -> tuple[Gradients, Tree]:
         numbers = jnp.arange(ticks.start, ticks.stop, dtype=jnp.int32)
         carry, _ = jax.lax.scan(partial(loop.tick, ticks, names), carry, numbers)
     gradients = carry.gradients._replace(layers=_moved(carry.gradients.layers, homes.argsort()))
-    return gradients, (carry.reports["forward"], carry.reports["loss"], carry.buffers)
+    return gradients, (carry.reports["forward"], carry.reports["loss"])
 
 
 def skips_partitioned_passes(program: ClosedJaxpr) -> bool:
@@ -189,9 +187,7 @@ class _Loop:
         reports = zeros({"forward": layer_sums.report, "loss": loss_sums.report})
         microbatches = self.context.schedule.microbatches
         reports = map_rows(lambda rows: jax.lax.broadcast(rows, [microbatches]), reports)
-        return Carry(
-            slots("values", stage.example), saved, gradients, reports, self.context.buffers
-        )
+        return Carry(slots("values", stage.example), saved, gradients, reports)
 
     def tick(
         self, loop: range, names: list[str], carry: Carry, tick: jax.Array
@@ -249,7 +245,7 @@ class _Stage:
         embedded, _ = self.embedding.result
         self.example = zeros(embedded)
         """Zeros with the shapes of a value."""
-        arguments = (index, self.example, context.buffers)
+        arguments = (index, self.example)
         self.layers = TwoPasses(self._linearized_layers, *arguments, given=(index,))
         self.head = TwoPasses(self._loss_and_gradients, *arguments)
         self.residual_shapes = {"embed": self.embedding.shapes, "forward": self.layers.shapes}
@@ -334,13 +330,13 @@ class _Stage:
         return _with_saved(carry, "embed", residuals, task.saved), embedded
 
     def _forward(self, carry: Carry, task: Task, x: Tree) -> tuple[Carry, Tree]:
-        result, residuals = self.layers.forward(task.microbatch, x, carry.buffers, task.round)
+        result, residuals = self.layers.forward(task.microbatch, x, task.round)
         (y, _), sums = result
         carry = self._with_sums(carry, "forward", sums, task)
         return _with_saved(carry, "forward", residuals, task.saved), y
 
     def _loss(self, carry: Carry, task: Task, x: Tree) -> tuple[Carry, Tree]:
-        result, _ = self.head.forward(task.microbatch, x, carry.buffers)
+        result, _ = self.head.forward(task.microbatch, x)
         (of_shared, of_x), sums = result
         carry = self._with_sums(carry, "loss", sums, task)
         return self._added(carry, task, None, of_shared), of_x
@@ -388,15 +384,12 @@ class _Stage:
         return carry._replace(saved=saved)
 
     def _with_sums(self, carry: Carry, name: str, sums: Sums, task: Task) -> Carry:
-        """Adds the report of a pass, and takes its buffers unless it saw only padding."""
+        """Adds the report of a pass."""
         totals, stacks = sums_and_rows(carry.reports[name])
         terms, rows = sums_and_rows(zero_unless(task.is_busy, sums.report))
         rows = add(at(stacks, task.microbatch), rows)
         report = with_rows(add(totals, terms), _stored(stacks, rows, task.microbatch))
-        is_empty = jnp.all(self.context.microbatch(task.microbatch).get("padding", False))
-        keep = partial(jnp.where, task.is_busy & ~is_empty)
-        buffers = jax.tree.map(keep, sums.buffers, carry.buffers)
-        return carry._replace(reports=carry.reports | {name: report}, buffers=buffers)
+        return carry._replace(reports=carry.reports | {name: report})
 
     def _added(self, carry: Carry, task: Task, layers: Tree, shared: Tree) -> Carry:
         """Adds the gradients of a task's `layers` and of the `shared` parameters, unless None.
@@ -432,16 +425,12 @@ class _Stage:
 
         return self._linearized(embed, microbatch, self.context.shared)
 
-    def _linearized_layers(
-        self, microbatch: jax.Array, x: Tree, buffers: Tree, number: jax.Array
-    ) -> _Linearized:
+    def _linearized_layers(self, microbatch: jax.Array, x: Tree, number: jax.Array) -> _Linearized:
         def run(inputs: _LayerInputs, weights: Tree, x: Tree) -> tuple[Tree, Sums]:
             layers, shared = weights
             batch = self.context.microbatch(inputs.microbatch)
             x = self.layer_layout(x)
-            y, sums = self.run_layers(
-                shared, (layers, inputs.frozen), x, batch, inputs.first_layer, inputs.buffers
-            )
+            y, sums = self.run_layers(shared, (layers, inputs.frozen), x, batch, inputs.first_layer)
             return (y, sums.objective), sums
 
         layers, frozen = self.context.round_layers(number)
@@ -449,7 +438,7 @@ class _Stage:
             first = self.context.first_layer(number)
         else:  # without a barrier, XLA could unpack the weights of all pieces before the ticks
             layers, frozen, first = jax.lax.optimization_barrier((layers, frozen, number))
-        inputs = _LayerInputs(microbatch, frozen, first, buffers)
+        inputs = _LayerInputs(microbatch, frozen, first)
         return self._linearized(run, inputs, (layers, self.context.shared), x)
 
     def _linearized(
@@ -469,7 +458,7 @@ class _Stage:
         result, backward, sums = jax.vjp(partial(function, inputs), *arguments, has_aux=True)
         return (result, sums), backward
 
-    def _loss_and_gradients(self, microbatch: jax.Array, y: Tree, buffers: Tree) -> _Linearized:
+    def _loss_and_gradients(self, microbatch: jax.Array, y: Tree) -> _Linearized:
         """Returns the gradients with the loss, so that no logits wait for a backward pass."""
         context = self.context
         axis = self.model.loss_axis
@@ -477,7 +466,7 @@ class _Stage:
         def objective(shared: Tree, y: Tree) -> tuple[jax.Array, Sums]:
             part = distribute(as_activations(y), context, axis)
             batch = context.microbatch(microbatch)
-            sums = self.model.loss(shared, part, batch, context.selector(axis), buffers)
+            sums = self.model.loss(shared, part, batch, context.selector(axis))
             return sums.objective, sums
 
         if not self.trains:

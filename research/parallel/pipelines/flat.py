@@ -37,8 +37,8 @@ MAX_PLACES = 512
 class FlatProgram:
     """The equations of a `jaxpr` that its outputs need, without the user's calls.
 
-    Some of its inputs or constants are `data`, `weights` and `buffers`. Only a program that will
-    be evaluated needs the values of its `constants`.
+    Some of its inputs or constants are `data` and `weights`. Only a program that will be evaluated
+    needs the values of its `constants`.
     """
 
     def __init__(
@@ -47,11 +47,9 @@ class FlatProgram:
         data: Iterable[Var],
         weights: Iterable[Var],
         constants: Sequence[Tree] = (),
-        buffers: Iterable[Var] = (),
     ):
         self._jaxpr = jaxpr
         self._data = {*data}
-        self._buffers = {*buffers}
         self.weights = {*weights}
         self._traced = flattened(jaxpr, PLAIN_CALLS, constants)
         self.outputs = cast(list[Var], self._traced.outputs)
@@ -70,7 +68,7 @@ class FlatProgram:
         self.of_weights = {*self.weights}
         """The values that depend on the weights, and not on the data."""
         bound = []
-        binding = {*self._buffers}
+        binding: set[Var] = set()
         for equation in self._traced.equations:
             reads_data = reads(equation, self.of_data)
             reads_weights = reads(equation, self.of_weights)

@@ -122,10 +122,7 @@ class LayerGraph:
         self._has_scopes = False
         self.outputs = self._add_program(self._traced, self._traced.jaxpr.invars, None)
         self._of_first_layer = [operation for operation in self.operations if operation.scope == 0]
-
-        rows = [row for output in self.outputs for row in self.rows.get(output, ())]
-        results = [*self.outputs, *rows]
-        self.operations = needed_operations(self.operations, results, keeps_effects=True)
+        self.operations = needed_operations(self.operations, self.outputs, keeps_effects=True)
 
         is_plain_function = unrolls and not self._has_scopes
         if is_plain_function and len(self.parameters) > 1:

@@ -48,8 +48,8 @@ from research.parallel.spmd.fsdp import gather_arrays, in_dtypes
 from research.parallel.spmd.layout import is_split, num_parts
 from research.parallel.spmd.mesh import platform
 
-Leave = Callable[[Tree, Tree, Batch, Own, Tree], Tree]
-"""`leave(shared, x, batch, select, buffers)` returns a stage's share of the function's result."""
+Leave = Callable[[Tree, Tree, Batch, Own], Tree]
+"""`leave(shared, x, batch, select)` returns a stage's share of the function's result."""
 
 
 @dataclass(frozen=True)
@@ -76,10 +76,10 @@ class ModelLayers:
 class Layered:
     """A pure function that takes its repeated layers as an argument."""
 
-    function: Callable[[Tree, tuple[Tree, Batch, Tree]], Tree]
-    """`function(layers, (shared, batch, buffers))` returns ((terms, report), new buffers). The sum
-    of the terms is differentiated. A layer is a pair of parameters and frozen weights. The function
-    takes a list of them if their stack has members, and else one pair of stacks [count, ...]."""
+    function: Callable[[Tree, tuple[Tree, Batch]], Tree]
+    """`function(layers, (shared, batch))` returns (terms, report). The sum of the terms is
+    differentiated. A layer is a pair of parameters and frozen weights. The function takes a list of
+    them if their stack has members, and else one pair of stacks [count, ...]."""
     layers: ModelLayers
     stored: Tree
     """The shapes and shardings of the stacks (None: the layers gather their own weights)."""
@@ -95,7 +95,7 @@ class Layered:
         shards, _ = self.stored
         return in_dtypes(trained, shards), frozen
 
-    def cut(self, layer: Tree, others: tuple[Tree, Batch, Tree]) -> Cut:
+    def cut(self, layer: Tree, others: tuple[Tree, Batch]) -> Cut:
         """Returns the function, cut at layers with the arrays of `layer`."""
         layers = self.layers
         remat = layers.scan.remat
@@ -115,7 +115,7 @@ class Layered:
 def in_a_scan(model: Layered, layers: Tree, others: Tree, stored: Tree) -> tuple[Tree, Tree]:
     """Returns the result of the function, with its terms added up. The `layers` [count, ...] run in
     a scan. The shared parameters among the `others` are `stored` with these shardings."""
-    shared, batch, buffers = others
+    shared, batch = others
     parts = model.cut(model.widened(at(layers, 0)), others)
     _, shared_dtypes = parts.types_in_use()
     shared, _ = gather_arrays(shared, stored, shared_dtypes, (), parts.graph.lookups())
@@ -123,12 +123,12 @@ def in_a_scan(model: Layered, layers: Tree, others: Tree, stored: Tree) -> tuple
     if scan.remat == "full" and is_split("heads") and not parts.states_sharding():
         model = replace(model, layers=replace(model.layers, scan=replace(scan, saves_shares=True)))
 
-    x = as_activations(parts.enter((shared, batch, buffers)))
-    x, sums = _run_layers(model, parts, shared, layers, x, batch, jnp.int32(0), buffers)
+    x = as_activations(parts.enter((shared, batch)))
+    x, sums = _run_layers(model, parts, shared, layers, x, batch, jnp.int32(0))
     if not scan.splits_tokens:
         x = row_major(x)
-    (terms, report), buffers = parts.leave(x, (shared, batch, sums.buffers))
-    return (sums.objective + total_of(terms), joined(sums.report, report)), buffers
+    terms, report = parts.leave(x, (shared, batch))
+    return sums.objective + total_of(terms), joined(sums.report, report)
 
 
 def on_stage(model: Layered, context: StageContext, is_worth_sharing: bool) -> StagedModel:
@@ -137,18 +137,18 @@ def on_stage(model: Layered, context: StageContext, is_worth_sharing: bool) -> S
     layer = at((context.layers, context.frozen), (0, 0))
 
     def cut_for(batch: Batch) -> Cut:
-        return model.cut(layer, (context.shared, batch, context.buffers))
+        return model.cut(layer, (context.shared, batch))
 
     parts = cut_for(microbatch)
     rest = _choose_rest(model, parts, cut_for, context, is_worth_sharing)
 
     def embed(shared: Tree, batch: Batch) -> Tree:
-        return parts.enter((shared, batch, context.buffers))
+        return parts.enter((shared, batch))
 
-    def loss(shared: Tree, x: Tree, batch: Batch, select: Own, buffers: Tree) -> Sums:
-        leave = partial(rest.leave, shared, x, batch, select, buffers)
-        (terms, report), buffers = model.in_chunks(leave, shared)
-        return Sums(total_of(terms), report, buffers)
+    def loss(shared: Tree, x: Tree, batch: Batch, select: Own) -> Sums:
+        leave = partial(rest.leave, shared, x, batch, select)
+        terms, report = model.in_chunks(leave, shared)
+        return Sums(total_of(terms), report)
 
     is_padded = model.layers.count % context.schedule.chunks.size > 0
     return StagedModel(
@@ -178,12 +178,11 @@ def _run_layers(
     x: Tree,
     batch: Batch,
     first: jax.Array,
-    buffers: Tree,
     is_padded: bool = False,
 ) -> tuple[Tree, Sums]:
     """Returns `x` after the `layers` from number `first` on, and their share of the result."""
     num_layers = len(jax.tree.leaves(layers)[0])
-    others = (shared, batch, buffers)
+    others = (shared, batch)
     function = parts.layer_function(others, num_layers, is_padded)
 
     def layer(x: Tree, row: tuple[Tree, jax.Array], frozen: Tree) -> tuple[Tree, Tree]:
@@ -199,8 +198,8 @@ def _run_layers(
         scan = replace(scan, remat=parts.graph.remat)
     parameters, frozen = layers
     y, written = scan(layer, x, (parameters, jnp.arange(num_layers)), frozen)
-    (terms, report), _ = parts.report(others, written, first)
-    return y, Sums(total_of(terms), report, parts.write(buffers, written, first))
+    terms, report = parts.report(others, written, first)
+    return y, Sums(total_of(terms), report)
 
 
 def total_of(terms: Tree) -> jax.Array:
@@ -226,15 +225,14 @@ def _choose_rest(
     is_worth_sharing: bool,
 ) -> _Rest:
     """Returns the rest for a stage's tokens, else for its examples, else for a whole microbatch."""
-    # Each stage would change the buffers by its own part of the microbatch.
-    if is_worth_sharing and not context.buffers:
+    if is_worth_sharing:
         if by_tokens := _by_tokens(whole, context):
             return _Rest(by_tokens, axis=1)
         if by_examples := _by_examples(model, whole, cut_for, context):
             return _Rest(by_examples, axis=0)
 
-    def leave(shared: Tree, x: Tree, batch: Batch, _: Own, buffers: Tree) -> Tree:
-        return whole.leave(x, (shared, batch, buffers))
+    def leave(shared: Tree, x: Tree, batch: Batch, _: Own) -> Tree:
+        return whole.leave(x, (shared, batch))
 
     return _Rest(leave, axis=None)
 
@@ -261,8 +259,8 @@ def _by_examples(
         is_own = jnp.expand_dims(is_own, range(1, rows.ndim))
         return jax.lax.collapse(jnp.where(is_own, rows[:, None], 0), 0, 2)
 
-    def leave(shared: Tree, x: Tree, batch: Batch, select: Own, buffers: Tree) -> Tree:
-        result = part.leave(x, (shared, model.layers.own_examples(batch, select), buffers))
+    def leave(shared: Tree, x: Tree, batch: Batch, select: Own) -> Tree:
+        result = part.leave(x, (shared, model.layers.own_examples(batch, select)))
         return map_rows(among_zeros, result)
 
     return leave
@@ -299,9 +297,9 @@ def _by_tokens(whole: Cut, context: StageContext) -> Leave | None:
         part = context.selector(axis)(jnp.reshape(array, sizes))
         return part.reshape(shape_of_part(jnp.shape(array), form, size, length))
 
-    def leave(shared: Tree, x: Tree, batch: Batch, _: Own, buffers: Tree) -> Tree:
+    def leave(shared: Tree, x: Tree, batch: Batch, _: Own) -> Tree:
         received = whole.received(x)
-        free = whole.free((shared, batch, buffers), (v for v in read if v not in received))
+        free = whole.free((shared, batch), (v for v in read if v not in received))
         values = [context.selector(0)(jnp.arange(length))]
         for variable, value in zip(read, program.inputs, strict=True):
             if variable in received:  # the last stage has sent only this stage's tokens

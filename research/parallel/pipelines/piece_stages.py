@@ -34,7 +34,6 @@ from research.parallel.pipelines.pipeline import (
     StageContext,
     StagedModel,
     Sums,
-    changed_on_any_stage,
     on_current_mesh,
     on_stages,
     zeros,
@@ -48,8 +47,8 @@ from research.parallel.spmd.layout import with_embed
 class Uncut(NamedTuple):
     """A pure function with its weights."""
 
-    function: Callable[[Tree, Tree, Batch, Tree], Tree]
-    """`function(trained, frozen, batch, buffers)` returns ((terms, report), new buffers)."""
+    function: Callable[[Tree, Tree, Batch], Tree]
+    """`function(trained, frozen, batch)` returns (terms, report)."""
     weights: tuple[Tree, Tree]
     """The trained and the frozen weights."""
     stored: tuple[Tree, Tree]
@@ -88,16 +87,13 @@ class _Spread:
         return [*map(Shards.separate, self.forms.values(), weights)]
 
 
-def in_pieces(
-    model: Uncut, schedule: Schedule, batch: Batch, buffers: Tree, by_device: bool
-) -> tuple[Tree, tuple[Tree, Tree]]:
-    """Returns the gradient of the `batch`, or None without a backward pass, and (the report, the
-    new buffers). The `schedule` must skip idle passes. See `on_stages` for `by_device`."""
+def in_pieces(model: Uncut, schedule: Schedule, batch: Batch, by_device: bool) -> tuple[Tree, Tree]:
+    """Returns the gradient of the `batch`, or None without a backward pass, and the report. The
+    `schedule` must skip idle passes. See `on_stages` for `by_device`."""
     trained, frozen = map(_Spread.of, model.weights, model.stored)
     has_backward = any(phase.backward for phase in schedule.phases)
 
     def on_device(context: StageContext) -> tuple[Gradients, Tree]:
-        context = context._replace(buffers=jax.tree.map(on_current_mesh, buffers))
         pieces = _Pieces(model, trained, frozen, context)
         of_trained, of_frozen = pieces.packings
         with_rows = context._replace(
@@ -110,14 +106,13 @@ def in_pieces(
         return gradients._replace(layers=of_shards), results
 
     _, shared = trained.split(trained.tree)
-    gradients, (report, _, of_stages) = on_stages(
+    gradients, (report, _) = on_stages(
         on_device, schedule, trained.shards(), frozen.shards(), shared, batch, by_device
     )
-    results = report, jax.tree.map(changed_on_any_stage, buffers, of_stages)
     if not has_backward:
-        return None, results
+        return None, report
     spread = [*map(Shards.join, trained.forms.values(), gradients.layers)]
-    return trained.joined(spread, gradients.shared), results
+    return trained.joined(spread, gradients.shared), report
 
 
 class _Pieces:
@@ -125,21 +120,21 @@ class _Pieces:
 
     def __init__(self, model: Uncut, trained: _Spread, frozen: _Spread, context: StageContext):
         # Trace the function, and name its inputs and outputs.
-        arguments = *zeros(model.weights), context.microbatch(0), context.buffers
+        arguments = *zeros(model.weights), context.microbatch(0)
         traced, shapes = pure_program(model.function, *arguments)
         inputs = jax.tree.unflatten(jax.tree.structure(arguments), traced.jaxpr.invars)
-        parameters, fixed, batch, buffers = map(jax.tree.leaves, inputs)
+        parameters, fixed, batch = map(jax.tree.leaves, inputs)
         traced = with_scanned_stacks(traced, [*parameters, *fixed])
-        program = FlatProgram(traced.jaxpr, batch, [*parameters, *fixed], traced.consts, buffers)
+        program = FlatProgram(traced.jaxpr, batch, [*parameters, *fixed], traced.consts)
         self._program = program
         self._remat = _remat_on_stage(model.remat, context.schedule, program)
         self._results = jax.tree.unflatten(jax.tree.structure(shapes), program.outputs)
-        (terms, _), new_buffers = self._results
+        terms, _ = self._results
 
         spread_trained, shared = trained.split(inputs[0])
         spread_frozen, shared_frozen = frozen.split(inputs[1])
         self._spread = spread_trained, spread_frozen
-        self._given = jax.tree.leaves((shared, shared_frozen, batch, buffers))
+        self._given = jax.tree.leaves((shared, shared_frozen, batch))
         self._shared_frozen = jax.tree.map(on_current_mesh, frozen.split(frozen.tree)[1])
         forms = *trained.forms.values(), *frozen.forms.values()
         self._forms = dict(zip([*spread_trained, *spread_frozen], forms, strict=True))
@@ -147,11 +142,7 @@ class _Pieces:
         # Cut it.
         with_rows = {weight for weight, form in self._forms.items() if not form.split[0]}
         self._pieces = cut_into(
-            program,
-            context.schedule.chunks.size,
-            parameters,
-            undivided=program.weights - with_rows,
-            buffers=dict(zip(buffers, jax.tree.leaves(new_buffers), strict=True)),
+            program, context.schedule.chunks.size, parameters, undivided=program.weights - with_rows
         )
         self.packings = [self._packing(weights, context) for weights in self._spread]
         """The packings of the trained and of the frozen weights."""
@@ -175,7 +166,7 @@ class _Pieces:
         return StagedModel(
             embed=lambda shared, batch: self._message(0, {}),
             run=[partial(self._run, number) for number in range(len(self._pieces))],
-            loss=lambda shared, x, batch, select, buffers: Sums(jnp.float32(0), (), buffers),
+            loss=lambda shared, x, batch, select: Sums(jnp.float32(0), ()),
             loss_axis=None,
         )
 
@@ -187,7 +178,6 @@ class _Pieces:
         x: Values,
         batch: Batch,
         _: jax.Array,
-        buffers: Tree,
     ) -> tuple[Values, Sums]:
         """Returns the message after piece `number`, and its share of the results."""
         piece = self._pieces[number]
@@ -195,7 +185,7 @@ class _Pieces:
             variable: as_received(self._as_in_whole(variable, x[slot]), variable)
             for slot, variable in self._messages[number].items()
         }
-        given = jax.tree.leaves((shared, self._shared_frozen, batch, buffers))
+        given = jax.tree.leaves((shared, self._shared_frozen, batch))
         known = dict(zip(self._given, given, strict=True)) | self._weights(number, rows) | received
         wanted = [*self._messages[number + 1].values(), *piece.outputs]
         run = partial(self._program.evaluate, piece.equations, known, wanted)
@@ -203,16 +193,14 @@ class _Pieces:
         arrays = with_remat(run, data, self._remat) if self._remat else run()
         values = dict(zip(wanted, arrays, strict=True))
 
-        def own(output: Var, otherwise: jax.Array | None = None) -> jax.Array:
+        def own(output: Var) -> jax.Array:
             like = shape_of(output)
             if output in piece.outputs:
                 return jax.lax.convert_element_type(values[output], like.dtype)
-            return zeros(like) if otherwise is None else otherwise
+            return zeros(like)
 
-        summed, new_buffers = self._results
-        terms, report = jax.tree.map(own, summed)
-        sums = Sums(total_of(terms), report, jax.tree.map(own, new_buffers, buffers))
-        return self._message(number + 1, values), sums
+        terms, report = jax.tree.map(own, self._results)
+        return self._message(number + 1, values), Sums(total_of(terms), report)
 
     def _message(self, number: int, values: dict[Var, jax.Array]) -> Values:
         """Returns the message for piece `number`."""

@@ -6,7 +6,7 @@
 A scan that a cut meets becomes two scans, each with its own rows of the stacked weights.
 """
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -68,11 +68,10 @@ def cut_into(
     count: int,
     trained: Sequence[Var],
     undivided: Container[Var] = (),
-    buffers: Mapping[Var, Var] | None = None,
 ) -> list[Piece]:
     """Returns `count` pieces of a `program`, whose scans it may divide. Some may be empty.
 
-    A piece takes all rows of the `undivided` weights. `buffers` has the new value of each buffer.
+    A piece takes all rows of the `undivided` weights.
     """
     _divide_scans(program, _work_before(program, trained), count)
     work = _work_before(program, trained)
@@ -80,13 +79,7 @@ def cut_into(
     uses = _uses(program, portions)
 
     widths = program.live_bytes()
-    last = len(program.bound) - 1
-    for old, new in (buffers or {}).items():  # only one stage has the current value of a buffer
-        users = [n for n, equation in enumerate(program.bound) if old in equation.invars]
-        users.append(program.made_at.get(new, last))
-        widths[min(users) + 1 : max(users) + 1] = np.inf
-    places = program.narrow_places(range(last + 1), widths)
-    places = places[np.isfinite(widths[places])]
+    places = program.narrow_places(range(len(program.bound)), widths)
     weights = _weights_before(program, uses, portions)
     cuts = places[_balanced(work[places], weights[places], widths[places], count)].tolist()
 

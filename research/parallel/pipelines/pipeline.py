@@ -38,7 +38,6 @@ class Sums(NamedTuple):
 
     objective: jax.Array  # [] float32: the quantity that is differentiated
     report: Tree  # arrays that are only reported
-    buffers: Tree = ()  # those of `StageContext`, with the changes of this part
 
 
 class ByExample(NamedTuple):
@@ -75,7 +74,7 @@ def map_rows(function: Callable[[jax.Array], jax.Array], report: Tree) -> Tree:
     return with_rows(sums, jax.tree.map(function, rows))
 
 
-Run = Callable[[Tree, tuple[Tree, Tree], Tree, Batch, jax.Array, Tree], tuple[Tree, Sums]]
+Run = Callable[[Tree, tuple[Tree, Tree], Tree, Batch, jax.Array], tuple[Tree, Sums]]
 
 
 class StagedModel(NamedTuple):
@@ -85,12 +84,12 @@ class StagedModel(NamedTuple):
     embed: Callable[[Tree, Batch], Tree]
     """`embed(shared, microbatch)` returns the input of the first layer."""
     run: Run | Sequence[Run]
-    """`run(shared, layers, activations, microbatch, first, buffers)` applies some layers, which
-    begin with number `first`. `layers` are their parameters and their frozen weights. Unequal
-    pieces have one function for each chunk, and need a schedule that skips idle passes."""
-    loss: Callable[[Tree, Tree, Batch, Own, Tree], Sums]
-    """`loss(shared, activations, microbatch, select, buffers)` returns the loss of this stage's
-    part of a microbatch. `select` takes this part of other arrays, such as the targets."""
+    """`run(shared, layers, activations, microbatch, first)` applies some layers, which begin with
+    number `first`. `layers` are their parameters and their frozen weights. Unequal pieces
+    have one function for each chunk, and need a schedule that skips idle passes."""
+    loss: Callable[[Tree, Tree, Batch, Own], Sums]
+    """`loss(shared, activations, microbatch, select)` returns the loss of this stage's part of
+    a microbatch. `select` takes this part of other arrays, such as the targets."""
     loss_axis: int | None = 1
     """Dimension along which the stages share the loss: 0 for examples, 1 for tokens (None: the last
     stage computes all of it)."""
@@ -107,7 +106,6 @@ class StageContext(NamedTuple):
     frozen: Tree  # weights of the layers that are not trained, in the same form
     shared: Tree  # parameters that all stages have
     batch: Batch  # leaves [microbatches, rows, ...]
-    buffers: Tree = ()  # that training changes, such as the statistics of BatchNorm
 
     def microbatch(self, number: jax.Array | int) -> Batch:
         return at(self.batch, number)
@@ -314,16 +312,6 @@ def on_current_mesh(weights: jax.Array) -> jax.Array:
     return jax.lax.with_sharding_constraint(weights, jax.P(*[jax.P.UNCONSTRAINED] * weights.ndim))
 
 
-def changed_on_any_stage(old: jax.Array, of_stages: jax.Array) -> jax.Array:
-    """Returns a buffer with the entries that one of the stages has changed, [stages, ...]."""
-    new = old
-    for of_stage in of_stages:
-        # NaN differs from itself, but an entry that stays NaN has not changed.
-        is_changed = (of_stage != old) & ((of_stage == of_stage) | (old == old))
-        new = jnp.where(is_changed, of_stage, new)
-    return new
-
-
 def on_stages(
     function: Callable[[StageContext], tuple[Gradients, Tree]],
     schedule: Schedule,
@@ -333,8 +321,7 @@ def on_stages(
     batch: Batch,
     by_device: bool = True,
 ) -> tuple[Gradients, Tree]:
-    """Calls `function` on every device, and sums its gradients and reports over the mesh. The last
-    of its reports are the buffers, which come back as [stages, ...].
+    """Calls `function` on every device, and sums its gradients and reports over the mesh.
 
     `layers` and their `frozen` weights have leaves [rounds, layers per round, ...], and `batch` has
     leaves [batch, ...]. Without `by_device`, the function sees whole microbatches, and XLA reduces
@@ -352,23 +339,22 @@ def on_stages(
     ) -> tuple[Gradients, Tree]:
         microbatches = jax.tree.map(lambda rows: into_microbatches(rows, count), batch)
         context = StageContext(schedule, stage[0], layers, frozen, shared, microbatches)
-        gradients, (*reports, buffers) = function(context)
+        gradients, reports = function(context)
         sums, rows = sums_and_rows(reports)  # [microbatches, rows, ...], or zeros on other stages
         rows = jax.lax.psum(jax.tree.map(from_microbatches, rows), "stage")
         gradients = Gradients(
             sum_of_devices(gradients.layers, data_axes),
             sum_of_devices(gradients.shared, ("stage", *data_axes)),
         )
-        buffers = jax.tree.map(lambda leaf: leaf[None], buffers)
-        return gradients, (jax.lax.psum(sums, ("stage", *data_axes)), rows, buffers)
+        return gradients, (jax.lax.psum(sums, ("stage", *data_axes)), rows)
 
     # An array, because `axis_index` fails where XLA's partitioner handles the other axes.
     numbers = jnp.arange(schedule.stages, dtype=jnp.int32)
-    gradients, (sums, rows, buffers) = jax.shard_map(
+    gradients, (sums, rows) = jax.shard_map(
         local,
         in_specs=(P("stage"), SPECS.layers, SPECS.layers, SPECS.shared, P(data_axes or None)),
-        out_specs=(SPECS, (P(), P(data_axes or None), P("stage"))),
+        out_specs=(SPECS, (P(), P(data_axes or None))),
         axis_names=manual,
         check_vma=False,
     )(numbers, layers, frozen, shared, batch)
-    return gradients, (*with_rows(sums, rows), buffers)
+    return gradients, with_rows(sums, rows)

@@ -22,8 +22,6 @@ from research.parallel.pipelines.pipeline import (
     Batch,
     Gradients,
     StageContext,
-    changed_on_any_stage,
-    on_current_mesh,
     on_stages,
 )
 from research.parallel.pipelines.schedules import PipelineConfig, Schedule, in_lockstep
@@ -55,6 +53,7 @@ class Stages:
         Raises UserError if the number of stages does not fit `microbatches`.
         """
         stages = mesh.shape["stage"]
+        self.config = config
         self.has_pieces = count is None or prefers_pieces
         if self.has_pieces:
             config = _skipping_idle_passes(config)
@@ -77,31 +76,29 @@ class Stages:
         self,
         model: Layered,
         layers: tuple[Tree, Tree],
-        others: tuple[Tree, Batch, Tree],
+        others: tuple[Tree, Batch],
         by_device: bool,
         backward: bool,
-    ) -> tuple[Gradients, Tree, Tree]:
-        """Returns the gradients and the report of `model`, summed over the batch, and its buffers.
+    ) -> tuple[Gradients, Tree]:
+        """Returns the gradients and the report of `model`, summed over the batch.
 
         The `layers` are [rounds, layers per round, ...]. See `on_stages` for `by_device`.
         """
-        shared, batch, buffers = others
+        shared, batch = others
         schedule = self._safe_schedule(by_device) if backward else self._forward_schedule
         parameters, frozen = layers
         may_share = is_worth_sharing(schedule, _size(parameters), _size(shared))
 
         def on_device(context: StageContext) -> tuple[Gradients, Tree]:
-            context = context._replace(buffers=jax.tree.map(on_current_mesh, buffers))
             parts = on_stage(model, context, may_share)
             if backward:
                 self.shares_loss = parts.loss_axis is not None
             return executor.run(parts, context)
 
-        gradients, (layer_report, loss_report, buffers_of_stages) = on_stages(
+        gradients, (layer_report, loss_report) = on_stages(
             on_device, schedule, parameters, frozen, shared, batch, by_device
         )
-        report = joined(layer_report, loss_report)
-        return gradients, report, jax.tree.map(changed_on_any_stage, buffers, buffers_of_stages)
+        return gradients, joined(layer_report, loss_report)
 
     def schedule_of_pieces(self, by_device: bool, backward: bool) -> Schedule | None:
         """Returns the schedule for the current trace, or None if the stages may not differ."""

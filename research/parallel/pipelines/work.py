@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Var
+from jax.sharding import Mesh
 
 from research.base.spelling import setting
 from research.parallel.dimensions.rules import shape
@@ -38,7 +39,7 @@ from research.parallel.layer_stacks.paths import Path
 from research.parallel.pipelines.flat import FlatProgram, bytes_of, flattened
 from research.parallel.pipelines.pieces import ANYWHERE, Piece, cut_into, num_passes
 from research.parallel.pipelines.recomputation import saved_bytes, segments_of
-from research.parallel.pipelines.schedules import Schedule
+from research.parallel.pipelines.schedules import PipelineConfig, Schedule
 from research.parallel.pipelines.stages import is_worth_sharing
 from research.parallel.pipelines.ticks import Ticks
 from research.parallel.spmd.layout import path_text
@@ -75,6 +76,18 @@ class Staging(NamedTuple):
     """Whether the stages may share the work after the layers at all."""
     may_differ: bool = True
     """Whether stages can run unequal pieces. The ring attention of `context` waits for them all."""
+
+    @classmethod
+    def of(cls, config: PipelineConfig, mesh: Mesh, microbatches: int, rows: int) -> "Staging":
+        """Returns how the stages of a `mesh` would treat a batch of so many `rows`."""
+        stages = mesh.shape["stage"]
+        schedule = config.on(mesh.devices.flat[0].platform).build(stages, microbatches)
+        has_equal_shares = rows % (microbatches * mesh.shape["data"] * stages) == 0
+        return cls(
+            schedule,
+            own_examples=1 / stages if has_equal_shares else 1,
+            may_differ=mesh.shape["context"] == 1 and config.skip_idle is not False,
+        )
 
 
 class PieceShare(NamedTuple):

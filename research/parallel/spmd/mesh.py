@@ -10,7 +10,8 @@ some of the mesh's axes it crashes. So the conversion is made here.
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from typing import Annotated
 
@@ -18,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.experimental import mesh_utils
-from jax.sharding import AbstractMesh, AxisType, Mesh
+from jax.sharding import AbstractMesh, AxisType, Mesh, use_abstract_mesh
 
 from research.base import Tree
 from research.base.configuration import COUNTABLE, Range, check, normalized
@@ -305,3 +306,16 @@ def sum_of_devices(tree: Tree, axes: str | tuple[str, ...]) -> Tree:
         return total.astype(term.dtype) if term.dtype == jnp.bfloat16 else total
 
     return jax.tree.map(in_original_dtype, sums, tree)
+
+
+@contextmanager
+def on_one_device(mesh: Mesh | None = None) -> Iterator[None]:
+    """Traces for one device of a `mesh` (None: the current one), so that any number of examples
+    fits."""
+    current = jax.sharding.get_abstract_mesh() if mesh is None else mesh.abstract_mesh
+    sizes = (1,) * len(current.axis_names)
+    kinds = (AxisType.Auto,) * len(sizes)
+    alone = AbstractMesh(sizes, current.axis_names, kinds, abstract_device=current.abstract_device)
+    # A mesh can only replace one of its own size, or none.
+    with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(alone):
+        yield

@@ -31,9 +31,9 @@ from research.parallel.jaxprs.rewriting import (
     needed_for,
     without_closures,
 )
-from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
 from research.parallel.library.explicit_axes import ON_OUR_MESH, call_with_explicit_axes
-from research.parallel.library.trees import EVERYWHERE, abstract_value, hide_static, restore_static
+from research.parallel.library.trees import EVERYWHERE, hide_static, restore_static
 from research.parallel.steps.examples import Examples, find_examples
 from research.parallel.steps.gradient import DIFFERENTIATE, Objective
 

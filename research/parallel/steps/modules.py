@@ -22,7 +22,8 @@ import numpy as np
 from jax.tree_util import DictKey, KeyPath
 
 from research.base import Tree
-from research.parallel.library.trees import ARRAYS, EVERYWHERE, abstract_value, hide_static
+from research.parallel.jaxprs.tracing import abstract_value
+from research.parallel.library.trees import ARRAYS, EVERYWHERE, hide_static
 
 _TAG = "research"
 """The name under which Flax remembers the objects between their split and their update."""

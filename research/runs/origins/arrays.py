@@ -34,10 +34,11 @@ from research.losses import Loss
 from research.losses.objective import ROWS, at_step
 from research.models.wrapping.building import ONE_DEVICE, traced_module
 from research.models.wrapping.concrete_values import NeedsValues
-from research.models.wrapping.tracing import Trace, on_one_device, outputs_of
+from research.models.wrapping.tracing import Trace, outputs_of
 from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.spmd.mesh import on_one_device
 from research.privacy.origins import PUBLIC_WEIGHTS, Origin
 from research.runs.origins.closures import Array, arrays_in_reach
 from research.runs.origins.settings import TRACED_CODE, TRANSFORMS, given_arrays

@@ -79,13 +79,8 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
         inputs = jax.tree.leaves(Inputs(parameters, frozen, buffers, batch, step))
         return jnp.stack([term.sum() for term in jaxpr_as_fun(trace.program)(*inputs)]).sum()
 
-    # Unless the proof divides the objective, each microbatch has its own penalties and buffers.
-    _, penalties = trace.outputs
-    is_settled = experiment.independent_examples or experiment.loss_by_microbatch
-    is_proven = objective.may_compare_examples and not is_settled
-    has_batch_penalties = penalties and not structure.is_model  # a `Model` sums its own by example
     changes_buffers = any(jax.tree.leaves(trace.changes))
-    is_sum = not (has_batch_penalties or objective.needs_whole_batch or changes_buffers)
+    is_sum = structure.is_model and not (objective.may_compare_examples or changes_buffers)
     refuses_kernel = getattr(model, "attention", None) == "xla"
     settings = Settings(
         mesh=mesh,
@@ -111,8 +106,8 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
         values=_open_values(experiment)._replace(rows=math.gcd(*sizes), allows=allows),
         optimizer=None,
         state_factor=_state_factor(experiment),
-        sees_whole_batch=is_proven or is_sum,
-        is_sum_of_examples=is_sum and structure.is_model and not objective.may_compare_examples,
+        sees_whole_batch=not (experiment.loss_by_microbatch and objective.may_compare_examples),
+        is_sum_of_examples=is_sum,
     )
 
 

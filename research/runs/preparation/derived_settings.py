@@ -16,10 +16,9 @@ from research.base.configuration import is_shipped
 from research.errors import UserError, located
 from research.experiment import ComputeConfig, Experiment
 from research.hosts.group.log import warn_of_cost
-from research.learner.findings import staging_of
 from research.learner.objectives import totals_of
 from research.learner.state import Batch
-from research.losses import Loss, Objective
+from research.losses import Objective
 from research.losses.objective import ROWS
 from research.models.model import Model
 from research.models.specification import Specification
@@ -30,6 +29,7 @@ from research.models.wrapping.pipeline_stages import large_lists, repeated_block
 from research.models.wrapping.tracing import Trace, trace_of
 from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.pipelines.pieces import ANYWHERE
+from research.parallel.pipelines.work import Staging
 from research.parallel.spmd.layout import Axes, path_text
 from research.parallel.weight_rules.derived_rules import (
     Unplaced,
@@ -66,7 +66,7 @@ def with_derived_settings(
     if is_shipped(type(experiment.model)) or not (may_derive_rules or lacks_blocks):
         return experiment, ""
     module = abstract_module(model, specification)
-    if isinstance(module, Model) and not experiment.compute.runs_blocks:
+    if isinstance(module, Model) and not lacks_blocks:
         return experiment, ""
     variables = [each for _, each in nnx.to_flat_state(nnx.state(module, nnx.Param))]
     has_unknown_names = any(variable.get_metadata("unknown_axes", ()) for variable in variables)
@@ -77,7 +77,7 @@ def with_derived_settings(
     with located(user_class(module)):
         if lacks_blocks and not find_blocks(module):
             if is_staged:
-                blocks = _for_stages(experiment, module, trace(), loss, mesh)
+                blocks = _for_stages(experiment, module, trace(), mesh)
             elif experiment.compute.remat:
                 blocks = _for_remat(module, trace(), experiment.compute)
             else:
@@ -113,15 +113,9 @@ def _for_remat(module: nnx.Module, trace: Trace, compute: ComputeConfig) -> str:
     return lists[0].name if lists and (wants_scan or work.suits_remat(lists[0])) else ANYWHERE
 
 
-def _for_stages(
-    experiment: Experiment, module: nnx.Module, trace: Trace, loss: Objective, mesh: Mesh
-) -> str:
-    config = experiment.pipeline.on(mesh.devices.flat[0].platform)
-    schedule = config.build(mesh.shape["stage"], experiment.optimizer.microbatches)
-    is_separable = isinstance(loss, Loss) and not loss.needs_whole_batch
-    staging = staging_of(trace, schedule, mesh, experiment.data.batch, is_separable)
-    if experiment.pipeline.skip_idle is False:  # pieces never run in lockstep
-        staging = staging._replace(may_differ=False)
+def _for_stages(experiment: Experiment, module: nnx.Module, trace: Trace, mesh: Mesh) -> str:
+    microbatches = experiment.optimizer.microbatches
+    staging = Staging.of(experiment.pipeline, mesh, microbatches, experiment.data.batch)
     work = trace.work()
     lists = large_lists(module, work.paths)
     best = work.best_for_stages(lists, staging) if lists else None

@@ -23,7 +23,6 @@ from research.experiment import MeshConfig
 from research.hosts.group.log import inform, spinner
 from research.hosts.group.processes import on_process_0
 from research.learner import Batch, Learner, TrainState
-from research.parallel.gradients.accumulation import batch_gradient
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.spmd.mesh import AXES
@@ -129,7 +128,9 @@ def _reaches(learner: Learner, axes: set[str]) -> bool:
 
     def gradient(model: TrainState, example: Batch) -> Tree:
         example = example | {"keys": jax.random.split(jax.random.key(0), 1)}
-        return batch_gradient(learner.objective, model.parameters, model.buffers, example)[0]
+        return jax.grad(learner.objective, has_aux=True)(model.parameters, model.buffers, example)[
+            0
+        ]
 
     def traced(weights: Tree, model: TrainState, example: Batch) -> Tree:
         mapped = jax.shard_map(

@@ -63,7 +63,6 @@ from research.models.wrapping.tracing import outputs_of, trace_of
 from research.optimizers import SOAP, Adagrad, Muon, Optimizer, Shampoo
 from research.optimizers.matrix_parameters import MatrixChoice, hidden_matrices
 from research.optimizers.weight_average import averages_in
-from research.parallel.gradients.accumulation import batch_gradient
 from research.parallel.kernels.choices import KernelChoices
 from research.parallel.layer_stacks.paths import StackedLists
 from research.parallel.spmd.compilation import (
@@ -354,7 +353,7 @@ def _summed_gradient(learner: Learner, state: TrainState, batch: Batch) -> Tree:
         return leaf + 0.01 * jax.random.normal(jax.random.key(0), leaf.shape, leaf.dtype)
 
     parameters = jax.tree.map(disturbed, state.parameters)
-    return batch_gradient(learner.objective, parameters, state.buffers, batch)[0]
+    return jax.grad(learner.objective, has_aux=True)(parameters, state.buffers, batch)[0]
 
 
 def _learns_only_from_batches(learner: Learner, batches: tuple[Batch, Batch]) -> bool:

@@ -10,28 +10,6 @@ from research.losses import CrossEntropy, FunctionLoss
 from research.runs.preparation.setup import RunSetup
 
 
-def check_batch_statistics(setup: RunSetup) -> None:
-    """Raises UserError if microbatches would change the batch over which a model normalizes."""
-    experiment, learner = setup.experiment, setup.training.functions.single
-    if (
-        learner.microbatches == 1
-        or experiment.independent_examples
-        or not learner.has_batch_statistics
-    ):
-        return
-    if not learner.traits.has_batch_norm:
-        mixing = learner.analysis.mixing(True)  # as in a converted model of PyTorch
-        if mixing is None or not mixing.is_certain:
-            return
-    layer = "BatchNorm" if learner.traits.has_batch_norm else "a layer with statistics"
-    refuse_unless_accepted(
-        "microbatch-statistics",
-        f"{layer} would see each of {learner.microbatches} microbatches alone, which trains "
-        "another model than the whole batch",
-        "use --optimizer.microbatches 1 and a mesh without stages",
-    )
-
-
 def check_evaluation(setup: RunSetup) -> None:
     """Raises UserError if the validation loss would be a wrong mean of the losses of batches."""
     training = setup.training

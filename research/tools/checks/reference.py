@@ -33,7 +33,7 @@ class Reference:
         self._update = jax.jit(self._updated)
         self.has_16_bits = bool(re.search("[<x](b?f16>|f8E)", training.lower().as_text()))
 
-    def train(self, parameters: Any, buffers: Any, parts: int, noise: float, seed: int) -> Any:
+    def train(self, parameters: Any, buffers: Any, noise: float, seed: int) -> Any:
         """Yields both trees after each update. Weights and gradients get this relative `noise`."""
         normal, state = np.random.default_rng(seed).normal, self._optimizer.init(parameters)
 
@@ -42,50 +42,40 @@ class Reference:
 
         for step in range(2):
             weights = jax.tree.map(lambda w: disturbed(w, w), jax.device_get(parameters))
-            gradients, _, loss, buffers = self.means(weights, buffers, parts, step)
+            gradients, _, loss, buffers = self.means(weights, buffers, step)
             # A gradient whose terms cancel has the rounding errors of the largest ones.
             scale = max(np.mean(abs(g) ** 2) ** 0.5 for g in jax.tree.leaves(gradients) if g.size)
             others = jax.tree.map(partial(disturbed, scale=scale), gradients), state, loss, step
             (parameters, buffers), state = self._update(parameters, buffers, *others)
             yield parameters, buffers
 
-    def means(self, parameters: Any, buffers: Any, parts: int, step: int = 0) -> Any:
+    def means(self, parameters: Any, buffers: Any, step: int = 0) -> Any:
         """Returns the gradient, the loss with and without penalties, and the new buffers."""
-        flat, summed, largest = flatten_mapping(buffers), list[Any](), dict[Any, Any]()
+        flat = flatten_mapping(buffers)
         kinds = nnx.to_flat_state(self.model.structure.buffers)
         scales = {p: flat[p] for p, x in kinds if type(x).__name__ == "_overwrite_with_gradient"}
-        for part in range(parts):
-            rows = np.arange(part, self.setup.batch_size, parts)
-            others = self.model.frozen.values, step, self._batches[step], rows
-            (own, new), (sums, flat) = self._gradient((parameters, scales), flat, *others)
-            own = jax.device_get([own, *sums])
-            summed = jax.tree.map(np.add, summed, own) if part else own
-            largest = jax.tree.map(np.maximum, largest, new) if part else new  # as in Flax's float8
-        *means, _ = jax.tree.map(lambda x: np.conj(x) / (summed[-1] or 1), summed)
-        return *means, unflatten_mapping(flat | largest)
+        others = self.model.frozen.values, step, self._batches[step]
+        (gradients, scales), (sums, flat) = self._gradient((parameters, scales), flat, *others)
+        *summed, count = jax.device_get([gradients, *sums])
+        means = jax.tree.map(lambda total: np.conj(total) / (count or 1), summed)
+        return *means, unflatten_mapping(flat | scales)
 
     def first_losses(self) -> tuple[float, float]:
         """Returns the first loss of the whole batch, and that of the run's microbatches."""
         model = self.model
         first = model.init()
         arrays = first.parameters, first.buffers
-        whole = self.means(*arrays, parts=1)[1]
-        if not model.sees_whole_batch:
-            return whole, self.means(*arrays, model.microbatches)[1]
-        # Only the run knows which layers see a microbatch alone.
+        _, whole, *_ = self.means(*arrays)
         _, sums, _ = model.jit(model.gradients)(*arrays, self._batches[0], model.key(0))
         total = sums.totals.loss + sum(sums.extras.penalties.values())
         return whole, float(total / (sums.totals.targets or 1))
 
-    def _total(self, trained: Any, flat: Any, frozen: Any, step: Any, batch: Any, rows: Any) -> Any:
+    def _total(self, trained: Any, flat: Any, frozen: Any, step: Any, batch: Any) -> Any:
         model, count = self.model, self.setup.batch_size
         keys = jax.vmap(partial(jax.random.fold_in, model.key(step)))(np.arange(count))
-        if len(rows) < count and (row_keys := model.row_keys(keys, train=True)):
-            batch = batch | {"row_keys": row_keys}
-        batch = jax.tree.map(lambda x: x[rows], batch | {"keys": keys})
         module = model.structure.merge(trained[0], unflatten_mapping(flat | trained[1]), frozen)
         with at_step(step):
-            totals, extras = totals_of(self.setup.loss, module, batch, train=True)
+            totals, extras = totals_of(self.setup.loss, module, batch | {"keys": keys}, train=True)
         total = totals.loss + sum(extras.penalties.values())
         return total, ((total, totals.loss, totals.targets), flatten_mapping(buffers_of(module)))
 

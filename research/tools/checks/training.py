@@ -25,14 +25,12 @@ import jax
 import numpy as np
 
 from research.algorithms.sensitivity import excess_influence
-from research.base.configuration import is_shipped
 from research.data import Dataset, load_data
 from research.data.source import Example, read_rows
 from research.data.user_examples import indexed, leaves
 from research.errors import Preempted, UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import log
-from research.learner.learner import Learner
 from research.parallel.library.differences import first_differing_array, undecided_arrays
 from research.parallel.spmd.mesh import describe
 from research.run_folder.storage.folder import RunFolder, complete_steps
@@ -43,7 +41,7 @@ from research.runs.preparation.setup import RunSetup
 from research.runs.train import resume, train
 from research.tools.checks.laws import RELATIVE, compare
 from research.tools.checks.reference import Reference
-from research.tools.checks.trial import Steps, Trial, first_steps, same_bits
+from research.tools.checks.trial import Trial, first_steps, same_bits
 
 EXAMPLES = 256
 """Number of examples of a split that are compared."""
@@ -206,26 +204,15 @@ class _Updates(NamedTuple):
 
 @jax.default_matmul_precision("highest")  # accelerators would round to fewer bits
 def _compare_updates(reference: Reference, setup: RunSetup) -> _Updates:
-    steps, learner = first_steps(setup, 2, keep=True), setup.training.functions.single
+    learner = setup.training.functions.single
     if not learner.sees_whole_batch:
-        return _compare_in_parts(reference, learner, steps, learner.microbatches)
-    whole = _compare_in_parts(reference, learner, steps, parts=1)
-    if whole.problem is None:
-        return whole
-    if learner.has_batch_statistics:
-        raise UserError("its layers have the statistics of a microbatch, and its loss all examples")
-    # Layers that mix examples see one microbatch, which `microbatches_change_nothing` reports.
-    in_parts = _compare_in_parts(reference, learner, steps, learner.microbatches)
-    return whole if in_parts.problem else in_parts
-
-
-def _compare_in_parts(reference: Reference, learner: Learner, steps: Steps, parts: int) -> _Updates:
-    """Compares `steps` with a reference that calls its loss for so many `parts` of each batch."""
+        raise UserError("its settings let each microbatch stand for the batch")
+    steps = first_steps(setup, 2, keep=True)
     noise, share = NARROW if reference.has_16_bits or learner.compute.dtype else WIDE
     with jax.set_mesh(reference.setup.mesh):
         states = steps.initial, *steps.states
         first, *found = ((learner.in_order(each.parameters), each.buffers) for each in states)
-        plain = (reference.train(*first, parts, noise * (n > 0), n) for n in range(5))
+        plain = (reference.train(*first, noise * (n > 0), n) for n in range(5))
         undecided = []
         for step, trees in enumerate(zip(found, *plain, strict=True), 1):
             for start, own, right, *disturbed in zip(first, *trees, strict=True):
@@ -239,7 +226,8 @@ def _compare_in_parts(reference: Reference, learner: Learner, steps: Steps, part
 
 def microbatches_change_nothing(trial: Trial) -> Iterator[str]:
     """Compares the first loss with that of the whole batch. Some models are meant to change it."""
-    if (parts := (experiment := trial.experiment).optimizer.microbatches) == 1:
+    parts = trial.experiment.optimizer.microbatches
+    if parts == 1:
         return
     try:
         plain = trial.reference
@@ -249,11 +237,10 @@ def microbatches_change_nothing(trial: Trial) -> Iterator[str]:
         whole, split = plain.first_losses()
     if abs(split - whole) > (NARROW[0] if plain.has_16_bits else RELATIVE) * max(abs(whole), 1):
         text = f"{parts} microbatches change the loss from {whole:.6g} to {split:.6g}"
-        is_meant = plain.model.has_batch_statistics or is_shipped(type(experiment.model))
-        if is_meant or experiment.independent_examples is False:
+        if not plain.model.sees_whole_batch:
             log(f"  {text}")
         else:
-            fix = "use --optimizer.microbatches 1, or accept it with --independent-examples False"
+            fix = "use --optimizer.microbatches 1, or leave out --independent-examples"
             yield f"{text}, because {trial.model_name} or its loss mixes examples: {fix}"
 
 

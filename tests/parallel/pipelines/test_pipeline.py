@@ -6,14 +6,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
-from research.learner.analysis import Analysis
-from research.learner.pipelined import Pipelined
-from research.losses import CrossEntropy
+from research.learner import Learner
 from research.models import Specification, TransformerConfig
-from research.models.wrapping.any_module import Structure
-from research.models.wrapping.pipeline_stages import into_rounds
 from research.parallel.compiling.flops import flops_by_pass, matrix_flops
 from research.parallel.compiling.hlo import parse
 from research.parallel.pipelines import executor
@@ -42,7 +39,7 @@ def embed(shared, batch):
     return batch["inputs"] @ shared
 
 
-def run_layers(shared, layers, x, batch, first, buffers):
+def run_layers(shared, layers, x, batch, first):
     """Uses the number of each layer, and a shared matrix, whose gradient the scan carries."""
 
     def layer(x, row):
@@ -52,7 +49,7 @@ def run_layers(shared, layers, x, batch, first, buffers):
     return x, Sums(penalties.sum(), jnp.float32(1))
 
 
-def loss(shared, x, batch, own, buffers):
+def loss(shared, x, batch, own):
     total = jnp.sum((x @ shared.T - own(batch["inputs"])) ** 2)
     return Sums(total, total)
 
@@ -68,8 +65,8 @@ def test_gradients_follow_the_chain_rule(name, monkeypatch):
     layers, shared, batch = normal((16, 3, 3)), normal((3, 3)) / 2, {"inputs": normal((24, 4, 3))}
 
     def plain(layers, shared):
-        x, sums = run_layers(shared, (layers,), embed(shared, batch), batch, 0, ())
-        total = loss(shared, x, batch, lambda x: x, ()).objective
+        x, sums = run_layers(shared, (layers,), embed(shared, batch), batch, 0)
+        total = loss(shared, x, batch, lambda x: x).objective
         return total + sums.objective, total
 
     expected, expected_loss = jax.jit(jax.grad(plain, (0, 1), has_aux=True))(layers, shared)
@@ -77,7 +74,7 @@ def test_gradients_follow_the_chain_rule(name, monkeypatch):
     step = jax.jit(partial(on_stages, partial(executor.run, model), schedule))
     with jax.set_mesh(MeshConfig(stage=STAGES, data=1).build()):
         stored = layers.reshape(schedule.rounds, -1, 3, 3)
-        gradients, (units, total, _) = step(stored, {}, shared, batch)
+        gradients, (units, total) = step(stored, {}, shared, batch)
     for got, wanted in zip(gradients, expected, strict=True):  # sums of float32 in another order
         np.testing.assert_allclose(np.ravel(got), np.ravel(wanted), atol=1e-5 * abs(wanted).max())
     assert float(total) == pytest.approx(float(expected_loss), rel=1e-5)
@@ -89,22 +86,14 @@ def compile_gradients(
     config: PipelineConfig, microbatches: int, model: TransformerConfig = MODEL, length: int = 64
 ) -> Any:
     """Returns the compiled gradients of a transformer."""
-    from flax import nnx
-
     mesh = MeshConfig(stage=STAGES, data=1).build(jax.devices("cpu")[:STAGES])
     specification = Specification((length,), 65)
-    structure = Structure(nnx.eval_shape(lambda: model.build(specification, nnx.Rngs(0))))
-    pipelined = Pipelined(
-        Analysis(structure, CrossEntropy(), specification, mesh), config, mesh, microbatches
-    )
     rows = jax.ShapeDtypeStruct((2 * microbatches, length), jnp.int32)
-    keys = jax.eval_shape(lambda: jax.random.split(jax.random.key(0), 2 * microbatches))
-    batch = {"inputs": rows, "targets": rows, "keys": keys}
     with jax.set_mesh(mesh):
-        step = jax.jit(lambda p, batch: pipelined.gradients(p, {}, batch))
-        stored = partial(into_rounds, rounds=config.rounds_of(STAGES))
-        parameters = jax.eval_shape(stored, nnx.to_pure_dict(structure.parameters))
-        return step.lower(parameters, batch).compile()
+        learner = Learner(model, specification, optax.sgd(1), None, mesh, 0, microbatches, config)
+        step = jax.jit(lambda p, batch: learner.gradients(p, {}, batch, jax.random.key(0)))
+        parameters = learner.abstract_model.parameters
+        return step.lower(parameters, {"inputs": rows, "targets": rows}).compile()
 
 
 def temporary_bytes(config: PipelineConfig, microbatches: int) -> int:

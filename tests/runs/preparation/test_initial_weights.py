@@ -182,12 +182,6 @@ def test_the_verdict_knows_the_data_of_every_ancestor(tmp_path):
     assert (judge(RunFolder(seen)), judge(RunFolder(unseen))) == ((SEEN_BY_PARENT,), ())
 
 
-def test_batch_norm_in_microbatches_is_a_risk():
-    with pytest.raises(UserError, match="each of 2 microbatches alone.*microbatch-statistics"):
-        research.Stepper(EXPERIMENT, microbatches=2, mesh={"data": 1})
-    research.Stepper(EXPERIMENT, microbatches=2, mesh={"data": 1}, accept="microbatch-statistics")
-
-
 @pytest.mark.parametrize(
     ("words", "is_replaced"),
     [

@@ -13,7 +13,7 @@ from flax.training.train_state import TrainState
 import research
 from research.checks import CHECKS, Trial
 from research.learner import Learner
-from research.learner.pipelined import Pipelined
+from research.learner.module_loss import ModuleLoss
 from research.parallel.library.differences import first_differing_array
 from research.tools.cli.options import override
 
@@ -77,14 +77,14 @@ EXPERIMENT = research.Experiment(
 
 
 def test_a_fault_of_one_percent_that_only_lockstep_has_is_found(monkeypatch, capfd):
-    sound = Pipelined.gradients
+    sound = ModuleLoss.in_parts
 
-    def scaled(pipeline, *arguments):
-        gradients, others = sound(pipeline, *arguments)
-        factor = 1.0 if pipeline.schedule.skips_idle else 1.01
+    def scaled(loss, *arguments, **options):
+        gradients, others = sound(loss, *arguments, **options)
+        factor = 1.01 if loss.stages and not loss.stages.schedule.skips_idle else 1.0
         return gradients | {"head": optax.tree.scale(factor, gradients["head"])}, others
 
-    monkeypatch.setattr(Pipelined, "gradients", scaled)
+    monkeypatch.setattr(ModuleLoss, "in_parts", scaled)
     [problem] = UPDATES(Trial(EXPERIMENT.replace({"mesh.stage": 2, "optimizer.clip": None})))
     assert problem.startswith("with stages in lockstep (stage 2), after update 1, head.bias diff")
     assert "equal with stages that skip idle passes (stage 2)" in capfd.readouterr().out

@@ -60,7 +60,7 @@ from research.models.wrapping.own_collectives import without_manual_axes
 from research.parallel.dimensions.proof import follow
 from research.parallel.dimensions.splits import Split, rows_first
 from research.parallel.dimensions.steps import Value
-from research.parallel.gradients.accumulation import Objective, scattered_once
+from research.parallel.gradients.accumulation import scattered_once
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.rewrites.operations.cpu_convolutions import patches
@@ -82,6 +82,9 @@ class ClippedSum(NamedTuple):
     dropped: jax.Array  # [] number of examples whose gradient is not finite: it counts as zero
     clipped: jax.Array  # [] number of examples with a norm above a bound
 
+
+Objective = Callable[[Tree, Tree, Batch], tuple[jax.Array, tuple[Sums, Tree]]]
+"""`objective(parameters, buffers, batch)`, as `Learner.objective`."""
 
 ClipMicrobatch = Callable[[tuple[Tree, Tree], Batch, jax.Array], ClippedSum]
 """`clip((parameters, buffers), rows, bounds)`: the clipped sum of a microbatch. The `weights` of
@@ -177,14 +180,14 @@ def sum_over_microbatches(
         total = jax.lax.fori_loop(0, count, add, zeros)
         return jax.lax.psum(total, "data") if manual else total
 
-    def of_whole(parameters: Tree, others: Tree, batch: Batch) -> Any:
-        buffers, bounds, count = others
-        total = on_device((parameters, buffers), bounds, count, batch)
-        return total.gradients, (total._replace(gradients=()), ())
+    def of_whole(given: tuple[Tree, jax.Array, jax.Array], batch: Batch) -> tuple[Tree, ClippedSum]:
+        total = on_device(*given, batch)
+        return total.gradients, total._replace(gradients=())
 
     if learner.zero < 3:
-        whole, others = learner.gathered(model[0]), (model[1], bounds, count)
-        gradients, (total, _) = scattered_once(of_whole, learner.shards, whole, others, batch)
+        parameters, buffers = model
+        given = (learner.gathered(parameters), buffers), bounds, count
+        gradients, total = scattered_once(of_whole, learner.shards, given, batch)
         return total._replace(gradients=gradients)
     if not manual:
         return on_device(model, bounds, count, batch)
