@@ -33,16 +33,21 @@ from research.models.wrapping.any_module import (
 from research.models.wrapping.pipeline_stages import has_pieces, stack_of, staged_layers, user_class
 from research.parallel.gradients.engine import Engine, LossCall
 from research.parallel.gradients.step import Division, Weights
-from research.parallel.gradients.ways import Mixing, Way, warn_of_whole_batch, way_of
+from research.parallel.gradients.ways import Mixing, Obstacle, Way, warn_of_whole_batch, way_of
 from research.parallel.layer_stacks.paths import Path, keys_of
 from research.parallel.layer_stacks.remat import check_two_policies
 from research.parallel.layer_stacks.stacks import is_below
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers, total_of
-from research.parallel.pipelines.pipeline import on_current_mesh
+from research.parallel.pipelines.pipeline import OVERWRITTEN, on_current_mesh
 from research.parallel.pipelines.stages import Stages
 from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import path_text
+
+SCALES = Obstacle(
+    "microbatches cannot divide Flax's float8 layers, whose backward pass changes their scales",
+    fix="state --independent-examples True, and each scale gets its largest value",
+)
 
 
 class Others(NamedTuple):
@@ -156,6 +161,8 @@ class ModuleLoss:
             return Way(microbatches, is_separable=True)
         if facts.loss_by_microbatch and loss.objective.may_compare_examples:
             return Way(microbatches)
+        if OVERWRITTEN in parameters:  # a plan would add up their "gradients"
+            return Way(microbatches) if facts.independent_examples else Way(obstacle=SCALES)
 
         stored = Weights(parameters, self.placed.frozen.values)
         trained, frozen = (self.placed.in_order(tree, spreads=False) for tree in stored)

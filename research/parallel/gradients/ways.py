@@ -51,8 +51,8 @@ class Proven(NamedTuple):
 class Obstacle(NamedTuple):
     """The reason why a batch that should be divided runs at once."""
 
-    cause: JaxprEqn | None
-    """The first equation that microbatches cannot divide (None: the loss has no network)."""
+    cause: str | None
+    """What microbatches cannot divide (None: the loss has no network)."""
     fix: str
 
 
@@ -84,13 +84,13 @@ def way_of(
     request = Request(loss, shapes, microbatches, num_parts("batch"), blocks)
     plan = plan_for(request)
     if isinstance(plan, NoPlan):
-        return Way(obstacle=Obstacle(plan.cause, _fix_for(mixing, may_mix=mixing is Mixing.NEVER)))
+        return Way(obstacle=_obstacle_at(plan.cause, mixing, may_mix=mixing is Mixing.NEVER))
 
     cause = None if mixing is Mixing.ACCEPTED else plan.alone_from
     if cause is not None and mixing is Mixing.UNSTATED:
         cause = _outside_of_our_layers(request, cause)
     if cause is not None:
-        return Way(obstacle=Obstacle(cause, _fix_for(mixing, may_mix=True)))
+        return Way(obstacle=_obstacle_at(cause, mixing, may_mix=True))
 
     _, batch, _ = shapes
     rows, *_ = jax.tree.leaves(batch)[0].shape
@@ -112,33 +112,30 @@ def _outside_of_our_layers(request: Request, unproven: JaxprEqn) -> JaxprEqn | N
     return plan.alone_from if isinstance(plan, Plan) else unproven
 
 
-def _fix_for(mixing: Mixing, may_mix: bool) -> str:
+def _obstacle_at(equation: JaxprEqn | None, mixing: Mixing, may_mix: bool) -> Obstacle:
     """If layers that `may_mix` examples can be the cause, no edit of the loss is known to help."""
-    if not may_mix:
-        return (
-            "compute the examples side by side, with `jax.vmap`, and take their number from the "
-            "batch"
-        )
-    fix = "if a layer mixes examples there, as BatchNorm does, save memory with remat instead"
-    if mixing is Mixing.UNSTATED:
-        fix += (
-            f", or state {setting('independent_examples', True)} to run such layers by microbatch"
-        )
-    return fix
+    fix = "compute the examples side by side, with `jax.vmap`, and take their number from the batch"
+    if may_mix:
+        fix = "if a layer mixes examples there, as BatchNorm does, save memory with remat instead"
+    if may_mix and mixing is Mixing.UNSTATED:
+        statement = setting("independent_examples", True)
+        fix += f", or state {statement} to run such layers by microbatch"
+    if equation is None:
+        return Obstacle(None, fix)
+    place = place_of(equation) or "an unknown line"
+    cause = f"{place}: microbatches cannot divide the network from here on{_unknown_in(equation)}"
+    return Obstacle(cause, fix)
 
 
 def warn_of_whole_batch(obstacle: Obstacle, has_stages: bool) -> None:
     """Warns that no matmul may run in parts. That costs memory, but never changes a result."""
-    cause = obstacle.cause
-    if cause is None:
+    if obstacle.cause is None:
         return
     effect = "the whole batch runs at once"
     if has_stages:
         effect += " and without a pipeline"
     warn_of_cost(
-        f"{place_of(cause) or 'an unknown line'}: microbatches cannot divide the network from here "
-        f"on{_unknown_in(cause)}, so {effect}, with the same results but all its memory: "
-        f"{obstacle.fix}"
+        f"{obstacle.cause}, so {effect}, with the same results but all its memory: {obstacle.fix}"
     )
 
 
