@@ -71,8 +71,8 @@ class PureLoss:
     def __call__(self, parameters: Tree, batch: Batch, others: Others) -> tuple[Tree, Tree]:
         """Returns the terms of the loss, and (the sums, the buffers that it has changed)."""
         module = self.structure.merge(parameters, others.buffers, others.frozen)
-        if blocks := find_blocks(module).get(self.cut_blocks):  # type: ignore[arg-type]
-            change_settings(blocks, is_cut=True)
+        for path, blocks in find_blocks(module).items():
+            change_settings(blocks, is_cut=path == self.cut_blocks)
         before = buffers_of(module)
         with at_step(others.step):
             totals, extras = totals_of(self.objective, module, batch, self.train)
@@ -217,7 +217,8 @@ class ModuleLoss:
 
     def _loss(self, objective: Objective, train: bool) -> PureLoss:
         layers = self._layers
-        return PureLoss(self.placed.structure, objective, train, layers and layers.stack.path)
+        cut_blocks = None if layers is None else layers.stack.path
+        return PureLoss(self.placed.structure, objective, train, cut_blocks)
 
     def _engine(self, batch: Batch) -> Engine:
         structure = self.placed.structure
@@ -251,8 +252,8 @@ class ModuleLoss:
 
 
 def _with_changed(buffers: Tree, changed: Tree) -> Tree:
-    new = dict(jax.tree.leaves_with_path(changed))
-    return jax.tree.map_with_path(lambda path, old: _in_dtype_of(new.get(path, old), old), buffers)
+    arrays = dict(jax.tree.leaves_with_path(buffers)) | dict(jax.tree.leaves_with_path(changed))
+    return jax.tree.map_with_path(lambda path, old: _in_dtype_of(arrays[path], old), buffers)
 
 
 def _in_dtype_of(array: jax.Array, like: jax.Array | jax.ShapeDtypeStruct) -> jax.Array:
