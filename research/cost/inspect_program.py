@@ -376,6 +376,8 @@ def read_step(
     workspace = _unplanned_workspace(program, mesh) if is_deterministic(deterministic) else 0
     time = hardware and step_time(program, sizes, hardware, bubble)
     share = time and time.total and flops_without_remat(program) / time.total / hardware.flops
+    with jax.set_mesh(mesh):
+        slow = [*slow_types(compiled)]
     inspection = Inspection(
         mesh=sizes,
         platform=device.platform,
@@ -391,7 +393,7 @@ def read_step(
         flops=matrix_flops(program) * mesh.size,
         time=time,
         utilization=share if share and share > 0 else None,  # it is NaN for a `while_loop`
-        warnings=tuple(_warnings(_splitting(sizes, zero), placed)),
+        warnings=(*_warnings(_splitting(sizes, zero), placed), *slow),
         lowering_seconds=seconds[0],
         compiling_seconds=seconds[1],
         attention=_attention(program),

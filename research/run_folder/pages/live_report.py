@@ -15,7 +15,7 @@ import numpy as np
 
 from research.errors import Diverged, worded
 from research.run_folder.progress import ProgressReport
-from research.run_folder.storage.metrics import Record
+from research.run_folder.storage.metrics import Record, outline
 
 if TYPE_CHECKING:
     from IPython.display import DisplayHandle
@@ -222,13 +222,7 @@ def _axes(frame: _Frame, is_logarithmic: bool) -> Iterator[str]:
 
 def _outline(curve: Curve) -> Curve:
     """Returns the points of a curve that are drawn. They include its ends and its spikes."""
-    count = len(curve.values)
-    length = math.ceil(count / STRETCHES)
-    stretches = np.pad(curve.values, (0, -count % length), "edge").reshape(-1, length)
-    starts = length * np.arange(len(stretches))
-    minima = starts + stretches.argmin(1)
-    maxima = starts + stretches.argmax(1)
-    rows = np.unique([0, count - 1, *minima, *maxima])
+    rows = sorted({*outline(np.array(curve.values), STRETCHES // 2, STRETCHES)})
     return Curve([curve.steps[row] for row in rows], [curve.values[row] for row in rows])
 
 

@@ -477,7 +477,7 @@ def page_columns(
         # Each stretch has two extremes. People look for spikes in the losses first.
         losses = "loss", "loss_max"
         parts = [
-            _outline(column, limit // 2, limit // (4 if name.endswith(losses) else 20))
+            outline(column, limit // 2, limit // (4 if name.endswith(losses) else 20))
             for name, column in columns.items()
         ]
         rows = sorted({0, count - 1}.union(*parts))
@@ -485,10 +485,10 @@ def page_columns(
     return {name: [*map(_rounded, c.astype(float).tolist())] for name, c in columns.items()}
 
 
-def _outline(values: np.ndarray, points: int, stretches: int) -> list[int]:
+def outline(values: np.ndarray, points: int, stretches: int) -> list[int]:
     """Returns the rows of evenly spaced `points`, and of the extremes in each of `stretches`."""
     rows = np.flatnonzero(np.isfinite(values))
-    if len(rows) <= points:
+    if len(rows) <= max(points, stretches):
         return rows.tolist()
     chosen = rows[np.linspace(0, len(rows) - 1, points, dtype=int)].tolist()
     for part in np.array_split(rows, max(stretches, 1)):

@@ -20,8 +20,7 @@ from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.parallel.spmd.mesh import AXES
 from research.parallel.steps.jit import Jit
 from research.runs.planning.inspect import inspect_experiment, setting_texts, traced_run
-from research.runs.planning.inspect_jit import inspect_jit
-from research.runs.planning.inspect_shard import inspect_step, inspect_whole_step
+from research.runs.planning.inspect_shard import inspect_jit, inspect_step, inspect_whole_step
 from research.runs.planning.plan import hardware_named, name_of, plan_experiment, with_options
 from research.runs.planning.plan_of_loss import plan_loss, problem_of_loss, problem_of_step
 from research.runs.plots.console import ProgressBar, as_html

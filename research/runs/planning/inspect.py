@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import fields, is_dataclass, replace
 from functools import partial
@@ -10,15 +10,16 @@ from pathlib import Path
 from typing import Any, Literal
 
 import jax
+from jax.sharding import Mesh
+from jax.stages import Compiled, Lowered
 
-from research.algorithms import Synchronous, Training
+from research.algorithms import Synchronous
 from research.base.configuration import is_shipped, short_repr
 from research.base.formats import Json
 from research.cost.inspect_program import (
     Choices,
     Load,
     inspect,
-    slow_types,
 )
 from research.cost.step import Step
 from research.cost.topology import compiling_for
@@ -97,19 +98,17 @@ def inspect_on(
     training, functions = run.training, run.training.functions
     first, batch = largest_batch(experiment)
     with jax.set_mesh(mesh), spinner("compiling"):
-        began = time.perf_counter()
-        later = (functions.abstract_state, training.abstract_batch(first)) if first else None
-        lowered = functions.step.lower(*later) if later else training.lower()
-        # Lowering has already compiled a pipeline whose program must be checked.
-        lowering_ended = time.perf_counter() - getattr(lowered, "compiling_seconds", 0.0)
-        compiled = _compile(lowered, training)
-    seconds = (lowering_ended - began, time.perf_counter() - lowering_ended)
+        lower = training.lower
+        if first:
+            later = functions.abstract_state, training.abstract_batch(first)
+            lower = partial(functions.step.lower, *later)
+        compiled, seconds = compile_step(lower, mesh, training.deterministic)
     step = Step.of(functions, experiment.model, batch, experiment.pipeline)
     examples = training.batches.examples * batch // experiment.data.batch
     load = Load(examples, training.mean_client_steps)
     inspection = inspect(compiled, step, run.data.unit, load, seconds, gpu)
     with jax.set_mesh(mesh):  # nothing may compute here: the devices need not exist
-        warnings = (*inspection.warnings, *slow_types(compiled))
+        warnings = inspection.warnings
         if not is_shipped(type(experiment.model)):
             place, noted = step.single.traits.scores, {each.place for each in step.single.notes}
             warnings += (*unreached(step.single),)
@@ -199,9 +198,17 @@ def data_for_shapes(experiment: Experiment) -> Dataset:
     return shapes_only(describe(), stated_unit(experiment), EXAMPLES * experiment.data.batch)
 
 
-def _compile(lowered: jax.stages.Lowered, training: Training) -> jax.stages.Compiled:
+def compile_step(
+    lower: Callable[[], Lowered], mesh: Mesh, deterministic: bool = False
+) -> tuple[Compiled, tuple[float, float]]:
+    """Returns a compiled step, and the seconds for lowering and for compiling it."""
+    began = time.perf_counter()
+    lowered = lower()
+    # Lowering has already compiled a pipeline whose program must be checked.
+    lowering_ended = time.perf_counter() - getattr(lowered, "compiling_seconds", 0.0)
     try:
-        return compile_program(lowered, training.deterministic)
+        with jax.set_mesh(mesh):
+            compiled = compile_program(lowered, deterministic)
     except jax.errors.JaxRuntimeError as error:
         if "RESOURCE_EXHAUSTED" not in str(error):
             raise
@@ -209,6 +216,7 @@ def _compile(lowered: jax.stages.Lowered, training: Training) -> jax.stages.Comp
         raise UserError(
             f"the step does not fit into the memory of these devices: {reason}; {LESS_MEMORY}"
         ) from error
+    return compiled, (lowering_ended - began, time.perf_counter() - lowering_ended)
 
 
 # Measured in a run --------------------------------------------------------------------------------

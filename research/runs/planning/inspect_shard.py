@@ -1,7 +1,10 @@
-"""The cost of a step from `research.jit` or `Sharded.jit`, on its own devices or on absent ones."""
+"""The cost of a user's step, on its own devices or on absent ones.
+
+It is from `research.jit`, `Sharded.jit` or `jax.jit`. For the last one, the shardings of its
+arguments name the mesh. Its program stays as it is, and gets the options of our own steps.
+"""
 
 import math
-import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -9,22 +12,25 @@ from dataclasses import replace
 from typing import Any
 
 import jax
-from jax.sharding import AbstractMesh, Mesh
+import numpy as np
+from jax.sharding import AbstractMesh, Mesh, NamedSharding
+from jax.stages import Lowered, Wrapped
 
 from research.base import Tree
 from research.communication.message import Expected
 from research.cost.expected_communication import traffic
-from research.cost.inspect_program import Choices, read_step, slow_types
+from research.cost.inspect_program import Choices, read_step
 from research.cost.topology import compiling_for, devices_of
-from research.errors import UserError
+from research.errors import UserError, in_one_line
 from research.hosts.system.hardware import GPUS, Hardware
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.jaxprs.rewriting import warnings_of
 from research.parallel.layer_stacks.find import in_words
+from research.parallel.library.mesh_step import MeshStep
+from research.parallel.library.meshes import with_axes
 from research.parallel.library.sharded import Sharded
-from research.parallel.library.trees import ARRAYS, restore_static
-from research.parallel.spmd.compilation import compile_program
+from research.parallel.library.trees import ARRAYS, names_of, restore_static
 from research.parallel.spmd.fsdp import without_fsdp
 from research.parallel.spmd.layout import (
     abstract,
@@ -33,11 +39,10 @@ from research.parallel.spmd.layout import (
     describe_sharding,
     fsdp_axes,
 )
-from research.parallel.spmd.mesh import describe
+from research.parallel.spmd.mesh import AXES, describe
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import shapes_on_no_mesh
-from research.runs.planning.inspect import setting_texts
-from research.runs.planning.inspect_jit import inspect_on_mesh
+from research.runs.planning.inspect import compile_step, setting_texts
 from research.runs.plots.inspection import ShardInspection
 
 NOT_OPTIONS = ("is_chosen", "keeps_results", "usual_rows")
@@ -75,7 +80,7 @@ def _inspect_planned(step: Jit, arguments: tuple[Tree, ...]) -> ShardInspection:
     with step._pure_call(arguments, {}) as call:
         planned = step._planned(call)
         if planned.main is None:
-            return inspect_on_mesh(call.step, call.arguments, planned.plan.mesh)
+            return _inspect_on_mesh(call.step, call.arguments, planned.plan.mesh)
         return inspect_sharded(call.step, planned.main, call.step.placed_shapes(*call.arguments))
 
 
@@ -133,15 +138,9 @@ def inspect_sharded(
             others.append(leaf)
         return leaf
 
-    began = time.perf_counter()
     arguments = sharded._loss.hide_static(arguments)
     arguments = jax.tree.map(placed, arguments, sharded.shardings(arguments))
-    lowered = step.lower(*restore_static(arguments))
-    lowering_ended = time.perf_counter() - getattr(lowered, "compiling_seconds", 0.0)
-    with jax.set_mesh(sharded.mesh):
-        compiled = compile_program(lowered)
-        slow = [*slow_types(compiled)]
-    seconds = lowering_ended - began, time.perf_counter() - lowering_ended
+    compiled, seconds = compile_step(lambda: step.lower(*restore_static(arguments)), sharded.mesh)
 
     weights = dict(zip(map("/".join, passes.loss.weight_paths), passes.stored, strict=True))
     stored, state = bytes_per_device(weights), bytes_per_device(like_weights)
@@ -150,7 +149,7 @@ def inspect_sharded(
     parts = passes.stages, settings.zero, sharded._last.remat == "full", held, seconds
     inspection, program, sent = read_step(compiled, sharded.mesh, weights, *parts, hardware)
     traced = step.trace(*restore_static(arguments))
-    slow += excess_traffic(program, sharded._needs(traced))
+    slow = [*excess_traffic(program, sharded._needs(traced))]
     if warning := step.warning_of_copies(sharded._step_plan(), traced):
         slow.append(warning)
 
@@ -233,3 +232,91 @@ def _summary(sharded: Sharded, weights: dict[str, Tree]) -> dict[str, str]:
     lines |= {name: estimate.line for name, estimate in sharded._estimates().items()}
     lines["rewritten"] = "; ".join(f"{note.text} at {note.place}" for note in sharded.notes)
     return {name: line for name, line in lines.items() if line}
+
+
+# Steps without a sharded loss ---------------------------------------------------------------------
+
+
+def inspect_jit(
+    step: Wrapped, arguments: tuple[Tree, ...], topology: str | None
+) -> ShardInspection:
+    """Returns the cost of `step(*arguments)`, whose first argument counts as the parameters.
+
+    Raises UserError if the arguments have several meshes, or one that does not fit the devices.
+    """
+    stated = _mesh_of(arguments)
+    if topology is not None:
+        with compiling_for(topology) as devices:
+            return _inspect_on_mesh(step, arguments, _on_devices(stated, devices))
+    mesh = stated if isinstance(stated, Mesh) else _on_devices(stated, jax.devices())
+    return _inspect_on_mesh(step, arguments, mesh)
+
+
+def _mesh_of(arguments: Tree) -> Mesh | AbstractMesh:
+    """Returns the mesh of the sharded arguments, else that of `jax.set_mesh`, else one device."""
+    shardings = [getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(arguments)]
+    meshes = [sharding.mesh for sharding in shardings if isinstance(sharding, NamedSharding)]
+    sizes = {str(dict(mesh.shape)) for mesh in meshes}
+    if len(sizes) > 1:
+        raise UserError(
+            f"the arguments have the meshes {' and '.join(sorted(sizes))}: shard all over one mesh"
+        )
+    if meshes:
+        return meshes[0]
+    current = jax.sharding.get_abstract_mesh()
+    return AbstractMesh((1,), ("data",), jax.sharding.AxisType.Auto) if current.empty else current
+
+
+def _on_devices(mesh: Mesh | AbstractMesh, devices: Sequence[jax.Device]) -> Mesh:
+    if mesh.size > len(devices):
+        raise UserError(
+            f"the arguments have the mesh {dict(mesh.shape)}, but there are {len(devices)} "
+            f'devices: name a topology with at least {mesh.size}, as in topology="h100:{mesh.size}"'
+        )
+    grid = np.array(devices[: mesh.size]).reshape(mesh.axis_sizes)
+    return Mesh(grid, mesh.axis_names, mesh.axis_types)
+
+
+def _inspect_on_mesh(
+    step: Wrapped | MeshStep, arguments: tuple[Tree, ...], mesh: Mesh
+) -> ShardInspection:
+    """Returns the cost of `step(*arguments)` on a `mesh` that has the axes of their shardings."""
+
+    def placed(leaf: Tree, default: jax.P | None = None) -> Tree:
+        if not isinstance(leaf, ARRAYS):
+            return leaf
+        spec = getattr(getattr(leaf, "sharding", None), "spec", default)
+        sharding = None if spec is None else NamedSharding(mesh, spec)
+        dtype = jax.dtypes.canonicalize_dtype(leaf.dtype, allow_extended_dtype=True)
+        return jax.ShapeDtypeStruct(leaf.shape, dtype, sharding=sharding)
+
+    arguments = jax.tree.map(placed, arguments)
+
+    def lower() -> Lowered:
+        try:
+            with jax.set_mesh(mesh):
+                return step.lower(*arguments)
+        except (TypeError, ValueError, LookupError) as error:
+            raise UserError(
+                f"the step fails on the mesh {dict(mesh.shape)} ({in_one_line(error)}): pass the "
+                "arguments of a call with their shardings, and name only PartitionSpecs in the step"
+            ) from error
+
+    compiled, seconds = compile_step(lower, mesh)
+    weights = {
+        "/".join(names_of(path[1:])) or "parameters": placed(leaf, default=jax.P())
+        for path, leaf in jax.tree.leaves_with_path(arguments[:1])
+        if isinstance(leaf, ARRAYS)
+    }
+    stored = bytes_per_device(weights)
+    inspection, _, _ = read_step(
+        compiled,
+        with_axes(mesh, AXES),  # the reports ask for the size of each of our axes
+        weights,
+        stages=None,
+        zero=3,
+        recomputes=False,
+        held=(stored, 0, 0, 0, stored),  # nothing tells gradients or an optimizer apart
+        seconds=seconds,
+    )
+    return replace(ShardInspection(**vars(inspection)), remat_option="remat")

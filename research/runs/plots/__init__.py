@@ -1,6 +1,5 @@
 """Figures of runs, meshes, pipelines, data partitions and ensembles.
 
-loss_curves           training and validation loss over steps
 exchange_curves       any metric over steps, over bytes sent, or over the seconds on a given network
 placement             the parts of an array on each device
 timeline              the schedule of a pipeline
@@ -14,16 +13,11 @@ nll_over_members      the negative log-likelihood of an ensemble, by number of m
 use_style             gives your own figures the same look
 
 Each function returns a matplotlib figure, which notebooks display. None of them needs a screen.
+For the curves of runs, use `research.plot_runs`.
 """
 
 from research.runs.plots.clients import client_labels, client_results, client_table
-from research.runs.plots.communication import (
-    exchange_curves,
-    read_run,
-    virtual_seconds,
-    with_gradient_traffic,
-)
-from research.runs.plots.curves import Curve, loss_curves, read_curve
+from research.runs.plots.communication import exchange_curves, virtual_seconds
 from research.runs.plots.cuts import pieces
 from research.runs.plots.ensembles import (
     ensemble_table,
@@ -36,7 +30,6 @@ from research.runs.plots.placement import placement
 from research.runs.plots.timeline import timeline
 
 __all__ = [
-    "Curve",
     "client_labels",
     "client_results",
     "client_table",
@@ -44,19 +37,15 @@ __all__ = [
     "exchange_curves",
     "generations",
     "goodputs",
-    "loss_curves",
     "nll_over_members",
     "pieces",
     "placement",
     "print_ensemble",
-    "read_curve",
     "read_generations",
-    "read_run",
     "reliability_diagram",
     "timeline",
     "use_style",
     "virtual_seconds",
-    "with_gradient_traffic",
 ]
 
 

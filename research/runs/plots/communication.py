@@ -13,22 +13,21 @@ The estimate assumes that computation and communication do not overlap. So it is
 algorithms that overlap them, such as streaming DiLoCo.
 """
 
-import itertools
 import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+import numpy as np
+
 from research.base.configuration import from_json
 from research.base.plain_text import figure_text
 from research.errors import UserError
-from research.run_folder.storage.folder import RunFolder
-from research.runs.plots.curves import Curve, loss_name, read_curve
+from research.runs.storage.table import BYTES, Place, StoredRun
 
 if TYPE_CHECKING:  # matplotlib and JAX are imported only by the functions that need them
     from matplotlib.axes import Axes
 
-    from research.cost.step import Step
     from research.runs.plots.picture import Picture
 
 Over = Literal["steps", "bytes"] | float
@@ -36,124 +35,70 @@ Over = Literal["steps", "bytes"] | float
 STEPS_BYTES_SECONDS: tuple[Over, ...] = ("steps", "bytes", 1e9, 1e10, 1e11)
 
 
-def read_run(run: Path) -> Curve:
-    """Returns the records of a run folder, and its `turns` for the equation above.
+def turns_of(run: StoredRun) -> int:
+    """Returns the `turns` of the equation above.
 
     On accelerators, the replicas of one device compute one after another. On a CPU, all replicas
     and all shards over `data` do, because the virtual devices share its cores.
-
-    Raises the errors of `read_curve`. Raises UserError if the run's virtual seconds already include
-    a network.
     """
     from research.parallel.spmd.mesh import MeshConfig
 
-    folder = RunFolder.existing(run)
-    config, environment = folder.read("config"), folder.read("environment")
-    algorithm = config["algorithm"]
-    if algorithm.get("bandwidth") is not None or algorithm.get("latency"):
-        raise UserError(
-            f"the virtual seconds of {run} already include a network (--algorithm.bandwidth, "
-            "--algorithm.latency): use a run without these options"
-        )
-    sizes = from_json(MeshConfig, config["mesh"], "mesh").sizes(environment["devices"])
-    replicas = algorithm.get("replicas") or sizes["replica"]
-    turns = replicas // sizes["replica"]
-    if environment["backend"] == "cpu":
-        turns = replicas * sizes["data"]
-    return read_curve(run)._replace(turns=turns)
+    run.folder.check_experiment()
+    sizes = from_json(MeshConfig, run.config["mesh"], "mesh").sizes(run.environment["devices"])
+    replicas = run.config["algorithm"].get("replicas") or sizes["replica"]
+    if run.environment["backend"] == "cpu":
+        return int(replicas * sizes["data"])
+    return int(replicas // sizes["replica"])
 
 
-def with_gradient_traffic(curve: Curve, step: "Step") -> Curve:
-    """Returns the curve of a synchronous run, with the expected traffic of its gradients added.
-
-    Synchronous runs do not log their traffic, because XLA decides what they send. In theory, a
-    device sends 2 P (n-1)/n bytes in 2 (n-1) messages per all-reduce over `data`. The equivalent
-    algorithm `gradient-averaging` logs the same numbers.
-    """
-    from research.communication.message import wire_messages
-    from research.cost.expected_communication import expected
-
-    bytes_per_step = sum(row.wire for row in expected(step) if "data" in row.axes)
-    messages = wire_messages("all-reduce", step.mesh["data"])
-    records = [
-        record
-        | {
-            "bytes_sent_total": record["step"] * round(bytes_per_step),
-            "messages_sent_total": record["step"] * messages,
-        }
-        for record in curve.records
-    ]
-    return curve._replace(records=records)
-
-
-def virtual_seconds(curve: Curve, bandwidth: float, latency: float = 0.0) -> list[float]:
-    """Returns the estimated seconds from the start of the run to each record.
+def virtual_seconds(run: Place, bandwidth: float, latency: float = 0.0) -> np.ndarray:
+    """Returns the estimated seconds from the start of a run to each of its logged steps.
 
     They follow from the equation above. The network has a `bandwidth` (bit/s) and a `latency`
     (seconds per message).
 
     For asynchronous training, `computing` are the `virtual_seconds` in the records, and the bytes
     of all workers pass through the server's single link. If a run does not log messages, the
-    latency must be 0. Raises UserError if the records lack speed, bytes or messages.
+    latency must be 0. Raises UserError if the run lacks bytes or messages, or has had a network.
     """
     if bandwidth <= 0 or latency < 0:
         raise UserError(
             f"a bandwidth of {bandwidth:g} bit/s and a latency of {latency:g} s are impossible: "
             "use a bandwidth above 0, and a latency of 0 or more"
         )
-    computing = _computing_seconds(curve)
-    transfer = [8 * bytes_sent / bandwidth for bytes_sent in _logged(curve, "bytes_sent_total")]
-    waiting = [0.0] * len(computing)
-    if latency > 0:
-        waiting = [latency * messages for messages in _logged(curve, "messages_sent_total")]
-    return [sum(parts) for parts in zip(computing, transfer, waiting, strict=True)]
-
-
-def _computing_seconds(curve: Curve) -> list[float]:
-    """Returns the seconds that a replica has computed up to each record.
-
-    The speed in the first record includes the start of the run, so that of the second one is used
-    instead.
-    """
-    if all("virtual_seconds" in record for record in curve.records):
-        return _logged(curve, "virtual_seconds")
-    if curve.per_step is None and curve.unit not in curve.records[0]:
+    stored = StoredRun(run)
+    if stored.settings.get("algorithm.bandwidth") or stored.settings.get("algorithm.latency"):
         raise UserError(
-            f"the duration of a step of {curve.name} is unknown, because its number of "
-            f"{curve.unit} per step is: give the curve a `per_step`"
+            f"the virtual seconds of {run} already include a network (--algorithm.bandwidth, "
+            "--algorithm.latency): use a run without these options"
         )
-    speeds = _logged(curve, f"{curve.unit}_per_second")
-    speeds[0] = speeds[min(1, len(speeds) - 1)]
-    totals = [
-        r["step"] * curve.per_step if curve.per_step else r[curve.unit] for r in curve.records
-    ]
-    return list(
-        itertools.accumulate(
-            (end - start) / speed / curve.turns
-            for (start, end), speed in zip(itertools.pairwise([0, *totals]), speeds, strict=True)
-        )
-    )
+    seconds = _computing_seconds(stored) + 8 * _logged(stored, BYTES) / bandwidth
+    return seconds + latency * _logged(stored, "messages_sent_total") if latency else seconds
 
 
-def _logged(curve: Curve, name: str) -> list[float]:
-    """Returns a metric of all records. Raises UserError if a record lacks it."""
-    missing = [record["step"] for record in curve.records if name not in record]
-    if missing:
-        hint = ""
-        if "_sent_" in name and "virtual_seconds" not in curve.records[0]:
-            hint = (
-                ": use --algorithm gradient-averaging, or add the expected bytes with "
-                "`with_gradient_traffic`"
-            )
-        raise UserError(f"{curve.name} has no {name} at step {missing[0]}{hint}")
-    return [record[name] for record in curve.records]
+def _computing_seconds(run: StoredRun) -> np.ndarray:
+    """Returns the seconds that a replica has computed up to each record."""
+    if "virtual_seconds" in run.columns:
+        return run.columns["virtual_seconds"]
+    turns = turns_of(run)
+    speeds = _logged(run, f"{run.unit}_per_second").copy()
+    speeds[0] = speeds[:2][-1]  # the first record includes the start of the run
+    return np.cumsum(np.diff(_logged(run, run.unit), prepend=0) / speeds) / turns
+
+
+def _logged(run: StoredRun, name: str) -> np.ndarray:
+    """Returns a metric of all records. Raises UserError if the run lacks it."""
+    if name not in run.columns:
+        fix = "use --algorithm gradient-averaging" if "_sent_" in name else "draw another metric"
+        raise UserError(f"{run.name} has no {name}: {fix}")
+    return run.columns[name]
 
 
 # Figures ----------------------------------------------------------------------------------------
 
 
 def exchange_curves(
-    runs: Sequence[Path | Curve],
+    runs: Sequence[Place],
     metric: str = "loss",
     over: Sequence[Over] = STEPS_BYTES_SECONDS,
     latency: float = 0.0,
@@ -172,7 +117,7 @@ def exchange_curves(
 
     from research.runs.plots.picture import STYLE, TEXT_COLOR, Picture
 
-    curves = [run if isinstance(run, Curve) else read_run(run) for run in runs]
+    curves = [StoredRun(run) for run in runs]
     if not curves:
         raise UserError("there is no run to draw: give at least one run folder")
     width = max(2.6 * len(over) + 0.4, 5.6)
@@ -182,7 +127,7 @@ def exchange_curves(
         panels: Any = picture.subplots(1, len(over), sharey=True, squeeze=False)[0]
         for axes, horizontal in zip(panels, over, strict=True):
             _draw_over(axes, curves, metric, horizontal, latency)
-        panels[0].set_ylabel(figure_text(_metric_label(metric, curves)))
+        panels[0].set_ylabel(figure_text(metric.replace("_", " ")))
         handles, names = panels[0].get_legend_handles_labels()
         picture.legend(
             handles, names, loc="outside lower center", ncols=columns, labelcolor=TEXT_COLOR
@@ -193,28 +138,23 @@ def exchange_curves(
 
 
 def _draw_over(
-    axes: "Axes", curves: Sequence[Curve], metric: str, over: Over, latency: float
+    axes: "Axes", runs: Sequence[StoredRun], metric: str, over: Over, latency: float
 ) -> None:
     """Draws a panel of `exchange_curves`."""
     from research.runs.plots.picture import SERIES
 
-    for number, curve in enumerate(curves):
-        has_metric = [metric in record for record in curve.records]
-        if not any(has_metric):
-            raise UserError(f"{curve.name} has no {metric}: draw a metric that it has logged")
-        points = [
-            (x, record[metric])
-            for x, record in zip(_x_values(curve, over, latency), curve.records, strict=True)
-            if metric in record and (x > 0 or over == "steps")
-        ]
+    for number, run in enumerate(runs):
+        x, y = _x_values(run, over, latency), _logged(run, metric)
+        is_shown = np.isfinite(y) & (x > 0)
         axes.plot(
-            *zip(*points, strict=True) if points else ([], []),
+            x[is_shown],
+            y[is_shown],
             color=SERIES[number % len(SERIES)],
             linestyle=("-", "--", ":")[number // len(SERIES) % 3],
             linewidth=1.2,
-            marker="o" if sum(has_metric) < 20 else None,
+            marker="o" if is_shown.sum() < 20 else None,
             markersize=3,
-            label=figure_text(curve.name),
+            label=figure_text(run.name),
         )
     if over != "steps":
         axes.set_xscale("log")
@@ -223,12 +163,10 @@ def _draw_over(
     axes.set_axisbelow(True)
 
 
-def _x_values(curve: Curve, over: Over, latency: float) -> Sequence[float]:
-    if over == "steps":
-        return [record["step"] for record in curve.records]
-    if over == "bytes":
-        return _logged(curve, "bytes_sent_total")
-    return virtual_seconds(curve, over, latency)
+def _x_values(run: StoredRun, over: Over, latency: float) -> np.ndarray:
+    if isinstance(over, str):
+        return _logged(run, "step" if over == "steps" else BYTES)
+    return virtual_seconds(run.path, over, latency)
 
 
 def _x_label(over: Over, latency: float) -> str:
@@ -238,9 +176,3 @@ def _x_label(over: Over, latency: float) -> str:
         return "bytes sent"
     suffix = f", {1e6 * latency:g} µs" if latency else ""
     return f"seconds at {over / 1e9:g} Gbit/s{suffix}"
-
-
-def _metric_label(metric: str, curves: Sequence[Curve]) -> str:
-    if not metric.endswith("loss"):
-        return metric.replace("_", " ")
-    return metric.removesuffix("loss").replace("_", " ") + loss_name(curves)

@@ -25,7 +25,7 @@ from research.experiment import Experiment
 from research.models.wrapping.building import abstract_module
 from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
 from research.run_folder.storage.metrics import read_columns
-from research.runs.plots.communication import read_run
+from research.runs.plots.communication import turns_of
 from research.runs.storage.table import StoredRun
 from research.runs.sweep import Job, claim_missing, finish
 from research.tools.comparison.records import Comparison, Method, Size, run_name, settings
@@ -238,16 +238,15 @@ def train_run(run: PlannedRun, path: Path, command: str = "") -> RunResult:
     with open(path / "output.txt", "a", encoding="utf-8") as file, contextlib.redirect_stdout(file):
         diverged = finish(experiment, path, may_diverge=True)
     seconds = time.perf_counter() - began + float(earlier)
-    curve = read_run(path)
     turns = experiment.algorithm.workers_in_turn()
     stored = StoredRun(path)
     records = stored.records.reindex(columns=["validation_loss", *PER_WORKER])
     records = records[records["validation_loss"].notna()]
     # Only totals that the algorithm logs have a formula which holds on any mesh.
-    logged = [key for key in PER_WORKER if key in curve.records[0]]
+    logged = [key for key in PER_WORKER if key in read_columns(folder.metrics)]
     points = records[["validation_loss"]].join(records[logged] / turns).to_dict("records")
-    speeds = stored.records[f"{curve.unit}_per_second"].iloc[1:].tolist()
-    per_step = curve.per_step or 1
+    speeds = stored.records[f"{stored.unit}_per_second"].iloc[1:].tolist()
+    per_step = folder.read("step")["units_per_step"]
     environment = stored.environment
     git: dict[str, Any] = environment["git"] or {"commit": "unknown", "changed": False}
     result = RunResult(
@@ -259,7 +258,7 @@ def train_run(run: PlannedRun, path: Path, command: str = "") -> RunResult:
         loss=None if diverged else points[-1]["validation_loss"],
         parameters=_num_parameters(experiment, folder),
         tokens_per_step=turns * per_step,
-        step_seconds=per_step / statistics.median(speeds) / curve.turns if speeds else 0.0,
+        step_seconds=per_step / statistics.median(speeds) / turns_of(stored) if speeds else 0.0,
         seconds=round(seconds, 1),
         points=points,
         settings=settings(run.experiment),

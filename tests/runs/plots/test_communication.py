@@ -8,8 +8,6 @@ from typing import Any
 import pytest
 
 from research.algorithms import AsyncSGD, GradientAveraging, LocalSGD
-from research.base.configuration import to_json
-from research.cost.step import Step
 from research.errors import UserError
 from research.experiment import (
     AdamW,
@@ -19,8 +17,10 @@ from research.experiment import (
     RunConfig,
     TableConfig,
 )
-from research.plots import Curve, exchange_curves, read_run, virtual_seconds, with_gradient_traffic
-from research.runs.preparation.prepare import prepare
+from research.plots import exchange_curves, virtual_seconds
+from research.run_folder.storage.folder import RunFolder
+from research.runs.plots.communication import turns_of
+from research.runs.storage.table import StoredRun
 from research.runs.train import train
 
 RECORDS: list[dict[str, Any]] = [
@@ -29,39 +29,45 @@ RECORDS: list[dict[str, Any]] = [
     {"step": 10, "loss": 4.0, "tokens_per_second": 2000.0, "bytes_sent_total": 1e9},
     {"step": 20, "loss": 3.0, "tokens_per_second": 4000.0, "bytes_sent_total": 2e9},
 ]
-MESSAGES = (0, 14, 28)
-CURVE = Curve(
-    "a run",
-    "tokens",
-    1000,
-    [r | {"messages_sent_total": m} for r, m in zip(RECORDS, MESSAGES, strict=True)],
-)
-# With 1,000 tokens per step: 10 steps of 0.5 s, then 10 steps of 0.25 s.
-COMPUTING = [0.5, 5.0, 7.5]
+WITH_MESSAGES = [r | {"messages_sent_total": m} for r, m in zip(RECORDS, (0, 14, 28), strict=True)]
 
 
-def test_seconds_are_the_sum_of_computing_transfer_and_latency() -> None:
-    assert virtual_seconds(CURVE, bandwidth=1e30) == pytest.approx(COMPUTING)
-    assert virtual_seconds(CURVE, 1e9) == pytest.approx([0.5, 5 + 8, 7.5 + 16])
-    assert virtual_seconds(CURVE, 1e9, 0.5) == pytest.approx([0.5, 5 + 8 + 7, 7.5 + 16 + 14])
-    assert virtual_seconds(CURVE, 1e11) == pytest.approx([0.5, 5.08, 7.66])
+def stored(path: Path, records=WITH_MESSAGES, backend="gpu", devices=1, **parts: Any) -> Path:
+    """Returns the folder of a run with 1,000 tokens in a step."""
+    files = {
+        "config": Experiment(**parts).to_json(),
+        "environment": {"devices": devices, "backend": backend},
+        "step": {"unit": "tokens", "units_from": [[0, 1000]], "bytes_per_step": []},
+    }
+    for name, content in files.items():
+        RunFolder(path).write(name, content)
+    (path / "metrics.jsonl").write_text("".join(json.dumps(r) + "\n" for r in records))
+    return path
 
 
-def test_the_computing_time_is_divided_by_the_turns() -> None:
-    five_replicas = CURVE._replace(turns=5)
+def test_seconds_are_the_sum_of_computing_transfer_and_latency(tmp_path: Path) -> None:
+    run = stored(tmp_path)  # 10 steps of 0.5 s, then 10 steps of 0.25 s
+    assert virtual_seconds(run, bandwidth=1e30) == pytest.approx([0.5, 5.0, 7.5])
+    assert virtual_seconds(run, 1e9) == pytest.approx([0.5, 5 + 8, 7.5 + 16])
+    assert virtual_seconds(run, 1e9, 0.5) == pytest.approx([0.5, 5 + 8 + 7, 7.5 + 16 + 14])
+    assert virtual_seconds(run, 1e11) == pytest.approx([0.5, 5.08, 7.66])
+
+
+def test_the_computing_time_is_divided_by_the_turns(tmp_path: Path) -> None:
+    five_replicas = stored(tmp_path, algorithm=LocalSGD(replicas=5))
     assert virtual_seconds(five_replicas, 1e9) == pytest.approx([0.1, 1 + 8, 1.5 + 16])
 
 
-def test_a_single_record_is_enough() -> None:
-    assert virtual_seconds(CURVE._replace(records=CURVE.records[:1]), 1e9) == [100.0]
+def test_a_single_record_is_enough(tmp_path: Path) -> None:
+    assert virtual_seconds(stored(tmp_path, RECORDS[:1]), 1e9).tolist() == [100.0]
 
 
-def test_asynchronous_runs_use_their_virtual_seconds() -> None:
+def test_asynchronous_runs_use_their_virtual_seconds(tmp_path: Path) -> None:
     records = [
         {"step": 1, "virtual_seconds": 3.0, "bytes_sent_total": 1e9},
         {"step": 2, "virtual_seconds": 4.0, "bytes_sent_total": 2e9},
     ]
-    assert virtual_seconds(Curve("async", "tokens", None, records), 1e9) == [11.0, 20.0]
+    assert virtual_seconds(stored(tmp_path, records), 1e9).tolist() == [11.0, 20.0]
 
 
 @pytest.mark.parametrize(
@@ -69,21 +75,21 @@ def test_asynchronous_runs_use_their_virtual_seconds() -> None:
     [
         ({}, (0.0, 0.0), "a bandwidth of 0 bit/s"),
         ({}, (1e9, -1.0), "a latency of -1 s"),
-        ({"per_step": None}, (1e9,), "the duration of a step of a run is unknown"),
+        ({"algorithm": AsyncSGD(bandwidth=1.0)}, (1e9,), "already include a network"),
         ({"records": [{"step": 1, "bytes_sent_total": 0}]}, (1e9,), "no tokens_per_second"),
-        ({"records": RECORDS}, (1e9, 0.1), "a run has no messages_sent_total at step 1"),
+        ({"records": RECORDS}, (1e9, 0.1), "has no messages_sent_total"),
         (
             {"records": [{"step": 1, "loss": 1.0, "tokens_per_second": 1.0}]},
             (1e9,),
-            "a run has no bytes_sent_total at step 1: use --algorithm gradient-averaging",
+            "has no bytes_sent_total: use --algorithm gradient-averaging",
         ),
     ],
 )
 def test_missing_metrics_and_impossible_networks_are_an_error(
-    change: dict[str, Any], network: tuple[float, ...], sentence: str
+    change: dict[str, Any], network: tuple[float, ...], sentence: str, tmp_path: Path
 ) -> None:
     with pytest.raises(UserError, match=sentence):
-        virtual_seconds(CURVE._replace(**change), *network)
+        virtual_seconds(stored(tmp_path, **change), *network)
 
 
 @pytest.mark.parametrize(
@@ -100,29 +106,10 @@ def test_missing_metrics_and_impossible_networks_are_an_error(
 def test_the_number_of_replicas_that_compute_one_after_another(
     backend: str, mesh: dict[str, int], replicas: int | None, turns: int, tmp_path: Path
 ) -> None:
-    files: dict[str, Any] = {
-        "config": {
-            "data": {"batch": 4},
-            "mesh": to_json(MeshConfig(**mesh)),
-            "algorithm": {"replicas": replicas},
-        },
-        "environment": {"devices": 8, "backend": backend},
-        "data": {"unit": "tokens", "shape": [64]},
-    }
-    if "replica" in mesh and "data" not in mesh:
-        files["environment"]["devices"] = 4 * mesh.get("fsdp", 1)
-    for name, content in files.items():
-        (tmp_path / f"{name}.json").write_text(json.dumps(content))
-    (tmp_path / "metrics.jsonl").write_text(json.dumps(RECORDS[0]))
-    assert read_run(tmp_path).turns == turns
-
-
-def test_a_network_is_not_counted_twice(tmp_path: Path) -> None:
-    config = Experiment(algorithm=AsyncSGD(bandwidth=1.0)).to_json()
-    for name, content in {"config": config, "environment": {}}.items():
-        (tmp_path / f"{name}.json").write_text(json.dumps(content))
-    with pytest.raises(UserError, match="already include a network"):
-        read_run(tmp_path)
+    devices = 4 * mesh.get("fsdp", 1) if "replica" in mesh and "data" not in mesh else 8
+    parts = {"algorithm": LocalSGD(replicas=replicas)} if replicas else {}
+    run = stored(tmp_path, RECORDS, backend, devices, mesh=MeshConfig(**mesh), **parts)
+    assert turns_of(StoredRun(run)) == turns
 
 
 EXPERIMENT = Experiment(
@@ -135,13 +122,11 @@ EXPERIMENT = Experiment(
 RING = 4 * (30 * 8 + 8 + 8 * 2 + 2) * 2 * 7 / 8
 
 
-def test_the_expected_traffic_of_a_synchronous_run() -> None:
-    functions = prepare(EXPERIMENT).training.functions
-    step = Step.of(functions, EXPERIMENT.model, 32, EXPERIMENT.pipeline)
-    records = with_gradient_traffic(CURVE._replace(records=RECORDS), step).records
-    assert [record["bytes_sent_total"] for record in records] == [RING, 10 * RING, 20 * RING]
-    assert [record["messages_sent_total"] for record in records] == [14, 140, 280]
-    assert RECORDS[1]["bytes_sent_total"] == 1e9  # the original records are unchanged
+def test_a_synchronous_run_has_the_bytes_of_its_compiled_step(tmp_path: Path) -> None:
+    run = train(EXPERIMENT, directory=tmp_path, steps=2, log_every=1, tensorboard=False)
+    [line] = exchange_curves([run], over=["bytes"]).axes[0].lines
+    # XLA sends the sums of the metrics with the gradients.
+    assert line.get_xdata() == pytest.approx([RING, 2 * RING], rel=0.03)
 
 
 def test_a_figure_of_two_runs(tmp_path: Path) -> None:
@@ -174,12 +159,11 @@ def test_a_figure_of_two_runs(tmp_path: Path) -> None:
     assert file.read_text().startswith("<?xml")
 
 
-def test_a_figure_of_one_metric_over_steps() -> None:
-    figure = exchange_curves([CURVE], "loss", ["steps"])
+def test_a_figure_of_one_metric_over_steps(tmp_path: Path) -> None:
+    figure = exchange_curves([stored(tmp_path)], "loss", ["steps"])
     (axes,) = figure.axes
     assert axes.lines[0].get_xydata().tolist() == [[1, 5.0], [10, 4.0], [20, 3.0]]
-    assert axes.get_ylabel() == "loss (nats per token)"
-    with pytest.raises(UserError, match="a run has no consensus_distance"):
-        exchange_curves([CURVE], "consensus_distance")
+    with pytest.raises(UserError, match="has no consensus_distance"):
+        exchange_curves([tmp_path], "consensus_distance")
     with pytest.raises(UserError, match="at least one run"):
         exchange_curves([])

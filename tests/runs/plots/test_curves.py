@@ -1,6 +1,5 @@
-"""Figures of losses, and of arrays on a mesh."""
+"""Figures of arrays on a mesh, and their files."""
 
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -11,61 +10,9 @@ import pytest
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 from research.errors import UserError
-from research.plots import Curve, loss_curves, placement
+from research.plots import placement
 from research.runs.plots.picture import Picture
 from research.runs.plots.placement import copies
-
-
-def folder_of_a_run(path: Path, unit: str = "tokens") -> Path:
-    shape = [64] if unit == "tokens" else [28, 28, 1]
-    path.mkdir()
-    (path / "config.json").write_text(json.dumps({"data": {"batch": 4}}))
-    (path / "data.json").write_text(json.dumps({"unit": unit, "shape": shape}))
-    lines = [
-        {"step": 1, "loss": 5.5},
-        {"step": 10, "loss": 3.0},
-        {"step": 20, "loss": 2.0, "validation_loss": 2.5},
-    ]
-    incomplete = '{"step": 30, "lo'  # as after a crash
-    (path / "metrics.jsonl").write_text("\n".join(map(json.dumps, lines)) + "\n" + incomplete)
-    return path
-
-
-def test_the_loss_curves_of_a_run(tmp_path):
-    file = tmp_path / "made" / "losses.svg"
-    figure = loss_curves([folder_of_a_run(tmp_path / "run")], file)
-    training, validation = figure.axes[0].lines
-    assert training.get_xydata().tolist() == [[1, 5.5], [10, 3.0], [20, 2.0]]
-    assert validation.get_xydata().tolist() == [[20, 2.5]]
-    assert figure.axes[0].get_ylabel() == "loss (nats per token)"
-    (tokens,) = figure.axes[0].child_axes
-    figure.draw_without_rendering()
-    assert tokens.get_xlim()[1] == pytest.approx(figure.axes[0].get_xlim()[1] * 4 * 64)
-    assert file.read_text().startswith("<?xml")
-    again = tmp_path / "again.svg"
-    loss_curves([tmp_path / "run"], again)
-    assert again.read_bytes() == file.read_bytes()  # no date, no random names
-
-
-def test_runs_without_comparable_losses_are_an_error(tmp_path):
-    run = folder_of_a_run(tmp_path / "run")
-    with pytest.raises(UserError, match="cannot be compared"):
-        loss_curves([run, folder_of_a_run(tmp_path / "images", "examples")])
-    with pytest.raises(UserError, match="at least one run"):
-        loss_curves([])
-    (run / "metrics.jsonl").write_text("")
-    with pytest.raises(UserError, match="has not logged a step yet"):
-        loss_curves([run])
-    with pytest.raises(UserError, match="does not exist"):
-        loss_curves([tmp_path / "nowhere"])
-
-
-def test_the_legend_names_several_runs(tmp_path):
-    records = [{"step": 1, "loss": 5.0}, {"step": 2, "loss": 4.0}]
-    figure = loss_curves([Curve(name, "examples", None, records) for name in ("sgd", "adamw")])
-    (axes,) = figure.axes
-    assert [text.get_text() for text in axes.get_legend().get_texts()] == ["sgd", "adamw"]
-    assert not axes.child_axes  # the number of examples per step is unknown
 
 
 def test_the_parts_of_each_copy_of_an_array():

@@ -92,7 +92,6 @@ def test_examples_are_counted_with_the_batch_of_each_step(tmp_path):
     expected = np.cumsum([8, 8, 32, 32]).tolist()
     assert step_table(folder)["examples"].tolist() == expected
     assert content_of(folder / "index.html")["columns"]["examples"] == expected
-    assert [record["examples"] for record in research.plots.read_curve(folder).records] == expected
 
 
 def test_tables_plots_pages_and_sweeps_know_the_history_of_a_run(tmp_path):
