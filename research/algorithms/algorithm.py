@@ -440,8 +440,6 @@ class Training:
     """Numbers of threads and of processes that read examples (None: what fits the data)."""
     feeds_numpy: bool = False
     """Whether `feed` may leave it to the compiled step to put a batch on the device."""
-    warnings: tuple[str, ...] = ()
-    """Warnings that the loop prints before its first step."""
     mean_client_steps: float | None = None
     """Local steps of a client in a step of the run, averaged over clients, if there are clients."""
     traced: bool = False  # whether the step is compiled for a profiler

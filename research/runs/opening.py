@@ -87,7 +87,6 @@ from research.runs.preparation.consumed import Consumed, with_budget
 from research.runs.preparation.evaluated import (
     evaluated_digests,
     evaluation_settings,
-    warn_of_means_of_means,
 )
 from research.runs.preparation.initial_weights import Fit
 from research.runs.preparation.kernels import choose_kernels, record_kernels
@@ -248,13 +247,12 @@ class Opening:
         check_same_frozen(setup, folder)
         check_storable(experiment.to_json(), "experiment")
         self.evaluated = evaluated_digests(setup)
-        warn_of_means_of_means(setup, folder)
         self.has_same_evaluation = evaluation_settings(saved) == evaluation_settings(experiment)
         print_changes(saved, experiment)
         report_retired(folder, step)
         if self._other_examples is not None and setup.training.account is not None:
             record_other_unit(folder)
-        _warn_of_higher_rate(saved, experiment, step)
+        _report_higher_rate(saved, experiment, step)
         if parent is not None:
             self.saved = adopt(setup, folder, saved)
             # A branch that is killed from now on must not resume with the settings of its parent.
@@ -433,8 +431,8 @@ def _check_repeated_data(run_setup: RunSetup, repeated: RunFolder) -> None:
         inform(f"the data {data.name} are not those of {repeated.path}, so the losses will differ")
 
 
-def _warn_of_higher_rate(saved: Experiment, experiment: Experiment, step: int) -> None:
-    """Warns if more steps stretch a schedule, so that its rate at least doubles after `step`."""
+def _report_higher_rate(saved: Experiment, experiment: Experiment, step: int) -> None:
+    """Says if more steps stretch a schedule, so that its rate at least doubles after `step`."""
     old, new = saved.run.steps, experiment.run.steps
     schedule: Any = getattr(experiment.optimizer, "known_learning_rate", lambda _: None)
     if step and new > old and experiment.optimizer == saved.optimizer and schedule(old) is not None:

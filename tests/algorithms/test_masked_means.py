@@ -17,7 +17,6 @@ from research.algorithms import DiLoCo, GradientAveraging, PostLocalSGD
 from research.errors import UserError
 from research.hosts.group.log import forget_printed
 from research.losses.means import Count, find_counts
-from research.runs.preparation import evaluated
 
 RANDOM = np.random.default_rng(0)
 X, W = RANDOM.normal(size=(8, 4)).astype("f4"), RANDOM.normal(size=4).astype("f4")
@@ -169,16 +168,3 @@ def test_a_loss_can_return_the_count_that_its_program_hides():
     for has_aux in (False, True):
         with pytest.raises(UserError, match=r"must return `\(?mean, count"):
             stepper_of(lambda w, b: (w.sum(), {}), has_count=True, has_aux=has_aux)
-
-
-def stored_loss(w, batch):
-    return masked(w, batch)
-
-
-def test_a_run_that_has_weighed_rows_is_told_so_once(tmp_path, monkeypatch, capsys):
-    with monkeypatch.context() as patch:
-        patch.setattr(evaluated, "_counts_targets", lambda setup: False)  # as in 0.10.0
-        run = stepper_of(stored_loss, optimizer=research.SGD(), steps=1).save(tmp_path / "run")
-    for is_told in (True, False):
-        research.resume(run, tensorboard=False)
-        assert ("weighed its batches by their rows" in capsys.readouterr().err) == is_told

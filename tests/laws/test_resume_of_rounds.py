@@ -79,6 +79,7 @@ def test_personal_heads_and_late_clients_are_resumed_bit_for_bit(
     config = tmp_path / "rounds.py"
     config.write_text(CONFIG)
     how = ["--algorithm", *algorithm.split(), "--algorithm.fine-tuning-steps", 2, *SERVER]
+    how += ["--optimizer.final-learning-rate", 0.01]
     folder, whole = resumed(config, *MESH, *how)
     assert losses(folder) == losses(whole)
     assert_same_checkpoint(folder, whole, 8)

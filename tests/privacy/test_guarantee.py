@@ -46,7 +46,7 @@ from research.run_folder.pages.html_page import content_of
 from research.run_folder.storage.folder import RunFolder
 from research.runs.pages.index_page import read_run
 from research.runs.preparation.prepare import prepare
-from research.runs.preparation.privacy_guarantee import warn_about_votes
+from research.runs.preparation.privacy_guarantee import report_votes
 from research.runs.results.evaluate import evaluate
 from research.runs.results.export import export
 from research.runs.results.figures import plot_runs
@@ -177,7 +177,7 @@ def test_every_private_algorithm_knows_its_violations(tmp_path, capsys):
     ]:
         run = prepare(Experiment(model=LinearConfig(), data=data, algorithm=algorithm))
         assert (not run.training.account.violations) == holds
-    warn_about_votes(arrays(tmp_path, 1).load(), data.load().files()["data"])
+    report_votes(arrays(tmp_path, 1).load(), data.load().files()["data"])
     assert f"ε does not hold, because {SCALING.reason}" in capsys.readouterr().err
 
 
@@ -287,8 +287,7 @@ def test_epsilon_does_not_hold_for_a_step_that_held_out_records_chose(tmp_path, 
     data, algorithm = table(tmp_path, 1, **NAMED), DPSGD(noise_multiplier=5.0)
     parts = {"optimizer": SGD(learning_rate=0.0), "run": run, "callbacks": (stop_early,)}
     path = train(Experiment(model=LinearConfig(), data=data, algorithm=algorithm, **parts))
-    out, err = capsys.readouterr()
-    assert "per example, which does not hold" in out and "not the best one" in err
+    assert "per example, which does not hold" in capsys.readouterr().out
     assert (verdict(path)["step"], verdict(path)["violations"]) == (2, [accounting.STOPPED_EARLY])
     assert exported(path).items() <= verdict(path).items()
 

@@ -22,7 +22,7 @@ from jax.ad_checkpoint import checkpoint_name
 
 from research.base.configuration import multiples_near
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn_of_cost
 from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerSettings
 from research.models.decoder.matmuls import dot_general_of
 from research.models.kernels.elementwise import apply_layer
@@ -222,7 +222,7 @@ class Attention(nnx.Module):
         if uses_ring(config, length):
             self._check_ring(query, key, value, layer, documents)
             if config.fuses_attention(platform()):
-                warn_once(
+                warn_of_cost(
                     "a ring has no flash attention, and takes several times as long: use "
                     "--model.context-parallelism auto, or accept it with --model.attention xla"
                 )

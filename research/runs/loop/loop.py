@@ -25,7 +25,7 @@ import numpy as np
 from research.algorithms import Training
 from research.base.run_config import RunConfig
 from research.errors import Diverged, RunError, UserError
-from research.hosts.group.log import errors_as_warnings, inform_once
+from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import PhaseStopped, StopRequest, stop_point
 from research.optimizers.optimizer import SKIPPED_IN_STEP
@@ -65,8 +65,6 @@ class Steps(Recorder):
 
         Raises Diverged if a metric is not finite, and RunError if the run cannot continue or save.
         """
-        for warning in self.training.warnings:
-            inform_once(warning)
         self._start_recording(logger)
         self._pace = Pace()
         is_last = self.lacks_evaluation or self.step >= self.end

@@ -14,7 +14,7 @@ from pathlib import Path
 from research.base.configuration import Json
 from research.base.private_folders import sync, write_private
 from research.errors import UserError
-from research.hosts.group.log import log, warn_once
+from research.hosts.group.log import inform_once, log
 from research.hosts.group.processes import barrier, on_process_0
 from research.migrations.config_of_format_1 import convert_config
 from research.run_folder.storage.disk_errors import matching
@@ -44,7 +44,7 @@ def prepare_to_continue(run_setup: RunSetup, folder: RunFolder) -> None:
 def upgrade(folder: RunFolder, draws: bytes = b"") -> None:
     """Upgrades a locked folder of format 1. Raises UserError if it cannot be copied."""
     path = folder.path
-    config = convert_config(folder.read_as_stored("config"), warn_once)
+    config = convert_config(folder.read_as_stored("config"), inform_once)
     files = {name: read_with_digest(folder, name) for name in ("data", "environment")}
     if (path / "vocabulary.json").exists():
         files["tokenizer"] = folder.read("tokenizer")

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from research.base.formats import Json
-from research.hosts.group.log import warn
+from research.hosts.group.log import warn_of_failure
 from research.run_folder.pages.index_page import (
     Entries,
     entry_of,
@@ -20,7 +20,9 @@ def write_index(root: Path, states: Mapping[Path, str] | None = None, known: Ent
     return write_entries(root, states or {}, _read_entry, known)
 
 
-def read_runs(root: Path, report: Callable[[str], None] = warn, known: Entries = ()) -> list[Json]:
+def read_runs(
+    root: Path, report: Callable[[str], None] = warn_of_failure, known: Entries = ()
+) -> list[Json]:
     """Returns the entries of all runs below `root`, of any kind. See `read_entries`."""
     return read_entries(root, report, _read_entry, known)
 

@@ -12,7 +12,7 @@ from research.data import load_data
 from research.data.corpus.config import Mixture, TokensConfig
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.parent import Parent
@@ -63,7 +63,7 @@ class Consumed(NamedTuple):
                 raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
             return found
         if folder.format >= FIRST_FORMAT:
-            warn_once(
+            inform_once(
                 f"{path} is missing, so the position in the data follows from the present "
                 "settings: if this run has skipped batches, or changed its batch, mixture or data, "
                 f"stop and {RESTORE}"

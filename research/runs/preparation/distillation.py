@@ -28,7 +28,7 @@ from research.privacy import pld_epsilon
 from research.privacy.accounting import NEIGHBORS
 from research.privacy.votes import count_votes, events_of_labels, noisy_labels
 from research.run_folder.storage.folder import RunFolder
-from research.runs.preparation.privacy_guarantee import warn_about_votes
+from research.runs.preparation.privacy_guarantee import report_votes
 from research.runs.preparation.restore import LoadedRun
 from research.runs.storage.guarantee import unit_of_votes
 
@@ -106,7 +106,7 @@ def voted_labels(run: Path, dataset: Dataset, distillation: PATE, key: bytes) ->
         f"{noise:g}): ε = {epsilon:.3f} at δ = {delta:.2g} for one of their training {unit}s "
         f"({NEIGHBORS}, PLD accountant)"
     )
-    warn_about_votes(dataset, teacher.data, teacher.experiment)
+    report_votes(dataset, teacher.data, teacher.experiment)
     return {"targets": targets}
 
 

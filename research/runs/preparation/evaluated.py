@@ -9,10 +9,8 @@ import json
 from research.algorithms.own_loss import has_count_of_kind
 from research.base.configuration import Json, to_json
 from research.experiment import Experiment
-from research.hosts.group.log import inform
 from research.losses.means import Count
-from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.kept_steps import SPLIT, Evaluated
+from research.run_folder.storage.kept_steps import SPLIT
 from research.runs.preparation.setup import RunSetup
 
 
@@ -24,18 +22,6 @@ def evaluated_digests(setup: RunSetup) -> dict[str, str]:
     for task in setup.tasks():
         digests |= dict.fromkeys(task.names, _digest(task.digest, form.get("context")))
     return digests
-
-
-def warn_of_means_of_means(setup: RunSetup, folder: RunFolder) -> None:
-    """Warns if the earlier steps of a run have weighed a masked mean by its rows, as 0.10.0 did."""
-    by_rows = _digest(_num_evaluated(setup), _form(setup.experiment))
-    last = [start.digests.get(SPLIT) for start in Evaluated.read(folder)][-1:]
-    if _counts_targets(setup) and last == [by_rows]:
-        inform(
-            f"{setup.training.setup.loss.name} is a mean over the targets that it counts, but "
-            "earlier steps have weighed its batches by their rows: do not compare the earlier "
-            "validation losses with the next ones"
-        )
 
 
 def _counts_targets(setup: RunSetup) -> bool:

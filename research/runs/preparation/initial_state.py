@@ -13,7 +13,7 @@ from research.hosts.group.processes import count
 from research.optimizers import Adam, AdamW
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.runs.preparation.initial_weights import initial_weights
-from research.runs.preparation.mup import warn_of_kept_weights
+from research.runs.preparation.mup import report_kept_weights
 from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.setup import RunSetup
 
@@ -34,7 +34,7 @@ def new_state(run_setup: RunSetup, with_step: bool = False) -> Any:
         _check_learning_rate(experiment)
     weights = initial_weights(experiment, functions.single, run_setup.given_weights())
     if place is None:
-        warn_of_kept_weights(functions.single.mup)
+        report_kept_weights(functions.single.mup)
     if place is None and isinstance(experiment.model, TreeModel):
         weights = experiment.model.initial_weights(functions)
     run_setup.read_base()
@@ -51,7 +51,7 @@ def new_state(run_setup: RunSetup, with_step: bool = False) -> Any:
 
 
 def _check_learning_rate(experiment: Experiment) -> None:
-    """Warns of a learning rate for new weights, if the weights are trained already."""
+    """Names a learning rate for new weights, if the weights are trained already."""
     rate = getattr(experiment.optimizer, "learning_rate", 0.0)
     is_adam = isinstance(experiment.optimizer, AdamW | Adam)
     if is_adam and experiment.adapter is None and experiment.run.steps and rate > HIGH_RATE:

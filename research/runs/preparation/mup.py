@@ -176,7 +176,7 @@ def _initial_sizes(model: ModelConfig, specification: Specification) -> dict[str
 
 
 def _check_parts(experiment: Experiment) -> None:
-    """Raises UserError for a part that would go against μP, and warns of unscaled settings."""
+    """Raises UserError for a part that would go against μP, and names unscaled settings."""
     algorithm, name = experiment.algorithm, option_name(experiment.algorithm)
     if experiment.adapter is not None:
         raise UserError("μP has no rules for an --adapter of frozen weights: leave out one of them")
@@ -202,8 +202,8 @@ def _follows_mup(optimizer: Optimizer) -> bool:
     return type(optimizer).build in (ScheduledOptimizer.build, OwnOptimizer.build)
 
 
-def warn_of_kept_weights(mup: RunningMuP) -> None:
-    """Warns if μP leaves the size of some initial weights as it is. They may be untrained."""
+def report_kept_weights(mup: RunningMuP) -> None:
+    """Says if μP leaves the size of some initial weights as it is. They may be untrained."""
     weights = {} if mup.parametrization is None else mup.parametrization.weights
     if kept := [name for name, each in weights.items() if each.is_kept]:
         inform_once(

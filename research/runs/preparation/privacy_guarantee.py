@@ -144,7 +144,7 @@ def report_guarantee(
     step: int | None = None,
     is_best: bool = False,
 ) -> None:
-    """Prints the budget of a private run, and warns if its ε does not hold, with the fix for its
+    """Prints the budget of a private run, and why its ε does not hold, if so, with the fix for its
     `experiment`. The `account` gets the verdict. `step` and `is_best` are those of `judge`."""
     if account is None:
         if experiment and is_first() and (votes := judge_student(folder, experiment.to_json())):
@@ -164,12 +164,7 @@ def report_guarantee(
         f"{verdict}; logged metrics are not private"
     )
     if account.violations:
-        _warn(account.violations, experiment, "in a new run")
-    if step is None and experiment is not None and _keeps_best(experiment):
-        inform(
-            f"--run.keep-best {experiment.run.keep_best} chooses a step by held-out records "
-            "without noise, which ε does not cover: publish the last step, and not the best one"
-        )
+        _report(account.violations, experiment, "in a new run")
     if is_first():  # new settings are recorded only when they take a step
         with errors_as_warnings(f"{GUARANTEE}.json was not corrected"):  # it may be read-only
             _correct_record(folder, budget.unit, of_data)
@@ -245,7 +240,7 @@ def is_best_step(folder: RunFolder, loaded: LoadedRun, step: Step) -> bool:
 
 
 def print_guarantee(guarantee: Mapping[str, Any] | None) -> None:
-    """Prints the result of `guarantee_of`, and warns if its ε does not hold."""
+    """Prints the result of `guarantee_of`, and why its ε does not hold, if so."""
     if guarantee is None:
         return
     spent = "ε = {epsilon:.3f} at δ = {delta:g} per {unit}".format(**guarantee)
@@ -259,17 +254,17 @@ def _keeps_best(experiment: Experiment) -> bool:
     return experiment.run.keep_best not in (None, AUTO)
 
 
-def warn_about_votes(
+def report_votes(
     data: Dataset, teacher_data: Mapping[str, Any], teacher: Experiment | None = None
 ) -> None:
-    """Warns if the ε of PATE does not hold. `teacher_data` is the teacher's data.json."""
+    """Says if the ε of PATE does not hold. `teacher_data` is the teacher's data.json."""
     config = {} if teacher is None else teacher.to_json()
     reasons = violations_of_teacher(config, teacher_data, data.name, len(data.validation))
     if reasons := [*reasons, *data.privacy_violations("vote")]:
-        _warn(list(dict.fromkeys(reasons)), teacher, "for a new teacher and its student")
+        _report(list(dict.fromkeys(reasons)), teacher, "for a new teacher and its student")
 
 
-def _warn(violations: Sequence[str], experiment: Experiment | None, where: str) -> None:
+def _report(violations: Sequence[str], experiment: Experiment | None, where: str) -> None:
     fix = "" if experiment is None else advice(violations, experiment, where)
     has_fix = fix not in ("", MISSING_PROOF)
     inform(does_not_hold(violations) + (f": {fix}" if has_fix else ""))

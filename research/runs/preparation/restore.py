@@ -15,7 +15,7 @@ from research.base import Tree
 from research.data import Dataset, shapes_of_run
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import inform, warn
+from research.hosts.group.log import inform, warn_of_failure
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.jaxprs.rewriting import pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -108,7 +108,7 @@ class LoadedRun:
             needed = evaluated_arrays(self.functions) if self._only_weights else None
             restored = checkpoints.restore(
                 abstract,
-                warn,
+                warn_of_failure,
                 only,
                 lambda: model.descriptions,
                 needed,

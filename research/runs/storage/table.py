@@ -19,7 +19,7 @@ import numpy as np
 from research.base import formats
 from research.base.paths import expand_home, is_address
 from research.errors import UserError
-from research.hosts.group.log import warn
+from research.hosts.group.log import warn_of_failure
 from research.run_folder.storage.folder import (
     OUTCOME,
     RunFolder,
@@ -222,7 +222,7 @@ class StoredRun(LoggedRun):
 
 
 def read_each(
-    runs: Runs, read: Callable[[StoredRun], Any], report: Callable[[str], None] = warn
+    runs: Runs, read: Callable[[StoredRun], Any], report: Callable[[str], None] = warn_of_failure
 ) -> list[tuple[StoredRun, Any]]:
     """Returns each run with what `read` takes from it. Only one run's records are held at a time.
 

@@ -89,8 +89,8 @@ def test_private_clients_are_refused_by_their_own_number_of_steps() -> None:
         check(2)
 
 
-def test_fine_tuning_with_a_rate_of_zero_is_reported() -> None:
+def test_fine_tuning_with_a_rate_of_zero_is_refused() -> None:
     algorithm = FedAvg(**tiny.ROUND, fine_tuning_steps=2)
-    [warning] = tiny.build(algorithm, local=SGD(schedule="cosine")).warnings
-    assert "--optimizer.final-learning-rate" in warning
-    assert not tiny.build(algorithm).warnings
+    with pytest.raises(UserError, match="--optimizer.final-learning-rate"):
+        tiny.build(algorithm, local=SGD(schedule="cosine")).check_new_run()
+    tiny.build(algorithm).check_new_run()

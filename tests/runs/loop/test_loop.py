@@ -108,7 +108,6 @@ def run(tmp_path: Path, saved: Saved, lines: list[str]) -> Run:
             training = SimpleNamespace(
                 evaluate=lambda state, split, limit: {"loss": float(state)},
                 extra_metrics=extra_metrics,
-                warnings=(),
                 data=SimpleNamespace(has_held_out=True),
                 functions=SimpleNamespace(
                     metrics_before=lambda step, state: {},

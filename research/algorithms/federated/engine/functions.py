@@ -17,7 +17,6 @@ the training loop, with evaluations by client.
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cached_property
 from typing import Any, NamedTuple
 
 import jax
@@ -476,10 +475,17 @@ class FederatedTraining(Training):
         return self.batches.mean_steps
 
     def check_new_run(self) -> None:
-        """Raises UserError if the clients' optimizer would end a round with unused batches."""
+        """Raises UserError if the clients' optimizer would end a round with unused batches, or
+        would fine-tune at a rate of 0."""
         steps = self.algorithm.optimizer_steps(self.batches)
         if not steps.any():
             return
+        schedule = self.functions.round.local.schedule
+        if self.algorithm.fine_tuning_steps and schedule(self.setup.steps) == 0:
+            raise UserError(
+                "the learning rate is 0 after the last round, so --algorithm.fine-tuning-steps "
+                "would change nothing in the last evaluation: set --optimizer.final-learning-rate"
+            )
         unused = self.functions.round.local.unused_batches(self.functions.single.shards, steps)
         if unused.any():
             raise UserError(
@@ -487,19 +493,6 @@ class FederatedTraining(Training):
                 f"{unused.sum():,} of the clients' {steps.sum():,} local batches: use a larger "
                 "batch with --optimizer.microbatches instead"
             )
-
-    @cached_property
-    def warnings(self) -> tuple[str, ...]:  # type: ignore[override]
-        """Warnings about local steps that have no effect."""
-        schedule = self.functions.round.local.schedule
-        if not self.algorithm.fine_tuning_steps or schedule(self.setup.steps) != 0:
-            return ()
-        if not self.algorithm.optimizer_steps(self.batches).any():
-            return ()
-        return (
-            "the learning rate is 0 after the last round, so --algorithm.fine-tuning-steps "
-            "changes nothing in the last evaluation: set --optimizer.final-learning-rate",
-        )
 
     def _describe_rounds(self) -> str:
         return self.batches.summary()
