@@ -42,12 +42,13 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)  # under `nohup`, runs would ignore it too
 
+from collections.abc import Generator
+
 import hypothesis
 import jax
 from hypothesis.internal.conjecture import providers
 
 from research.__main__ import collect_garbage_rarely
-from research.base import risks
 from research.base.cache import cache_folder
 from research.base.paths import PACKAGE
 from research.hosts.group.log import forget_printed
@@ -69,10 +70,6 @@ pytest.register_assert_rewrite(*(f"tests.{path.stem}" for path in TESTS.glob("*"
 # hundreds of tests would count among them.
 USUAL_INSTALLED = hooks.INSTALLED
 hooks.INSTALLED = concrete_values.INSTALLED = (*USUAL_INSTALLED, str(PACKAGE), str(TESTS))
-
-# Most tests of private runs fix the noise, or plant a leak to read its verdict. So they only
-# simulate privacy, and need not each say so. The fixture `privacy_as_for_users` undoes this.
-privacy_guarantee.refuse_unless_accepted = lambda name, cause, fix: None
 
 collect_garbage_rarely()
 create_virtual_devices(8)
@@ -147,10 +144,16 @@ def config(tmp_path: Path) -> Path:
     return path
 
 
-@pytest.fixture
-def privacy_as_for_users(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Refuses a private run whose ε does not hold, unless its settings accept that."""
-    monkeypatch.setattr(privacy_guarantee, "refuse_unless_accepted", risks.refuse_unless_accepted)
+SIMULATING = (TESTS / "simulated_privacy.txt").read_text().splitlines()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Lets the listed files train with an ε that does not hold, also in their shared fixtures."""
+    with pytest.MonkeyPatch.context() as patch:
+        if any(item.path == TESTS / name for name in SIMULATING):
+            patch.setattr(privacy_guarantee, "refuse_unless_accepted", lambda *_: None)
+        return (yield)
 
 
 @pytest.fixture

@@ -39,7 +39,6 @@ from research.tools.cli.options import change
 from research.tools.doctor.report import Report
 from tests.releases.listing import code_blocks, commands, released_examples
 
-pytestmark = pytest.mark.usefixtures("privacy_as_for_users")
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 PAGES = [

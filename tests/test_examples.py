@@ -18,7 +18,6 @@ from safetensors.numpy import load_file
 import research
 from scripts.examples import diloco, dp_sgd, federated_study, image_classifier, language_model, lora
 
-pytestmark = pytest.mark.usefixtures("privacy_as_for_users")
 ROOT = Path(__file__).parents[1]
 SCRIPTS = sorted((ROOT / "scripts" / "examples").glob("*.py"))
 

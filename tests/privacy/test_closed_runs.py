@@ -19,8 +19,6 @@ from research.runs.pages.index_page import write_index
 from research.tools.cli.main import main
 from tests.run_folder.storage.test_wandb_ids import wandb  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("privacy_as_for_users")
-
 
 @pytest.fixture(autouse=True)
 def usual_umask() -> Iterator[None]:

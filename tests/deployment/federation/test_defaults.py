@@ -9,6 +9,8 @@ import pytest
 
 pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
 
+from safetensors.numpy import save_file
+
 from research.aggregation import Clip, SecureSum
 from research.aggregation.robust import Median
 from research.algorithms import FedAvg, FedAvgDPSGD, Scaffold
@@ -27,8 +29,6 @@ from research.runs.preparation.prepare import prepare
 from tests.deployment.federation.running import NAMES, Federation, command, experiment_of
 from tests.deployment.federation.test_equality import deploy, run
 from tests.ports import free_port
-
-pytestmark = pytest.mark.usefixtures("privacy_as_for_users")
 
 WIDE = SecureSum(bits=None)
 ACCEPT = "--run.accept simulated-privacy"
@@ -117,3 +117,11 @@ def test_a_site_refuses_a_public_seed_unless_its_owner_accepts_it(tables, tmp_pa
     assert not read_risks(folder.run.path)
     Site(replace(folder, accept=("simulated-privacy",)), tables.files[0])
     assert [risk.name for risk in read_risks(folder.run.path)] == ["simulated-privacy"]
+
+
+def test_initial_weights_that_lack_a_layer_need_its_name(tables, tmp_path):
+    save_file({"output/bias": np.zeros(2, np.float32)}, file := tmp_path / "part.safetensors")
+    experiment = experiment_of(tables, run={"initialize_from": str(file)})
+    with pytest.raises(UserError, match="lacks output.kernel: name the layers that start new"):
+        Federation(tables, tmp_path / "refused", experiment, NAMES[:2])
+    Federation(tables, tmp_path / "named", experiment.replace(new_layers=("output",)), NAMES[:2])

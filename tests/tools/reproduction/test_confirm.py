@@ -421,7 +421,6 @@ def test_the_distance_of_equal_replicas_may_be_any_rounding_error(distance, verd
     assert compare_with_curve(today, stored).verdict == verdict
 
 
-@pytest.mark.usefixtures("privacy_as_for_users")
 def test_the_noise_of_a_private_curve_follows_from_its_seed():
     experiment = Experiment(
         model=LinearConfig(),
