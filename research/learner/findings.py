@@ -416,4 +416,4 @@ def _microbatches(learner: Learner) -> str:
         return f"{learner.loss.name} sees the whole batch"
     if learner.loss.may_compare_examples:
         return f"{learner.loss.name} compares only the examples within each of {count} microbatches"
-    return f"layers that mix examples see each of {count} microbatches alone"
+    return f"layers that mix examples may see each of {count} microbatches alone"

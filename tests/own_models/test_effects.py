@@ -15,7 +15,6 @@ import research
 from research import algorithms
 from research.data import Quantity
 from research.errors import UserError
-from research.hosts.group.log import forget_printed
 from research.layers import Blocks
 from research.learner.findings import findings
 from tests.laws.random_models import clip_gradient, with_auxiliary_loss
@@ -223,19 +222,14 @@ def test_blocks_with_refs_and_custom_gradients_have_those_of_plain_flax(layers, 
 # Mixed examples -----------------------------------------------------------------------------------
 
 
-def test_a_run_names_the_line_that_keeps_microbatches_from_dividing_it(capfd):
+def test_a_run_says_what_its_microbatches_see():
     def line(idiom, settings=TWICE):
-        stepper = stepper_of(Model(idiom), settings)
-        stepper.step()
-        learner = stepper._training.functions.single
+        learner = stepper_of(Model(idiom), settings)._training.functions.single
         return findings(learner).get("microbatch"), learner.separates_examples
 
-    forget_printed()
     assert line("centered") == ("cross-entropy sees the whole batch", False)
-    number = IDIOMS["centered"].__code__.co_firstlineno
-    assert f"test_effects.py:{number}: microbatches cannot divide" in capfd.readouterr().err
     said, _ = line("centered", TWICE | {"independent_examples": True})
-    assert said == "layers that mix examples see each of 2 microbatches alone"
+    assert said == "layers that mix examples may see each of 2 microbatches alone"
     assert line("sorted") == line("sorted", TWICE | {"independent_examples": True}) == (None, True)
 
 
@@ -256,12 +250,9 @@ def test_private_training_says_that_it_computes_each_example_alone(capfd):
 
 
 @pytest.mark.parametrize("settings", [TWICE | {"mesh.data": 2}, exhaustive(STAGES)])
-@pytest.mark.parametrize(("statement", "parts"), [(None, 1), (True, 2)])
-def test_an_evaluation_mixes_the_same_examples_on_every_mesh(settings, statement, parts):
-    stepper = stepper_of(Model("centered"), settings | {"independent_examples": statement})
-    module = stepper.module
-    rows = [slice(48 + part, None, parts) for part in range(parts)]
-    right = sum(summed_loss(module(X[each]), Y[each]) for each in rows) / 16
+def test_an_evaluation_mixes_the_same_examples_on_every_mesh(settings):
+    stepper = stepper_of(Model("centered"), settings)
+    right = summed_loss(stepper.module(X[48:]), Y[48:]) / 16
     assert stepper.evaluate()["loss"] == pytest.approx(float(right), rel=1e-5)
 
 

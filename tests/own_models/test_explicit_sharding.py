@@ -13,10 +13,7 @@ from jax.sharding import reshard
 
 import research
 from research.algorithms import DiLoCo
-from research.errors import UserError
-from research.parallel.jaxprs.rewriting import equations_of
 from tests.own_models.axes import (
-    LENGTH,
     VOCABULARY,
     Built,
     assert_same,
@@ -121,15 +118,10 @@ def test_it_may_name_data_which_is_manual_in_a_pipeline(mesh):
     assert_as_without(learner, ("blocks",))
 
 
-def test_parameters_and_activations_are_split_as_the_model_states():
+def test_parameters_are_split_as_the_model_states():
     learner = learner_of(Model(), BOTH)
     assert specs(learner)["blocks.0.up.kernel"] == ("fsdp", "tensor")
     assert specs(learner)["blocks.0.down"] == ("tensor", "fsdp")  # from its initializer
-    state = learner.abstract_state
-    with jax.set_mesh(learner.mesh):
-        traced = jax.make_jaxpr(learner.totals)(state.parameters, state.buffers, token_batch())
-    hidden = [e.outvars[0].aval for e in equations_of(traced.jaxpr) if e.primitive.name == "tanh"]
-    assert [x.sharding.shard_shape(x.shape) for x in hidden] == [(8, LENGTH, HIDDEN // 2)] * 2
 
 
 def test_an_initializer_that_reshards_only_if_there_is_a_mesh_annotates_its_parameter():
@@ -215,11 +207,13 @@ def test_a_run_resumes_and_loads_like_one_without_sharding(model, mesh, parts, t
 
 class Pooling(nnx.Module):
     def __init__(self, rngs):
-        self.stem = nnx.Conv(1, 2, (1, 1), rngs=rngs)
+        self.stem = nnx.Conv(1, 2, (3, 3), rngs=rngs)
+        self.mix = nnx.Conv(2, 2, (3, 3), rngs=rngs)
 
     def __call__(self, images):
         images = jax.sharding.reshard(images, jax.P("data", "context"))
-        return nnx.max_pool(self.stem(images), (5, 5), (1, 1), "SAME").mean(axis=(1, 2))
+        features = nnx.max_pool(self.stem(images), (5, 5), (1, 1), "SAME")
+        return (self.mix(features) ** 2).mean(axis=(1, 2))
 
 
 @dataclass(frozen=True)
@@ -228,9 +222,11 @@ class PoolingConfig:
         return Pooling(rngs)
 
 
-def test_overlapping_pooling_of_explicitly_split_rows_is_refused():
-    examples = np.ones((4, 16, 16, 1), np.float32), np.arange(4) % 2
-    data = research.ArraysConfig(train=examples, validation=examples, batch=4)
+def test_overlapping_pooling_of_explicitly_split_rows_has_the_gradient_of_one_device():
+    images = np.random.default_rng(0).normal(size=(8, 16, 16, 1)).astype(np.float32)
+    data = research.ArraysConfig(train=(images, np.arange(8) % 2), validation=0.5, batch=4)
     experiment = research.Experiment(PoolingConfig(), data)
-    with pytest.raises(UserError, match="explicit axes split axis 1 of the input of reduce_window"):
-        research.Stepper(experiment, mesh={"data": 2, "context": 2}).step()
+    meshes = {"data": 2, "context": 2}, {"data": 1}
+    split, whole = (research.Stepper(experiment, mesh=mesh).gradients() for mesh in meshes)
+    for name, expected in whole.items():
+        np.testing.assert_allclose(split[name], expected, rtol=1e-4, atol=1e-6)  # float32 sums

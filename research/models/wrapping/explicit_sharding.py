@@ -1,9 +1,12 @@
 """Runs a module that is written for a mesh of its own, inside our automatic mesh.
 
 Such a module passes `out_sharding=P("fsdp", "tp")` to its layers, calls `reshard`, or has sharded
-initializers. JAX refuses that on our mesh, and its error has the module's names. The module then
-runs again on its own mesh: the same devices, along explicit axes with these names. No function of
-JAX is replaced. A module that calls `shard_map` or looks at its mesh gets automatic axes instead.
+initializers. JAX refuses that on our mesh, and its error has the module's names. The module is
+then built on a mesh that has these names, and called as a step's loss is: see `explicit_axes.py`.
+
+A module that calls `shard_map` needs the true sizes of its axes, so it also runs on its own mesh:
+the same devices, along axes with its names. These are explicit only if the module needs that. No
+function of JAX is replaced.
 
 A name takes the place of one of our axes, so the activations are split as the module states. It
 gets an axis of size 1 instead where that is impossible: for a single example, under `vmap`, in a

@@ -35,6 +35,7 @@ from research.models.wrapping.own_collectives import (
     unbound_axis,
     with_axes,
 )
+from research.parallel.library.explicit_axes import without_explicit_axes
 from research.parallel.spmd.layout import LAYOUT, Axes, Name, path_text, rule_of
 from research.parallel.spmd.mesh import AXES
 from research.parallel.weight_rules.axis_names import (
@@ -193,15 +194,19 @@ def call_sharded(function: Callable[..., Tree], module: nnx.Module, *arguments: 
             function, module, (graph, state), arguments, names, axes_of, is_explicit
         )
 
-    def on_a_copy() -> Tree:
-        result = function(copy := nnx.merge(graph, state, copy=True), *arguments)
+    def on_a_copy(state: nnx.State, arguments: tuple[Tree, ...]) -> Tree:
+        copy = nnx.merge(graph, state, copy=True)
+        result = function(copy, *arguments)
         nnx.pop(copy, nnx.Intermediate)
         return result, changed_variables(nnx.state(copy), state)
 
-    def with_collectives(names: Sequence[str]) -> Tree:
-        result, changed = with_axes(on_a_copy, names, partial(_note_axis, module))
-        nnx.update(module, state, changed)
+    def keeping_changes(result: Tree, changed: nnx.State) -> Tree:
+        nnx.update(module, state, changed)  # a failed attempt may have changed others
         return result
+
+    def with_collectives(names: Sequence[str]) -> Tree:
+        call = partial(on_a_copy, state, arguments)
+        return keeping_changes(*with_axes(call, names, partial(_note_axis, module)))
 
     try:
         if not (names := _asked_names(module)):
@@ -222,7 +227,12 @@ def call_sharded(function: Callable[..., Tree], module: nnx.Module, *arguments: 
             ).at(place_of_error(error)) from error
         if (found := names_in(error)) is None or jax.sharding.get_abstract_mesh().explicit_axes:
             raise
-    return on_own_mesh([*dict.fromkeys(found + names)], is_explicit=True)
+    names = [*dict.fromkeys(found + names)]
+    if "shard_map" in words_in(module):  # it would repeat its work on axes of size 1
+        return on_own_mesh(names, is_explicit=True)
+    results = without_explicit_axes(on_a_copy, (state, arguments), names)
+    _note_names(names)
+    return keeping_changes(*results)
 
 
 def _note_axis(module: nnx.Module, name: str, error: BaseException) -> None:

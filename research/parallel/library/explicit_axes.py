@@ -10,6 +10,7 @@ them. XLA derives the shardings of the activations from those of the weights and
 """
 
 from collections.abc import Callable
+from functools import partial
 
 import jax
 from jax.extend.core import jaxpr_as_fun
@@ -35,6 +36,13 @@ def call_with_explicit_axes(
         return _translated(function, arguments, names)
 
     return with_names(attempt, names)
+
+
+def without_explicit_axes(
+    function: Callable[..., Tree], arguments: tuple[Tree, ...], names: list[str]
+) -> Tree:
+    """Is `call_with_explicit_axes` for a function that is known to fail on our mesh."""
+    return with_names(partial(_translated, function, arguments), names)
 
 
 def _translated(
