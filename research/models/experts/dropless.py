@@ -1,6 +1,9 @@
 """A mixture of experts without dropped tokens: each expert takes all tokens that choose it.
 
 `research.parallel.kernels.expert_exchange` sends the tokens, and says what that costs.
+
+A plain `ragged_dot` would get the same kernel from a rewrite. But a Mixtral on H100s would then
+send 9 % more bytes on a mesh with `context`, and 8 % more on one with `tensor`.
 """
 
 from collections.abc import Callable

@@ -34,11 +34,9 @@ from research.parallel.kernels.attention_inputs import (
 from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.choices import FAILED, has_fault
 from research.parallel.kernels.custom_kernels import stating_work
-from research.parallel.kernels.sharded_attention import AXES, heads_for_all_devices, specs_of_masks
 from research.parallel.layer_stacks.remat import ATTENDED, SAVED
 from research.parallel.spmd.compilation import lacks_bfloat16
-from research.parallel.spmd.layout import is_split, partition_spec
-from research.parallel.spmd.mesh import platform, summable
+from research.parallel.spmd.mesh import platform
 
 BLOCK = 128
 """Rows of scores that are in memory at once, per head."""
@@ -99,55 +97,12 @@ def blockwise_attention(
 
     `mask_inputs` are all arrays that `visible` reads: scalars, or [batch or 1, ...]. Pass `reach`
     if a query sees at most so many keys, which end with its own. Blocks then skip most other keys,
-    and a query that sees no key gets an arbitrary finite result. A soft `cap` and `sinks`
-    [1, heads] need a mesh whose `context` does not split the arrays.
+    and a query that sees no key gets an arbitrary finite result. `sinks` are [1, heads].
     """
-    positions = jnp.arange(query.shape[1])
-    if not is_split("sequence"):
-        return _attend(query, key, value, positions, mask_inputs, visible, scale, reach, cap, sinks)
-    assert cap is None and sinks is None
-    # Each device loops over its own queries. XLA's partitioner would sum the gradients of keys and
-    # values over the devices in every iteration.
-    mesh = jax.sharding.get_abstract_mesh()
-    spec = partition_spec(AXES, query.shape, mesh, strict=False)
-    batch_axes, sequence_axes, head_axes = spec[:3]
-    of_keys = jax.P(batch_axes, None, head_axes)
-    mask_specs = specs_of_masks(mask_inputs, batch_axes)
-    key = summable(heads_for_all_devices(key) if head_axes else key)
-    value = summable(heads_for_all_devices(value) if head_axes else value)
-
-    def local(
-        query: jax.Array, key: jax.Array, value: jax.Array, rows: jax.Array, mask_inputs: Tree
-    ) -> jax.Array:
-        key = key.astype(query.dtype)
-        value = value.astype(query.dtype)
-        return _attend(query, key, value, rows, mask_inputs, visible, scale)
-
-    return jax.shard_map(
-        local,
-        in_specs=(spec, of_keys, of_keys, jax.P(sequence_axes), mask_specs),
-        out_specs=spec,
-        axis_names={*mesh.axis_names} - {*mesh.manual_axes},
-        check_vma=False,
-    )(query, key, value, positions, mask_inputs)
-
-
-def _attend(
-    query: jax.Array,
-    key: jax.Array,
-    value: jax.Array,
-    positions: jax.Array,
-    mask_inputs: Tree,
-    visible: Visible,
-    scale: float | None,
-    reach: int | None = None,
-    cap: float | None = None,
-    sinks: jax.Array | None = None,
-) -> jax.Array:
     batch, length, *rest = query.shape
     count = math.ceil(length / BLOCK)
     query = jnp.pad(query, ((0, 0), (0, -length % count), (0, 0), (0, 0)))
-    positions = _in_blocks(positions)
+    positions = _in_blocks(jnp.arange(length))
     # Masks are equal in all layers, so JAX would compute those of all blocks before the loop over
     # layers, in quadratic memory. This zero depends on the layer. XLA removes it, unlike a barrier.
     positions += jnp.count_nonzero(query[..., :0])

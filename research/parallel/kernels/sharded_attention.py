@@ -82,7 +82,7 @@ def attend_locally(
         return attend(query, key, value, *mask_inputs, *of_heads)
     spec = partition_spec(AXES, query.shape, mesh, strict=False)
     batch_axes, _, head_axes, _ = spec
-    mask_specs = specs_of_masks(mask_inputs, batch_axes)
+    mask_specs = _specs_of_masks(mask_inputs, batch_axes)
     head_specs = [P(None, head_axes)] * len(of_heads)
     if head_axes:
         key = heads_for_all_devices(key)
@@ -96,7 +96,7 @@ def attend_locally(
     )(query, key, value, *mask_inputs, *of_heads)
 
 
-def specs_of_masks(mask_inputs: Tree, batch_axes: Name) -> Tree:
+def _specs_of_masks(mask_inputs: Tree, batch_axes: Name) -> Tree:
     """Returns the spec of each input of a mask. The `batch_axes` split those with examples."""
 
     def spec_of(mask_input: jax.Array) -> P:

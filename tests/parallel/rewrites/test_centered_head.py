@@ -55,6 +55,6 @@ def test_our_transformer_centers_its_head(tied):
     table = model.embedding if tied else model.head
     table[...] = jnp.asarray(TABLE if tied else TABLE.T)
     x = jnp.asarray(X, jnp.bfloat16)
-    expected = np.float32(model.features_and_head(x)[0]) @ TABLE.T
+    expected = np.float32(model.final_norm(x)) @ TABLE.T
     # Centered logits are below 16, and their factors and they are rounded.
     np.testing.assert_allclose(model.read(x), expected, atol=16 * 2**-7)
