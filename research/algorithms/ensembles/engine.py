@@ -44,7 +44,7 @@ from research.learner.objectives import arranged, evaluation_keys
 from research.learner.stack import Schedule, check_divides, map_models, replica_at
 from research.losses import CrossEntropy, Loss, Objective, Totals
 from research.models.model import inputs_of
-from research.models.wrapping.any_module import forward
+from research.models.wrapping.any_module import forward, predicted
 from research.parallel.spmd.layout import (
     LAYOUT,
     BatchLayout,
@@ -224,7 +224,8 @@ class EnsembleFunctions(Functions):
         """Returns the log-probabilities [batch, ..., classes] of one member, or the numbers that it
         predicts."""
         module = self.single.module(*self._model_of(shared, member))
-        outputs, _ = forward(module, inputs_of(module, batch), keys=batch.get("keys"))
+        call = partial(forward, inputs=inputs_of(module, batch), keys=batch.get("keys"))
+        outputs, _ = predicted(call, module)
         return jax.nn.log_softmax(outputs.astype(jnp.float32)) if self.classifies else outputs
 
     def _arrange(self, state: Any, batch: Batch) -> Batch:
