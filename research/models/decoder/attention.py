@@ -236,7 +236,7 @@ class Attention(nnx.Module):
 
         def attend(window: int | None, has_no_window: jax.Array | None = None) -> jax.Array:
             arrays = query, key, value, has_no_window, documents, mask
-            run = asking_for(config.attention)(partial(self.attend, window))
+            run = asking_for(config.attention, partial(self.attend, window))
             if config.remat == "attention" and length <= LONGEST_WHOLE:
                 return checkpoint_name(jax.checkpoint(run)(*arrays), ATTENDED)
             return run(*arrays)

@@ -29,7 +29,6 @@ A long attention without the fused kernel of its accelerator also gets a warning
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ContextDecorator
 from functools import partial
 from typing import NamedTuple, get_args
 
@@ -120,18 +119,18 @@ class AttentionOptions(NamedTuple):
     has_remat: bool = False
     """Whether the layers will get a checkpoint that saves no scores."""
     wanted: Wanted | None = None
-    """The kernel that the attention at hand is `asking_for`, if it is in such a scope."""
+    """The kernel that the attention at hand is `asking_for`, if it asks for any."""
 
 
 DEFAULTS = AttentionOptions()
 
 
-def asking_for(kernel: Wanted) -> ContextDecorator:
-    """Marks a function of attention, which then gets this `kernel` at any length.
+def asking_for(kernel: Wanted, attend: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
+    """Returns `attend`, whose attention gets this `kernel` even if it is short.
 
     The rewrite raises UserError if a fused kernel that is named does not apply.
     """
-    return jax.named_scope(f"wants_{kernel}")
+    return jax.named_call(attend, name=f"wants_{kernel}")
 
 
 def _wanted_by(equation: JaxprEqn) -> Wanted | None:
