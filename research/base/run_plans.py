@@ -6,6 +6,7 @@ compiler reads and adds them. Neither of the two imports the other.
 """
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -17,13 +18,22 @@ class StoredPlans:
 
     def __init__(self, content: Json):
         self.content = content
-        """The fields of each plan, by a digest of the question that it answers."""
+        """The fields of each plan, by a digest of the question that it answers, and the size of
+        the batch for which it was chosen: "3f9a for 256"."""
         self.has_changed = False
         self.on_change: Callable[[], None] = lambda: None
 
-    def put(self, question: str, fields: Json) -> None:
+    def key_of(self, question: str) -> tuple[str, int | None]:
+        """Returns the key of a question's plan, and the size of its batch if that is known."""
+        for key in self.content:
+            if match := re.fullmatch(rf"{question} for (\d+)", key):
+                return key, int(match[1])
+        return question, None
+
+    def put(self, question: str, rows: int, fields: Json) -> None:
         """Stores a new choice, in the form in which a later start reads it."""
-        self.content[question] = json.loads(json.dumps(fields))
+        self.content.pop(self.key_of(question)[0], None)
+        self.content[f"{question} for {rows}"] = json.loads(json.dumps(fields))
         self.has_changed = True
         self.on_change()
 

@@ -161,6 +161,18 @@ def test_a_resume_takes_the_stored_plan_until_an_option_changes(tmp_path, search
     assert warned.count("the plan is chosen again") == 2 and "must choose again" in warned
 
 
+def test_a_resume_before_a_short_batch_keeps_the_plan(tmp_path, searches):
+    batches = [X, X[:3], X]
+    for steps in (1, 3):
+        step = new_step()
+        with research.open_run(tmp_path, steps, tensorboard=False) as run:
+            weights = run.restore_or(lambda: jnp.eye(4, 8))
+            for number in run:
+                weights = step(weights, batches[number])
+                run.record(weights)
+    assert len(searches) == 1
+
+
 def test_a_stored_plan_has_the_same_fallback_if_its_step_does_not_fit(tmp_path, monkeypatch):
     """A resume must then run what the first start has run. Here, no first attempt fits."""
     attempts = []

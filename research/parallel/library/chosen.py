@@ -48,9 +48,11 @@ def with_chosen_plan(
     machine = _machine_for(problem, devices, arrays)
     stored = current_plans()
     question = _digest_of(problem, devices, is_timed=timed_batch is not None)
-    if plan := _as_plan(stored.content.get(question)):
+    key, usual_rows = stored.key_of(question)
+    if plan := _as_plan(stored.content.get(key)):
+        usual = problem._replace(settings=replace(problem.settings, usual_rows=usual_rows))
         try:
-            return _with_stored_plan(problem, plan, devices, machine)
+            return _with_stored_plan(usual, plan, devices, machine)
         except UserError as error:
             warn(f"this run had {plan}, but must choose again, so its rounding changes: {error}")
     choice = Choice(problem, machine)
@@ -73,7 +75,7 @@ def with_chosen_plan(
         best = estimate.plan
         reason = choice.reason_for(estimate)
     log(f"{_caller(problem)} chose {best} for {choice.machine}: {reason}")
-    stored.put(question, best._asdict())
+    stored.put(question, sharded._rows, best._asdict())
     return sharded
 
 
@@ -90,8 +92,12 @@ def _machine_for(
 
 
 def _digest_of(problem: Problem, devices: Sequence[jax.Device], is_timed: bool) -> str:
-    """Returns a digest of the devices, the shapes and the stated options of a choice."""
-    leaves = jax.tree.leaves((problem.parameters, problem.batch, problem.others))
+    """Returns a digest of the devices, the shapes and the stated options of a choice.
+
+    A step keeps its plan for all batches, so a resume must find it also before a short one.
+    """
+    inputs = () if problem.loss.is_traced else (problem.batch, problem.others)
+    leaves = jax.tree.leaves((problem.parameters, inputs))
     shapes = [(leaf.shape, str(leaf.dtype)) for leaf in leaves if isinstance(leaf, ARRAYS)]
     machine = len(devices), devices[0].device_kind, jax.process_count()
     values = problem.values

@@ -168,8 +168,8 @@ class Options:
 def _judge_usual_batch(sharded: Sharded) -> None:
     """Warns if the plan does not divide the batch for which it was made. An elastic launch gets
     UserError instead, so that it tries fewer processes."""
-    cause = sharded._settings.cause_of_uneven_parts(sharded._rows)
-    if cause is None or sharded._rows == 1:  # a `vmap` may add the examples
+    cause = sharded._settings.cause_of_uneven_parts(sharded._usual_rows)
+    if cause is None or sharded._usual_rows == 1:  # a `vmap` may add the examples
         return
     if is_elastic():
         raise UserError(cause)

@@ -121,6 +121,7 @@ class Sharded:
         example = shapes_of(loss.arguments(parameters, batch, others, {}))
         rows = example.rows
         self._rows = rows
+        self._usual_rows = settings.usual_rows or rows
         jaxpr = loss.jaxpr(example, self.mesh)
         self._tolerance = tolerance_of(jaxpr, settings)
         if loss.explicit_axes:
@@ -204,7 +205,7 @@ class Sharded:
             remat=settings.remat,
             notes=self.notes,
             mixing=self._mixing(),
-            usual_rows=settings.usual_rows or self._rows,
+            usual_rows=self._usual_rows,
             on_whole_batch=self._note_whole_batch,
         )
 

@@ -177,7 +177,8 @@ class Planner:
         model = structure, tuple(weight.shape for weight in weights)
         first = self._first_of_model.get(model)
         if first is not None:
-            return example.sharded(replace(first._settings, usual_rows=first._rows), first._limit)
+            settings = replace(first._settings, usual_rows=first._usual_rows)
+            return example.sharded(settings, first._limit)
 
         options = self._options
         if others and options.rules:
