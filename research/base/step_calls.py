@@ -2,11 +2,13 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+from weakref import WeakSet
 
 from research.base import Tree
 
 if TYPE_CHECKING:
+    from jax.extend.core import ClosedJaxpr
     from jax.sharding import Mesh
 
 
@@ -42,3 +44,27 @@ def listening_to_steps(listener: Callable[[StepCall], None]) -> Iterator[None]:
         yield
     finally:
         _listeners.remove(listener)
+
+
+class TracedStep(Protocol):
+    """A step of `research.jit`."""
+
+    _name: str
+
+    def _as_written(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> "AsWritten": ...
+
+
+class AsWritten(NamedTuple):
+    """A step as the user has written it: on one device, and without backward passes."""
+
+    program: "ClosedJaxpr"
+    static: list[bool | int | float | str]
+    """The flags, numbers and texts that Python gets as arguments."""
+
+
+live_steps: WeakSet[TracedStep] = WeakSet()
+"""The steps that the script has defined. A finished run never sees a call of them."""
+
+after_traced_step: list[Callable[[TracedStep, object, tuple[Tree, ...], dict[str, Tree]], None]]
+after_traced_step = []
+"""The functions that get each such step after its call, with its plan and the user's arguments."""

@@ -14,6 +14,7 @@ from jax.sharding import Mesh
 from jax.stages import Lowered, Traced
 
 from research.base import Tree
+from research.base.step_calls import AsWritten, after_traced_step, live_steps
 from research.errors import UserError, located, place_of_caller, place_of_error
 from research.hosts.group.log import warn_of_cost
 from research.hosts.system.jax_internals import is_tracing
@@ -46,6 +47,7 @@ from research.parallel.steps.modules import (
 )
 from research.parallel.steps.planner import Planned, Planner
 from research.parallel.steps.scalars import SCALARS, Scalars
+from research.parallel.steps.survey import forward_program
 from research.parallel.weight_rules.own_meshes import is_about_own_mesh
 
 OPTIONS_OF_SHARD = [field.name for field in fields(Options)]
@@ -137,6 +139,8 @@ class Jit:
         """The replaced `jit`, if the script has turned out to shard the step itself."""
         self._had_modules = True
         """Whether the last call had NNX modules, or there was none."""
+        self._name: str = getattr(function, "__name__", "the step")
+        live_steps.add(self)
 
         @wraps(function)
         def step(*arguments: Tree, **named: Tree) -> Tree:
@@ -188,11 +192,15 @@ class Jit:
             self._leave_to_script((arguments, named), place_of_caller())
         if self._on_own_mesh is None:
             try:
-                return self._run(arguments, named)
+                result = self._run(arguments, named)
             except ValueError as error:
                 if not is_about_own_mesh(error):
                     raise
                 self._leave_to_script((arguments, named), place_of_error(error))
+            else:
+                for listener in tuple(after_traced_step):
+                    listener(self, self._planner.last, arguments, named)
+                return result
         assert self._on_own_mesh is not None
         return self._on_own_mesh(*arguments, **named)
 
@@ -395,6 +403,16 @@ class Jit:
         """Returns the plan for the shapes of a `call`."""
         flat = call.step.flat(call.arguments, call.named)
         return self._planner.planned(call.step.as_written, flat)
+
+    @lifting_flags
+    def _as_written(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> AsWritten:
+        """Returns the program by which a resume knows this step. It makes no plan."""
+        with self._split(arguments, named) as call:
+            flat = self._scalars.flat(call.step, (call.arguments, call.named))
+            program = forward_program(call.step.as_written, flat)
+        pairs = zip((*arguments, *(named[n] for n in sorted(named))), flat.trees(), strict=True)
+        hidden = [given for given, traced in pairs if not jax.tree.leaves(traced)]
+        return AsWritten(program, [x for x in hidden if isinstance(x, bool | int | float | str)])
 
     def _on_devices(self, devices: Sequence[jax.Device], options: Options | None = None) -> "Jit":
         """Returns the same step for other `devices`, which may be absent."""

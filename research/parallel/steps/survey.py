@@ -9,6 +9,7 @@ follows the step's arguments to these marks, past casts, updates and loops:
 
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -28,7 +29,9 @@ from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
 from research.parallel.library.comparison import Call
+from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.mesh_step import Flat
+from research.parallel.library.meshes import as_mesh
 from research.parallel.library.step_shardings import Form
 from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective, by_jax
 from research.parallel.steps.lifting import Closure, Origin, TracedLoss
@@ -94,16 +97,7 @@ def obstacle_of(loss: TracedLoss) -> str | None:
 def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Survey:
     """Returns the losses of a `step` for the shapes of a `call`."""
     recorder = _Recorder()
-    shapes = [
-        jax.ShapeDtypeStruct(form.shape, form.dtype, weak_type=form.weak_type)
-        for form in call.signature.forms
-    ]
-
-    def traced(differentiate: Differentiate | None) -> ClosedJaxpr:
-        # A mesh can only replace one of its own size, or none.
-        with use_abstract_mesh(NO_MESH), use_abstract_mesh(mesh), DIFFERENTIATE(differentiate):
-            return make_jaxpr(lambda *leaves: step(call.call(leaves)))(*shapes)
-
+    traced = partial(_trace, step, call, mesh)
     closed = traced(recorder)
     if recorder.losses and is_traced(closed.consts) and not is_tracing():
         # An array has escaped from the trace of a loss, as through `batch["x"] = flip(x)`. That is
@@ -125,6 +119,33 @@ def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Surv
         origins = [marks.get(_mark(number, n)) for n in range(len(loss.traced.closure))]
         loss.closure = Closure(origins, structures)
     return Survey(program, _results_of(program), recorder.losses)
+
+
+def _trace(
+    step: Callable[[Call], Tree],
+    call: Flat,
+    mesh: AbstractMesh,
+    differentiate: Differentiate | None,
+) -> ClosedJaxpr:
+    shapes = [
+        jax.ShapeDtypeStruct(form.shape, form.dtype, weak_type=form.weak_type)
+        for form in call.signature.forms
+    ]
+    # A mesh can only replace one of its own size, or none.
+    with use_abstract_mesh(NO_MESH), use_abstract_mesh(mesh), DIFFERENTIATE(differentiate):
+        return make_jaxpr(lambda *leaves: step(call.call(leaves)))(*shapes)
+
+
+def forward_program(step: Callable[[Call], Tree], call: Flat) -> ClosedJaxpr:
+    """Returns a `step` on one device, in which each gradient is a product of its weight and the
+    loss. A real backward pass differs more between versions of JAX."""
+
+    def as_product(objective: Objective, weights: Tree) -> Tree:
+        with DIFFERENTIATE(None):
+            loss, aux = call_with_explicit_axes(objective, (weights,), names=[])
+        return (loss, aux), jax.tree.map(lambda w: w * loss.astype(jnp.result_type(w)), weights)
+
+    return _trace(step, call, as_mesh({}, jax.local_devices()[:1]).abstract_mesh, as_product)
 
 
 def _results_of(program: Jaxpr) -> list[Form]:
