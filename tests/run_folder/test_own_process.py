@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 import signal
+import subprocess
 import sys
 import tempfile
 import threading
@@ -55,6 +56,35 @@ def test_a_signal_ends_a_loop_that_is_stuck(tmp_path, monkeypatch):
     with pytest.raises(Preempted) as stopped:
         train(tmp_path, 5, wait_for_nothing)
     assert stopped.value.code == 75 and complete_steps(tmp_path / "checkpoints") == [2]
+
+
+STUCK_IN_A_COLLECTIVE = """
+import signal, time
+import jax, research
+from jax.experimental.multihost_utils import sync_global_devices
+from research.run_folder import own_loop
+
+own_loop.STUCK_SECONDS = 0.1
+with research.open_run("run", 5, tensorboard=False) as run:
+    run.restore_or(lambda: 0)
+    for number in run:
+        if jax.process_index() == 1:
+            time.sleep(90)
+        signal.raise_signal(signal.SIGTERM)
+        sync_global_devices("step")
+"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.distributed
+def test_a_signal_ends_several_processes_that_are_stuck(tmp_path):
+    (tmp_path / "stuck.py").write_text(STUCK_IN_A_COLLECTIVE)
+    command = "-m", "research", "launch", "--processes", "2", "--", sys.executable, "stuck.py"
+    done = subprocess.run(
+        [sys.executable, *command], cwd=tmp_path, capture_output=True, text=True, timeout=80
+    )
+    assert "SIGTERM has ended a loop that was stuck" in done.stdout + done.stderr
+    assert done.returncode == 1  # its last steps are not saved
 
 
 def test_the_loop_may_change_the_current_folder(tmp_path, monkeypatch):

@@ -271,26 +271,32 @@ class StopRequest:
     def ending_if_stuck(self, is_stuck: Callable[[float], bool]) -> Iterator[None]:
         """Raises Preempted in the user's code if that does not return after a signal.
 
-        `is_stuck` gets the seconds since the first signal, in any thread. Does nothing with several
-        processes, which can only stop together, and whose launcher ends a step that hangs.
+        `is_stuck` gets the seconds since the first signal, in any thread. One of several processes
+        exits instead: it can save only with the others, and may wait for them in a collective.
         """
-        if processes.count() > 1 or threading.current_thread() is not threading.main_thread():
+        if threading.current_thread() is not threading.main_thread():
             yield
             return
         is_over = threading.Event()
         main_thread = threading.get_ident()
 
         def is_due() -> bool:
-            return bool(self.signals) and is_stuck(time.monotonic() - self._signaled_at)
+            return self._signaled_at < math.inf and is_stuck(time.monotonic() - self._signaled_at)
 
         def check() -> None:
-            if not is_over.is_set() and is_due():
+            if processes.count() == 1 and not is_over.is_set() and is_due():
                 is_over.set()  # the user's `finally` clauses may take their time
                 kind = Interrupted if self.signal_name == "SIGINT" else Preempted
                 raise kind(f"{self.signal_name} has ended a loop that was stuck")
 
         def wake() -> None:
-            if is_due():  # only a signal wakes a thread that waits for a lock or a pipe
+            if not is_due():
+                return
+            if processes.count() > 1:
+                with contextlib.suppress(OSError):
+                    os.write(2, f"{self.signal_name} has ended a loop that was stuck\n".encode())
+                os._exit(1)  # a failure, since the last steps are not saved
+            else:  # only a signal wakes a thread that waits for a lock or a pipe
                 signal.pthread_kill(main_thread, signal.SIGTERM)
 
         self._check_stuck = check
@@ -305,6 +311,8 @@ class StopRequest:
     def announce(self, reason: str) -> None:
         """Stores the reason. Process 0 also prints it."""
         self.signal_name = reason
+        if reason in signal.Signals.__members__:  # which another process may have received
+            self._signaled_at = min(self._signaled_at, time.monotonic())
         if not self._announced and processes.is_first():
             self._announced = True
             # Not print(): the signal may have interrupted another print().
