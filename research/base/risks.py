@@ -5,8 +5,9 @@ names in `run.accept`. The run's folder records each risk that was really met, a
 it. `run_folder/storage/risk_records.py` has that file.
 """
 
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import NamedTuple
 
 from research.base.scoped import Scoped
@@ -15,7 +16,7 @@ from research.errors import UserError
 STANDING = ("simulated-privacy", "leaked-validation")
 """Risks that follow from a run's settings. Their acceptance stays in these settings."""
 
-EVENTS = ("changed-examples",)
+EVENTS = ("changed-examples", "changed-training")
 """Risks that arise at one resume. Only the start that states such a name accepts it, so that an
 old acceptance never covers another change."""
 
@@ -56,6 +57,11 @@ def accepting(stated: Iterable[str], recorded: Iterable[Risk] = ()) -> Iterator[
     met: list[Risk] = []
     with _ACCEPTANCE.changed(stated=tuple(stated), recorded=tuple(recorded), met=met):
         yield met
+
+
+def acceptance() -> Callable[[], AbstractContextManager[object]]:
+    """Returns a function that lets another thread accept what the present context does."""
+    return partial(_ACCEPTANCE.changed, **_ACCEPTANCE.now._asdict())
 
 
 def refuse_unless_accepted(name: str, cause: str, fix: str) -> None:

@@ -9,9 +9,10 @@ from typing import Any
 
 import numpy as np
 
+from research.base.positions import below
 from research.data import streams
 from research.data.source import Example
-from research.data.streams import Stream, below, bytes_of, has_class, is_loader, is_of_grain
+from research.data.streams import Stream, bytes_of, has_class, is_loader, is_of_grain
 from research.data.user_examples import count, seeding
 from research.errors import UserError
 

@@ -16,7 +16,6 @@ another example, the resume reads up to the position instead.
 A stream may repeat, so training skips every example that has the content of a held-out one.
 """
 
-import hashlib
 import inspect
 import json
 import signal
@@ -35,6 +34,13 @@ import numpy as np
 
 from research.base.outages import retried
 from research.base.piecewise import Piecewise
+from research.base.positions import (
+    below,
+    digest_of_example,
+    has_shuffle_buffer,
+    refuse_other_examples,
+)
+from research.base.risks import acceptance
 from research.data.dataset import Scaling
 from research.data.sampling.batches import PREFETCHED_STEPS, read_ahead
 from research.data.source import (
@@ -162,27 +168,6 @@ def bytes_of(value: Any) -> int:
     return getattr(value, "nbytes", None) or sys.getsizeof(value)
 
 
-def _content(value: Any) -> bytes:
-    """Returns a digest of an example. Raises TypeError for an object whose content is unknown."""
-    if isinstance(value, Mapping):
-        value = tuple(sorted(value.items(), key=lambda item: str(item[0])))
-    if isinstance(value, list) and {*map(type, value)} <= {int, float}:
-        value = np.asarray(value)
-    if isinstance(value, tuple | list):
-        data = b"".join(map(_content, value))
-    elif isinstance(value, bytes):
-        data = value
-    elif isinstance(value, str | int | float | None):
-        data = ascii(value).encode()
-    elif (array := np.asarray(value)).dtype.kind in "OSU" and array.ndim:  # widths vary by batch
-        return _content(array.tolist())
-    elif array.dtype.hasobject:
-        raise TypeError(type(value))
-    else:
-        data = str(array.shape).encode() + array.tobytes()
-    return hashlib.sha256(data).digest()
-
-
 @contextmanager
 def _explained(where: Callable[[], str]) -> Iterator[None]:
     try:
@@ -194,15 +179,6 @@ def _explained(where: Callable[[], str]) -> Iterator[None]:
 
 
 # One pass over a stream ---------------------------------------------------------------------------
-
-
-def below(node: Any, *names: str) -> Iterator[Any]:
-    """Yields a step of a library's pipeline, and all steps before it."""
-    yield node
-    for name in names:
-        found = getattr(node, name, ())
-        for earlier in found if isinstance(found, list | tuple) else [found]:
-            yield from below(earlier, *names)
 
 
 def _slice(node: Any, part: slice) -> None:
@@ -268,8 +244,7 @@ class _Pass:
             fields = vars(value) | {"_epoch": value.epoch + epoch}
             vars(value := object.__new__(type(value))).update(fields)
             self._value = value
-            steps = [*below(value, "_ex_iterable", "ex_iterable", "ex_iterables")]
-            if steps[1:] and not any(hasattr(step, "buffer_size") for step in steps):
+            if hasattr(value, "_ex_iterable") and not has_shuffle_buffer(value):
                 self._get, self._set = value.state_dict, value.load_state_dict
 
     def __iter__(self) -> "_Pass":
@@ -403,10 +378,8 @@ class _SteadyPass:
             self._pass = self._open()
             self._pass.move_to({"count": known["count"]})
         if not self._pass.is_at(known):
-            raise UserError(
-                f"the stream now has another example at {place}, so this run would repeat or skip "
-                "some: restore its content and order, or start a new run with --run.initialize-from"
-            )
+            cause = f"the stream now has another example at {place}"
+            refuse_other_examples(cause, "keep the stream's content and order fixed")
         return self._pass
 
     def _next(self) -> list[Any]:
@@ -564,10 +537,11 @@ class Stream:
         """Returns the digest of an example before the run's augmentation."""
         steps = self.preparation
         with suppress(TypeError, ValueError):  # or only the transform can read it
-            return _content(example if steps.evaluation_transform else steps.columns(example))
+            content = example if steps.evaluation_transform else steps.columns(example)
+            return digest_of_example(content)
         with reading(seed=None):
             where = f"{self.where}: example {index}"
-            return _content(checked_example(lambda: steps(example, 0), where))
+            return digest_of_example(checked_example(lambda: steps(example, 0), where))
 
     @property
     def scale_of_last_axis(self) -> Any:
@@ -737,11 +711,14 @@ class StreamBatches:
             self._offset + self._sizes.before(start) - self._saved["examples"]
         ) // parts
 
+        accepted = acceptance()  # the thread that reads may find another example
+
         def read(step: int) -> list[Any]:  # grain would skip None
             own = of_steps.at(step)
             taken = (self._sizes.at(step), own) if parts == 1 else (len(own), range(len(own)))
             try:
-                batch = reader.read(*taken)
+                with accepted():
+                    batch = reader.read(*taken)
             except (UserError, RunError) as error:
                 return [error]
             return [] if batch is None else [batch]
@@ -795,7 +772,7 @@ class StreamBatches:
         return (groups.index(tuple(rows)), len(groups)) if is_split else (0, 1)
 
     def _start_of(self, part: int, parts: int) -> dict[str, Any]:
-        """Returns the position at which a part continues, and says what that repeats or skips."""
+        """Returns the position at which a part continues, unless that repeats or skips examples."""
         from research.hosts.group.log import inform, log
 
         saved = self._saved["parts"]
@@ -806,12 +783,10 @@ class StreamBatches:
             used = sum(each["count"] for each in saved)
             start = {"epoch": epoch, "count": used // parts}
             if used:
-                inform(
-                    f"the stream had {len(saved)} parts, and now has {parts}, which continue "
-                    f"after {start['count']:,} examples each: up to {used:,} used examples are "
-                    "repeated, and as many unused ones are skipped; only parts that take turns "
-                    f"example by example repeat fewer than {parts}, and skip none"
+                cause = (
+                    f"the stream had {len(saved)} parts, and now has {parts} at example {used:,}"
                 )
+                refuse_other_examples(cause, "start as many hosts as before")
         if self.source.held_out and start["count"] and "held_out" not in start:
             inform(
                 "an earlier version began this run, and did not skip copies of held-out examples: "

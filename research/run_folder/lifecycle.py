@@ -35,7 +35,7 @@ from typing import Self, TypeVar
 from research.base import Tree
 from research.base.formats import Json
 from research.base.piecewise import Piecewise
-from research.base.risks import met_risks
+from research.base.risks import EVENTS, met_risks
 from research.base.run_config import RunConfig
 from research.errors import (
     BudgetReached,
@@ -268,8 +268,8 @@ class OpenRun(Recorder):
     def taking_steps(self: Self, was_finished: bool) -> Iterator[None]:
         """Opens the logs. After the steps, completes the last checkpoint and stores the outcome."""
         self._segments = shared_segments(self.folder)
-        record_risks(self.folder, met_risks(), self.step)
         self.checkpoints.continue_from(self.step)
+        self._record_risks(self.step)
         with _storing_outcome(self, was_finished):
             self.progress = self.new_progress()
             self.track(self.progress)
@@ -328,12 +328,17 @@ class OpenRun(Recorder):
     def save(self, wait: bool = False) -> None:
         """Starts to save the current state, and can `wait` until it is on the disk."""
         # A risk that has arisen between two checkpoints concerns the steps after the first one.
-        if met := met_risks():
-            record_risks(self.folder, met, self.checkpoints.latest() or 0)
+        self._record_risks(self.checkpoints.latest() or 0)
         with self._phase("saving"), self.goodput.saving():
             self.write_checkpoint()
             if wait:
                 self.checkpoints.wait()
+
+    def _record_risks(self, step: int) -> None:
+        """Records the risks of the steps after `step`. Each accepted change keeps a checkpoint."""
+        names = on_process_0(lambda: record_risks(self.folder, met_risks(), step))
+        if not {*EVENTS}.isdisjoint(names):
+            self.keep_before_change()
 
     def write_checkpoint(self) -> None:
         """Starts to write the current state, which is checked meanwhile."""

@@ -12,8 +12,11 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import jax
+
 from research.base import formats, outages
 from research.base.paths import is_address
+from research.base.run_plans import StoredPlans
 from research.errors import HoldsRun, UserError
 from research.hosts.group.consistency import check_hosts
 from research.hosts.group.log import print_summary, warn_of_cost
@@ -27,7 +30,9 @@ from research.hosts.launcher.supervision import ORPHAN_SECONDS, is_elastic, send
 from research.hosts.system.cpu import keep_threads, num_threads
 from research.hosts.system.jax_internals import has_backend
 from research.run_folder.lifecycle import OpenRun
-from research.run_folder.own_config import differences
+from research.run_folder.own_config import changes_of_training
+from research.run_folder.own_plans import read_plans
+from research.run_folder.resuming.same_training import refuse_other_training
 from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (
     OWN_LOOP,
@@ -58,19 +63,35 @@ class LoopOpening(NamedTuple):
     settings: formats.Json
     """The arguments of `open_run` that are fields of `RunConfig`."""
     is_new: bool
+    plans: StoredPlans
     hyperparameters: formats.Json | None = None
     """The user's `config` (None: those that the folder has)."""
     epochs: int | None = None
     """The length of the run, if it is not given in steps. Its `steps` are then 0."""
     tools: Sequence[Callable[[OpenRun], object]] = ()
     """The hooks that measure what the user asks for. Each gets the run before its first step."""
+    script: str = ""
+    """The file that has opened the run."""
 
-    def changed_hyperparameters(self) -> list[str]:
-        """Returns a phrase for each hyperparameter that the folder has with another value."""
+    def has_other_hyperparameters(self) -> bool:
+        """Returns whether the folder has another `config`, even a harmless one."""
+        saved = self._saved_hyperparameters()
+        return saved is not None and self.hyperparameters not in (None, saved)
+
+    def check_hyperparameters(self) -> None:
+        """Raises UserError if the folder has other values of what decides the training."""
         saved = self._saved_hyperparameters()
         if saved is None or self.hyperparameters is None:
-            return []
-        return differences(saved, self.hyperparameters)
+            return
+        run = self.folder.read("config")["run"]
+        changes = changes_of_training(
+            saved,
+            self.hyperparameters,
+            lengths=(run.get("epochs", run["steps"]), self.epochs or self.settings["steps"]),
+            has_other_devices=self.folder.read("environment").get("devices") != jax.device_count(),
+        )
+        if changes:
+            refuse_other_training(f"`config` has {', '.join(changes)}")
 
     def _saved_hyperparameters(self) -> formats.Json | None:
         saved = self.folder.read("config", missing_ok=True)
@@ -146,7 +167,7 @@ def opened_for_loop(settings: formats.Json) -> Iterator[LoopOpening]:
         check_hosts(None if is_address(place) else folder.path)
         if not is_new:
             gather_checkpoints(folder)
-        yield LoopOpening(folder, settings, is_new)
+        yield LoopOpening(folder, settings, is_new, read_plans(folder))
 
 
 @contextlib.contextmanager

@@ -26,6 +26,20 @@ SWEPT_RUN = "RESEARCH_SWEPT_RUN"
 _swept_directories: dict[str, str] = {}
 """For the run of a sweep, the directory that the script has named for it."""
 
+# Scripts pass all their arguments as `config`. These words in a name mark a harmless change.
+OF_THE_JOB = {
+    *("log", "logging", "print", "plot", "plots", "verbose", "debug", "profile", "wandb"),
+    *("checkpoint", "checkpoints", "ckpt", "save", "keep", "resume", "eval", "evaluate"),
+    *("job", "port", "workers", "device", "devices", "gpus", "mesh", "microbatches", "remat"),
+}
+OF_A_PLACE = {"dir", "directory", "folder", "path", "out", "output", "run", "host", "time", "date"}
+"""The words of texts that follow a moved folder or a new job."""
+OF_THE_LENGTH = {"steps", "epochs", "iters", "iterations", "updates", "tokens", "warmup"}
+OF_THE_DEVICES = {
+    *("batch", "steps", "accumulation", "accum", "hosts", "nodes", "processes", "world", "rank"),
+    *("fsdp", "tensor", "stages", "parallel", "parallelism", "dp", "tp", "pp"),
+}
+
 MAX_NUMBERS = 100
 """Size of the largest array that counts as a hyperparameter."""
 
@@ -66,16 +80,26 @@ def hyperparameters(config: object, directory: str) -> Json:
     return values
 
 
-def differences(saved: Json, given: Json) -> list[str]:
-    """Returns a phrase for each hyperparameter that has changed, such as `lr=0.1 (was 0.2)`."""
+def changes_of_training(
+    saved: Json, given: Json, lengths: tuple[int, int], has_other_devices: bool
+) -> list[str]:
+    """Returns a phrase such as `lr=0.1 (was 0.2)` for each change that makes another training.
+
+    `lengths` are the run's old and new number of steps or epochs. A value that only one side has
+    may be the option of a new plot, and says nothing.
+    """
+    harmless = {*OF_THE_JOB}
+    if lengths[0] != lengths[1]:
+        harmless |= OF_THE_LENGTH
+    if has_other_devices:
+        harmless |= OF_THE_DEVICES
     phrases = []
-    for name in saved | given:
-        if name not in given:
-            phrases.append(f"no {name} (was {saved[name]!r})")
-        elif name not in saved:
-            phrases.append(f"{name}={given[name]!r} (is new)")
-        elif given[name] != saved[name]:
-            phrases.append(f"{name}={given[name]!r} (was {saved[name]!r})")
+    for name in sorted(saved.keys() & given.keys()):
+        old, new = saved[name], given[name]
+        words = {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", name)}
+        is_place = isinstance(new, str | None) and words & OF_A_PLACE
+        if old != new and (old, new) != lengths and not is_place and not words & harmless:
+            phrases.append(f"{name}={new!r} (was {old!r})")
     return phrases
 
 

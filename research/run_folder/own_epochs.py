@@ -29,12 +29,11 @@ from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.base.formats import Json
+from research.base.positions import refuse_other_examples
 from research.errors import UserError
-from research.hosts.group.processes import count, index
-from research.run_folder.own_arguments import Repetition
+from research.hosts.group.processes import index, on_process_0
 from research.run_folder.own_loaders import (
     PersistentLoaders,
-    has_persistent_workers,
     set_generators,
     set_state,
     state_of,
@@ -42,18 +41,14 @@ from research.run_folder.own_loaders import (
 )
 from research.run_folder.own_loop import OwnLoop
 from research.run_folder.own_position import of_all_processes
-from research.run_folder.own_values import is_tensor
 from research.run_folder.recorder import Agenda
+from research.run_folder.resuming.claims import Source
+from research.run_folder.resuming.same_examples import Marks, are_other_examples, marks_of
 
 Batch = TypeVar("Batch")
 
 GLOBAL_GENERATORS = ("random", "numpy.random", "torch")
 """The modules with whose random numbers loaders shuffle."""
-
-NOT_PERSISTENT = (
-    "no checkpoint has the random generators of persistent workers, so create the loader with "
-    "`persistent_workers=False` for an exact resume"
-)
 
 _END = object()
 """Stands for the batch after the last one."""
@@ -76,8 +71,12 @@ class _Cursor:
     epoch: int = 0
     batches: int = 0
     """Number of the batches of this epoch that are trained."""
-    next_batch: int | None = None
-    """Checksum of the batch after them, if the loader has given it."""
+    next_batch: Json | None = None
+    """Marks of the batch after them, if the loader has given it."""
+    first_batch: Json | None = None
+    """Marks of the first batch of this epoch."""
+    first_of_run: Json | None = None
+    """The same for the first epoch."""
     length: int = 0
     """Number of steps of the epoch before (0: there is none)."""
     loader: Tree = None
@@ -94,10 +93,11 @@ class EpochLoop(OwnLoop):
     length_name = "epochs"
 
     def __init__(self, epochs: int, *arguments: Tree):
-        """The further `arguments` are those of `OpenRun`."""
+        """The further `arguments` are those of `OwnLoop`."""
         super().__init__(*arguments)
         self.end = sys.maxsize
         self._epochs = epochs
+        self._planned_steps = 0
         self._cursor = _Cursor()
         self._phase_of_epoch = _Phase.RECORDED
         self._at_start: Json | None = None  # Python's side, when this epoch began
@@ -161,7 +161,12 @@ class EpochLoop(OwnLoop):
         self._at_start = self._at_start or self._python_side()
         self._prepare(loader)
         iterator = iter(loader)
-        batch = self._skip(iterator) if self._resumed else self._fetch(iterator)
+        if self._resumed:
+            batch = self._skip(iterator)
+        else:
+            batch = self._fetch(iterator)
+            self._cursor.first_batch = marks_of(batch)
+            self._cursor.first_of_run = self._cursor.first_of_run or self._cursor.first_batch
         while batch is not _END:
             if self._open_metrics is not None:
                 self._next_batch = batch
@@ -169,6 +174,7 @@ class EpochLoop(OwnLoop):
             if self.is_over:
                 return
             self.begin_step()
+            self._claims.follow_batch(batch)
             yield batch
             self.check_recorded()
             self._phase_of_epoch = _Phase.IN_BATCHES  # also after a step with an evaluation
@@ -264,7 +270,8 @@ class EpochLoop(OwnLoop):
     def _plan(self, length: int) -> None:
         """Shows the number of steps that the run will have, if all epochs have this `length`."""
         left = (self._epochs - self._cursor.epoch) * length - self._cursor.batches
-        self.progress.plan(self.step + left)
+        self._planned_steps = self.step + left
+        self.progress.plan(self._planned_steps)
 
     # Saving -------------------------------------------------------------------------------------
 
@@ -290,7 +297,7 @@ class EpochLoop(OwnLoop):
     def _saved_parts(self) -> Json:
         cursor = dataclasses.replace(self._cursor, next_batch=None)
         if self._next_batch is not _END:
-            cursor.next_batch = _checksum(self._next_batch)
+            cursor.next_batch = marks_of(self._next_batch)
         parts = {"cursor": of_all_processes(dataclasses.asdict(cursor))}
         if self._resumed:  # the loop has not reached that step again
             return self._resumed | {"at_start": self._at_start} | parts
@@ -308,21 +315,22 @@ class EpochLoop(OwnLoop):
             )
         super()._restore_parts(parts)
         self._cursor = _Cursor(**_own_part(parts["cursor"]))
-        if len(parts["cursor"]) not in (1, count()):  # this process had other batches
-            self._cursor.next_batch = None
         self._at_start = parts.get("at_start")
         self._resumed = {name: parts[name] for name in ("data", "objects") if name in parts}
         self._resumed["generators"] = parts["generators"]
         self._is_loader_resumed = True
 
-    def _may_begin_again(self) -> bool:
-        return self._cursor.batches == 0 or super()._may_begin_again()
+    def _source(self) -> Source:
+        return Source.EPOCHS
 
-    def _is_forgotten(self, repetition: Repetition) -> bool:
-        # Before the second epoch, nothing has shown whether the loader shuffles.
-        begins_second_epoch = self._cursor.epoch == 1 and self._cursor.batches == 0
-        may_be_unshuffled = begins_second_epoch and not repetition.argument.is_key
-        return super()._is_forgotten(repetition) and not may_be_unshuffled
+    def _ends_first_epoch(self) -> bool:
+        return self._cursor.epoch == 1 and self.step == self._cursor.length
+
+    def _start_steps(self) -> None:
+        is_first_call = self._steps is not None
+        super()._start_steps()
+        if is_first_call and self._planned_steps:  # the progress line is a new one
+            self.progress.plan(self._planned_steps)
 
     def _return_to(self, python_side: Json) -> None:
         """Restores what has changed. A loader that is being read must not be set needlessly."""
@@ -344,9 +352,6 @@ class EpochLoop(OwnLoop):
             is_as_created = _checksum(state_of_generators(loader)) == cursor.first_loader
             states = cursor.loader if cursor.batches or is_as_created else None
             set_generators(loader, states or [])
-            # Within an epoch, `_skip` sees whether the workers' random numbers matter.
-            if cursor.epoch and not cursor.batches and has_persistent_workers(loader):
-                self.warn(f"any random augmentations differ after this resume: {NOT_PERSISTENT}")
         cursor.loader = state_of_generators(loader)
         if cursor.first_loader is None:
             cursor.first_loader = _checksum(cursor.loader)
@@ -360,22 +365,37 @@ class EpochLoop(OwnLoop):
     def _skip(self, iterator: Iterator[Batch]) -> Tree:
         """Returns the first batch that a resumed epoch has not trained."""
         cursor = self._cursor
+        first_batch: Marks = {}
         for number in range(cursor.batches):
-            if self._fetch(iterator) is _END:
+            if (skipped := self._fetch(iterator)) is _END:
                 raise UserError(
                     f"epoch {cursor.epoch} has {number} batches, but had more when step "
                     f"{self.step} was saved: give the data with which the run began, or choose "
                     "another directory"
                 )
+            if number == 0:
+                first_batch = marks_of(skipped)
         self._return_to(self._resumed or {})
         batch = self._fetch(iterator)
         self._resumed = None
-        if cursor.next_batch not in (None, _checksum(batch)):
-            advice = "give the generator that shuffles to `run.register`, or seed it with `epoch`"
-            if has_persistent_workers(self._loader):
-                advice = NOT_PERSISTENT
-            self.warn(f"epoch {cursor.epoch} has other batches than before the resume: {advice}")
+        on_process_0(lambda: self._check_batches(first_batch, marks_of(batch)))
         return batch
+
+    def _check_batches(self, first_batch: Marks, next_batch: Marks) -> None:
+        """Raises UserError if the epoch has other batches than before, unless they are fresh."""
+        cursor = self._cursor
+        if not cursor.next_batch or isinstance(cursor.next_batch, int):  # of an earlier release
+            return
+        # A stream of fresh batches has no length, and never begins as it did before.
+        is_fresh = not isinstance(self._loader, Sized) and all(
+            are_other_examples(known, first_batch)
+            for known in (cursor.first_batch or {}, cursor.first_of_run or {})
+        )
+        if not is_fresh and (not next_batch or are_other_examples(cursor.next_batch, next_batch)):
+            refuse_other_examples(
+                f"epoch {cursor.epoch} has other batches after step {self.step} than before",
+                "keep the batch size, and give the generator that shuffles to `run.register`",
+            )
 
 
 def _own_part(saved: list[Tree]) -> Tree:
@@ -383,17 +403,9 @@ def _own_part(saved: list[Tree]) -> Tree:
     return saved[index() % len(saved)]
 
 
-def _checksum(batch: object) -> int:
-    """Returns a checksum of the numbers and texts in a batch that this process can read."""
+def _checksum(states: list[Tree]) -> int:
+    """Returns a checksum of a result of `state_of_generators`."""
     checksum = 0
-    for leaf in jax.tree.leaves(batch):
-        if is_tensor(leaf):
-            leaf = leaf.double().numpy(force=True)  # NumPy lacks PyTorch's bfloat16
-        elif isinstance(leaf, jax.Array) and leaf.is_fully_addressable:
-            is_key = jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
-            leaf = np.asarray(jax.random.key_data(leaf) if is_key else leaf)
-        elif isinstance(leaf, int | float | str | bytes | np.generic):
-            leaf = np.asarray(repr(leaf))
-        if isinstance(leaf, np.ndarray) and not leaf.dtype.hasobject:
-            checksum = zlib.crc32(leaf.tobytes(), checksum)
+    for leaf in jax.tree.leaves(states):
+        checksum = zlib.crc32(np.asarray(repr(leaf)).tobytes(), checksum)
     return checksum

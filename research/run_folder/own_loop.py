@@ -12,9 +12,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import copy
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import ClassVar
 
@@ -26,13 +26,14 @@ from jax.typing import ArrayLike
 from research.base import Tree
 from research.base.formats import Json
 from research.base.masking import masked_command
+from research.base.positions import refuse_other_examples
 from research.base.run_config import RunConfig
-from research.base.step_calls import StepCall, listening_to_steps
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
+from research.hosts.launcher.supervision import report_phase
 from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.creation.tracing import TracedState, traced_state
 from research.run_folder.hooks import (
@@ -42,7 +43,6 @@ from research.run_folder.hooks import (
 )
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
-from research.run_folder.own_arguments import FirstArguments, Repetition, may_begin_again
 from research.run_folder.own_metrics import (
     COUNTERS,
     MetricNames,
@@ -51,9 +51,11 @@ from research.run_folder.own_metrics import (
     media_in,
 )
 from research.run_folder.own_objects import OwnObjects
+from research.run_folder.own_plans import keep_plans
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
-from research.run_folder.recorder import Agenda, Dispatched
+from research.run_folder.recorder import Agenda, Dispatched, MetricsLogger
+from research.run_folder.resuming.claims import Claims, Source
 from research.run_folder.storage.checkpoint_reader import FirstState, NoFiniteCheckpoint, OtherState
 from research.run_folder.storage.folder import Outcome, complete_steps
 from research.run_folder.storage.metrics import Record
@@ -98,6 +100,8 @@ def running(
     # A second call of `create` would advance the user's random generators.
     first_state = cache(create if traced is None else traced.take)
     tree = OwnTree(first_state())
+    if has_checkpoint:
+        on_process_0(opening.check_hyperparameters)
     if opening.is_new:
         if position:
             position.check_start()
@@ -105,16 +109,16 @@ def running(
     try:
         with (
             StopRequest(folder.announce_end) as stop,
-            life_of_run(folder, config, stop, partial(kind, config)) as loop,
+            life_of_run(folder, config, stop, partial(kind, opening, config)) as loop,
         ):
             attach_folder_features(loop)
-            loop.on_start += [take_snapshots, name_slow_process, *opening.tools]
+            loop.on_start += [take_snapshots, name_slow_process]
             # Flax leaves cycles that hold weights.
             loop.on_reading += [first_state.cache_clear, gc.collect]
             loop.first_step = first_step
             if traced is not None:
                 loop.guard.find_first_values = partial(_first_values, traced, tree)
-            loop.restore_tree(tree, position, objects, first_state, restoring=not opening.is_new)
+            loop.restore_tree(tree, position, objects, first_state)
             first_state.cache_clear()
             loop.start_uploads()
             advice = f"raise `{loop.length_name}`"
@@ -124,16 +128,11 @@ def running(
                 stop.signal_name = BY_BREAK
             elif loop.is_over:
                 log(f"this run is finished at step {loop.step}: to train longer, {advice}")
-            _warn_of_other_config(opening, loop)
             if loop.is_over:
                 yield loop
             else:
                 on_process_0(folder.check_writable)
-                if loop.step and on_process_0(opening.changed_hyperparameters):
-                    loop.keep_before_change()
-                on_process_0(lambda: opening.record_start(loop.step))
-                with loop.taking_steps(was_finished=False):
-                    loop.begin()
+                with loop.beginning():
                     try:
                         with stop.ending_if_stuck(loop.is_stuck):
                             yield loop
@@ -163,16 +162,6 @@ def _exit_for(stopped: Preempted, path: Path) -> SystemExit:
     return ending
 
 
-def _warn_of_other_config(opening: LoopOpening, loop: "OwnLoop") -> None:
-    changes = ", ".join(opening.changed_hyperparameters()) if is_first() and loop.step else ""
-    if changes:
-        effect = "no step is left" if loop.is_over else f"the run goes on after step {loop.step}"
-        warn(
-            f"`config` has {changes}, but the state was trained with the old values, and {effect}: "
-            "for a new run, choose another directory"
-        )
-
-
 def _has_stopped_early(opening: LoopOpening, loop: "OwnLoop") -> bool:
     """Returns whether a loop of the same length was left at the restored step."""
     folder = opening.folder
@@ -195,6 +184,8 @@ class OwnLoop(OpenRun):
     is_in_step = False
     """Whether the user's loop has begun a step, and not recorded it."""
     is_over = False
+    _unrestored = ""
+    """Why the position in the data could not be restored, if it could not."""
     has_begun = False
     """Whether the script has reached its loop."""
     is_exhausted = False
@@ -203,9 +194,17 @@ class OwnLoop(OpenRun):
     recorded: Recorded
     """The user's tree, as it was last recorded."""
 
+    def __init__(self, opening: LoopOpening, *arguments: Tree):
+        """The further `arguments` are those of `OpenRun`."""
+        super().__init__(*arguments)
+        self._opening = opening
+        self._saved_claims: Json = {}
+        self._steps: ExitStack | None = None  # that `_start_steps` has yet to fill
+        self._arrays_at_start: dict[str, Array] = {}
+
     @property
     def state(self) -> dict[str, Array]:
-        return self._tree.arrays(self.recorded)
+        return self._arrays_at_start or self._tree.arrays(self.recorded)
 
     @state.setter
     def state(self, state: Tree) -> None:
@@ -218,13 +217,12 @@ class OwnLoop(OpenRun):
         position: OwnPosition | None,
         objects: OwnObjects,
         first_state: Callable[[], Tree],
-        restoring: bool,
     ) -> None:
         """Restores the state and the position, or else takes the `first_state`."""
+        restoring = not self._opening.is_new
         self._tree = tree
         self._position = position
         self._objects = objects
-        self._first_arguments = FirstArguments()
         self.criterion = criterion_of(self.config)
         self.position = self._beside_arrays
         self._allow_created_values(first_state(), restoring)
@@ -236,6 +234,13 @@ class OwnLoop(OpenRun):
                 "another directory"
             ) from None
         self.is_over = self.is_finished
+
+    @cached_property
+    def _claims(self) -> Claims:
+        """The checks of this start. They are first needed when the state is restored."""
+        opening = self._opening
+        length = opening.epochs or self.config.steps
+        return Claims(self.folder, self._saved_claims, self.step, opening.script, length)
 
     def _started(self, created: Tree) -> Tree:
         """Returns the state of a run without a checkpoint, and sets its step."""
@@ -289,11 +294,16 @@ class OwnLoop(OpenRun):
         """Returns the JSON of a checkpoint. All processes call it."""
         notes = self._tree.notes(self.recorded)
         content = {"state": notes.to_json(), "outline": self._tree.outline} | self._saved_parts()
-        # Only process 0 has read them, but all hosts must write the same file.
-        text = broadcast_from_process_0("arguments", json.dumps(self._first_arguments.to_json()))
-        if first_arguments := json.loads(text):
-            content["first_arguments"] = first_arguments
-        return json.dumps(content)
+        # Only process 0 has followed the calls, but all hosts must write the same file.
+        checks = {"claims": self._claims.to_json()}
+        if self._position:
+            checks["anchor"] = self._position.anchor
+        checks = json.loads(broadcast_from_process_0("claims", json.dumps(checks)))
+        return json.dumps(content | checks)
+
+    def write_checkpoint(self) -> None:
+        self._claims.expect_checkpoint()
+        super().write_checkpoint()
 
     def _saved_parts(self) -> Json:
         """Returns what a checkpoint has of the loop besides its state. All processes call it."""
@@ -309,21 +319,23 @@ class OwnLoop(OpenRun):
         beside = beside_arrays(self.saved_position())
         notes = Notes.from_json(beside["state"]) if "state" in beside else None
         self.state = self._tree.restored(state, notes)
-        self._first_arguments = FirstArguments(beside.get("first_arguments"))
+        self._saved_claims = beside.get("claims", {})
         self._restore_parts(beside)
 
     def _restore_parts(self, parts: Json) -> None:
         self._objects.restore(parts.get("objects", {}))
         if "data" in parts and self._position:
-            self._position.restore(parts["data"])
+            self._position.resume(parts["data"], parts.get("anchor", {}))
         elif "data" in parts:
-            warn(f"step {self.step} has a position in its data, which is ignored without `data`")
+            self._unrestored = f"step {self.step} has a position in its data, but `data` is missing"
         elif self._position:
-            warn(f"step {self.step} was saved without `data`, so these start at their beginning")
+            self._unrestored = f"step {self.step} was saved without a position of `data`"
 
-    def begin(self) -> None:
-        """Starts the clock and the progress line."""
-        self._start_recording(self.start_logging(per_step=1))
+    @contextmanager
+    def beginning(self) -> Iterator[None]:
+        """Lets the loop take steps, and closes their logs. A resume writes nothing before it has
+        passed its checks, so that a refusal leaves the folder as it is."""
+        self._start_recording(MetricsLogger(self.unit, 1, self.step, 0.0))  # until logs open
         self._names = MetricNames(self.config, self.step, self.warn)
         self._rare_steps: set[int] = set()  # that are logged besides every `log_every`-th
         self._failure: BaseException | None = None
@@ -331,23 +343,86 @@ class OwnLoop(OpenRun):
         self._open_metrics: dict[str, ArrayLike] | None = None  # of a step that is not finished
         self._wants_save = False
         self._recorded_at = time.monotonic()
+        self._began = time.perf_counter()
         self._longest_step = 0.0  # seconds
-        self._has_warned_of_repetition = False
         self._is_candidate = False  # whether the current step has the metric of `keep_best`
         self._thread = threading.current_thread()
         self.open_loops.append(self)
         self.resources.callback(self.open_loops.remove, self)
         if is_first():
-            self.resources.enter_context(listening_to_steps(self._follow_call))
+            following = self._claims.following(lambda: self.recorded if self.is_in_step else None)
+            self.resources.enter_context(following)
+        # The first step may donate them, and the hooks that start after it still read their sizes.
+        self._arrays_at_start = self.state
+        for attach in self._opening.tools:
+            attach(self)
+        with ExitStack() as self._steps:
+            if self._opening.is_new:
+                self._start_steps()
+            else:
+                report_phase("training")
+            yield
+
+    def _start_steps(self) -> None:
+        """Records this start, and opens the logs, unless that is done."""
+        if self._steps is None:
+            return
+        steps = self._steps
+        self._steps = None
+        opening = self._opening
+        may_differ = self._claims.training.may_differ
+        if self.step and on_process_0(lambda: may_differ or opening.has_other_hyperparameters()):
+            self.keep_before_change()
+        on_process_0(lambda: opening.record_start(self.step))
+        keep_plans(self.folder, opening.plans)
+        steps.enter_context(self.taking_steps(was_finished=False))
+        self._arrays_at_start = {}
+        self._start_recording(self.start_logging(per_step=1))
+        if not opening.is_new:  # its first step may have run by now
+            self._logger.count_from(self._began)
         if self.criterion:
             self._best = BestCheckpoint(self.criterion, self.checkpoints, self.records)
 
     def enter_loop(self) -> None:
-        """Tells that the script has reached its loop."""
+        """Tells that the script has reached its loop. Raises UserError if it is another training.
+
+        A script that only reads the state of a run has no loop, and needs none of its steps.
+        """
         self.has_begun = True
-        self._objects.begin_steps()
+        on_process_0(self._check_script)
+        self._objects.begin_steps(takes_steps=not self.is_over)
         if self._position:
             self._position.begin_steps()
+        if not self._claims.has_calls:  # so the first step will show nothing
+            self._start_steps()
+
+    def _check_script(self) -> None:
+        self._claims.training.check_script()
+        if self.is_over:
+            self._claims.training.check_uncalled(self.recorded.state)
+        elif self._unrestored:
+            refuse_other_examples(self._unrestored, "start it with the `data` that it had")
+        elif self._position:
+            self._position.check_resume(is_verified=self._claims.examples.knows_next)
+
+    def _check_step(self) -> None:
+        """Raises UserError if the calls of this step show that the resume is another training."""
+        if self.step >= self._start + 2:
+            self._claims.end_step()
+            return
+        on_process_0(partial(self._claims.check_step, self._source(), self._ends_first_epoch()))
+        if self.step == self._start and self._opening.is_new and not self._claims.training.has_step:
+            sees_batches = self._claims.has_calls or self._position
+            unseen = "model, loss or rate" if sees_batches else "model, loss, rate or batches"
+            log(f"without `research.jit`, a resume of this loop does not verify its {unseen}")
+        self._start_steps()
+        self._claims.end_step()
+
+    def _source(self) -> Source:
+        return Source.DATA if self._position else Source.STEPS
+
+    def _ends_first_epoch(self) -> bool:
+        return False
 
     def turns(self) -> Iterator[int]:
         """Yields the numbers of the remaining steps."""
@@ -370,45 +445,6 @@ class OwnLoop(OpenRun):
                 f"`{name}` has changed after `record`, so a resume may lack that: record last"
             )
             self._lengths = None
-
-    def _follow_call(self, call: StepCall) -> None:
-        """Compares the arguments of a compiled step with those of step 1, in a few steps."""
-        if not self.has_begun or self.is_over or threading.current_thread() is not self._thread:
-            return
-        first = self._first_arguments
-        if self.step == 0:
-            first.note(call, state=self.recorded.leaves)
-        elif first and (self.step == self._start or self._may_begin_again()):
-            for repetition in first.repeated(call, self.step + 1):
-                if self.step == self._start and self._is_forgotten(repetition):
-                    self._warn_of_repetition(repetition)
-                else:
-                    first.forget(repetition.name)
-
-    def _may_begin_again(self) -> bool:
-        """Returns whether data that repeat may have their first batch in the next step."""
-        return may_begin_again(self.config, self.step)
-
-    def _is_forgotten(self, repetition: Repetition) -> bool:
-        """Returns whether a repetition just after a resume means that no checkpoint has a part."""
-        is_from_data = self._position is not None and not repetition.argument.is_key
-        return repetition.argument.has_changed and not is_from_data
-
-    def _warn_of_repetition(self, repetition: Repetition) -> None:
-        if self._has_warned_of_repetition:
-            return
-        self._has_warned_of_repetition = True
-        if repetition.argument.is_key:
-            fix = "put the key into the state, or use `jax.random.fold_in(key, run.step)`"
-        else:
-            fix = (
-                f"unless your batches repeat after {self.step} steps, give their generator to "
-                "`open_run` as `data`, or skip `run.step` of them"
-            )
-        self.warn(
-            f"step {self.step + 1} gets the same {repetition.name} as step 1, so this resume "
-            f"repeats the beginning of the run: {fix}"
-        )
 
     def check_recorded(self) -> None:
         """Raises UserError if the loop asks for a step without having recorded the one before."""
@@ -433,6 +469,9 @@ class OwnLoop(OpenRun):
         """Counts a step, or adds to the results of one that is not finished."""
         if self._failure is not None:
             raise self._failure
+        if self._open_metrics is None:
+            with self._failing_for_good():
+                self._check_step()
         self.recorded = self._checked(state)
         if self._open_metrics is None:
             self._open_metrics = {}
@@ -469,6 +508,7 @@ class OwnLoop(OpenRun):
                 other._stop_here(reason)
 
     def _stop_here(self, reason: str) -> None:
+        self._start_steps()
         if self.step > self._start:
             self._save_recorded()
         self.stop.signal_name = reason
@@ -485,6 +525,8 @@ class OwnLoop(OpenRun):
         step is saved. It may have stopped another run, or killed the workers of a loader."""
         if self._failure is not None or isinstance(error, UserError) or self.is_finished:
             return False
+        if count() == 1:  # of several, only some may be here
+            self._start_steps()  # so that the folder tells how this start has ended
         if isinstance(error, Preempted):
             reason = self.stop.signal_name
         else:  # only some of several processes may be here
@@ -592,6 +634,7 @@ class OwnLoop(OpenRun):
         """Saves the last recorded step of a loop that has ended early, as for early stopping."""
         if self._failure is not None:
             raise self._failure
+        self._start_steps()
         if not self._start and not self.stop.signal_name:
             self._names.check_criterion()
         if self.is_over:

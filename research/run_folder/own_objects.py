@@ -24,7 +24,7 @@ import numpy as np
 
 from research.base import Tree
 from research.errors import UserError, in_one_line
-from research.hosts.group.log import warn
+from research.hosts.group.log import log
 from research.parallel.library.objects import attributes_of
 from research.run_folder.own_constants import is_immutable, is_same
 from research.run_folder.own_position import (
@@ -34,6 +34,7 @@ from research.run_folder.own_position import (
     of_this_process,
 )
 from research.run_folder.own_values import decoded, encoded, is_tensor
+from research.run_folder.resuming.same_training import refuse_other_training
 
 FUNCTIONS = (FunctionType, MethodType, BuiltinFunctionType, partial, np.ufunc, type, ModuleType)
 CONSTANTS = (*FUNCTIONS, np.dtype, range, slice, PurePath, re.Pattern, logging.Logger)
@@ -71,15 +72,18 @@ class OwnObjects:
         for name in self._registered:
             self._fill(name)
 
-    def begin_steps(self) -> None:
+    def begin_steps(self, takes_steps: bool) -> None:
         """Undoes what the script has done to restored objects before its loop. The checkpoint has
-        that already, such as a random number that was drawn for an `env.reset()`."""
+        that already, such as a random number that was drawn for an `env.reset()`.
+
+        Raises UserError if a loop that `takes_steps` lacks an object of the checkpoint.
+        """
         if self._saved is None:
             return
         for name in self._registered.keys() - self._saved.keys():
-            warn(f"the checkpoint has no `{name}`, so this starts as the script has created it")
-        for name in self._saved.keys() - self._registered.keys():
-            warn(f"the checkpoint has `{name}`, which is not registered, so later ones lack it")
+            log(f"the checkpoint has no `{name}`, so this starts as the script has created it")
+        for name in sorted(self._saved.keys() - self._registered.keys()) if takes_steps else ():
+            refuse_other_training(f"`{name}` is no longer registered")
         self.restore(self._saved)
         self._saved = None
 

@@ -1,9 +1,13 @@
-"""Keeps the position of a user's own iterator as JSON, for each process. Nothing is pickled."""
+"""Keeps the position of a user's own iterator as JSON, for each process. Nothing is pickled.
+
+A position is right only for the same data, order and batch size. So a checkpoint also has an
+anchor: an early position, with the digests of the batch that the data give there.
+"""
 
 import json
 import os
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -12,11 +16,14 @@ from typing import NamedTuple
 import numpy as np
 
 from research.base import Tree
+from research.base.formats import Json
 from research.base.outages import may_pass
+from research.base.positions import digest_of_example, has_shuffle_buffer, refuse_other_examples
 from research.errors import UserError, in_one_line
-from research.hosts.group.log import warn
-from research.hosts.group.processes import count, gather_from_processes, index
+from research.hosts.group.processes import count, gather_from_processes, index, on_process_0
+from research.parallel.library.objects import attributes_of
 from research.run_folder.own_values import decoded, encoded
+from research.run_folder.resuming.same_examples import Marks, are_other_examples, marks_of
 
 METHODS = (
     ("get_state", "set_state"),  # grain, NumPy, and a generator of PyTorch
@@ -83,15 +90,13 @@ class OwnPosition:
                 "iterator with get_state or state_dict, such as `iter(dataset)` of grain, or "
                 + SKIP_INSTEAD
             )
-        self._data = data
+        self._data: Tree = data
         self._accessors = accessors
         self._stream_starts: list[_StreamStart] = []  # in the restored position
         self._counters: list[dict[str, int]] = []  # at the start, and after each of the first steps
-        if _has_shuffle_buffer(data):
-            warn(
-                "the position of a shuffled stream of Hugging Face lacks its buffer, so a resume "
-                f"would skip examples and give other batches: {SKIP_INSTEAD}"
-            )
+        self._has_moved = False  # whether the anchor of a resume has another batch
+        self.anchor: Json = {}
+        """What a checkpoint has to verify its position. That of process 0 counts."""
 
     def check_start(self) -> None:
         """Raises UserError if the data of a new run refuse their own position."""
@@ -113,6 +118,56 @@ class OwnPosition:
                 f"`data` refuses its own position ({in_one_line(error)}), so no resume could "
                 f"continue: let it accept plain tuples and dicts, or {SKIP_INSTEAD}"
             ) from error
+        self._drop_anchor(self.saved())
+
+    def resume(self, positions: list[Tree], anchor: Json) -> None:
+        """Moves the data to a `saved` position, and tests the `anchor`. All processes call it."""
+        self.anchor = anchor
+        if "position" in anchor and self._can_look_ahead:
+            batch = self._batch_at(anchor["position"])
+            if are_other_examples(anchor["batch"], batch):
+                # Data that differ from themselves are fresh on purpose.
+                self._has_moved = not are_other_examples(batch, self._batch_at(anchor["position"]))
+        self.restore(positions)
+        if "position" not in anchor or on_process_0(lambda: self._has_moved):
+            self._drop_anchor(positions)
+
+    def check_resume(self, is_verified: bool) -> None:
+        """Raises UserError if the position is wrong. If the next batch `is_verified` anyway, then
+        that shows better whether something reads ahead."""
+        if self._has_moved:
+            refuse_other_examples(
+                f"`data` has another batch ({digest_of_example(self.anchor['batch']).hex()[:8]}) "
+                "at one of its earlier positions",
+                "give it the examples, the seed and the batch size with which the run began",
+            )
+        if has_shuffle_buffer(getattr(self._data, "dataset", self._data)):
+            cause = "the position of a shuffled Hugging Face stream lacks its buffer"
+            refuse_other_examples(cause, SKIP_INSTEAD)
+        if self.anchor.get("lead") and not is_verified:
+            cause = f"a prefetcher has read `data` {self.anchor['lead']} steps ahead of the loop"
+            refuse_other_examples(cause, SKIP_INSTEAD)
+
+    @property
+    def _can_look_ahead(self) -> bool:
+        """Whether the data are an iterator that can go back. One that wraps a generator may only
+        skip forward to a position. Grain promises more."""
+        is_wrapper = any(isinstance(x, Iterator) for x in attributes_of(self._data).values())
+        is_of_grain = type(self._data).__module__.startswith("grain.")
+        return isinstance(self._data, Iterator) and (is_of_grain or not is_wrapper)
+
+    def _drop_anchor(self, positions: list[Tree]) -> None:
+        """Sets the anchor one batch after the present `positions`. Position 0 would be the same
+        example for any batch size."""
+        if self._can_look_ahead:
+            next(self._data, None)
+            position = self.saved()
+            self.anchor |= {"position": position, "batch": marks_of(next(self._data, None))}
+            self.restore(positions)
+
+    def _batch_at(self, positions: list[Tree]) -> Marks:
+        self.restore(positions)
+        return marks_of(next(self._data, None))
 
     def begin_steps(self) -> None:
         """Tells that the script has reached its loop."""
@@ -123,21 +178,11 @@ class OwnPosition:
         """Tells that the loop has taken a step."""
         for start in self._stream_starts:
             start.expire_if_used()
-        self._warn_of_prefetching()
-
-    def _warn_of_prefetching(self) -> None:
-        """Warns if the first steps of a new run show that something reads ahead of the loop.
-
-        With a prefetcher, a counter in the position goes 0, 3, 4, 5 where it should go 0, 1, 2, 3.
-        """
-        if not 0 < len(self._counters) <= FIRST_STEPS:
-            return
-        self._counters.append(_counters_in(self._accessors.get()))
-        if len(self._counters) > FIRST_STEPS and (lead := _steps_ahead(self._counters)):
-            warn(
-                f"the position of `data` is {lead} steps ahead of the loop, so a resume would skip "
-                f"their batches: remove the prefetcher around it, or {SKIP_INSTEAD}"
-            )
+        # A run that stops has no next batch to compare. But with a prefetcher, a counter in the
+        # position goes 0, 3, 4, 5 where it should go 0, 1, 2, 3.
+        if 0 < len(self._counters) <= FIRST_STEPS:
+            self._counters.append(_counters_in(self._accessors.get()))
+            self.anchor["lead"] = _steps_ahead(self._counters)
 
     def saved(self) -> list[Tree]:
         """Returns the positions of all processes, or one if they agree. All processes call it."""
@@ -217,9 +262,9 @@ def is_library_loader(value: object) -> bool:
 
 def _steps_ahead(history: list[dict[str, int]]) -> int:
     """Returns the number of steps by which a counter that now grows evenly is ahead, or 0."""
-    for name in history[-1]:
+    for name in history[-1] if len(history) > 2 else ():
         values = [counters.get(name, 0) for counters in history]
-        rate, *other_rates = {after - before for before, after in pairwise(values[-5:])}
+        rate, *other_rates = {after - before for before, after in pairwise(values[1:][-5:])}
         if rate > 0 and not other_rates:
             lead = (values[-1] - values[0]) // rate - (len(values) - 1)
             if lead > 0:
@@ -240,17 +285,3 @@ def _counters_in(position: Tree, name: str = "") -> dict[str, int]:
     for key, part in position.items() if isinstance(position, Mapping) else ():
         counters |= _counters_in(part, f"{name}.{key}")
     return counters
-
-
-def _has_shuffle_buffer(data: object) -> bool:
-    """Returns whether the data are a stream of Hugging Face with `shuffle`, or a loader of one."""
-    stream = getattr(data, "dataset", data)
-    sources: list[Tree] = [getattr(stream, "_ex_iterable", None)]
-    while sources:
-        source = sources.pop()
-        if hasattr(source, "buffer_size"):
-            return True
-        sources += getattr(source, "ex_iterables", [])
-        if hasattr(source, "ex_iterable"):
-            sources.append(source.ex_iterable)
-    return False

@@ -20,7 +20,7 @@ from research.base.paths import expand_home
 from research.base.run_config import RunConfig
 from research.base.run_plans import storing_plans
 from research.base.spelling import spelled_as_arguments
-from research.errors import UserError
+from research.errors import UserError, place_of_caller
 from research.hosts.group.consistency import check_same_run
 from research.hosts.group.processes import join_for_run
 from research.parallel.jaxprs.strict_flags import lifting_flags, with_user_flags
@@ -33,7 +33,6 @@ from research.run_folder.own_epochs import Batch, EpochLoop
 from research.run_folder.own_loop import OwnLoop, running
 from research.run_folder.own_metrics import Metric, flat_metrics
 from research.run_folder.own_objects import OwnObjects
-from research.run_folder.own_plans import keep_plans, read_plans
 from research.run_folder.own_position import OwnPosition, accessors_of, is_library_loader
 from research.run_folder.storage.kept_steps import Criterion
 from research.run_folder.storage.risk_records import accepting_in
@@ -81,7 +80,7 @@ def open_run(
         epochs: the total number of epochs. The run then yields the numbers of the epochs, and you
             wrap each epoch's loader in `OwnRun.batches`.
         config: your hyperparameters, as a dict, a dataclass or an argparse namespace. Tables, plots
-            and Weights & Biases show them, and a resume reports those that have changed.
+            and Weights & Biases show them, and a resume refuses values that change the training.
         log_every: the number of steps between two logged steps. Evaluations are always logged.
         checkpoint_every: the number of steps between two checkpoints. With 0, the run saves only by
             time, and at its end.
@@ -114,7 +113,8 @@ def open_run(
 
     Raises:
         UserError: if another run is using the folder. Also if the folder holds a state with another
-            structure, or a run of `research.train`.
+            structure, or a run of `research.train`. Also if a resume is another training, or is at
+            another place in its data, which may show only at its first `record`.
         RunError: if a checkpoint cannot be written, or if the copies of a replicated array differ.
         Diverged: if the metric `loss` is NaN or infinite, or an array of the state has become so.
         Preempted: if a signal, such as Ctrl-C or SIGTERM, has stopped the run. The state is saved
@@ -170,12 +170,15 @@ def open_run(
     position = None if data is None else OwnPosition(data)
     values = None if config is None else hyperparameters(config, settings["directory"])
     settings["directory"], values = in_sweep(settings["directory"], values)
+    script, _, _ = (place_of_caller() or "").rpartition(":")
     join_for_run()
     check_same_run(**settings, epochs=epochs, log_layers=log_layers, profile=stated.profile)
     with opened_for_loop(settings) as opening, ExitStack() as life:
         life.enter_context(accepting_in(opening.folder.path, stated.accept))
         prepare_own_loop()
-        opening = opening._replace(hyperparameters=values, epochs=epochs, tools=tools)
+        opening = opening._replace(
+            hyperparameters=values, epochs=epochs, tools=tools, script=script
+        )
         yield OwnRun(opening, position, life)
 
 
@@ -215,8 +218,7 @@ class OwnRun:
         self._position = position
         self._life = life
         self._objects = OwnObjects()
-        self._plans = read_plans(opening.folder)
-        life.enter_context(storing_plans(self._plans))
+        life.enter_context(storing_plans(opening.plans))
         self._restored: OwnLoop | None = None
         self.path: Path = opening.folder.path
         """The run folder. For a run in a bucket, this is the local copy on this host."""
@@ -261,7 +263,6 @@ class OwnRun:
         create = with_user_flags(create)
         loop = running(self._opening, self._position, self._objects, create, kind, step)
         self._restored = self._life.enter_context(loop)
-        keep_plans(self._opening.folder, self._plans)
         return self._restored.recorded.state
 
     def register(self, **objects: object) -> None:
@@ -312,7 +313,7 @@ class OwnRun:
         `for epoch in run`, and call `record` once for each batch.
 
         A resume runs the beginning of the epoch again with the same random numbers, so your loader
-        shuffles as it did before. If the next batch is still not the expected one, the run warns.
+        shuffles as it did before. If the next batch is still not the expected one, it is refused.
 
         Args:
             loader: any iterable with the epoch's training batches, such as a DataLoader.

@@ -258,6 +258,10 @@ class MetricsLogger:
         self._began = self._mark = time.perf_counter()
         self._pauses = 0.0
 
+    def count_from(self, began: float) -> None:
+        """Counts the time since an earlier reading of `time.perf_counter`."""
+        self._began = self._mark = began
+
     def measure(self, step: int, values: dict[str, float], ended: float | None = None) -> Record:
         """Returns the record of `step`: its metrics, the run's total seconds, and the speed since
         the last record, without evaluations. The step may have `ended` before now."""

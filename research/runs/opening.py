@@ -106,6 +106,8 @@ from research.runs.preparation.refused_changes import (
     check_same_frozen,
     frozen_checksum,
     has_same_data,
+    with_lost_callback,
+    without_lost_callback,
 )
 from research.runs.preparation.saved_experiment import (
     check_data,
@@ -215,6 +217,7 @@ class Opening:
         is_other_data = data is not None or not has_same_data(saved, changed)
         step = self.step or max(complete_steps(folder.checkpoints), default=0)
         changed = with_budget(with_lost_data(with_data(changed, data), folder), saved, folder, step)
+        changed = without_lost_callback(changed, step)
         if not has_private_preparation(saved):
             changed = without_private_preparation(changed)
         # A branch with other data or another algorithm is free to have other examples.
@@ -532,7 +535,7 @@ def _apply(
 ) -> tuple[Experiment, Experiment, str | None]:
     """Returns a run's experiment before and after `change`, and its new directory, if any."""
     saved, here = saved_experiment(folder), str(folder.path.absolute())
-    changed = change(in_directory(saved, here))  # the folder may have been moved
+    changed = change(in_directory(with_lost_callback(saved, folder), here))  # it may have moved
     check_changed_types(saved, changed)
     place = changed.run.directory
     if place and working_folder(place).resolve() != folder.path.resolve():

@@ -390,7 +390,9 @@ class Stepper:
             return self._own_batches(given, self._step)
         if self._next is None:
             feed, self._feed = self._feed or self._training.feed(self._step), None
-            self._next, self._feed = next(feed), feed  # an error ends a feed
+            with accepting(self.experiment.run.accept) as met:  # of a stream's position
+                self._next, self._feed = next(feed), feed  # an error ends a feed
+            self._risks += met
         if given is None:
             return self._next
         if not isinstance(given, Mapping):

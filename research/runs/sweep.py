@@ -306,7 +306,8 @@ def state_at(path: Path) -> str:
 def train_or_resume(experiment: Experiment, path: Path) -> None:
     """Trains `experiment` in the run folder `path`, or continues its run there."""
     if (path / "config.json").exists():
-        resume(path, data=experiment.data if lost_fields(experiment) else None)
+        data = experiment.data if lost_fields(experiment) else None
+        resume(path, {"callbacks": experiment.callbacks} if experiment.callbacks else {}, data)
     else:
         train(replace(experiment, run=replace(experiment.run, directory=str(path))))
 

@@ -8,6 +8,9 @@ for a whole turn of the loop: the call, the release of the old state, and `run.r
 default logs. Blocks of 20 steps alternate between the two sides.
 
 Goal: at most 1.5 times `jax.jit` with `record`, and no more than `nnx.jit` without it.
+
+The checks of a resume should add at most 2 % to a recorded step. That is less than the noise of two
+loops, so it times their functions in the same loop. They read a batch only in every 64th step.
 """
 
 import argparse
@@ -26,7 +29,8 @@ import optax
 from flax import nnx
 
 import research
-from research.base import Tree
+from research.base import Tree, step_calls
+from research.run_folder.resuming.same_examples import STRIDE
 
 BLOCKS, MATRICES = 10, 10
 """The weights. With the two moments of Adam, the state has 300 arrays."""
@@ -121,6 +125,43 @@ def compare(name: str, ours: Step, peer: Step, create: Callable[[], Tree], round
         )
 
 
+def share_of_checks(step: Step, steps: int) -> None:
+    """Prints the share of a recorded step in which the run follows its training and its batches."""
+    seconds = [0.0]
+
+    def timed(function: Callable[..., None]) -> Callable[..., None]:
+        def call(*arguments: Tree) -> None:
+            began = time.thread_time()
+            function(*arguments)
+            seconds[0] += time.thread_time() - began
+
+        return call
+
+    batches = np.random.default_rng(0).random((2 * STRIDE + steps, *BATCH.shape), np.float32)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        research.open_run(Path(folder, "run"), steps=10**6, checkpoint_every=0) as run,
+    ):
+        state = run.restore_or(new_state)
+        loop = run._loop
+        hooks = step_calls._listeners, step_calls.after_traced_step  # the checks come first
+        untimed = [functions[0] for functions in hooks]
+        for functions in hooks:
+            functions[0] = timed(functions[0])
+        loop._check_step = timed(loop._check_step)
+        for batch, number in zip(batches, run, strict=False):
+            if number == 2 * STRIDE:  # the first steps compile, and are all read
+                seconds[0] = 0.0
+                began = time.thread_time()
+            state, value = step(state, batch)
+            run.record(state, loss=value)
+        total = time.thread_time() - began
+        for functions, original in zip(hooks, untimed, strict=True):
+            functions[0] = original
+    share = seconds[0] / (total - seconds[0])
+    print(f"the checks of a resume: {1e6 * seconds[0] / steps:.1f} µs, which adds {share:.1%}")
+
+
 def main() -> None:
     """Measures, and prints two lines for each front end."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -132,6 +173,7 @@ def main() -> None:
     plain = jax.jit(step_with(jax.value_and_grad(loss)), donate_argnums=0)
     whole = research.jit(step_with(research.value_and_grad(loss)), donate_argnums=0, mesh=MESH)
     compare("research.jit", whole, plain, new_state, rounds)
+    share_of_checks(whole, rounds * STRIDE)
     sharded = research.shard(loss, new_weights(), BATCH, mesh=MESH)
     step = sharded.jit(step_with(sharded.value_and_grad), donate_argnums=0)
     compare("sharded.jit", step, plain, new_state, rounds)

@@ -12,6 +12,7 @@ import pytest
 
 import research
 from research.algorithms import DPSGD, DeepEnsemble, FedAvg
+from research.base.risks import accepting
 from research.data import load_data, own_dataset, streams
 from research.data.source import reading
 from research.data.streams import StreamBatches
@@ -119,6 +120,9 @@ def test_another_example_at_the_position_is_refused():
     second.restore(first.position(), 1)
     with pytest.raises(UserError, match="now has another example at its position"):
         inputs_of(second, 1, 1)
+    with accepting(["changed-examples"]) as met:
+        inputs_of(second, 1, 1)
+    assert len(met) == 1
 
 
 def test_a_shift_skips_examples_after_the_position():
@@ -414,8 +418,9 @@ def test_two_hosts_resume_exactly_and_end_together(tmp_path, research, losses):
     two, whole, halves = ("launch", "--processes", 2, "--"), tmp_path / "whole", tmp_path / "halves"
     research(*two, "train", config, "--run.directory", whole)
     research(*two, "train", config, "--run.directory", halves, "--run.steps", 3)
-    other = research("resume", halves, "--run.directory", tmp_path / "one", "--run.steps", 5)
-    assert "had 2 parts, and now has 1" in other.stdout + other.stderr
+    on_one_host = "--run.directory", tmp_path / "one", "--run.steps", 5
+    research("resume", halves, *on_one_host, "--run.accept", "changed-examples")
+    assert "had 2 parts, and now has 1" in (tmp_path / "one/risks.json").read_text()
     research(*two, "resume", halves, "--run.steps", 30)
     assert losses(halves) == losses(whole) and len(losses(whole)) == 10
 

@@ -72,7 +72,7 @@ def test_a_shuffled_loop_resumes_within_an_epoch_and_at_its_end(tmp_path, capsys
         lambda _: {"num_workers": 1, "persistent_workers": True},
     ],
 )
-def test_a_loader_of_pytorch_has_the_same_order_after_a_resume(options, tmp_path, capsys):
+def test_a_loader_of_pytorch_has_the_same_order_after_a_resume(options, tmp_path):
     torch = pytest.importorskip("torch")
 
     @contextlib.contextmanager
@@ -105,7 +105,6 @@ def test_a_loader_of_pytorch_has_the_same_order_after_a_resume(options, tmp_path
                         signal.raise_signal(signal.SIGTERM)
                 list(validation)
     assert seen == expected
-    assert capsys.readouterr().out.count("persistent_workers=False") == loader.persistent_workers
 
 
 @pytest.mark.parametrize("signals", [[], [2]])
@@ -125,14 +124,13 @@ def test_a_signal_that_breaks_the_loader_loses_no_step(signals, tmp_path):
     assert research.load(tmp_path).metrics["loss"].tolist() == list(totals)[1:]
 
 
-def test_other_batches_after_a_resume_are_reported(tmp_path, capsys):
+def test_other_batches_after_a_resume_are_refused(tmp_path):
     with pytest.raises(Preempted), open_run(tmp_path, epochs=1) as run:
         learn(run, lambda _: [0, 1, 2], signals=[1])
     with pytest.raises(UserError, match="has 0 batches, but"), open_run(tmp_path, epochs=1) as run:
         learn(run, lambda _: [])
-    with open_run(tmp_path, epochs=1) as run:
+    with pytest.raises(UserError, match="has other batches"), open_run(tmp_path, epochs=1) as run:
         learn(run, lambda _: [0, 2, 1])
-    assert "epoch 0 has other batches than before" in capsys.readouterr().out
 
 
 def test_an_early_stop_keeps_the_best_epoch_and_stays_stopped(tmp_path):

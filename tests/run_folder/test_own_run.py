@@ -524,7 +524,7 @@ def test_a_signal_that_kills_the_workers_of_a_loader_loses_no_step(is_fetching, 
     assert saved(tmp_path) == [2 if is_fetching else 3]
 
 
-def test_hyperparameters_reach_tables_and_plots_and_a_change_is_named(tmp_path, capsys):
+def test_hyperparameters_reach_tables_and_plots_and_a_change_is_named(tmp_path):
     def config(rate, seed):
         optimizer = {"rate": rate, "schedule": lambda: 0}
         return SimpleNamespace(seed=seed, optimizer=optimizer, type=1, hf_token="hf_123")
@@ -536,9 +536,10 @@ def test_hyperparameters_reach_tables_and_plots_and_a_change_is_named(tmp_path, 
     _, labels = research.plot_runs(tmp_path, "loss").axes[0].get_legend_handles_labels()
     assert "0.1" in labels[0] and "0.2" in labels[1]
     assert "hf_123" not in (tmp_path / "a/config.json").read_text()
-    for steps in (1, 2):  # a finished run keeps its values
-        train(tmp_path / "a", steps, config=config(0.3, 1))
-        assert "`config` has optimizer.rate=0.3 (was 0.1), but" in capsys.readouterr().err
+    for steps in (1, 2):  # also if the run is finished
+        with pytest.raises(UserError, match=r"`config` has optimizer.rate=0.3 \(was 0.1\), but"):
+            train(tmp_path / "a", steps, config=config(0.3, 1))
+    train(tmp_path / "a", 2, config=config(0.3, 1), accept="changed-training")
     [history] = research.run_table(tmp_path / "a")["history"]
     assert "config.optimizer.rate 0.1" in history and "until step 1" in history
 
@@ -554,11 +555,15 @@ def test_data_that_refuse_their_own_position_begin_no_run(tmp_path):
 
 
 @pytest.mark.parametrize("ahead", [0, 2])
-def test_a_prefetcher_around_the_data_is_reported(ahead, tmp_path, capsys):
-    data = iter(grain.MapDataset.range(99).batch(3))
-    batches = prefetch_to_host(data, ahead)
-    train(tmp_path, 8, step=lambda _: next(batches), create=lambda: np.arange(3), data=data)
-    assert ("is 2 steps ahead of the loop" in capsys.readouterr().err) == bool(ahead)
+def test_a_prefetcher_around_the_data_is_refused_at_a_resume(ahead, tmp_path):
+    def start(steps):
+        data = iter(grain.MapDataset.range(99).batch(3))
+        batches = prefetch_to_host(data, ahead)
+        train(tmp_path, steps, step=lambda _: next(batches), create=lambda: np.arange(3), data=data)
+
+    start(2)
+    with pytest.raises(UserError, match="2 steps ahead") if ahead else contextlib.nullcontext():
+        start(3)
 
 
 def prefetch_to_host(batches, ahead):
@@ -589,12 +594,11 @@ def test_later_passes_of_a_resumed_stream_begin_at_its_start(tmp_path, first_ste
     assert seen == [0, 1, 2] * 3
 
 
-def test_a_shuffled_stream_of_hugging_face_is_reported(capsys):
+def test_a_shuffled_stream_of_hugging_face_is_refused_at_a_resume():
     datasets = pytest.importorskip("datasets")
     stream = datasets.Dataset.from_dict({"x": range(4)}).to_iterable_dataset()
-    OwnPosition(stream.map(dict))
-    assert not capsys.readouterr().err
-    OwnPosition(stream.shuffle(seed=0).map(dict))
-    assert "lacks its buffer" in capsys.readouterr().err
+    OwnPosition(stream.map(dict)).check_resume(is_verified=False)
+    with pytest.raises(UserError, match="lacks its buffer"):
+        OwnPosition(stream.shuffle(seed=0).map(dict)).check_resume(is_verified=False)
     with pytest.raises(UserError, match="finds the position: leave `data` out"):
         train("unused", None, data=stream, epochs=1)

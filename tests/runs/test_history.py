@@ -150,7 +150,10 @@ def test_evaluate_refuses_the_options_without_an_effect(run):
 
 def test_a_callback_never_keeps_a_run_from_loading(tmp_path, capsys):
     run = train(replace(experiment_in(tmp_path / "run"), callbacks=(lambda record: None,)))
-    assert load(resume(run, with_run(steps=4))).experiment.callbacks == ()
+    with pytest.raises(UserError, match="a callback cannot be imported"):
+        resume(run, with_run(steps=5))
+    resume(run, steps=5, callbacks=())
+    assert load(resume(run, steps=6, accept="changed-training")).experiment.callbacks == ()
     assert f"a callback of {run} is left out" in capsys.readouterr().err
     run.chmod(0o777)  # its code is not trusted, and not needed
     assert load(run).model(X).shape == (64, 2)

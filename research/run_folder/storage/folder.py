@@ -9,6 +9,7 @@ format.json        the number of the folder's format
 environment.json   each start's versions, devices, git commit, command, `Segment` and `Evaluated`
 kernels.json       on accelerators: the kernels that have failed their trial
 plans.json         an own loop: the plans that Reigen has chosen for its losses
+next_steps.json    an own loop: digests of the step after each of its newest checkpoints
 data.json          name and digest of the data
 schema.json        how raw records become inputs, and what the outputs mean
 tokenizer.json     the tokenizer, if the data are text
@@ -96,6 +97,7 @@ COMMON_NAMES = (
     "outcome.json",
     "placement.png",
     "plans.json",
+    "next_steps.json",
     "sample.txt",
     "schema.json",
     "step.json",

@@ -43,16 +43,17 @@ def accepting_in(folder: Path, stated: Iterable[str]) -> AbstractContextManager[
     return accepting(stated, [record.risk for record in read_risks(folder)])
 
 
-def record_risks(folder: RunFolder, met: list[Risk], step: int) -> None:
-    """Adds the risks that the run has `met` after `step`, unless its folder has them."""
+def record_risks(folder: RunFolder, met: list[Risk], step: int) -> list[str]:
+    """Adds the risks that the run has `met` after `step`, and returns the names of the new ones."""
     if not met or not is_first():
-        return
+        return []
     records = read_risks(folder.path)
     known = {record.risk for record in records}
     new = [risk for risk in dict.fromkeys(met) if risk not in known]
     if new:
         records += [RiskRecord(risk.name, step, risk.cause) for risk in new]
         folder.write("risks", {"risks": [record._asdict() for record in records]})
+    return [risk.name for risk in new]
 
 
 def risks_of_model(folder: Path, step: int, met: Iterable[Risk] = ()) -> list[RiskRecord]:

@@ -5,7 +5,7 @@ The reader of checkpoints finds other shapes, and this file names the setting th
 
 import contextlib
 from collections.abc import Iterator
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -65,6 +65,28 @@ def naming_changed_state(saved: Experiment | None, changed: Experiment) -> Itera
             f"{given} needs another state of the optimizer or algorithm than the checkpoint has: "
             "leave that out, or use `research branch`, which keeps the weights"
         ) from None
+
+
+def lost_callback(record: Json) -> None:
+    """Stands for the callbacks that a resume cannot import, unless the user states others."""
+
+
+def with_lost_callback(saved: Experiment, run: RunFolder) -> Experiment:
+    """Returns the `saved` experiment of a `run`, which shows whether it lacks a callback."""
+    stored = run.read("config").get("callbacks")
+    if not isinstance(stored, list) or len(stored) == len(saved.callbacks):
+        return saved
+    return replace(saved, callbacks=(*saved.callbacks, lost_callback))
+
+
+def without_lost_callback(changed: Experiment, step: int) -> Experiment:
+    """Returns the experiment that continues after `step`, if it has all callbacks or no steps."""
+    if lost_callback not in changed.callbacks:
+        return changed
+    if step < changed.run.steps:
+        fix = "state the callbacks, as in research.resume(run, callbacks=...)"
+        refuse_unless_accepted("changed-training", "a callback cannot be imported", fix)
+    return replace(changed, callbacks=tuple(x for x in changed.callbacks if x is not lost_callback))
 
 
 def has_same_data(first: Experiment, second: Experiment) -> bool:

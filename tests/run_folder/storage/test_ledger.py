@@ -73,7 +73,7 @@ def test_the_checkpoint_before_a_change_stays(tmp_path):
         train(tmp_path, 4, crashes_at=2, keep_best=None, config={"rate": 1})
     with pytest.raises(Crash):
         train(tmp_path, 5, crashes_at=3, keep_best=None, config={"rate": 1})
-    train(tmp_path, 5, keep_best=None, config={"rate": 2})
+    train(tmp_path, 5, keep_best=None, config={"rate": 2}, accept="changed-training")
     assert reasons(tmp_path) == {(3, "before a change"), (5, "final"), (5, "newest")}
     assert saved(tmp_path) == [3, 5]
 

@@ -1,0 +1,134 @@
+"""A resume claims to be the same training, at the same example. This file checks both in a loop.
+
+Process 0 follows the calls of the user's steps. All processes learn its verdict at the first
+`record`, before which a resume writes nothing into its folder.
+
+A checkpoint has all that the run knew at its step. `next_steps.json` adds what only the step after
+it could show: its batch, and whether a new phase of the training begins there.
+"""
+
+import json
+import threading
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from enum import Enum, auto
+
+from research.base import Tree
+from research.base.formats import Json
+from research.base.step_calls import StepCall, TracedStep, after_traced_step, listening_to_steps
+from research.errors import UserError
+from research.hosts.group.log import errors_as_warnings
+from research.run_folder.own_tree import Recorded
+from research.run_folder.resuming.same_examples import SameExamples
+from research.run_folder.resuming.same_training import SameTraining
+from research.run_folder.storage.folder import RunFolder, read_json
+
+NEXT_STEPS = "next_steps"
+
+FIX_FOR_DATA = "give `open_run` the data with which the run began, without a prefetcher around them"
+
+
+class Source(Enum):
+    """What tells a loop its position in the data."""
+
+    DATA = auto()
+    EPOCHS = auto()
+    STEPS = auto()
+    """Only the number of the step, if anything."""
+
+
+class Claims:
+    """The checks of one start. Only process 0 has to call them."""
+
+    def __init__(self, folder: RunFolder, saved: Json, step: int, script: str, length: int):
+        """`saved` is a result of `to_json` from the checkpoint of `step`, or empty."""
+        self._folder = folder
+        self._next_steps: Json = {}  # by the id of their checkpoint
+        with suppress(UserError, KeyError):  # without it, the checks are those after a stop
+            stored = read_json(folder.path / f"{NEXT_STEPS}.json")
+            self._next_steps = {saved["id"]: stored[saved["id"]]}
+            saved = saved | stored[saved["id"]]
+        self._start = self._step = step
+        self.training = SameTraining(script, length, saved.get("training", {}))
+        self.examples = SameExamples(saved.get("examples", {}), step)
+        self._saved_id: str | None = None  # of a checkpoint whose next step is this one
+        self._is_read = True  # whether the arguments of this step are needed
+        self.has_calls = bool(saved.get("has_calls"))
+        """Whether the run has seen a batch. It sees no call of a plain `jax.jit`."""
+
+    def to_json(self) -> Json:
+        """Returns what a checkpoint or a snapshot of the last step has."""
+        content = {"training": self.training.to_json(), "examples": self.examples.to_json()}
+        return content | {"id": self._saved_id, "has_calls": self.has_calls}
+
+    def expect_checkpoint(self) -> None:
+        """Tells that the last step is about to be saved."""
+        self._saved_id = self._saved_id or uuid.uuid4().hex
+        self._is_read = True
+
+    @contextmanager
+    def following(self, recorded: Callable[[], Recorded | None]) -> Iterator[None]:
+        """Follows this thread's calls whenever there is a `recorded` state."""
+        thread = threading.get_ident()
+
+        def before_call(call: StepCall) -> None:
+            if self._is_read and threading.get_ident() == thread and (last := recorded()):
+                self.has_calls = True
+                name = getattr(call.function, "__name__", type(call.function).__name__)
+                arguments = dict[object, Tree](enumerate(call.arguments)) | dict(call.named)
+                self.examples.follow(name, arguments, state=frozenset(map(id, last.leaves)))
+
+        def after_call(
+            step: TracedStep, plan: object, arguments: tuple[Tree, ...], named: Json
+        ) -> None:
+            if threading.get_ident() == thread and (last := recorded()):
+                self.training.follow(step, plan, (arguments, named), last.state)
+
+        after_traced_step.append(after_call)
+        try:
+            with listening_to_steps(before_call):
+                yield
+        finally:
+            after_traced_step.remove(after_call)
+
+    def follow_batch(self, batch: object) -> None:
+        """Takes the batch that `run.batches` gives to this step."""
+        if self._is_read:
+            self.has_calls = True
+            self.examples.follow("run.batches", {0: batch}, state=frozenset())
+
+    def check_step(self, source: Source, ends_first_epoch: bool) -> None:
+        """Raises UserError if one of the first two steps contradicts the checkpoint."""
+        is_first = self._step == self._start
+        self.training.check_calls(is_first)
+        if is_first:
+            # Nothing has shown yet whether the loop shuffles or lowers its rate between epochs.
+            if self.examples.knows_next or (self._start > 1 and not ends_first_epoch):
+                self.training.check_floats()
+            self.examples.check_start_over(source is Source.DATA or ends_first_epoch)
+        if is_first and source is Source.DATA:
+            self.examples.check_next(FIX_FOR_DATA)
+        # A batch that follows the devices must not stop a job that has lost some of them.
+        may_follow = self.training.circumstances.has_other_devices
+        if source is Source.STEPS and not may_follow:
+            self.examples.check_size()
+
+    def end_step(self) -> None:
+        """Notes a step, also for the checkpoint before it."""
+        # A function may have its first call only now. Other processes then end with this one.
+        self.training.check_calls(is_first_step=False)
+        self._step += 1
+        marks = self.examples.end_step(self._step) if self._is_read else {}
+        if self._saved_id and self.has_calls:
+            after = {
+                "training": self.training.to_json(),
+                "examples": self.examples.to_json() | {"next": marks},
+            }
+            # The checkpoint before is still needed, since this one may be incomplete.
+            kept = [*self._next_steps.items()][-1:]
+            self._next_steps = dict(kept) | {self._saved_id: json.loads(json.dumps(after))}
+            with errors_as_warnings(f"{NEXT_STEPS}.json was not written"):
+                self._folder.write(NEXT_STEPS, self._next_steps)
+        self._saved_id = None
+        self._is_read = self.examples.is_read(self._step)

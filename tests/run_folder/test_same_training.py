@@ -1,0 +1,205 @@
+"""A resume is refused for another script, model, loss or rate, and for no harmless change."""
+
+import contextlib
+import json
+import runpy
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import research
+from research.errors import UserError
+from research.run_folder.own_config import changes_of_training
+from research.run_folder.own_loop import OwnLoop
+from research.run_folder.resuming.fingerprint import Circumstances, Fingerprint
+from tests.run_folder.test_own_run import open_run, saved
+
+X = np.random.default_rng(0).normal(size=(8, 4)).astype("float32")
+
+SCHEDULES = {
+    "cosine": lambda rate, steps: optax.warmup_cosine_decay_schedule(0, rate, steps // 10, steps),
+    "linear": lambda rate, steps: optax.linear_schedule(rate, 0, steps),
+    "one cycle": lambda rate, steps: optax.cosine_onecycle_schedule(steps, rate),
+    "stairs": lambda rate, steps: optax.piecewise_constant_schedule(rate, {steps // 2: 0.1}),
+    "by hand": lambda rate, steps: (
+        lambda n: jnp.where(
+            n < steps / 7, rate * n / (steps / 7), rate * 0.5 ** (n // (steps // 3))
+        )
+    ),
+}
+
+
+def fingerprint(rate=0.003, steps=100, rows=8, schedule="cosine", block=jnp.tanh, metric=jnp.sum):
+    optimizer = optax.adamw(SCHEDULES[schedule](rate, steps))
+
+    def step(weights, moments, x):
+        gradient = research.grad(lambda w: (block(x @ w) ** 2).sum() * (1 / len(x)))(weights)
+        updates, moments = optimizer.update(gradient, moments, weights)
+        return optax.apply_updates(weights, updates), moments, metric(gradient)
+
+    state = jnp.eye(4), optimizer.init(jnp.eye(4))
+    program = research.jit(step)._as_written((*state, np.ones((rows, 4), "f4")), {}).program
+    stored = json.dumps(Fingerprint.of(program, jax.tree.leaves(state)))
+    return Fingerprint(*json.loads(stored))
+
+
+SAME = Circumstances(False, False, False)
+
+
+@pytest.mark.parametrize("schedule", SCHEDULES)
+def test_a_schedule_may_stretch_with_the_run_but_keeps_its_peak(schedule):
+    old = fingerprint(schedule=schedule)
+    longer = SAME._replace(has_other_length=True)
+    stretched = fingerprint(steps=250, schedule=schedule)
+    assert not stretched.change_from(old, longer)
+    assert "numbers" in stretched.change_from(old, SAME)
+    assert "numbers" in fingerprint(0.007, 250, schedule=schedule).change_from(old, longer)
+
+
+@pytest.mark.parametrize(
+    ("edit", "words"),
+    [
+        ({"metric": lambda x: 3 * jnp.abs(x).max()}, ""),
+        ({"block": jax.checkpoint(jax.jit(jnp.tanh))}, ""),
+        ({"rows": 3}, ""),
+        ({"rows": 16, "rate": 0.006}, "0.006"),
+        ({"block": jnp.sin}, "sin in place of tanh"),
+        ({"block": lambda x: jnp.tanh(x.astype(jnp.bfloat16)).astype(x.dtype)}, "dtypes"),
+    ],
+)
+def test_only_a_change_of_the_weights_is_named(edit, words):
+    change = fingerprint(**edit).change_from(fingerprint(), SAME)
+    assert words in change and bool(change) == bool(words)
+
+
+def test_other_libraries_may_trace_other_operations_but_no_other_rate():
+    upgraded = SAME._replace(has_other_libraries=True)
+    assert not fingerprint(block=jax.nn.gelu).change_from(fingerprint(), upgraded)
+    assert "0.006" in fingerprint(0.006).change_from(fingerprint(), upgraded)
+
+
+def train(folder, steps, rate, kill_at=None, **options):
+    @research.jit(mesh={"data": 1})
+    def step(model, optimizer, batch, key):
+        noisy = batch["x"] + jax.random.normal(key, X.shape)
+        optimizer.update(model, research.grad(lambda model: model(noisy).var())(model))
+
+    def create():
+        model = nnx.Linear(4, 2, rngs=nnx.Rngs(0))
+        return model, nnx.Optimizer(model, optax.sgd(rate), wrt=nnx.Param)
+
+    with open_run(folder, steps, keep_checkpoints=1, checkpoint_every=1, **options) as run:
+        state = run.restore_or(create)
+        for number in run:
+            if number == kill_at:
+                raise ConnectionError
+            step(*state, {"x": X}, jax.random.key(number))
+            run.record(state)
+
+
+def test_an_accepted_change_is_recorded_and_keeps_the_checkpoint_before_it(tmp_path):
+    with contextlib.suppress(ConnectionError):
+        train(tmp_path, 3, 0.1, kill_at=1)
+    with pytest.raises(UserError, match="-0.2 in place of -0.1.*directory.*changed-training"):
+        train(tmp_path, 3, 0.2)
+    train(tmp_path, 3, 0.2, accept="changed-training")
+    assert saved(tmp_path) == [1, 3]
+    [risk] = json.loads((tmp_path / "risks.json").read_text())["risks"]
+    assert (risk["name"], risk["step"]) == ("changed-training", 1)
+    train(tmp_path, 3, 0.2)
+    with pytest.raises(UserError, match="-0.3 in place of -0.2"):  # although it is finished
+        train(tmp_path, 3, 0.3)
+
+
+def descend(folder, steps, rate_at, kill_at=None, **options):
+    step = research.jit(lambda w, rate: w - rate * jnp.sin(w), **options)
+    with open_run(folder, steps, checkpoint_every=2) as run:
+        weights = run.restore_or(lambda: jnp.ones(4))
+        for number in run:
+            if number == kill_at:
+                raise ConnectionError
+            weights = step(weights, rate_at(number))
+            run.record(weights)
+
+
+@pytest.mark.parametrize("options", [{}, {"static_argnums": 1}])
+def test_a_rate_among_the_arguments_may_follow_its_schedule(options, tmp_path):
+    def stairs(number):
+        return 0.1 if number < 2 else 0.01
+
+    with contextlib.suppress(ConnectionError):
+        descend(tmp_path / "stairs", 4, stairs, kill_at=3, **options)
+    descend(tmp_path / "stairs", 4, stairs, **options)
+    descend(tmp_path / "constant", 2, lambda _: 0.1, **options)
+    with pytest.raises(UserError, match=r"\[0.2\] in place of \[0.1\]"):
+        descend(tmp_path / "constant", 4, lambda _: 0.2, **options)
+
+
+SCRIPT = """
+import research
+with research.open_run({folder!r}, 9, tensorboard=False, keep_checkpoints=1) as run:
+    count = run.restore_or(lambda: 0)
+    for number in run:
+        count += {increment}
+        run.record(count)
+        if number == run_until:
+            run.save()
+            raise ConnectionError
+"""
+
+
+def test_a_plain_script_keeps_a_checkpoint_before_an_edit_and_is_no_other_script(tmp_path, capsys):
+    def start(name, increment, run_until):
+        (tmp_path / name).write_text(
+            SCRIPT.format(folder=str(tmp_path / "run"), increment=increment)
+        )
+        with contextlib.suppress(ConnectionError):
+            runpy.run_path(str(tmp_path / name), {"run_until": run_until})
+
+    start("first.py", "1", 0)
+    start("renamed.py", "1  # a comment", 1)
+    start("renamed.py", "2", 2)
+    assert saved(tmp_path / "run") == [2, 3]
+    assert "".join(capsys.readouterr()).count("does not verify its model, loss, rate or batch") == 1
+    with pytest.raises(UserError, match="copy.py is another script than renamed.py"):
+        start("copy.py", "3", 3)
+
+
+def test_a_folder_of_an_earlier_release_resumes_and_gets_the_records(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(OwnLoop, "_beside_arrays", lambda loop: "")
+        descend(tmp_path, 1, lambda _: 0.1)
+    descend(tmp_path, 3, lambda _: 0.2)
+    with pytest.raises(UserError, match="in place of"):
+        descend(tmp_path, 4, lambda _: 0.3)
+
+
+def test_a_registered_object_must_stay_registered(tmp_path):
+    def count(steps, **objects):
+        with open_run(tmp_path, steps) as run:
+            run.restore_or(lambda: 0)
+            run.register(**objects)
+            for _ in run:
+                run.record(0)
+
+    count(1, buffer=[])
+    count(2, buffer=[], for_a_plot=[])
+    with pytest.raises(UserError, match="`buffer` is no longer registered"):
+        count(3, for_a_plot=[])
+
+
+def test_a_config_may_follow_the_job_the_length_and_the_devices():
+    old = {"n": 10, "warmup_steps": 1, "batchSize": 8, "data_dir": "a", "log_every": 1, "lr": 0.1}
+    new = {"n": 20, "warmup_steps": 2, "batchSize": 4, "data_dir": "b", "log_every": 2, "lr": 0.2}
+    assert changes_of_training(old, new | {"new": 1}, (10, 20), True) == ["lr=0.2 (was 0.1)"]
+    changes = changes_of_training(old, new, (10, 10), False)
+    assert [change.partition("=")[0] for change in changes] == [
+        "batchSize",
+        "lr",
+        "n",
+        "warmup_steps",
+    ]
