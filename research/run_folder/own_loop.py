@@ -478,9 +478,9 @@ class OwnLoop(OpenRun):
             self.step += 1
         self.is_in_step = False
         # Metrics are read later. By then, a step may have overwritten those that the state holds.
-        in_state = set(map(id, metrics.values())).intersection(map(id, self.recorded.leaves))
         for name, value in metrics.items():
-            self._open_metrics[name] = copy(value) if id(value) in in_state else value
+            is_in_state = self._tree.holds(self.recorded, value)
+            self._open_metrics[name] = copy(value) if is_in_state else value
         self._is_candidate = (
             self.criterion is not None and self.criterion.name in self._open_metrics
         )

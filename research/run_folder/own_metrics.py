@@ -56,6 +56,8 @@ def flat_metrics(metrics: Mapping[str, Metric], prefix: str = "") -> dict[str, A
 def _checked(name: str, value: Tree) -> ArrayLike:
     if isinstance(value, jax.core.Tracer):
         raise UserError(f"the metric `{name}` is traced: call `record` outside of `jax.jit`")
+    if isinstance(value, jax.Array) and not value.shape and _is_real_dtype(value.dtype):
+        return value  # the usual case, which each step pays for
     if isinstance(value, str):
         return cast(ArrayLike, value)
     if type(value).__module__.startswith("PIL."):
@@ -100,9 +102,14 @@ def logged_numbers(metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
 
     So `loss=[1, 3]`, as from a `vmap` over two seeds, is {"loss": 2, "loss/0": 1, "loss/1": 3}.
     """
-    metrics = {name: value for name, value in metrics.items() if not _is_medium(name, value)}
-    arrays = {name: value for name, value in metrics.items() if getattr(value, "ndim", 0)}
-    numbers = as_floats({name: metrics[name] for name in metrics if name not in arrays})
+    scalars = {}
+    arrays = {}
+    for name, value in metrics.items():
+        if not getattr(value, "shape", ()) and not isinstance(value, str):
+            scalars[name] = value
+        elif not _is_medium(name, value):
+            arrays[name] = value
+    numbers = as_floats(scalars)
     for name, array in arrays.items():
         entries = np.asarray(array, np.float64)
         with np.errstate(invalid="ignore"):  # infinities of both signs

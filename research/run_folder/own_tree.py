@@ -116,6 +116,8 @@ class _Layout(NamedTuple):
     fields: Fields
     constants: list[tuple[int, str]]
     """The position and the name of each leaf that is not stored."""
+    positions: dict[tuple[int, ...], list[int]]
+    """The positions of the stored leaves, by their shapes."""
 
 
 class OwnTree:
@@ -214,6 +216,11 @@ class OwnTree:
         if step % self._watch_every == 0:
             self._check_watches()
         return Recorded(state, flat, self._layout.names, self._layout.fields)
+
+    def holds(self, recorded: Recorded, value: Tree) -> bool:
+        """Returns whether a value is itself an array of the last recorded state."""
+        positions = self._layout.positions.get(getattr(value, "shape", ()), ())
+        return any(recorded.leaves[position] is value for position in positions)
 
     def _leaves_as_before(self, state: Tree) -> list[Tree] | None:
         """Returns the leaves of a state with the structure and the forms of the last one."""
@@ -315,7 +322,11 @@ class OwnTree:
 
     def _new_layout(self, structure: PyTreeDef, names: list[str], fields: Fields) -> _Layout:
         constants = [(place, name) for place, name in enumerate(names) if name in self._static]
-        return _Layout(structure, names, fields, constants)
+        positions: dict[tuple[int, ...], list[int]] = {}
+        for place, name in enumerate(names):
+            if name in self._stored:
+                positions.setdefault(self._stored[name].like.shape, []).append(place)
+        return _Layout(structure, names, fields, constants, positions)
 
     def _check_stored(self, name: str, leaf: Tree) -> None:
         if not isinstance(leaf, NUMBERS):

@@ -69,8 +69,9 @@ class Dispatched(NamedTuple):
 
     def is_ready(self) -> bool:
         """Returns whether the devices have finished the step."""
-        arrays = (value for value in self.metrics.values() if isinstance(value, jax.Array))
-        return all(array.is_ready() for array in arrays)  # type: ignore[attr-defined]
+        return all(
+            value.is_ready() for value in self.metrics.values() if hasattr(value, "is_ready")
+        )
 
 
 class Recorder:

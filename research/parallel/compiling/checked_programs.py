@@ -22,7 +22,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
-from research.parallel.jaxprs.tracing import known_primitives
+from research.parallel.jaxprs.tracing import NEW_PRIMITIVES, known_primitives
 from research.parallel.kernels.choices import TARGET, KernelChoices, Target
 from research.parallel.spmd.compilation import DETERMINISTIC, compile_with, compiler_options
 from research.parallel.spmd.layout import sharding_over_context
@@ -77,7 +77,7 @@ class Dispatch(NamedTuple):
         """Runs a call only if JAX has run one with the same structure, shapes and shardings."""
         try:
             with (
-                known_primitives(),
+                jax_internals.without_flags(NEW_PRIMITIVES),
                 sharding_over_context(self.shard_over_context),
                 OUTERMOST(self.outermost),
                 jax.no_tracing(True),

@@ -5,7 +5,7 @@ the mesh is kept until the script drops the original, or calls the step without 
 """
 
 import weakref
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -49,7 +49,7 @@ class PlacedCopies:
     ) -> list[Tree]:
         """Returns the `leaves` of a call with these `shardings`. None leaves one as it is."""
         moves: dict[int, _Move] = {}
-        repetitions = Counter[int]()
+        repetitions: dict[int, int] = defaultdict(int)
         for position, (leaf, sharding) in enumerate(zip(leaves, shardings, strict=True)):
             if sharding is not None:
                 moves[position] = _Move(id(leaf), sharding, repetitions[id(leaf)])
