@@ -31,10 +31,12 @@ from research.hosts.system.cpu import keep_threads, num_threads
 from research.hosts.system.jax_internals import has_backend
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.own_config import changes_of_training
+from research.run_folder.own_detours import Detours
 from research.run_folder.own_plans import read_plans
 from research.run_folder.resuming.same_training import refuse_other_training
 from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (
+    BRANCHING,
     OWN_LOOP,
     RunFolder,
     Segment,
@@ -81,7 +83,9 @@ class LoopOpening(NamedTuple):
     def check_hyperparameters(self) -> None:
         """Raises UserError if the folder has other values of what decides the training."""
         saved = self._saved_hyperparameters()
-        if saved is None or self.hyperparameters is None:
+        newest = max(complete_steps(self.folder.checkpoints))
+        is_new_branch = Detours.read(self.folder).branch_step == newest
+        if saved is None or self.hyperparameters is None or is_new_branch:
             return
         run = self.folder.read("config")["run"]
         changes = changes_of_training(
@@ -223,6 +227,8 @@ def locked(folder: RunFolder, place: str | None = None, is_new: bool = False) ->
         if is_archived and not folder.is_in_use():
             return  # a finished run needs no lock, and any other one is refused before its steps
         locks.enter_context(folder.locked(patience, is_new))
+        if not is_new and (folder.path / BRANCHING).exists():
+            raise UserError(f"{folder.path} is a branch that has not begun: repeat its command")
         folder.free_abandoned()
         if is_new and is_first():
             folder.create()  # refuses a run that the last holder of the lock has begun

@@ -32,6 +32,7 @@ from research.base.formats import Json
 from research.base.positions import refuse_other_examples
 from research.errors import UserError
 from research.hosts.group.processes import index, on_process_0
+from research.run_folder.own_detours import Detours
 from research.run_folder.own_loaders import (
     PersistentLoaders,
     set_generators,
@@ -103,6 +104,7 @@ class EpochLoop(OwnLoop):
         self._at_start: Json | None = None  # Python's side, when this epoch began
         self._resumed: Json | None = None  # Python's side at the save, until the loop is there
         self._is_loader_resumed = False  # whether the next loader is the first one after a resume
+        self._detour = 0  # number of batches that the next loader leaves out
         self._loader: object = None
         self._planned: Agenda | None = None  # for the last step, before the next batch was read
         self._before_fetch: Json | None = None  # Python's side then, if a save needs it
@@ -167,6 +169,7 @@ class EpochLoop(OwnLoop):
             batch = self._fetch(iterator)
             self._cursor.first_batch = marks_of(batch)
             self._cursor.first_of_run = self._cursor.first_of_run or self._cursor.first_batch
+        batch = self._after_detour(batch, iterator)
         while batch is not _END:
             if self._open_metrics is not None:
                 self._next_batch = batch
@@ -319,6 +322,21 @@ class EpochLoop(OwnLoop):
         self._resumed = {name: parts[name] for name in ("data", "objects") if name in parts}
         self._resumed["generators"] = parts["generators"]
         self._is_loader_resumed = True
+
+    def _skip_batches(self, detours: Detours) -> None:
+        self._detour = detours.skips.get(self.step, 0)  # the cursor counts the earlier ones
+
+    def _after_detour(self, batch: Tree, iterator: Iterator[Batch]) -> Tree:
+        """Returns `batch`, or the one after those that a rewind has left out."""
+        for number in range(self._detour):
+            if (batch := self._fetch(iterator)) is _END:
+                raise UserError(
+                    f"epoch {self._cursor.epoch} would have no batch left after skipping "
+                    f"{self._detour}: rewind again, and skip at most {number}"
+                )
+        self._cursor.batches += self._detour
+        self._detour = 0
+        return batch
 
     def _source(self) -> Source:
         return Source.EPOCHS

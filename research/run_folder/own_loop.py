@@ -43,6 +43,7 @@ from research.run_folder.hooks import (
 )
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
+from research.run_folder.own_detours import Detours
 from research.run_folder.own_metrics import (
     COUNTERS,
     MetricNames,
@@ -186,6 +187,10 @@ class OwnLoop(OpenRun):
     is_over = False
     _unrestored = ""
     """Why the position in the data could not be restored, if it could not."""
+    batches_to_skip = 0
+    """Number of batches that only the script can leave out."""
+    is_skip_known = False
+    """Whether the script has asked for that number."""
     has_begun = False
     """Whether the script has reached its loop."""
     is_exhausted = False
@@ -319,8 +324,17 @@ class OwnLoop(OpenRun):
         beside = beside_arrays(self.saved_position())
         notes = Notes.from_json(beside["state"]) if "state" in beside else None
         self.state = self._tree.restored(state, notes)
-        self._saved_claims = beside.get("claims", {})
+        detours = Detours.read(self.folder)
+        self._saved_claims = detours.claims_at(step, beside.get("claims", {}))
         self._restore_parts(beside)
+        self._skip_batches(detours)
+
+    def _skip_batches(self, detours: Detours) -> None:
+        """Leaves out the batches that a rewind has named, or else lets the script do so."""
+        if self._position:  # it has moved past the earlier ones
+            self.batches_to_skip = self._position.skip(detours.skips.get(self.step, 0))
+        else:
+            self.batches_to_skip = detours.skipped_until(self.step)
 
     def _restore_parts(self, parts: Json) -> None:
         self._objects.restore(parts.get("objects", {}))
@@ -389,6 +403,11 @@ class OwnLoop(OpenRun):
         A script that only reads the state of a run has no loop, and needs none of its steps.
         """
         self.has_begun = True
+        if self.batches_to_skip and not (self.is_skip_known or self.is_over):
+            raise UserError(
+                f"this run leaves out {self.batches_to_skip} batches, which only your script can "
+                "draw: skip `run.batches_to_skip` of them before the loop"
+            )
         on_process_0(self._check_script)
         self._objects.begin_steps(takes_steps=not self.is_over)
         if self._position:

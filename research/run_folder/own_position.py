@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -168,6 +168,14 @@ class OwnPosition:
     def _batch_at(self, positions: list[Tree]) -> Marks:
         self.restore(positions)
         return marks_of(next(self._data, None))
+
+    def skip(self, batches: int) -> int:
+        """Leaves out some `batches` of an iterator. Returns the number that the script has to."""
+        if not isinstance(self._data, Iterator):
+            return batches
+        if sum(1 for _ in islice(self._data, batches)) < batches:
+            raise UserError(f"`data` ends within the {batches} batches to skip: rewind with fewer")
+        return 0
 
     def begin_steps(self) -> None:
         """Tells that the script has reached its loop."""

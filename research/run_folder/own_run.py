@@ -290,6 +290,17 @@ class OwnRun:
         """The number of steps that have been recorded so far, including those before a resume."""
         return self._loop.step
 
+    @property
+    def batches_to_skip(self) -> int:
+        """The number of further batches that your script has to leave out before its loop.
+
+        It comes from `--skip-batches` of `research rewind` or `research branch`. It is 0 for an
+        iterator as `data`, and in a loop over epochs, because the run then skips them itself.
+        Without `data`, the next batch has the number `run.step + run.batches_to_skip`.
+        """
+        self._loop.is_skip_known = True
+        return self._loop.batches_to_skip
+
     def __iter__(self) -> Iterator[int]:
         """Yields the numbers of the steps that remain, and then closes the run.
 

@@ -69,9 +69,7 @@ class Dispatched(NamedTuple):
 
     def is_ready(self) -> bool:
         """Returns whether the devices have finished the step."""
-        return all(
-            value.is_ready() for value in self.metrics.values() if hasattr(value, "is_ready")
-        )
+        return all(each.is_ready() for each in self.metrics.values() if hasattr(each, "is_ready"))
 
 
 class Recorder:

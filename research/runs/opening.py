@@ -8,6 +8,7 @@ resumes the copy (see `branches`). The locks are those of `research.run_folder.o
 import contextlib
 import os
 import shlex
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -19,7 +20,7 @@ import jax
 from research.base import formats
 from research.base.configuration import check_storable
 from research.base.meanings import TRAINING
-from research.base.paths import is_address
+from research.base.paths import expand_home, is_address
 from research.base.user_code.modules import is_installed
 from research.base.user_code.source import source_of
 from research.data import DataConfig, Dataset
@@ -30,6 +31,7 @@ from research.hosts.group.log import inform, log, print_summary, spinner
 from research.hosts.group.processes import (
     barrier,
     broadcast_from_process_0,
+    count,
     is_first,
     on_process_0,
 )
@@ -42,6 +44,7 @@ from research.run_folder.opening import (
     newest_folder,
     restore_threads,
 )
+from research.run_folder.own_detours import Detours
 from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (
     BRANCHING,
@@ -507,21 +510,21 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
                     fetch_checkpoint(folder.path)
                 yield Opening(folder, changed, saved, data=data, only_reads=True, step=step)
                 return
-            name = f"{folder.path.resolve().name}-{'branch' if step is None else f'from-{step}'}"
-            place = changed.run.directory or on_process_0(lambda: str(create_default_folder(name)))
+            place = changed.run.directory or _default_place(folder, fork)
             changed = in_directory(changed, place)
         target = RunFolder(working_folder(place)) if place else folder
         print_summary(run_folder=target.path)
         report_changes(folder)
         if place is not None:
-            steps = partial(with_budget, with_data(changed, data), saved, folder)
-            with _branch(folder, target, place, fork or Fork(), steps, check):
+
+            def end(step: int) -> int:
+                return with_budget(with_data(changed, data), saved, folder, step).run.steps
+
+            with _branch(folder, target, place, fork or Fork(), end, check):
                 yield Opening(target, changed, saved, folder.path, data=data)
             return
         check(None if address else folder.path)
         with locked(folder, address):
-            if (folder.path / BRANCHING).exists():
-                raise UserError(f"{folder.path} is a branch that has not begun: repeat its command")
             if folder.read("config") != config:  # by the process that held the lock
                 saved, changed, _ = _apply(change, folder)
             gather_checkpoints(folder)
@@ -551,17 +554,42 @@ def in_directory(experiment: Experiment, directory: str | None) -> Experiment:
     return replace(experiment, run=replace(experiment.run, directory=directory))
 
 
+def _default_place(parent: RunFolder, fork: Fork) -> str:
+    suffix = "branch" if fork.step is None else f"from-{fork.step}"
+    name = f"{parent.path.resolve().name}-{suffix}"
+    return on_process_0(lambda: str(create_default_folder(name)))
+
+
+def branch_own_loop(path: Path | str, fork: Fork, directory: Path | str | None) -> Path:
+    """Returns a new folder, in which the user's script can continue a step of its run."""
+    if is_address(directory) or count() > 1:
+        raise UserError("a branch of your own loop needs a single process, and a folder on a disk")
+    parent = newest_folder(path)
+    fork = fork.resolved(parent)
+    place = expand_home(os.fspath(directory)) if directory else _default_place(parent, fork)
+    folder = RunFolder(Path(place))
+    # Only the script knows the length of the branch.
+    with _branch(parent, folder, place, fork, end=lambda _: sys.maxsize, check=lambda _: None):
+        step = Parent.read(folder.path).step or 0
+        detours = Detours.read(folder)
+        skipped = detours.skips.get(step, 0) + fork.skip_batches
+        detours.skipping(step, skipped)._replace(branch_step=step).write(folder)
+        (folder.path / BRANCHING).unlink()
+    log(f"{place} is a branch at step {step}: give it to `open_run`, and start your script")
+    return folder.path
+
+
 @contextlib.contextmanager
 def _branch(
     parent: RunFolder,
     folder: RunFolder,
     place: str,
     fork: Fork,
-    after: Callable[[int], Experiment],
+    end: Callable[[int], int],
     check: Callable[[Path | None], None],
 ) -> Iterator[None]:
     """Copies `parent` into the new `folder`, and locks that. Removes the copy again if an error
-    comes before the new run has recorded its settings. These are known `after` a step."""
+    comes before the new run has recorded its settings. `end` is that of `copy_run`."""
 
     def create() -> None:
         if folder.path.resolve().is_relative_to(parent.path.resolve()):
@@ -578,7 +606,7 @@ def _branch(
 
     def copy() -> None:
         folder.write(Path(BRANCHING).stem, {"before": before})
-        copy_run(parent, folder, lambda step: after(step).run.steps, fork)
+        copy_run(parent, folder, end, fork)
         remember_address(folder.path, place)
 
     on_process_0(create)

@@ -11,6 +11,7 @@ from research.base.durable_files import sync, write_atomically
 from research.errors import UserError
 from research.hosts.group.log import log
 from research.hosts.group.processes import count
+from research.run_folder.own_detours import Detours
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import LAUNCH_FINISHED, OUTCOME, complete_steps
 from research.run_folder.storage.kept_steps import Step
@@ -44,7 +45,7 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
         path: the run, or its folder.
         step: a step that the run has kept, or "best" (None: the newest).
         skip_batches: number of batches to leave out after `step`, such as those of a spike. It
-            replaces any earlier skip at that step.
+            replaces any earlier skip at that step. For your own loop, see `OwnRun.batches_to_skip`.
 
     Returns:
         The `Run`. Its metrics and checkpoints end at `step`.
@@ -71,11 +72,6 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
         raise UserError("`research rewind` needs a single process: start it without a launcher")
     with stored(path) as folder, folder.locked():
         saved = None if folder.is_of_own_loop else saved_experiment(folder)
-        if skip_batches and saved is None:
-            raise UserError(
-                f"{folder.place} is the run of your own loop, which reads its batches itself: "
-                "leave out --skip-batches, and skip them in the loop"
-            )
         last = chosen_checkpoint(folder, normalized(int, chosen_step(path, step)))
         if is_private(folder.path):
             raise UserError(f"the ε of {folder.place} counts all its steps: use `research branch`")
@@ -110,6 +106,8 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
         if consumed is not None:
             earlier = [skip for skip in consumed.skips if skip[0] < last]
             consumed._replace(skips=earlier).skipping(last, skip_batches).write(folder)
+        else:
+            Detours.read(folder).skipping(last, skip_batches).write(folder)
         rewind_address(folder, last, aside, ENDINGS)
     if isinstance(path, Run):
         forget(path)

@@ -21,6 +21,7 @@ from research.hosts.group.processes import join_for_run, on_process_0
 from research.hosts.group.stopping import StopRequest
 from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.run_folder.lifecycle import pass_on_signal
+from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.kept_steps import Step
 from research.run_folder.storage.remote_runs import has_begun
 from research.runs.branches import Fork
@@ -29,6 +30,7 @@ from research.runs.loop.run_to_end import running
 from research.runs.opening import (
     Continued,
     New,
+    branch_own_loop,
     check_same_experiment,
     in_directory,
     opened,
@@ -170,9 +172,13 @@ def resume(
     return carry_out(Continued(path, lambda e: e.replace(change, **settings), data), prepare)
 
 
+def _unchanged(experiment: Experiment) -> Experiment:
+    return experiment
+
+
 def branch(
     path: Path | str,
-    change: Change = lambda e: e,
+    change: Change = _unchanged,
     step: Step = None,
     data: DataConfig | None = None,
     skip_batches: int = 0,
@@ -183,6 +189,9 @@ def branch(
 
     Without changes, it has the losses of its parent. The parent stays as it is, and may still be
     training. The errors are those of `train`.
+
+    For a run of `open_run`, it only prepares the folder, and takes no setting but `directory`. Give
+    that folder to `open_run`. The script may then have another rate, loss or `config`.
 
     Args:
         path: the parent, or its folder.
@@ -213,4 +222,12 @@ def branch(
     check_type(NonNegativeInt, skip_batches := normalized(int, skip_batches), "skip_batches")
     check_range(NonNegativeInt, skip_batches, "branch.skip_batches")
     fork = Fork(normalized(int, chosen_step(path, step)), skip_batches)
+    has_changes = change is not _unchanged or data is not None or settings.keys() - {"directory"}
+    if RunFolder.existing(path).is_of_own_loop:
+        if has_changes:
+            raise UserError(
+                f"{path} is the run of your own loop, whose script has its settings: give `branch` "
+                "only --step, --skip-batches and --run.directory, and change the script"
+            )
+        return run_at(branch_own_loop(path, fork, settings.get("directory")))
     return carry_out(Continued(path, lambda e: e.replace(change, **settings), data, fork), prepare)

@@ -181,7 +181,7 @@ def test_tables_plots_and_pages_read_the_folder(finished):
 
 @pytest.mark.parametrize(
     "command",
-    ["resume", "branch", "evaluate", "sample", "export --to unused", "rewind --skip-batches 1"],
+    ["resume", "branch --run.steps 20", "evaluate", "sample", "export --to unused"],
 )
 def test_other_commands_say_what_they_lack(command, finished, mistake):
     name, *options = command.split()

@@ -4,6 +4,7 @@ import contextlib
 from dataclasses import replace
 from functools import partial
 
+import grain
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -187,3 +188,75 @@ def test_a_sweep_gives_each_run_of_a_script_its_options_and_its_folder(
     assert "another config.twice" in mistake(*command[:3], *command[4:])
     (tmp_path / "train.py").write_text(SCRIPT.replace("1 +", "2 +"))
     assert "another script" in mistake(*command)
+
+
+def batches_trained(folder, source, steps):
+    """Trains on the numbers 0, 1, 2, ... as batches. Returns all that the state has had."""
+    draws = np.random.default_rng(0).random(20).tolist()
+    data = {
+        "iterator": iter(grain.MapDataset.range(20).to_iter_dataset()),
+        "generator": np.random.default_rng(0),
+    }.get(source)
+    length = {"epochs": 1} if source == "epochs" else {"steps": steps}
+    with contextlib.suppress(OSError), open_run(folder, **length, data=data, keep_every=2) as run:
+        seen = run.restore_or(lambda: np.full(20, -1))
+        if source == "generator":
+            data.random(run.batches_to_skip)
+        first = run.step + run.batches_to_skip
+        numbers = {
+            "iterator": data,
+            "generator": (draws.index(data.random()) for _ in draws),
+            "steps": iter(range(first, 20)),
+        }.get(source)
+        for _ in run:
+            for number in run.batches(range(20)) if numbers is None else [next(numbers)]:
+                if run.step == steps:
+                    raise OSError("a host has failed")
+                seen[run.step] = number
+                run.record(seen)
+    return seen[:steps].tolist()
+
+
+@pytest.mark.parametrize("source", ["iterator", "generator", "steps", "epochs"])
+def test_a_rewind_and_a_branch_leave_out_their_batches_once(source, tmp_path):
+    assert batches_trained(tmp_path / "run", source, 4) == [0, 1, 2, 3]
+    research.rewind(tmp_path / "run", step=2, skip_batches=3)
+    assert batches_trained(tmp_path / "run", source, 4) == [0, 1, 5, 6]
+    assert batches_trained(tmp_path / "run", source, 6) == [0, 1, 5, 6, 7, 8]
+    branch = research.branch(tmp_path / "run", step=4, skip_batches=1, directory=tmp_path / "new")
+    assert batches_trained(branch, source, 6) == [0, 1, 5, 6, 8, 9]
+
+
+def test_a_script_that_ignores_a_skip_is_refused(tmp_path):
+    train(tmp_path, 2)
+    research.rewind(tmp_path, skip_batches=1)
+    with pytest.raises(UserError, match=r"skip `run\.batches_to_skip`"):
+        train(tmp_path, 3)
+
+
+def test_a_branch_may_change_its_training_once_and_any_start_may_log_layers(tmp_path):
+    def trained(folder, rate, steps, **options):
+        @research.jit(mesh={"data": 2})
+        def step(weights, x):
+            gradients = research.grad(loss)(weights, x)
+            return jax.tree.map(lambda weight, slope: weight - rate * slope, weights, gradients)
+
+        with open_run(folder, steps, config={"rate": rate}, keep_every=2, **options) as run:
+            weights = run.restore_or(create)
+            for number in run:
+                weights = step(weights, batch(number))
+                run.record(weights)
+        return weights["down"]["kernel"]
+
+    parent, branch = tmp_path / "parent", tmp_path / "branch"
+    trained(parent, 0.5, steps=3)
+    trained(parent, 0.5, steps=4, log_layers=True)
+    assert main(["branch", str(parent), "--step", "2", "--run.directory", str(branch)]) == 0
+    at_branch = research.load(parent, step=2).restore()
+    expected = (
+        at_branch["down"]["kernel"] - 0.1 * jax.grad(loss)(at_branch, batch(2))["down"]["kernel"]
+    )
+    np.testing.assert_allclose(trained(branch, 0.1, steps=3), expected, atol=1e-6)  # rounding
+    assert research.run_table(branch)["parent_step"].tolist() == [2]
+    with pytest.raises(UserError, match="rate"):
+        trained(branch, 0.2, steps=4)

@@ -8,6 +8,7 @@ uncommitted.patch  the changes of the user's imported modules since their commit
 format.json        the number of the folder's format
 environment.json   each start's versions, devices, git commit, command, `Segment` and `Evaluated`
 kernels.json       on accelerators: the kernels that have failed their trial
+detours.json       an own loop: the batches that it skips, and the step at which it has branched
 plans.json         an own loop: the plans that Reigen has chosen for its losses
 next_steps.json    an own loop: digests of the step after each of its newest checkpoints
 data.json          name and digest of the data

@@ -148,9 +148,8 @@ def rewind_address(folder: RunFolder, last: int, aside: Path, removed: Sequence[
     for step in (step for step in reversed(begun_steps(store)) if step > last):
         store.copy(f"checkpoints/{step}", f"{place}/{step}")
         _Upload(folder)._remove_checkpoint(step)
-    names = [".identity", "metrics.jsonl", "consumed.json"]
-    if folder.earlier_configs():
-        names.append("history.json")
+    changed = ".identity", "metrics.jsonl", "consumed.json", "detours.json", "history.json"
+    names = [name for name in changed if (folder.path / name).exists()]
     store.upload([folder.path / name for name in names], names)
 
 

@@ -46,6 +46,7 @@ def train(command: str, parser: Parser, rest: list[str]) -> int:
     processes.initialize(options.cpu_devices)
     with spinner("starting"):
         from research.run_folder.lifecycle import LateSignal
+        from research.run_folder.storage.folder import RunFolder
         from research.runs import train as runs
         from research.runs.opening import Continued
         from research.runs.preparation.saved_experiment import experiment_in
@@ -60,7 +61,11 @@ def train(command: str, parser: Parser, rest: list[str]) -> int:
             print_next(runs.train(_on_all_devices(experiment), name=name, config=target))
 
     with contextlib.suppress(LateSignal):
-        if command == "branch":
+        if command == "branch" and RunFolder.existing(target).is_of_own_loop:
+            given = {flag: " ".join(values) for flag, *values in split_options(fields)}
+            given["directory"] = given.pop("--run.directory", "")
+            runs.branch(target, step=options.step, skip_batches=options.skip_batches, **given)
+        elif command == "branch":
             edit = changes(command, target, fields)
             print_next(runs.branch(target, edit, options.step, skip_batches=options.skip_batches))
         elif not started(command, folder, start) and folder is not None:
