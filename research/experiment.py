@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import optax
+from flax import nnx
 
 from research.algorithms import Algorithm, Synchronous
 from research.algorithms.own_loss import (
@@ -89,8 +90,17 @@ from research.models import (
     ResNetConfig,
     TransformerConfig,
 )
-from research.models.classifiers import BertConfig, ImageNetResNetConfig, ViTConfig
-from research.models.huggingface import HuggingFace
+from research.models.classifiers import (
+    BertConfig,
+    ImageClassifierConfig,
+    ImageNetResNetConfig,
+    ViTConfig,
+)
+from research.models.huggingface.classifiers import read_classifier
+from research.models.huggingface.families import FAMILIES, read_config
+from research.models.huggingface.hub import check_preprocessing, find_model
+from research.models.huggingface.tensors import read_json
+from research.models.specification import Specification
 from research.models.wrapping.compute import ComputeConfig, in_one_place, shares_settings
 from research.models.wrapping.lora import Head, LoRA
 from research.optimizers import (
@@ -114,6 +124,12 @@ from research.optimizers.any_optax import FinishedOptimizer
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
+from research.pytorch.hub.configs import (
+    ConvertedConfig,
+    ConvertedImageConfig,
+    ConvertedTextConfig,
+    converted_config,
+)
 
 __all__ = [
     "LAMB",
@@ -163,6 +179,46 @@ __all__ = [
     "Yogi",
 ]
 
+
+@dataclass(frozen=True)
+class HuggingFace:
+    """A model of Hugging Face with its weights and its tokenizer.
+
+    An experiment replaces it by the config with the same form, and takes the initial weights and
+    the tokenizer or the preprocessing of images from it.
+    """
+
+    place: str
+    """Folder, or name on the Hub such as `openai-community/gpt2`."""
+
+    def __post_init__(self) -> None:
+        if isinstance(self.place, Path):
+            object.__setattr__(self, "place", str(self.place))
+        if not isinstance(self.place, str) or not self.place:
+            raise UserError(
+                "--model hf needs a model: write hf:FOLDER, or hf:NAME with a name on the Hugging "
+                "Face Hub, such as hf:openai-community/gpt2"
+            )
+
+    def config(self) -> ModelConfig:
+        """Returns the form of the model: its port, or else a config that converts it from PyTorch.
+        Raises UserError if there is no such model."""
+        folder = find_model(self.place, weights=False)
+        if (classifier := read_classifier(folder)) is not None:
+            if isinstance(classifier.config, ImageClassifierConfig) and classifier.architecture:
+                check_preprocessing(self.place)
+            return classifier.config
+        path = folder / "config.json"
+        description = read_json(path)
+        if str(description.get("model_type")) in FAMILIES:
+            return read_config(description, path)[1]
+        return converted_config(folder)
+
+    def build(self, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
+        """Returns a model of this form with random parameters."""
+        return self.config().build(specification, rngs)
+
+
 MODELS: dict[str, type] = choices(
     ModelConfig,
     {
@@ -177,6 +233,8 @@ MODELS: dict[str, type] = choices(
         "imagenet-resnet": ImageNetResNetConfig,
         "vit": ViTConfig,
         "bert": BertConfig,
+        "converted-text": ConvertedTextConfig,
+        "converted-image": ConvertedImageConfig,
     },
 )
 """Models by name."""
@@ -475,6 +533,11 @@ class Experiment:
             raise UserError(
                 f"--compute is for a model of your own, and --model is {option_name(self.model)}: "
                 "use the model's settings, such as --model.dtype, or --model.products for float8"
+            )
+        if isinstance(self.model, ConvertedConfig) and self.run.initialize_from is None:
+            raise UserError(
+                "a family without a port starts from pretrained weights: use --model hf:NAME, or "
+                "convert a new module of PyTorch with `research.from_torch`"
             )
         is_random = self.run.initialize_from is None and is_shipped(type(self.model))
         if self.adapter is not None and is_random:  # a user's `build` can load weights itself

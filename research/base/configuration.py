@@ -69,8 +69,8 @@ _ADAPTERS: list[type] = []
 
 
 def adapter(kind: type[T]) -> type[T]:
-    """Registers a class that only holds a user's parts. A run stores it by its name, and treats it
-    like a user's class. The command line does not offer it."""
+    """Registers a class that only holds the code of others. A run stores it by its name, and
+    treats it like a user's class. Only `choices` offer it on the command line."""
     _ADAPTERS.append(kind)
     return kind
 

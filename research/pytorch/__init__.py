@@ -8,5 +8,5 @@
 `module.py` has the NNX module, which runs a graph for each mode and input shape. `weights.py` moves
 the weights in and out, and `check.py` compares the result with training in PyTorch.
 `sharing.py` finds weights that share their memory, and `python_state.py` state that a graph lacks.
-No other folder imports this one, or asks whether a model came from PyTorch.
+`adapters.py` adds LoRA to a graph, and `hub/` converts the models of `--model hf:NAME`.
 """

@@ -78,7 +78,7 @@ def capture(twin: Twin, modes: Modes, signature: Signature, rules: Mapping[str, 
             torch.default_generator.manual_seed(UNUSUAL_SEED)
             return torch.export.export(call, tensors, strict=False), call.found
 
-    with _quiet(), torch.inference_mode(False), torch.enable_grad(), _explained(twin.module):
+    with quiet(), torch.inference_mode(False), torch.enable_grad(), _explained(twin.module):
         program, found = export_with_guards(export)
         program = program.run_decompositions(_decompositions(rules))
     graph = _record(program, found.outputs, twin.module)
@@ -176,7 +176,7 @@ def _decompositions(rules: Mapping[str, Rule]) -> Tree:
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
+def quiet() -> Iterator[None]:
     """Hides PyTorch's warnings and logs about its own export, on which the user cannot act."""
     before = logging.root.manager.disable
     logging.disable(logging.ERROR)

@@ -36,6 +36,8 @@ from research.pytorch.weights import write_back
 
 MAX_BYTES = 8 * 2**30
 """The most memory that a comparison may need, by `estimated_bytes`."""
+BYTES_PER_WEIGHT = 28
+"""Both sides hold seven float32 copies of a weight and its gradient together."""
 TOLERANCE = 1e-3
 """A relative difference that needs no explanation."""
 MARGIN = 5
@@ -72,7 +74,7 @@ def estimated_bytes(module: torch.nn.Module, graph: Graph) -> int:
     """Returns the memory of a comparison: weights and gradients on both sides, and activations."""
     weights = sum(tensor.numel() for tensor in tensors_of(module).values())
     activations = sum(x.size for node in graph.nodes for x in jax.tree.leaves(node.result))
-    return 4 * (7 * weights + activations)
+    return BYTES_PER_WEIGHT * weights + 4 * activations
 
 
 def compare(call: Call, graph: Graph, rules: Mapping[str, Rule]) -> None:

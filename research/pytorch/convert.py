@@ -13,10 +13,11 @@ from research.base import Tree
 from research.base.optional_packages import install_command
 from research.errors import UserError
 from research.models.wrapping.concrete_values import outside_of_traces
+from research.pytorch.adapters import adaptable_weights
 from research.pytorch.capture import STRIDED_VIEW
 from research.pytorch.check import MAX_BYTES, Call, compare, estimated_bytes
 from research.pytorch.graph import Graph, run
-from research.pytorch.module import Program, TorchModule, modes_of
+from research.pytorch.module import Program, TorchModule, modes_of, offer_adapters
 from research.pytorch.operations import RULES
 from research.pytorch.operations.random import KeyedDraws
 from research.pytorch.operations.table import Rule, full_name
@@ -50,6 +51,7 @@ def convert(
     modes = modes_of(model)
     signature = Signature.of(inputs, keywords)
     graph = program.graph(modes, signature)
+    offer_adapters(model, adaptable_weights(module, graph))
     arrays = arrays_of(inputs, keywords)
     with outside_of_traces():  # a run builds its model inside of a trace
         _try_rules(module, graph, signature, rules)

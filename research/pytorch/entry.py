@@ -15,6 +15,12 @@ if TYPE_CHECKING:
     from research.pytorch.module import TorchModule
 
 
+def require_pytorch(feature: str) -> None:
+    """Raises UserError with the command that installs PyTorch, if it is missing."""
+    if importlib.util.find_spec("torch") is None:
+        raise UserError(f"{feature} needs PyTorch: run `{install_command('torch')}`")
+
+
 def from_torch(
     module: "torch.nn.Module",
     /,
@@ -57,8 +63,7 @@ def from_torch(
         >>> model(torch.ones(5, 4).numpy()).shape
         (5, 2)
     """
-    if importlib.util.find_spec("torch") is None:
-        raise UserError(f"`from_torch` needs PyTorch: run `{install_command('torch')}`")
+    require_pytorch("`from_torch`")
     from research.pytorch.convert import convert
 
     operations = operations or {}

@@ -20,10 +20,11 @@ from research.base import Tree
 from research.errors import UserError
 from research.models.frozen import freeze
 from research.models.wrapping.concrete_values import outside_of_traces
+from research.pytorch.adapters import with_adapters
 from research.pytorch.capture import capture
 from research.pytorch.graph import Graph, run
 from research.pytorch.operations.random import KeyedDraws
-from research.pytorch.operations.table import Rule, wide_dtype
+from research.pytorch.operations.table import Rule
 from research.pytorch.sharing import ties_of
 from research.pytorch.tensors import Signature, arrays_of, jax_dtype, to_array
 from research.pytorch.twin import Modes, Twin, tensors_of
@@ -33,7 +34,7 @@ Path = tuple[str, ...]
 
 LISTS = (torch.nn.ModuleList, torch.nn.Sequential)
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-BOOKKEEPING = ("_pytree__", "to_nnx__")
+BOOKKEEPING = ("_pytree__", "to_nnx__", "lora_")
 """The prefixes of the attributes that Flax and a run put on a module."""
 
 
@@ -55,6 +56,8 @@ class Program:
         self.ties = ties_of(module)
         self.members: dict[Path, str] = {}
         """The members that the converted module held at first, by `_members`."""
+        self.is_transposed: dict[str, bool] = {}
+        """Whether it is [outputs, inputs], for each weight that can have an adapter."""
         self._twin = Twin(module)
         self._graphs: dict[tuple[Modes, Signature], Graph] = {}
 
@@ -116,11 +119,15 @@ class TorchModule(Submodule):
         graph = self._program.graph(modes_of(self), Signature.of(inputs, keywords))
         arrays = [jnp.asarray(to_array(array)) for array in arrays_of(inputs, keywords)]
         variables = variables_of(self)
-        values = {name: _value(name, variables[name]) for name in graph.variables.values()}
-        for name, value in values.items():
-            dtype = self._program.dtypes[name]
-            if value.dtype != dtype and value.dtype == wide_dtype(dtype):  # see `variable_like`
-                values[name] = value.astype(dtype)
+        # A trained weight has at least 32 bits, and an adapter may store a frozen one with 16.
+        values = {
+            name: _value(name, variables[name]).astype(self._program.dtypes[name])
+            for name in graph.variables.values()
+        }
+        layers = adapted_layers(self)
+        graph = with_adapters(graph, {name: layer.lora_scale for name, layer in layers.items()})
+        for name, layer in layers.items():
+            values |= {f"{name}.down": layer.lora_down[...], f"{name}.up": layer.lora_up[...]}
         draw = KeyedDraws(self.rngs.dropout)
         outputs, updates = run(graph, self._program.rules, arrays, values, draw)
         for name, value in updates.items():
@@ -130,8 +137,8 @@ class TorchModule(Submodule):
     def to_torch(self, module: torch.nn.Module) -> torch.nn.Module:
         """Writes all parameters and buffers into the PyTorch `module`, and returns it.
 
-        Its tensors keep their dtypes and devices, but those on `meta` move to the CPU. On several
-        hosts, all processes must call this.
+        Its tensors keep their dtypes and devices, but those on `meta` move to the CPU. The adapters
+        of a run are merged into the weights. On several hosts, all processes must call this.
 
         Raises:
             UserError: if `module` has other tensors. It is then left as it was.
@@ -139,6 +146,10 @@ class TorchModule(Submodule):
         _refuse_changed_tree(self)
         variables = variables_of(self)
         values = {name: _value(name, variables[name]) for name in variables}
+        for name, layer in adapted_layers(self).items():
+            product = jnp.matmul(layer.lora_down[...], layer.lora_up[...], precision="highest")
+            product = product.T if self._program.is_transposed[name] else product
+            values[name] = values[name] + layer.lora_scale * product
         write_back(module, values, self._program.ties)
         return module
 
@@ -204,13 +215,30 @@ def _variable(name: str, tensor: torch.Tensor, value: Tree) -> nnx.Variable:
 
 def variables_of(model: TorchModule) -> dict[str, nnx.Variable]:
     """Returns the variables by their names in PyTorch."""
-    variables = {}
-    for name in model._program.dtypes:
-        node: Tree = model
-        for part in name.split("."):
-            node = node[int(part)] if isinstance(node, nnx.List) else getattr(node, part)
-        variables[name] = node
-    return variables
+    return {name: _member(model, name) for name in model._program.dtypes}
+
+
+def _member(node: Tree, name: str) -> Tree:
+    for part in name.split("."):
+        node = node[int(part)] if isinstance(node, nnx.List) else getattr(node, part)
+    return node
+
+
+def offer_adapters(model: TorchModule, is_transposed: dict[str, bool]) -> None:
+    """Lets `--adapter lora` find the layers of these weights."""
+    model._program.is_transposed = is_transposed
+    for name in is_transposed:
+        layer = _member(model, name.removesuffix(".weight"))
+        layer.lora_features = (
+            layer.weight.shape[::-1] if is_transposed[name] else layer.weight.shape
+        )
+
+
+def adapted_layers(model: TorchModule) -> dict[str, Tree]:
+    """Returns the layers that have an adapter, by the names of their weights."""
+    names = model._program.is_transposed
+    layers = {name: _member(model, name.removesuffix(".weight")) for name in names}
+    return {name: layer for name, layer in layers.items() if hasattr(layer, "lora_down")}
 
 
 def _walk(node: object, path: Path = ()) -> Iterator[tuple[Path, object]]:

@@ -6,6 +6,7 @@
     cumsum(diff(arange(n)) != 1)                        zeros, so a causal mask has no documents
     empty.index_copy(0, order, rows)                    rows[argsort(order)]
     grouped_mm(x, w, cumsum(histc(sort(chosen))))       ragged_dot(x, w, bincount(chosen))
+    matmul(x, w.T)                                      linear(x, w)
     linear(eye(n), w)                                   w.T
 """
 
@@ -58,6 +59,7 @@ class _Simplifier:
             "aten.index.Tensor": self._without_ranges,
             "aten.cumsum.default": self._folded,
             "aten.linear.default": self._without_identity,
+            "aten.matmul.default": self._as_linear,
             "aten.index_put.default": self._as_unsort,
             "aten._grouped_mm.default": self._as_ragged_dot,
             "transformers.grouped_mm_fallback.default": self._as_ragged_dot,
@@ -121,6 +123,14 @@ class _Simplifier:
         return replace(node, operation="aten.full.default", arguments=arguments)
 
     # Adapters -------------------------------------------------------------------------------------
+
+    def _as_linear(self, node: Node) -> Node | None:
+        """Replaces Falcon's form of a linear layer by the one that gets an adapter."""
+        permute = self._source(node.arguments["other"], "aten.permute.default")
+        if permute is None or permute.arguments["dims"] != [1, 0]:
+            return None
+        arguments = {"input": node.arguments["x"], "weight": permute.arguments["x"], "bias": None}
+        return replace(node, operation="aten.linear.default", arguments=arguments)
 
     def _without_identity(self, node: Node) -> Node | None:
         """Replaces a layer's output for the identity matrix by its weight, which DoRA reads so.

@@ -33,7 +33,7 @@ from research.pytorch.twin import copy_with, first_names, objects_of, tensors_of
 
 def initial_values(module: torch.nn.Module, safetensors: str | Path | None) -> dict[str, Tree]:
     """Returns an array for each of the `tensors_of(module)`, or a shape if it has no values."""
-    tensors = tensors_of(module) | _computed_buffers(module)
+    tensors = tensors_of(module) | computed_buffers(module)
     values: dict[str, Tree] = {}
     if safetensors is not None:
         values |= _stored_values(module, tensors, str(safetensors))
@@ -52,7 +52,7 @@ def variable_like(tensor: torch.Tensor) -> jax.ShapeDtypeStruct:
     return like.update(dtype=wide_dtype(like.dtype)) if tensor.requires_grad else like
 
 
-def _computed_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+def computed_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     """Returns the buffers on `meta` that no checkpoint has, such as the frequencies of a rotary
     embedding. A model of `transformers` computes them in `initialize_weights`."""
     stored = module.state_dict().keys()

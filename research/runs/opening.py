@@ -35,8 +35,10 @@ from research.hosts.group.processes import (
     is_first,
     on_process_0,
 )
+from research.models.huggingface import find_model
 from research.parallel.kernels.choices import KernelChoices
 from research.privacy.origins import Origin
+from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.opening import (
     announce,
     created,
@@ -93,6 +95,7 @@ from research.runs.preparation.evaluated import (
 )
 from research.runs.preparation.initial_weights import Fit
 from research.runs.preparation.kernels import choose_kernels, record_kernels
+from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
 from research.runs.preparation.privacy_faults import check_influence
 from research.runs.preparation.privacy_guarantee import check_guarantee, violations_of_new_run
@@ -426,6 +429,10 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
         check_tokenizer(place, setup.data)
         if (weights := setup.given_weights()) is not None:
             Fit(setup.experiment, setup.training.functions.single, weights).check_new_layers()
+        model = setup.experiment.model
+        if isinstance(model, ConvertedConfig) and is_hugging_face(place):
+            architecture = model.architecture(setup.training.functions.single.specification)
+            on_process_0(lambda: architecture.compare(find_model(place)))
     check_influence(setup)
     return setup
 

@@ -42,6 +42,7 @@ from research.deployment.federation.messages import (
 from research.deployment.federation.submissions import SUBMISSION
 from research.errors import UserError
 from research.experiment import ChatConfig, Experiment, MeshConfig, PipelineConfig
+from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.initial_weights import initial_weights, is_below, pretrained_weights
 from research.runs.preparation.prepare import without_separator
@@ -108,6 +109,7 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
         "--run.tasks": experiment.run.tasks,
         "--after-step": experiment.after_step,
         "--compute.memory-gb": experiment.compute.memory_gb,
+        "--model hf:NAME of a family without a port": isinstance(experiment.model, ConvertedConfig),
     }.items():
         if value:
             raise UserError(f"{option} does not work across owners: leave it out")

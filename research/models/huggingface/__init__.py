@@ -3,7 +3,7 @@
 A family of models is one file, such as `llama.py`, and one row in `families.py`.
 """
 
-from research.models.huggingface.hub import HuggingFace, find_model
+from research.models.huggingface.hub import find_model
 from research.models.huggingface.transformer_weights import export, export_adapter, load
 
-__all__ = ["HuggingFace", "export", "export_adapter", "find_model", "load"]
+__all__ = ["export", "export_adapter", "find_model", "load"]

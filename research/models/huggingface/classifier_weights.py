@@ -104,12 +104,7 @@ def export_classifier(
             "dtype": "float32",
         }
     write_files(folder / "model.safetensors", tensors, iter(tensors.values()), SHARD_BYTES, False)
-    if classifier.has_tokenizer:  # its class decides which inputs `transformers` makes
-        for pattern in ("token*.json", "special_tokens_map.json", "vocab.*", "merges.txt"):
-            for file in source.glob(pattern):
-                shutil.copyfile(file, folder / file.name)
-    else:
-        _export_preprocessing(config, source, folder)
+    export_preprocessing(config, source, folder)
     (folder / "config.json").write_text(json.dumps(description, indent=2) + "\n")
 
 
@@ -118,11 +113,21 @@ def path_of(keys: Sequence[Any]) -> str:
     return ".".join(str(key.key) for key in keys)
 
 
-def _export_preprocessing(config: ImageClassifierConfig, source: Path, folder: Path) -> None:
-    if (path := source / "preprocessor_config.json").exists():
+def export_preprocessing(config: object, source: Path, folder: Path) -> None:
+    """Writes the tokenizer or the preprocessing of the classifier in `source`."""
+    if not isinstance(config, ImageClassifierConfig):
+        # The class of the tokenizer decides which inputs `transformers` makes.
+        for pattern in ("token*.json", "special_tokens_map.json", "vocab.*", "merges.txt"):
+            for file in source.glob(pattern):
+                shutil.copyfile(file, folder / file.name)
+    elif (path := source / "preprocessor_config.json").exists():
         pixels = read_json(path)
-        size = pixels.get("size")
-        pixels["size"] = dict.fromkeys(size, config.size) if isinstance(size, dict) else config.size
+        sizes = {"size": config.size}
+        if pixels.get("do_center_crop") and config.crop is not None:
+            sizes = {"size": int(config.size / config.crop), "crop_size": config.size}
+        for name, size in sizes.items():
+            stated = pixels.get(name)
+            pixels[name] = dict.fromkeys(stated, size) if isinstance(stated, dict) else size
         (folder / path.name).write_text(json.dumps(pixels, indent=2) + "\n")
 
 

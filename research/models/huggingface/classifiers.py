@@ -51,8 +51,6 @@ class Classifier(NamedTuple):
     `.statistics` names the BatchNorm after a convolution."""
     architecture: str | None
     """Class of `transformers` that reads an export (None: the model is one of `timm`)."""
-    has_tokenizer: bool = False
-    """Whether the folder has a tokenizer. Otherwise, it says how images are prepared."""
 
 
 def read_classifier(folder: Path) -> Classifier | None:
@@ -175,6 +173,21 @@ def _preprocessing(
     }
 
 
+def read_preprocessing(folder: Path) -> dict[str, Any]:
+    """Returns our settings for the `preprocessor_config.json` of any family. Raises UserError if it
+    is missing, or does more than to resize, crop and normalize."""
+    path = folder / "preprocessor_config.json"
+    pixels = Settings(read_json(path), path)
+    for step in ("do_flip_channel_order", "rescale_offset", "include_top", "do_pad"):
+        pixels.require(step, False)
+    pixels.require("do_rescale", True)
+    settings = _preprocessing(pixels, 224, crop=pixels.get("crop_pct"), resample=3)
+    if pixels.get("do_center_crop") and (cropped := pixels.get("crop_size")):
+        size = cropped["height"] if isinstance(cropped, dict) else cropped
+        settings |= {"size": size, "crop": min(size / settings["size"], 1.0)}
+    return settings
+
+
 # Texts --------------------------------------------------------------------------------------------
 
 
@@ -199,7 +212,7 @@ def _bert(settings: Settings) -> Classifier:
         **_layer_names(config.layers, f"{family}.encoder.layer", BERT_PARTS),
     }
     prefix = {"bert": "Bert", "roberta": "Roberta", "xlm-roberta": "XLMRoberta"}[kind]
-    return Classifier(config, names, f"{prefix}ForSequenceClassification", has_tokenizer=True)
+    return Classifier(config, names, f"{prefix}ForSequenceClassification")
 
 
 def _distilbert(settings: Settings) -> Classifier:
@@ -223,7 +236,7 @@ def _distilbert(settings: Settings) -> Classifier:
         "head": "classifier",
         **_layer_names(config.layers, "distilbert.transformer.layer", DISTILBERT_PARTS),
     }
-    return Classifier(config, names, "DistilBertForSequenceClassification", has_tokenizer=True)
+    return Classifier(config, names, "DistilBertForSequenceClassification")
 
 
 def _embedding_names(family: str) -> dict[str, str]:

@@ -8,7 +8,6 @@ from typing import Any
 from research.errors import UserError
 from research.models.decoder.transformer import TransformerConfig
 from research.models.huggingface import gemma3, gpt2, llama, mistral, mixtral, qwen2, qwen3
-from research.models.huggingface.classifiers import CLASSIFIERS
 from research.models.huggingface.config_json import Settings
 
 FAMILIES: dict[str, ModuleType] = {
@@ -44,8 +43,8 @@ def read_config(description: dict[str, Any], path: Path) -> tuple[ModuleType, Tr
     name = description.get("model_type")
     if not isinstance(name, str) or name not in FAMILIES:
         raise UserError(
-            f"{path} has model_type {name}, but only {', '.join(FAMILIES)} and the classifiers "
-            f"{', '.join(CLASSIFIERS)} are supported: use a model of one of these families"
+            f"{path} has model_type {name}, but only {', '.join(FAMILIES)} fit our transformer: "
+            f"use --model hf:{path.parent}"
         )
     return FAMILIES[name], FAMILIES[name].read(Settings(description, path))
 

@@ -1,24 +1,11 @@
-"""A pretrained model as the `model` of an experiment, from this machine or the Hugging Face Hub."""
+"""Finds the folder of a pretrained model, on this machine or on the Hugging Face Hub."""
 
 import re
 import sys
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from research.base.outages import despite_outages
 from research.errors import RunError, UserError
-from research.models.classifiers import ClassifierConfig, ImageClassifierConfig
-from research.models.decoder.transformer import TransformerConfig
-from research.models.huggingface.classifiers import read_classifier
-from research.models.huggingface.families import read_config
-from research.models.huggingface.tensors import read_json
-
-if TYPE_CHECKING:
-    from flax import nnx
-
-    from research.models.specification import Specification
-
 
 TEXT_FILES = ("*.json", "*.jinja", "merges.txt", "vocab.txt", "tokenizer.model")
 """Files with the form of a model and its tokenizer."""
@@ -77,7 +64,7 @@ def with_revision(place: str) -> str:
     return f"{name_and_revision(place)[0]}@{find_model(place).name}"
 
 
-def _check_preprocessing(place: str) -> None:
+def check_preprocessing(place: str) -> None:
     """Raises UserError if the cache lacks a model's preprocessing, and the Hub cannot be asked."""
     from huggingface_hub import hf_hub_download
     from huggingface_hub.errors import LocalEntryNotFoundError, RemoteEntryNotFoundError
@@ -119,38 +106,3 @@ def _explained(error: BaseException, name: str) -> str:
         f"the Hugging Face Hub cannot be reached ({type(causes[-1]).__name__}): check the network "
         "and HF_HUB_OFFLINE, or download the model elsewhere and give its folder"
     )
-
-
-@dataclass(frozen=True)
-class HuggingFace:
-    """A model of Hugging Face with its weights and its tokenizer.
-
-    An experiment replaces it by the config with the same form, and takes the initial weights and
-    the tokenizer or the preprocessing of images from it.
-    """
-
-    place: str
-    """Folder, or name on the Hub such as `openai-community/gpt2`."""
-
-    def __post_init__(self) -> None:
-        if isinstance(self.place, Path):
-            object.__setattr__(self, "place", str(self.place))
-        if not isinstance(self.place, str) or not self.place:
-            raise UserError(
-                "--model hf needs a model: write hf:FOLDER, or hf:NAME with a name on the Hugging "
-                "Face Hub, such as hf:openai-community/gpt2"
-            )
-
-    def config(self) -> TransformerConfig | ClassifierConfig:
-        """Returns the form of the model. Raises UserError if there is no such model."""
-        folder = find_model(self.place, weights=False)
-        if (classifier := read_classifier(folder)) is not None:
-            if isinstance(classifier.config, ImageClassifierConfig) and classifier.architecture:
-                _check_preprocessing(self.place)
-            return classifier.config
-        path = folder / "config.json"
-        return read_config(read_json(path), path)[1]
-
-    def build(self, specification: "Specification", rngs: "nnx.Rngs") -> "nnx.Module":
-        """Returns a model of this form with random parameters."""
-        return self.config().build(specification, rngs)

@@ -258,8 +258,6 @@ def export_adapter(
     folder: Path,
 ) -> None:
     """Writes the adapter of `module`, which was added to the model `published`."""
-    from safetensors.numpy import save_file
-
     config = config.complete(specification)
     family, description = write_config(config)
     layers = {
@@ -273,28 +271,44 @@ def export_adapter(
         name = tensor.name.removesuffix(".weight")
         if tensor.rows and any(path[:-1] in layers for path in tensor.paths):
             down, up = _matrices(tensor, layers)
-            contents[f"base_model.model.{name}.lora_A.weight"] = down
-            contents[f"base_model.model.{name}.lora_B.weight"] = up
+            contents[f"{name}.lora_A.weight"] = down
+            contents[f"{name}.lora_B.weight"] = up
             # Without the prefix "model.layers.0." the name means this layer in all blocks.
             ranks[name.split(".", 3)[-1]] = len(down)
-    folder.mkdir(parents=True, exist_ok=True)
-    save_file(contents, folder / "adapter_model.safetensors", metadata={"format": "pt"})
-    base, revision = name_and_revision(published)
     larger = {name: rank for name, rank in ranks.items() if rank != lora.rank}
     settings = {
-        "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": base,
-        "revision": revision,
-        "r": lora.rank,
-        "lora_alpha": lora.alpha,
         "target_modules": sorted(ranks),
         "rank_pattern": larger,
         "alpha_pattern": {name: lora.alpha * rank / lora.rank for name, rank in larger.items()},
         "fan_in_fan_out": description["model_type"] == "gpt2",
+    }
+    write_adapter(folder, contents, lora, published, settings)
+
+
+def write_adapter(
+    folder: Path,
+    tensors: Mapping[str, np.ndarray],
+    lora: LoRA,
+    published: str,
+    settings: Mapping[str, object],
+) -> None:
+    """Writes the `tensors` of an adapter for the model `published`, with further `settings`."""
+    from safetensors.numpy import save_file
+
+    folder.mkdir(parents=True, exist_ok=True)
+    contents = {f"base_model.model.{name}": tensor for name, tensor in tensors.items()}
+    save_file(contents, folder / "adapter_model.safetensors", metadata={"format": "pt"})
+    base, revision = name_and_revision(published)
+    common = {
+        "peft_type": "LORA",
+        "base_model_name_or_path": base,
+        "revision": revision,
+        "r": lora.rank,
+        "lora_alpha": lora.alpha,
         "inference_mode": True,
     }
-    (folder / CONFIG).write_text(json.dumps(settings, indent=2) + "\n")
+    (folder / CONFIG).write_text(json.dumps({**common, **settings}, indent=2) + "\n")
 
 
 def _matrices(tensor: Tensor, layers: dict[Any, Any]) -> tuple[np.ndarray, np.ndarray]:

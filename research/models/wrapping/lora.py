@@ -208,20 +208,23 @@ def _can_adapt(layer: Any) -> bool:
         return layer.feature_group_count == 1 and layer.mask is None
     if type(layer) is nnx.LinearGeneral:
         return not layer.batch_axis and tuple(layer.axis) == tuple(range(-len(layer.axis), 0))
-    return type(layer) is nnx.Linear
+    return type(layer) is nnx.Linear or "lora_features" in vars(layer)
 
 
 def _add_adapter(layer: Any, lora: LoRA, rngs: nnx.Rngs) -> None:
-    """Makes `layer` an adapted one. Its own parameters keep their names."""
-    layer.__class__ = ADAPTED[type(layer)]
-    inputs, outputs = (
-        tuple(size) if isinstance(size, tuple) else (size,)
-        for size in (layer.in_features, layer.out_features)
-    )
+    """Makes `layer` an adapted one. Its own parameters keep their names.
+
+    A layer with `lora_features`, its numbers of inputs and outputs, adds the product itself.
+    """
+    features = vars(layer).get("lora_features") or (layer.in_features, layer.out_features)
+    inputs, outputs = (tuple(size) if isinstance(size, tuple) else (size,) for size in features)
     if isinstance(layer, nnx.Conv):
         inputs = (*layer.kernel_size, *inputs)
-    stacked = layer.kernel.shape[: -len(inputs + outputs)]  # [layers], if they are stacked
-    names = layer.kernel.get_metadata("axes", None) or (None,) * len(inputs + outputs)
+    stacked, names = (), (None,) * len(inputs + outputs)
+    if type(layer) in ADAPTED:
+        layer.__class__ = ADAPTED[type(layer)]
+        stacked = layer.kernel.shape[: -len(inputs + outputs)]  # [layers], if they are stacked
+        names = layer.kernel.get_metadata("axes", None) or names
     bound = 1 / math.sqrt(math.prod(inputs))
     down = jax.random.uniform(
         rngs.params(), (*stacked, *inputs, lora.rank), minval=-bound, maxval=bound

@@ -39,6 +39,11 @@ def _linear(input: Array, weight: Array, bias: Array | None) -> Array:
     return output if bias is None else output + bias
 
 
+@rule("reigen.low_rank.default")
+def _low_rank(x: Array, frozen: Array, down: Array, up: Array, scale: float) -> Array:
+    return frozen + scale * ((x @ down.astype(x.dtype)) @ up.astype(x.dtype))
+
+
 rule("matmul")(lambda x, other: x @ other)
 rule("mm", "bmm")(lambda x, mat2: x @ mat2)
 

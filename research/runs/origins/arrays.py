@@ -40,6 +40,7 @@ from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.spmd.mesh import on_one_device
 from research.privacy.origins import PUBLIC_WEIGHTS, Origin
+from research.pytorch.hub.configs import ConvertedImageConfig, ConvertedTextConfig
 from research.runs.origins.closures import Array, arrays_in_reach
 from research.runs.origins.settings import TRACED_CODE, TRANSFORMS, given_arrays
 from research.runs.preparation.setup import RunSetup
@@ -130,7 +131,7 @@ def _programs(setup: RunSetup, has_given_arrays: bool) -> Iterator[Program]:
     """Yields each program in which the user's code runs."""
     experiment, learner = setup.experiment, setup.training.functions.single
     # Given arrays may be huge, and share their declaration with all else in the initialization.
-    if not is_shipped(type(experiment.model)) and not has_given_arrays:
+    if not _is_built_in(experiment.model) and not has_given_arrays:
         yield Program("the initialization", partial(_initialization, setup))
     if any(own_parts([experiment.model, experiment.loss, experiment.objective])):
         training = cache(partial(_loss, setup, train=True))
@@ -147,6 +148,11 @@ def _programs(setup: RunSetup, has_given_arrays: bool) -> Iterator[Program]:
         if isinstance(outer, Optimizer) and _is_own(outer):
             optimizer = learner.fitted(outer.build(experiment.run.steps), is_outer=True)
             yield Program("the algorithm", partial(_update, optimizer, learner))
+
+
+def _is_built_in(model: object) -> bool:
+    """Returns whether a model makes all its arrays from settings, as `transformers` does too."""
+    return is_shipped(type(model)) or type(model) in (ConvertedImageConfig, ConvertedTextConfig)
 
 
 def _is_own(optimizer: Optimizer) -> bool:
@@ -245,7 +251,7 @@ def _constants_of_libraries(experiment: Experiment, learner: Learner) -> list[Ar
     schedule = experiment.optimizer.known_learning_rate(experiment.run.steps)
     if schedule is not None and type(experiment.optimizer) is OwnScheduledOptimizer:
         known += _constants(make_jaxpr(schedule)(0))
-    if is_shipped(type(experiment.model)):
+    if _is_built_in(experiment.model):
         for train in (True, False):
             known += _constants(learner.analysis.traced(partial(outputs_of, train=train)).program)
     return known

@@ -9,7 +9,8 @@ Weights from a run, an Orbax tree or safetensors are matched by their paths, in 
 `Fit.read` then reads the matches with `Translation`, which copies whole arrays or whole layers of a
 stack, and never changes their shapes.
 
-A Hugging Face model has other names and layouts, which `research.models.huggingface` translates.
+A ported family has other names and layouts on the Hub, which `research.models.huggingface`
+translates. A converted model keeps the names, so it takes the steps above.
 """
 
 import math
@@ -46,7 +47,7 @@ from research.run_folder.storage.translation import (
     shapes_of,
     stored_layers,
 )
-from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
+from research.runs.preparation.pretrained import is_hugging_face, starts_from_port, weights_in_files
 
 COLLECTIONS = ("params", "parameters", "batch_stats", "buffers")
 """Parts of a path, at any depth, that only say what kind of array follows."""
@@ -148,13 +149,15 @@ class Fit:
         self._shapes = shapes_of(learner.own_shapes) | self._frozen | self._buffers
 
         self._given, matches = self._match(weights)
+        # Most models on the Hub have no head for these classes.
+        head = getattr(learner.shapes, "new_layers", ()) if is_hugging_face(self._place) else ()
         self._unexpected = [
             path
             for path in self._shapes
             if path not in matches
             and path not in self._buffers
             and not path.endswith(ADAPTER_MATRICES)
-            and not any(is_below(path, layer) for layer in experiment.run.new_layers)
+            and not any(is_below(path, layer) for layer in (*experiment.run.new_layers, *head))
         ]
         matches = self._without_new_layers(matches, experiment.run.new_layers)
         self.loaded = self._with_same_shapes(matches)
@@ -300,10 +303,10 @@ def initial_weights(
 ) -> Tree:
     """Returns the given parameters and buffers for `Learner.start` (None: there are none), and
     prints which ones they are. `weights` are those of `--run.initialize-from`, if they are open."""
-    if (place := experiment.run.initialize_from) is None:
+    if experiment.run.initialize_from is None:
         return None
     state = learner.abstract_state
-    if is_hugging_face(place):
+    if starts_from_port(experiment):
         _report_of_hugging_face(experiment, learner).print()
         trained = without_adapters(state.parameters)
         return _from_hugging_face(experiment, learner, trained) if trained else None
@@ -316,7 +319,7 @@ def frozen_weights(
     experiment: Experiment, learner: Learner, weights: Weights | None = None
 ) -> Tree:
     """Returns the given weights below the adapter of `experiment`."""
-    if is_hugging_face(experiment.run.initialize_from):
+    if starts_from_port(experiment):
         return _from_hugging_face(experiment, learner, learner.frozen.abstract)
     fit = Fit(experiment, learner, weights or weights_in_files(experiment))
     return unflatten_mapping(fit.read(learner.frozen.abstract))

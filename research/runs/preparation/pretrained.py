@@ -15,12 +15,13 @@ a tokenizer or the size of images, come from `pretrained_inputs.py`. A new forma
 
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 import jax
+import numpy as np
 
 from research.base.cache import cache_folder
 from research.base.paths import is_address
@@ -28,11 +29,10 @@ from research.errors import RunError, UserError, in_one_line
 from research.experiment import Experiment
 from research.hosts.group.processes import on_process_0
 from research.models import huggingface
-from research.models.classifiers import ClassifierConfig
-from research.models.huggingface.classifier_weights import ClassifierWeights
 from research.models.huggingface.hub import with_revision
 from research.models.huggingface.tensors import WeightFiles, digest_of_files, index_in
-from research.models.huggingface.transformer_weights import TransformerWeights
+from research.models.specification import Specification
+from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage import digests, disk_errors
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.kept_steps import Step, fetch_chosen
@@ -136,6 +136,12 @@ def is_hugging_face(place: str | None) -> bool:
     return place is not None and find_start(place).kind == "huggingface"
 
 
+def starts_from_port(experiment: Experiment) -> bool:
+    """Returns whether `research.models.huggingface` translates the initial weights."""
+    is_converted = isinstance(experiment.model, ConvertedConfig)
+    return is_hugging_face(experiment.run.initialize_from) and not is_converted
+
+
 def chosen_checkpoint(run: RunFolder, step: Step) -> int:
     """Returns the number of a checkpoint (None: the newest). Raises UserError if it is not kept."""
     if step is None:
@@ -221,19 +227,33 @@ def _check_copy(checkpoint: Path) -> None:
 def _safetensors_weights(path: Path) -> Weights:
     """Returns the arrays in a file of safetensors, or in a folder with an index."""
     files = WeightFiles(path)
+    return _weights({name: stored.shape for name, stored in files.tensors.items()}, files.read)
 
+
+def converted_weights(model: ConvertedConfig, specification: Specification, place: str) -> Weights:
+    """Returns the arrays that `transformers` loads from `place`, under the paths of a converted
+    model. They lack a head for other classes."""
+    architecture = model.architecture(specification)
+    tensors, unused = architecture.pretrained(huggingface.find_model(place), model.new_head)
+    arrays = {f"network.{name}": tensor for name, tensor in tensors.items()}
+    shapes = {name: array.shape for name, array in arrays.items()} | dict.fromkeys(unused, ())
+    return _weights(shapes, lambda name, slices: arrays[name][slices])
+
+
+def _weights(
+    shapes: dict[str, tuple[int, ...]], read_part: Callable[[str, tuple[slice, ...]], np.ndarray]
+) -> Weights:
     def read_array(name: str, like: jax.ShapeDtypeStruct) -> jax.Array:
         # JAX calls the function for each shard of this process, with the shard's slices.
         return jax.make_array_from_callback(
             like.shape,
             like.sharding,
-            lambda slices: files.read(name, slices or ()).astype(like.dtype),
+            lambda slices: read_part(name, slices or ()).astype(like.dtype),
         )
 
     def read(wanted: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
         return {name: read_array(name, like) for name, like in wanted.items()}
 
-    shapes = {name: stored.shape for name, stored in files.tensors.items()}
     return Weights(shapes, read)
 
 
@@ -318,7 +338,7 @@ def with_known_base(experiment: Experiment) -> Experiment:
     if place is None or adapter is None:
         return experiment
 
-    base = _find_base(place, is_classifier=isinstance(experiment.model, ClassifierConfig))
+    base = _find_base(place)
     digest = on_process_0(lambda: digest_of_files(base.files, cache_folder() / "digests"))
     if adapter.base_digest not in (None, digest):
         raise UserError(
@@ -334,14 +354,13 @@ def with_known_base(experiment: Experiment) -> Experiment:
     )
 
 
-def _find_base(place: str, is_classifier: bool) -> Base:
+def _find_base(place: str) -> Base:
     """Returns the base at `place`, after downloading it if necessary."""
     start = find_start(place)
     if start.kind != "huggingface":
         return Base(place, _files_of(start))
-    folder = huggingface.find_model(place)
-    weights = ClassifierWeights(folder) if is_classifier else TransformerWeights(folder)
-    return Base(with_revision(place), weights.files.paths, _dtype_of(weights.files))
+    files = WeightFiles(huggingface.find_model(place))
+    return Base(with_revision(place), files.paths, _dtype_of(files))
 
 
 def _dtype_of(files: WeightFiles) -> Literal["bfloat16", "float32"]:

@@ -32,6 +32,7 @@ from research.learner import ModelConfig
 from research.models import huggingface
 from research.models.classifiers import BertConfig, ImageClassifierConfig
 from research.models.huggingface.classifiers import read_classifier
+from research.pytorch.hub.configs import ConvertedTextConfig
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, complete_steps, read_json
 from research.run_folder.storage.remote_runs import working_folder
@@ -128,12 +129,16 @@ def check_tokenizer(place: str, data: Dataset) -> None:
     """Raises UserError if the weights at `place` belong to another tokenizer than `data` has."""
     kind, source, _ = find_start(place)
     if kind == "huggingface":
-        if read_classifier(source := huggingface.find_model(place)) is not None:
+        source = huggingface.find_model(place)
+        has_images = len(data.specification.shape) > 1
+        if has_images or read_classifier(source) is not None:
             return
-        if data.tokenizer is None:  # such as arrays: only their user knows what the numbers mean
+        inputs = data.schema and data.schema.any_inputs
+        tokenizer = tokenizer_of(inputs) if isinstance(inputs, TextInputs) else data.tokenizer
+        if tokenizer is None:  # such as arrays: only their user knows what the numbers mean
             _check_tokens(place, data, read_json(source / "config.json").get("vocab_size"))
             return
-        fits = SubwordTokenizer.of_folder(source).has_tokens_of(data.tokenizer)
+        fits = SubwordTokenizer.of_folder(source).has_tokens_of(tokenizer)
     else:
         source = source.parent if source.is_file() else working_folder(source)
         if data.tokenizer is None or not (source / "tokenizer.json").exists():
@@ -230,7 +235,7 @@ class _ImageClassifier(NamedTuple):
 class _TextClassifier(NamedTuple):
     """A classifier that needs the tokenizer of its pretraining."""
 
-    config: BertConfig
+    config: BertConfig | ConvertedTextConfig
 
     def with_data(self, experiment: Experiment) -> Experiment:
         """Returns `experiment`, whose table is read as texts with the model's tokenizer."""
@@ -249,7 +254,9 @@ class _TextClassifier(NamedTuple):
         if not isinstance(inputs, TextInputs):
             return model
         tokenizer = tokenizer_of(inputs)
-        if (
+        if isinstance(model, ConvertedTextConfig):  # `check_tokenizer` compares all its tokens
+            model = replace(model, padding=tokenizer.special("pad_token"))
+        elif (
             tokenizer.size > model.vocabulary_size
             or tokenizer.special("pad_token") != model.padding
         ):
@@ -262,7 +269,7 @@ def _classifier_of(experiment: Experiment) -> _ImageClassifier | _TextClassifier
     """Returns what adapts the model and the data to each other (None: they need nothing)."""
     if isinstance(experiment.model, ImageClassifierConfig):
         return _ImageClassifier(experiment.model)
-    if isinstance(experiment.model, BertConfig):
+    if isinstance(experiment.model, BertConfig | ConvertedTextConfig):
         return _TextClassifier(experiment.model)
     return None
 

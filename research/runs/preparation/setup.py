@@ -71,12 +71,17 @@ from research.parallel.spmd.compilation import (
     prepare_process,
 )
 from research.privacy.keys import RunSecret, StepKeys
+from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.translation import Weights
 from research.runs.loop.tasks import LoadedTask, load_tasks
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
 from research.runs.preparation.initial_weights import frozen_weights
 from research.runs.preparation.mup import mup_of
-from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
+from research.runs.preparation.pretrained import (
+    converted_weights,
+    is_hugging_face,
+    weights_in_files,
+)
 from research.runs.preparation.shared_programs import share_programs
 from research.runs.storage.setting_changes import learning_settings
 
@@ -165,10 +170,15 @@ class RunSetup:
             experiment.model.place_frozen(self.training.functions.single)
 
     def given_weights(self) -> Weights | None:
-        """Returns the weights of `--run.initialize-from`, unless they are of Hugging Face."""
-        place = self.experiment.run.initialize_from
-        if self._weights is None and place is not None and not is_hugging_face(place):
+        """Returns the weights of `--run.initialize-from`, unless a port translates them."""
+        place, model = self.experiment.run.initialize_from, self.experiment.model
+        if self._weights is not None or place is None:
+            return self._weights
+        if not is_hugging_face(place):
             self._weights = self._open_weights(self.experiment)
+        elif isinstance(model, ConvertedConfig):
+            specification = self.training.functions.single.specification
+            self._weights = converted_weights(model, specification, place)
         return self._weights
 
     def tasks(self, started_in: str | None = None) -> list[LoadedTask]:

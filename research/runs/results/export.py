@@ -48,7 +48,7 @@ from research.models import TransformerConfig, huggingface
 from research.models.classifiers import ClassifierConfig
 from research.models.frozen import is_frozen
 from research.models.huggingface import find_model
-from research.models.huggingface.classifier_weights import export_classifier
+from research.models.huggingface.classifier_weights import export_classifier, export_preprocessing
 from research.models.huggingface.families import write_config
 from research.models.huggingface.tensors import SHARD_BYTES, write_files
 from research.models.model import Rows
@@ -67,6 +67,7 @@ from research.privacy.origins import (
     with_declarations,
     without_digests,
 )
+from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
 from research.run_folder.storage.kept_steps import Step
@@ -236,7 +237,7 @@ def _fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
     if trained.is_ensemble:
         return False
     if not isinstance(model, TransformerConfig):
-        return _is_pretrained_classifier(experiment)
+        return _is_pretrained_classifier(experiment) or _is_converted_language_model(trained, model)
     try:
         write_config(model.complete(trained._functions.specification))
     except UserError as error:
@@ -245,10 +246,17 @@ def _fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
     return True
 
 
+def _is_converted_language_model(trained: TrainedModel, model: object) -> bool:
+    specification = trained._functions.specification
+    return isinstance(model, ConvertedConfig) and model.architecture(specification).task == "tokens"
+
+
 def _is_pretrained_classifier(experiment: Experiment) -> bool:
     """Returns whether the run has fine-tuned a Hugging Face classifier, whose files it can fill."""
     place = experiment.run.initialize_from
-    return isinstance(experiment.model, ClassifierConfig) and is_hugging_face(place)
+    return isinstance(experiment.model, ClassifierConfig | ConvertedConfig) and is_hugging_face(
+        place
+    )
 
 
 def _report(problem: str | None, is_named: bool) -> None:
@@ -422,6 +430,11 @@ def _export_for_hugging_face(
         huggingface.export(model, functions.specification, parameters, destination, tokens)
         on_process_0(lambda: _add_tokenizer(tokenizer, destination))
         return
+    if _is_converted_language_model(trained, model):
+        trained.module.save(destination)
+        if tokenizer is not None:
+            on_process_0(lambda: _add_tokenizer(tokenizer, destination))
+        return
     if place is None or not _is_pretrained_classifier(experiment):
         raise UserError(
             f"this run trained a {type(model).__name__}, but only transformers and pretrained "
@@ -429,8 +442,12 @@ def _export_for_hugging_face(
         )
     numbers = range(functions.specification.outputs)
     labels = getattr(trained.schema.targets, "names", None) or [*map(str, numbers)]
-    parameters = to_host(functions.parameters(state), keep=is_first())
     source = find_model(place, weights=False)
+    if isinstance(model, ConvertedConfig):
+        trained.module.save(destination, labels)
+        on_process_0(lambda: export_preprocessing(model, source, destination))
+        return
+    parameters = to_host(functions.parameters(state), keep=is_first())
     on_process_0(lambda: export_classifier(model, parameters, labels, source, destination))
 
 
@@ -454,17 +471,17 @@ def _export_adapter(
         raise UserError("this run trained a whole model, not an adapter: leave --only-adapter out")
     modules = stored_modules(trained._functions, trained._state)
     is_one_lora = isinstance(adapter, LoRA) and not adapter.trained and not trained.is_ensemble
-    if (
-        is_one_lora
-        and isinstance(model, TransformerConfig)
-        and _fits_hugging_face(trained, experiment)
-    ):
+    peft_knows_names = isinstance(model, TransformerConfig | ConvertedConfig)
+    if is_one_lora and peft_knows_names and _fits_hugging_face(trained, experiment):
         assert isinstance(adapter, LoRA) and base
         [module] = modules
         matrices = nnx.state(module, nnx.All(nnx.Param, nnx.Not(is_frozen)))
         nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), matrices))
-        arguments = model, trained._functions.specification, module, adapter, base, destination
-        on_process_0(lambda: huggingface.export_adapter(*arguments))
+        if isinstance(model, TransformerConfig):
+            arguments = model, trained._functions.specification, module, adapter, base, destination
+            on_process_0(lambda: huggingface.export_adapter(*arguments))
+        else:
+            on_process_0(lambda: module.save_adapter(destination, adapter, base))
         if tokenizer is not None:
             on_process_0(lambda: _add_tokenizer(tokenizer, destination))
         return

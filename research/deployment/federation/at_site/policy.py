@@ -449,6 +449,8 @@ def _foreign_places(config: Json) -> Iterator[object]:
     data = {} if ":" in str(config["data"].get("type")) else config["data"]
     if config["model"].get("type") == "HuggingFace":
         yield config["model"].get("place")
+    if str(config["model"].get("type")).startswith("Converted"):  # these can name another model
+        yield config["model"].get("settings")
     start = config["run"].get("initialize_from")
     if start is not None and not (Pin.read(start) and "tokenizer" in config["data"]):
         yield start

@@ -1,0 +1,212 @@
+"""`--model hf:NAME` of a family without a port computes what `transformers` does, in and out."""
+
+import json
+import sys
+
+import numpy as np
+import pytest
+import tokenizers
+from flax import nnx
+
+import research
+from research.errors import UserError
+from research.models import Specification
+from research.tools.cli.main import main
+
+torch = pytest.importorskip("torch")
+peft = pytest.importorskip("peft")
+import transformers  # noqa: E402
+
+WORDS = ["<pad>", "<s>", "</s>", "<unk>", *"abcdefghijklmnopqrst"]
+SIZES = {"vocab_size": 32, "hidden_size": 16, "num_attention_heads": 2, "num_hidden_layers": 1}
+NEOX = transformers.GPTNeoXConfig(**SIZES, intermediate_size=16, initializer_range=0.2)
+ELECTRA = transformers.ElectraConfig(
+    **SIZES, intermediate_size=16, embedding_size=8, initializer_range=0.2
+)
+TOKENS = np.random.default_rng(0).integers(4, 24, size=(2, 8), dtype=np.int32)
+LORA = ["--adapter", "lora", "--adapter.rank", 2, "--optimizer.learning-rate", 0.05]
+LanguageModel = transformers.AutoModelForCausalLM
+
+
+def assert_close(actual, expected):
+    # A few layers in float32 with logits near 1, whose sums have another order on each side.
+    np.testing.assert_allclose(actual, expected, atol=2e-5)
+
+
+def publish(folder, config, auto_class=LanguageModel):
+    """Writes a random model with a tokenizer of single letters, and returns it."""
+    torch.manual_seed(0)
+    module = auto_class.from_config(config).eval()
+    module.save_pretrained(folder)
+    vocabulary = {word: number for number, word in enumerate(WORDS)}
+    letters = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "<unk>"))
+    letters.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    letters.post_processor = tokenizers.processors.TemplateProcessing(
+        single="<s> $A </s>",
+        pair="<s> $A </s> $B:1 </s>:1",
+        special_tokens=[("<s>", 1), ("</s>", 2)],
+    )
+    tokenizer = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=letters,
+        pad_token="<pad>",
+        bos_token="<s>",
+        eos_token="</s>",
+        sep_token="</s>",
+        model_input_names=["input_ids", "token_type_ids", "attention_mask"],
+    )
+    tokenizer.chat_template = (
+        "{% for m in messages %}<s> {{ m.content }} </s> {% endfor %}"
+        "{% if add_generation_prompt %}<s> {% endif %}"
+    )
+    tokenizer.save_pretrained(folder)
+    return module
+
+
+def sentences(count):
+    random = np.random.default_rng(0)
+    return [" ".join(random.choice(WORDS[4:], random.integers(1, 4))) for _ in range(count)]
+
+
+def conversations(path):
+    with open(path, "w") as file:
+        for text in sentences(60):
+            messages = [{"role": role, "content": text} for role in ("user", "assistant")]
+            print(json.dumps({"messages": messages}), file=file)
+    return ["--data", "chat", "--data.source", path, "--data.context", 24, "--data.batch", 8]
+
+
+def command(*words):
+    assert not main([str(word) for word in words])
+
+
+def train(tmp_path, *words):
+    command(
+        *("train", "digits", "--model", f"hf:{tmp_path / 'base'}", "--run.steps", 2, *words),
+        *("--run.directory", tmp_path / "run", "--optimizer.warmup-steps", 0),
+    )
+    return tmp_path / "run"
+
+
+def logits_of(module, **inputs):
+    return module(**{name: torch.as_tensor(x) for name, x in inputs.items()}).logits.detach()
+
+
+def assert_exports(run, auto_class, inputs, expected, **options):
+    """Checks the merged model and the adapter of a `run`."""
+    command("export", run, "--to", run.parent / "merged")
+    assert_close(logits_of(auto_class.from_pretrained(run.parent / "merged"), **inputs), expected)
+    command("export", run, "--to", run.parent / "adapter", "--only-adapter")
+    base = auto_class.from_pretrained(run.parent / "base", **options)
+    adapted = peft.PeftModel.from_pretrained(base, run.parent / "adapter")
+    assert_close(logits_of(adapted, **inputs), expected)
+
+
+def test_a_language_model_goes_through_lora_to_transformers_and_peft(tmp_path):
+    base = publish(tmp_path / "base", NEOX)
+    run = train(tmp_path, *conversations(tmp_path / "chat.jsonl"), *LORA)
+    assert json.loads((run / "config.json").read_text())["data"]["pack"]
+    command("resume", run, "--run.steps", 3)
+    command("evaluate", run)
+    command("sample", run, "--prompt", "a b", "--tokens", 2)
+
+    model = research.load(run).model
+    expected = model(TOKENS)
+    assert np.abs(expected - logits_of(base, input_ids=TOKENS).numpy()).max() > 0.1
+    assert_exports(run, LanguageModel, {"input_ids": TOKENS}, expected)
+    assert transformers.AutoTokenizer.from_pretrained(tmp_path / "merged").chat_template
+    documents = np.array([[0, 0, 0, 1, 1, 1, 1, 1]] * 2, np.int32)
+    packed = model({"inputs": TOKENS, "documents": documents})
+    assert_close(packed[:, 3:], model(TOKENS[:, 3:]))
+
+
+@pytest.mark.exhaustive
+def test_adapters_train_on_three_axes_as_on_one_device(tmp_path, losses):
+    config = transformers.FalconConfig(**SIZES | {"num_hidden_layers": 2}, multi_query=False)
+    curves = []
+    microbatches = "--optimizer.microbatches", 2
+    for mesh in [], ["--mesh.fsdp", 2, "--mesh.tensor", 2, "--mesh.stage", 2, *microbatches]:
+        folder = tmp_path / str(len(mesh))
+        publish(folder / "base", config)
+        run = train(folder, *conversations(tmp_path / "chat.jsonl"), *LORA, *mesh)
+        curves.append([*losses(run).values()])
+    assert_close(*curves)
+    assert_exports(run, LanguageModel, {"input_ids": TOKENS}, research.load(run).model(TOKENS))
+
+
+def test_a_classifier_of_pairs_exports_its_head(tmp_path):
+    publish(tmp_path / "base", ELECTRA, transformers.AutoModel)
+    texts = sentences(41)
+    rows = [f"{texts[row]},{texts[row + 1]},{row % 3}" for row in range(40)]
+    (tmp_path / "pairs.csv").write_text("\n".join(["first,second,label", *rows]))
+    run = train(
+        tmp_path,
+        *("--data", "labeled-text", "--data.path", tmp_path / "pairs.csv", "--data.batch", 8),
+        *("--data.inputs", "first", "second", "--data.target", "label", "--data.context", 12),
+        *LORA,
+    )
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "base")
+    inputs = tokenizer(texts[:4], texts[1:5], padding=True, return_tensors="np")
+    expected = research.load(run).model(inputs["input_ids"])
+    auto_class = transformers.AutoModelForSequenceClassification
+    assert_exports(run, auto_class, inputs, expected, num_labels=3)
+
+
+def test_a_classifier_of_images_keeps_its_preprocessing_and_its_statistics(tmp_path):
+    config = transformers.RegNetConfig(
+        embedding_size=8, hidden_sizes=[8], depths=[1], groups_width=8, num_labels=5
+    )
+    auto_class = transformers.AutoModelForImageClassification
+    publish(tmp_path / "base", config, auto_class)
+    pixels = {"size": {"shortest_edge": 20}, "do_center_crop": True, "crop_size": 16}
+    (tmp_path / "base/preprocessor_config.json").write_text(json.dumps(pixels))
+    run = train(tmp_path, "--model.size", 8, "--data.batch", 8)
+    command("export", run, "--to", tmp_path / "tuned")
+
+    written = json.loads((tmp_path / "tuned/preprocessor_config.json").read_text())
+    assert (written["size"], written["crop_size"]) == ({"shortest_edge": 10}, 8)
+    tuned, model = auto_class.from_pretrained(tmp_path / "tuned"), research.load(run).model
+    assert not tuned.regnet.embedder.embedder.normalization.running_mean.any()
+    images = np.random.default_rng(0).standard_normal((2, 8, 8, 1), np.float32)
+    inputs = np.array(model.module.config.pixels(images)).transpose(0, 3, 1, 2)
+    assert_close(logits_of(tuned, pixel_values=inputs), model(images))
+
+
+def built(folder, config, **changes):
+    config.save_pretrained(folder)
+    description = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(description | changes))
+    return research.HuggingFace(folder).build(Specification((8,), 24), nnx.Rngs(0))
+
+
+def test_a_model_that_would_mix_documents_reads_none(tmp_path):
+    config = transformers.MptConfig(vocab_size=32, d_model=16, n_layers=1, n_heads=2)
+    assert not built(tmp_path, config).separates_documents
+
+
+def test_no_kernel_is_fetched_for_a_setting(tmp_path):
+    model = built(tmp_path, NEOX, attn_implementation=str(tmp_path / "kernel"))
+    assert model.architecture.on_meta().config._attn_implementation == "sdpa"
+
+
+@pytest.mark.parametrize(
+    ("config", "changes", "message"),
+    [
+        (ELECTRA, {}, "reads later tokens"),
+        (NEOX, {"model_type": "own", "auto_map": {"AutoConfig": "a.B"}}, "code is never run"),
+        (NEOX, {"model_type": "deberta"}, "no causal language model of the family deberta"),
+        (NEOX, {"quantization_config": {"bits": 4}}, "has quantization_config"),
+        (NEOX, {"max_position_embeddings": 4}, "use at most --data.context 4"),
+        (NEOX, {"hidden_size": "wide"}, "cannot create this model"),
+        (NEOX, {"model_type": "dinov2"}, "preprocessor_config.json"),
+    ],
+)
+def test_a_model_that_cannot_train_is_refused(tmp_path, config, changes, message):
+    with pytest.raises(UserError, match=message):
+        built(tmp_path, config, **changes)
+
+
+def test_without_pytorch_the_error_has_the_command(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch", None)
+    (tmp_path / "config.json").write_text('{"model_type": "gpt_neox"}')
+    with pytest.raises(UserError, match="gpt_neox has no port, so it needs PyTorch: run .*install"):
+        research.HuggingFace(tmp_path).config()
