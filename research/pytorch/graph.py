@@ -22,7 +22,7 @@ import numpy as np
 from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.pytorch.operations.random import Draws
-from research.pytorch.operations.table import BadInput, Rule, Unsupported
+from research.pytorch.operations.table import RUNNING, Rule, Unsupported
 
 
 @dataclass(frozen=True)
@@ -152,11 +152,10 @@ def _apply(rule: Rule, node: Node, arguments: dict[str, Tree], draw: Draws | Non
     if "draw" in parameters_of(rule):
         arguments["draw"] = draw
     try:
-        result = rule(**arguments)
+        with RUNNING.changed(origin=node.origin):
+            result = rule(**arguments)
     except Unsupported as error:
         raise _refusal(node, str(error)) from None
-    except BadInput as error:
-        raise UserError(f"{node.origin} {error}: correct the inputs of this call") from None
     except OverflowError as error:
         raise UserError(
             f"{node.operation} in {node.origin} has a number that is too large for its dtype "

@@ -2,7 +2,7 @@
 
 Outside of a compiled step, a failed check raises UserError. A compiled step cannot raise without a
 callback, which a pipeline would also call with its dummy values. So the result becomes NaN there,
-and a run stops before it saves that.
+and a run stops before it saves that. It then repeats the call with callbacks, to get the message.
 
     embedding(weight, ids)          embedding(weight, checked_index(ids))       NaN in that row
     return loss                     return guarded(loss, holds)                 NaN in all outputs
@@ -52,7 +52,7 @@ def with_checks(graph: Graph, guards: Sequence[Guard], shapes: Sequence[Result])
     which have these `shapes`."""
     # The shape and dtype of each value that depends on the inputs, and may be a bad index.
     untrusted = dict(zip(map(Reference, graph.inputs), shapes, strict=True))
-    guards = list(guards)
+    all_guards = list(guards)
     nodes = []
     for node in graph.nodes:
         arguments = dict(node.arguments)
@@ -64,7 +64,7 @@ def with_checks(graph: Graph, guards: Sequence[Guard], shapes: Sequence[Result])
             check = _check(node, index, like)
             if check.result is _FLAG:
                 flags.append(check)
-                guards.append(Guard(Reference(check.name), node.origin, "gets a bad index"))
+                all_guards.append(Guard(Reference(check.name), node.origin, "gets a bad index"))
                 continue
             nodes.append(check)
             if isinstance(arguments[index.argument], list):
@@ -73,9 +73,16 @@ def with_checks(graph: Graph, guards: Sequence[Guard], shapes: Sequence[Result])
             else:
                 arguments[index.argument] = Reference(check.name)
         nodes += [replace(node, arguments=arguments), *flags]
+        # As in PyTorch, a guard speaks before the operation that it protects.
+        nodes += [_complaining(guard) for guard in guards if guard.holds.name == node.name]
         if any(operand in untrusted for operand in references(node.arguments)):
             untrusted |= _untrusted_results(node)
-    return _with_guarded_outputs(replace(graph, nodes=tuple(nodes)), guards)
+    return _with_guarded_outputs(replace(graph, nodes=tuple(nodes)), all_guards)
+
+
+def _complaining(guard: Guard) -> Node:
+    arguments = {"holds": guard.holds, "complaint": guard.complaint}
+    return Node(f"{guard.holds.name}.check", "reigen.check.default", arguments, _FLAG, guard.origin)
 
 
 def _kind(node: Node) -> str:
@@ -128,7 +135,7 @@ def _with_guarded_outputs(graph: Graph, guards: Sequence[Guard]) -> Graph:
             result = result[output.index]
         for guard in guards:
             name = f"guarded.{len(nodes)}"
-            arguments = {"x": output, "holds": guard.holds, "complaint": guard.complaint}
+            arguments = {"x": output, "holds": guard.holds}
             nodes[name] = Node(name, "reigen.guarded.default", arguments, result, guard.origin)
             output = Reference(name)
         return output

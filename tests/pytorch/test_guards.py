@@ -1,12 +1,18 @@
 """Inputs that PyTorch refuses give an error, or NaN in a compiled step. Others train as usual."""
 
+import json
+from dataclasses import dataclass
+
 import jax
 import numpy as np
 import pytest
 from flax import nnx
 
 import research
-from research.errors import UserError
+from research.errors import Diverged, UserError
+from research.run_folder.lifecycle import NOT_FINITE
+from research.run_folder.storage.folder import complete_steps
+from research.runs.loop import loop
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -140,3 +146,39 @@ def test_no_refusal_advises_an_edit_in_a_library():
     with pytest.raises(UserError, match="this line is in a library") as raised:
         research.from_torch(transformers.MixtralModel(config), input_ids=LABELS[None])
     assert "torch.where" not in str(raised.value)
+
+
+class Guarded(nn.Module):
+    """A classifier whose guard protects a lookup."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.table = nn.Embedding(4, 4)
+
+    def forward(self, codes):
+        if codes.max() >= 4:
+            raise ValueError("codes must be below 4")
+        return self.table(codes[:, 0])
+
+
+@dataclass(frozen=True)
+class GuardedModel:
+    def build(self, specification, rngs):
+        return research.from_torch(Guarded(), LABELS[:, None], check=False)
+
+
+@pytest.mark.parametrize("repeat_seconds", [120, -1])
+def test_a_run_ends_with_the_message_of_a_guard(tmp_path, monkeypatch, repeat_seconds):
+    monkeypatch.setattr(loop, "REPEAT_SECONDS", repeat_seconds)  # -1: too slow to repeat the steps
+    codes = np.arange(32, dtype=np.int32) % 4
+    labels = codes.copy()
+    codes[5] = 4
+    data = research.ArraysConfig(
+        train=(codes[:, None], labels), validation=(LABELS[:, None], LABELS), batch=8
+    )
+    run = research.RunConfig(steps=4, checkpoint_every=1, directory=str(tmp_path))
+    with pytest.raises(Diverged, match="ValueError: codes must be below 4"):
+        research.train(research.Experiment(model=GuardedModel(), data=data, run=run))
+    failed = json.loads((tmp_path / NOT_FINITE).read_text())["step"]
+    assert failed > 1 and max(complete_steps(tmp_path / "checkpoints")) == failed - 1

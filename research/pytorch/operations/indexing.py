@@ -187,10 +187,15 @@ def _checked_index(index: Array, x: Array, dim: int, wraps: bool) -> Array:
     return jnp.where(_is_valid(index, x, dim, wraps), index, _size(x, dim))
 
 
-@rule("reigen.guarded.default")
-def _guarded(x: Array, holds: Array, complaint: str) -> Array:
-    """Returns `x`, or NaN. A product makes the gradient NaN too."""
+@rule("reigen.check.default")
+def _check(holds: Array, complaint: str) -> Array:
     raise_unless(holds, complaint)
+    return holds
+
+
+@rule("reigen.guarded.default")
+def _guarded(x: Array, holds: Array) -> Array:
+    """Returns `x`, or NaN. A product makes the gradient NaN too."""
     if not jnp.issubdtype(x.dtype, jnp.inexact):
         return x
     return x * jnp.where(holds, 1, jnp.nan).astype(x.dtype)

@@ -14,13 +14,16 @@ An operation with a rule stays whole. PyTorch decomposes most others into those 
 """
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from research.base import Tree
+from research.base.scoped import Scoped
+from research.errors import UserError
+from research.models.model import CALL
 
 Rule = Callable[..., Tree]
 Array = jax.Array
@@ -38,8 +41,13 @@ class Unsupported(Exception):
     """An argument that a rule does not implement. The message names it."""
 
 
-class BadInput(Exception):
-    """Values that PyTorch would refuse. The message follows the name of a submodule."""
+class Running(NamedTuple):
+    """The operation whose rule is being called."""
+
+    origin: object = None
+
+
+RUNNING = Scoped(Running())
 
 
 def full_name(name: str) -> str:
@@ -66,9 +74,13 @@ def require(condition: object, feature: str) -> None:
 
 
 def raise_unless(holds: Array, complaint: str) -> None:
-    """Raises BadInput if any element is known to be false. In a trace, none is known."""
-    if not isinstance(holds, jax.core.Tracer) and not np.all(holds):
-        raise BadInput(complaint)
+    """Raises UserError if any element is false. A trace can only report the condition."""
+    problem = f"{RUNNING.now.origin} {complaint}"
+    if not isinstance(holds, jax.core.Tracer):
+        if not np.all(holds):
+            raise UserError(f"{problem}: correct the inputs of this call")
+    elif CALL.now.on_check is not None:
+        CALL.now.on_check(holds.all(), problem)
 
 
 def cast(value: Operand, dtype: np.dtype | type) -> Array:

@@ -288,23 +288,29 @@ def name_diverged_layer(loop: Loop, new_state: Callable[[], State]) -> None:
             seconds = (time.perf_counter() - began) / (loop.step - first)
             checkpoints.wait()
             step, loop.state = checkpoints.latest(), None
-            if on_process_0(lambda: seconds * (failed - 1 - (step or 0)) > REPEAT_SECONDS):
+            shapes, single = training.functions.abstract_state, training.functions.single
+            is_slow = on_process_0(lambda: seconds * (failed - 1 - (step or 0)) > REPEAT_SECONDS)
+            if is_slow:
                 stepper = f"research.Stepper({str(loop.folder.path)!r})"
                 found["finding"] = f"{stepper} can repeat its steps, and then names the layer"
-                return
-            shapes, single = training.functions.abstract_state, training.functions.single
+                if single.structure.is_model:  # our own models check nothing
+                    return
             if step is None:
                 step, state = 0, new_state()
             else:
                 step, state = checkpoints.restore(
                     shapes, model=lambda: single.descriptions, first_state=new_state
                 )
+            probe = Probe(training.functions)
+            if is_slow:  # a bad input fails a check with earlier weights too
+                with closing(training.feed(failed - 1)) as feed:  # type: ignore[type-var]
+                    found["finding"] = probe.failed_check(state, next(feed)) or found["finding"]
+                return
             take_step = training.compile()
             with closing(training.feed(step)) as feed:  # type: ignore[type-var]
                 for _ in range(step, failed - 1):
                     state, _ = jax.block_until_ready(take_step(state, next(feed)))
                 batch = next(feed)
-            probe = Probe(training.functions)
             finding = probe.first_not_finite(state, batch, lambda: take_step(state, batch)[0])
             found.update(layer=finding.layer, finding=finding.text)
 

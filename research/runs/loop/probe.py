@@ -40,7 +40,7 @@ from research.learner import Batch, TrainState
 from research.learner.objectives import totals_of
 from research.losses.loss import divisor
 from research.losses.objective import at_step
-from research.models.model import Extras, Model, inputs_of
+from research.models.model import CALL, Extras, Model, inputs_of
 from research.models.stacks.blocks import change_settings, find_blocks, settings_of
 from research.models.wrapping.any_module import forward
 from research.models.wrapping.modes import wrapped_linen
@@ -352,10 +352,13 @@ class Probe:
         """
         is_plain = isinstance(state, TrainState) and not self.functions.copies
         model_of = (lambda state: state._replace(optimizer=())) if is_plain else self.model
-        seen, model = self._watch_training(state, batch), model_of(state)
+        seen, complaint = self._watch_training(state, batch)
+        model = model_of(state)
         names, last, calls = [name for name, _ in seen], None, Counter[str]()
         if layer := self._first_bad(self.norms(model.parameters), names):
             return Finding(layer, f"the parameters of layer {layer} are not finite before it")
+        if complaint:
+            return Finding(None, complaint)
         for name, (has_finite_input, is_finite) in seen:
             calls[name] += 1
             where = f"layer {name}" + f" (call {calls[name]})" * (names.count(name) > 1)
@@ -379,8 +382,15 @@ class Probe:
             return Finding(layer, f"the update of layer {layer} is the first that overflows")
         return Finding(None, "the outputs and gradients of all layers are finite")
 
-    def _watch_training(self, state: Any, batch: Batch) -> list[tuple[str, tuple[Any, Any]]]:
-        """Returns each call of a layer in a step, and whether its input and output are finite."""
+    def failed_check(self, state: Tree, batch: Batch) -> str | None:
+        """Returns the message of the first of the model's own checks that `batch` fails."""
+        return self._watch_training(state, batch)[1]
+
+    def _watch_training(
+        self, state: Any, batch: Batch
+    ) -> tuple[list[tuple[str, tuple[Any, Any]]], str | None]:
+        """Returns each call of a layer in a step, and whether its input and output are finite.
+        Also returns the `failed_check`."""
         learner, functions = self.learner, self.functions
         batches = to_host(functions.jit(functions.plain_batches)(batch))
         count, rows = jax.tree.leaves(batches)[0].shape[:2]
@@ -394,9 +404,15 @@ class Probe:
                 piece = jax.tree.map(lambda leaf, at=(number, chosen): leaf[at], batches)
                 yield piece | {"keys": chosen}
 
+        complaints: list[str] = []
+
+        def on_check(holds: jax.Array, complaint: str) -> None:
+            _in_order(lambda holds: None if holds else complaints.append(complaint), holds)
+
         def call(module: Any, batch: Batch) -> None:
             keys = jax.vmap(partial(jax.random.fold_in, learner.key(jnp.int32(step))))
-            totals_of(learner.loss, module, batch | {"keys": keys(batch["keys"])}, train=True)
+            with CALL.changed(on_check=on_check):
+                totals_of(learner.loss, module, batch | {"keys": keys(batch["keys"])}, train=True)
 
         def first_bad_call(seen: list[Any]) -> float:
             return next((n for n, (_, flags) in enumerate(seen) if not flags[1]), math.inf)
@@ -404,7 +420,8 @@ class Probe:
         watcher = Watcher(["*"], lambda given, result: (_is_finite(given), _is_finite(result)))
         watched = self._watch(watcher, call, functions.one_model, state, pieces)
         first = min(watched, key=first_bad_call)
-        return on_process_0(lambda: [(name, (bool(a), bool(b))) for name, (a, b) in first])
+        calls = on_process_0(lambda: [(name, (bool(a), bool(b))) for name, (a, b) in first])
+        return calls, on_process_0(lambda: next(iter(complaints), None))
 
     def _first_bad(self, norms: jax.Array, order: list[str]) -> str | None:
         """Returns the first layer in `order` whose norm is not finite, or else any such layer."""
