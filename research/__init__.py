@@ -92,6 +92,7 @@ if TYPE_CHECKING:
     from research.parallel.steps.gradient import grad, value_and_grad
     from research.parallel.steps.jit import jit
     from research.pytorch.entry import from_torch
+    from research.pytorch.static_input import StaticInput
     from research.run_folder.own_run import OwnRun, open_run
     from research.runs.coordinate_check import coordinate_check
     from research.runs.planning.exploration import inspect, plan
@@ -154,6 +155,7 @@ __all__ = [
     "ShardingConfig",
     "Share",
     "SquaredError",
+    "StaticInput",
     "Stepper",
     "SyntheticConfig",
     "TableConfig",
@@ -231,6 +233,7 @@ _MODULES = {
     "join_processes": "research.hosts.group.processes",
     "evaluate": "research.runs.results.evaluate",
     "from_torch": "research.pytorch.entry",
+    "StaticInput": "research.pytorch.static_input",
     "load": "research.deployment.load",
     "branch": "research.runs.train",
     "resume": "research.runs.train",

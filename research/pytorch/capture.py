@@ -32,9 +32,11 @@ from research.pytorch import python_state
 from research.pytorch.branches import Decisions, branch_on_value, export_with_guards
 from research.pytorch.graph import Graph, Node, Origin, Reference, parameters_of, pruned, references
 from research.pytorch.guards import Guard, with_checks
+from research.pytorch.known_tensors import KnownTensors
 from research.pytorch.operations.table import Rule
 from research.pytorch.sharing import Tensors, ties_of
 from research.pytorch.simplify import simplified
+from research.pytorch.static_input import StaticInput
 from research.pytorch.tensors import Signature, jax_dtype, shape_of, to_numpy, torch_dtype
 from research.pytorch.twin import Modes, Twin, first_names
 from research.pytorch.watch import Watcher, line_of, origin_of
@@ -158,10 +160,12 @@ class _Call(torch.nn.Module):
         def call(*inputs: Tree, **keywords: Tree) -> Tree:
             return torch.func.functional_call(module, dict(buffers), inputs, keywords)
 
-        watcher = Watcher(module, self.decisions)
+        is_static = any(isinstance(leaf, StaticInput) for leaf in self.signature.leaves)
+        watcher = Watcher(module, self.decisions, KnownTensors(is_static))
         # Errors are explained in here, because the export would print its whole graph with them.
         with _explained(module), watcher:
             outputs = self.signature.call(call if buffers else module, tensors)
+        outputs = jax.tree.map(watcher.known.as_constant, outputs)
         watcher.refuse_forgotten_history(jax.tree.leaves(outputs))
         return outputs, watcher
 

@@ -48,8 +48,9 @@ class Origin(NamedTuple):
         """Returns a refusal, which advises this `edit` only if the line is the user's own."""
         if self.line and re.search(r"\b(site|dist)-packages\b", self.line):
             edit = (
-                "this line is in a library, so choose a setting of the model or inputs that avoid "
-                "it, or replace that submodule with one of your own"
+                "this line is in a library, so choose a setting of the model that avoids it, pass "
+                "an input that decides shapes as a `research.StaticInput`, or replace that "
+                "submodule with one of your own"
             )
         return f"{self} {problem}: {edit}"
 

@@ -11,6 +11,7 @@ import torch
 
 from research.base import Tree
 from research.errors import UserError
+from research.pytorch.static_input import StaticInput
 
 ARRAYS = (torch.Tensor, jax.Array, np.ndarray, np.generic, jax.ShapeDtypeStruct)
 
@@ -144,7 +145,8 @@ class Signature:
     @classmethod
     def of(cls, inputs: Sequence[Tree], keywords: Mapping[str, Tree]) -> "Signature":
         """Returns the signature of a call. Raises UserError for an argument that is not static."""
-        leaves, structure = jax.tree.flatten((tuple(inputs), dict(keywords)))
+        arguments = tuple(inputs), dict(keywords)
+        leaves, structure = jax.tree.flatten(arguments, lambda x: isinstance(x, StaticInput))
         leaves = [shape_of(leaf) if isinstance(leaf, ARRAYS) else leaf for leaf in leaves]
         for leaf in leaves:
             if not isinstance(leaf, _STATIC):
@@ -163,15 +165,18 @@ class Signature:
     def call(self, module: Callable[..., Tree], tensors: Sequence[torch.Tensor]) -> Tree:
         """Calls a PyTorch module with these tensors as its arrays, and returns a pytree."""
         remaining = iter(tensors)
-        leaves = [
-            next(remaining) if isinstance(leaf, jax.ShapeDtypeStruct) else leaf
-            for leaf in self.leaves
-        ]
-        inputs, keywords = jax.tree.unflatten(self.structure, leaves)
+
+        def argument(leaf: Tree) -> Tree:
+            if isinstance(leaf, StaticInput):
+                dtype = torch.bool if leaf.is_mask else torch.int64
+                return torch.tensor(leaf.values, dtype=dtype).reshape(leaf.shape)
+            return next(remaining) if isinstance(leaf, jax.ShapeDtypeStruct) else leaf
+
+        inputs, keywords = jax.tree.unflatten(self.structure, map(argument, self.leaves))
         return as_pytree(module(*inputs, **keywords))
 
 
-_STATIC = (jax.ShapeDtypeStruct, bool, int, float, str, slice, torch.dtype)
+_STATIC = (jax.ShapeDtypeStruct, bool, int, float, str, slice, torch.dtype, StaticInput)
 
 
 def arrays_of(inputs: Sequence[Tree], keywords: Mapping[str, Tree]) -> list[Tree]:

@@ -27,6 +27,7 @@ from research.errors import UserError
 from research.pytorch import ctc
 from research.pytorch.branches import ASSERTIONS, Branches, Decisions, Site
 from research.pytorch.graph import Origin
+from research.pytorch.known_tensors import KnownTensors
 
 _PACKAGES = (os.path.dirname(torch.__file__) + os.sep, os.path.dirname(__file__) + os.sep)
 _NOT_THE_MODEL = (*_PACKAGES, "<")
@@ -104,8 +105,9 @@ def _is_in_place(name: str, keywords: dict[str, Tree]) -> bool:
 class Watcher(torch.overrides.TorchFunctionMode):
     """A mode that sees each call of a function of PyTorch while `module` runs."""
 
-    def __init__(self, module: torch.nn.Module, decisions: Decisions):
+    def __init__(self, module: torch.nn.Module, decisions: Decisions, known: KnownTensors):
         super().__init__()
+        self.known = known
         self._module = module
         # These keep their tensors alive, so that no other tensor gets the same number.
         self._detached: dict[int, torch.Tensor] = {}
@@ -131,6 +133,14 @@ class Watcher(torch.overrides.TorchFunctionMode):
         if function == torch.Tensor.data.__get__:  # type: ignore[attr-defined]
             function = torch.Tensor.detach
         name = getattr(function, "__name__", "")
+        if self.known.decide(name, (arguments, keywords)):
+            return self.known.compute(function, arguments, keywords)
+        if arguments and arguments[0] in self.known and _is_in_place(name, keywords):
+            raise self._refusal(
+                "writes other inputs or weights into a range, or into a result of static inputs",
+                edit="write into a tensor from `torch.zeros`",
+            )
+        arguments, keywords = self.known.as_constants(name, (arguments, keywords))
         if name == "__get__":  # a shape, a dtype, or a view such as `x.T`
             is_view = isinstance(result := function(*arguments), torch.Tensor)
             if is_view:

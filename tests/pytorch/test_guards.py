@@ -182,3 +182,35 @@ def test_a_run_ends_with_the_message_of_a_guard(tmp_path, monkeypatch, repeat_se
         research.train(research.Experiment(model=GuardedModel(), data=data, run=run))
     failed = json.loads((tmp_path / NOT_FINITE).read_text())["step"]
     assert failed > 1 and max(complete_steps(tmp_path / "checkpoints")) == failed - 1
+
+
+class Pooling(nn.Module):
+    """Averages segments of rows, whose lengths are an input."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer = nn.Linear(4, 4)
+
+    def forward(self, x, lengths, writes=False):
+        ranks = torch.arange(lengths.sum())
+        if writes:
+            ranks[0] = x.argmax()
+        rows = self.layer(x)[ranks % 3 != 1] * lengths.max()
+        return torch.stack([part.mean(0) for part in rows.split((lengths - 1).tolist())])
+
+
+def test_a_static_input_decides_shapes_for_each_of_its_values():
+    module = Pooling()
+    with pytest.raises(UserError, match="torch.export fails|takes a size|branches"):
+        research.from_torch(module, X, np.array([2, 3, 3]))
+    model = research.from_torch(module, X, research.StaticInput([2, 3, 3]))
+    call = nnx.jit(lambda model, lengths: model(X, lengths))
+    for lengths in [2, 3, 3], [4, 2, 2]:
+        expected = module(torch.tensor(X), torch.tensor(lengths)).detach()
+        # Both sides sum a few float32 numbers below 10.
+        np.testing.assert_allclose(call(model, research.StaticInput(lengths)), expected, atol=1e-5)
+    with pytest.raises(UserError, match="writes other inputs or weights into a range"):
+        model(X, research.StaticInput([2, 3, 3]), writes=True)
+    with pytest.raises(UserError, match="create it outside of the compiled step"):
+        jax.jit(research.StaticInput)(LABELS)

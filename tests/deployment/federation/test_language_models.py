@@ -250,13 +250,14 @@ def test_a_policy_approves_both_by_digest(site, texts):
 
 
 @pytest.mark.parametrize(
-    "setting", ["model.place", "run.initialize_from", "data.tokenizer", "data.template"]
+    "setting",
+    ["model.place", "model.settings", "run.initialize_from", "data.tokenizer", "data.template"],
 )
 def test_a_site_opens_no_place_that_the_experiment_names(setting, site, texts):
     config = json.loads((site / "config.json").read_text())
     part, name = setting.split(".")
     if part == "model":
-        config[part] = {"type": "HuggingFace"}
+        config[part] = {"type": "HuggingFace" if name == "place" else "ConvertedTextConfig"}
     config[part][name] = str(texts.base)
     (site / "config.json").write_text(json.dumps(config))
     with pytest.raises(Refusal, match="would open"):
