@@ -7,9 +7,10 @@ ties so. A trained parameter that shares its memory in another way is refused.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+import numpy as np
 import torch
 
 from research.errors import UserError
@@ -75,6 +76,21 @@ def refuse_overlaps(tensors: Tensors) -> None:
                 )
             if tensor.requires_grad:
                 marks.fill_(True)
+
+
+def refuse_views_in_numpy(module: torch.nn.Module, arrays: Iterable[np.ndarray]) -> None:
+    """Raises UserError if an update of `module` would change one of the `arrays` that it holds.
+    No copy of the module keeps such a view, so the comparison with PyTorch cannot find it."""
+    for array in arrays:
+        start, end = np.lib.array_utils.byte_bounds(array)
+        for name, weight in module.named_parameters():
+            if not weight.requires_grad or type(weight.data) is not torch.Tensor:  # a fake one
+                continue
+            if weight.data_ptr() < end and start < weight.data_ptr() + weight.nbytes:
+                raise UserError(
+                    f"a NumPy array of the module shares memory with a trained parameter, `{name}`"
+                    ": give it a `copy()`, or read that parameter in `forward`"
+                )
 
 
 def _axes(tensor: torch.Tensor) -> list[tuple[int, int]]:

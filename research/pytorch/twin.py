@@ -14,7 +14,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 
 from research.base import Tree
 from research.errors import UserError, in_one_line
-from research.pytorch.sharing import ties_of
+from research.pytorch.sharing import refuse_views_in_numpy, ties_of
 from research.pytorch.tensors import jax_dtype
 
 Modes = tuple[tuple[str, bool], ...]
@@ -70,6 +70,8 @@ def copy_with(
             f"{type(module).__name__} cannot be copied ({in_one_line(error)}): remove the "
             "attribute that `copy.deepcopy` refuses, or convert the module before you wrap it"
         ) from error
+    originals = cast(list[object], replaced[id(replaced)])  # `deepcopy` keeps them alive there
+    refuse_views_in_numpy(module, [x for x in originals if isinstance(x, np.ndarray)])
     return copied
 
 
@@ -114,7 +116,7 @@ def _rebound(value: Tree, copies: dict[int, object]) -> Tree:
         return MethodType(_rebound(value.__func__, copies), _rebound(value.__self__, copies))
     if id(value) not in copies and isinstance(value, list | dict | set | deque):
         copies[id(value)] = copy.copy(value)  # its tensors may have a history, and no deep copy
-    if isinstance(value, random.Random | np.random.Generator | np.random.RandomState):
+    if isinstance(value, random.Random | np.random.Generator | np.random.RandomState | np.ndarray):
         return copy.deepcopy(value, copies)
     if id(value) in copies or not isinstance(value, FunctionType):
         return copies.get(id(value), value)

@@ -192,6 +192,11 @@ HABITS = {
     "view in a list": Habit(
         keep(lambda self: [self.first.weight.data]), lambda self, h: h @ self.kept[0], UPDATED, True
     ),
+    "view in NumPy": Habit(
+        keep(lambda self: self.first.weight.detach().numpy()),
+        lambda self, h: h @ torch.from_numpy(self.kept),
+        OVERLAP,
+    ),
     "unread view in a dict": Habit(keep(lambda self: {"tied": self.first.weight.t()})),
     "buffer in a buffer": Habit(two_buffers, add_to_totals, "differs from PyTorch's", True),
     "stored features": Habit(between=features),
