@@ -92,6 +92,7 @@ if TYPE_CHECKING:
     from research.parallel.steps.gradient import grad, value_and_grad
     from research.parallel.steps.jit import jit
     from research.pytorch.entry import from_torch
+    from research.pytorch.hub.configs import ConvertedImageConfig, ConvertedTextConfig
     from research.pytorch.static_input import StaticInput
     from research.run_folder.own_run import OwnRun, open_run
     from research.runs.coordinate_check import coordinate_check
@@ -124,6 +125,8 @@ __all__ = [
     "ChatConfig",
     "ComputeConfig",
     "Contrastive",
+    "ConvertedImageConfig",
+    "ConvertedTextConfig",
     "CrossEntropy",
     "Experiment",
     "Head",
@@ -233,6 +236,9 @@ _MODULES = {
     "join_processes": "research.hosts.group.processes",
     "evaluate": "research.runs.results.evaluate",
     "from_torch": "research.pytorch.entry",
+    **dict.fromkeys(
+        ("ConvertedImageConfig", "ConvertedTextConfig"), "research.pytorch.hub.configs"
+    ),
     "StaticInput": "research.pytorch.static_input",
     "load": "research.deployment.load",
     "branch": "research.runs.train",

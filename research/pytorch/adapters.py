@@ -53,7 +53,7 @@ def with_adapters(graph: Graph, scales: Mapping[str, float]) -> Graph:
     variables = dict(graph.variables)
     for node in graph.nodes:
         weight = _weight_of(node, graph)
-        if weight not in scales:
+        if weight is None or weight not in scales:
             nodes.append(node)
             continue
         frozen = replace(node, name=f"{node.name}.frozen")

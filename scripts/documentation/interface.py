@@ -37,7 +37,10 @@ TOPICS = {
     "results": (
         "load Run evaluate export compare_runs scaling_laws run_table step_table harness_model"
     ),
-    "models": "HuggingFace LoRA Head from_torch StaticInput with_modes",
+    "models": (
+        "HuggingFace ConvertedImageConfig ConvertedTextConfig LoRA Head from_torch StaticInput "
+        "with_modes"
+    ),
     "losses": "Turn",
     "plots": "plot_runs",
 }

@@ -121,7 +121,8 @@ def diagnose(run):
         ("inputs", "targets"), np.zeros((8, loaded.experiment.data.context), np.int32)
     )
     with jax.set_mesh(loaded.mesh):
-        assert len(Probe(loaded.functions)._watch_training(loaded.state, batch)) > 3 * LAYERS
+        calls, _ = Probe(loaded.functions)._watch_training(loaded.state, batch)
+        assert len(calls) > 3 * LAYERS
 
 
 def experiment_of(case, tmp_path, monkeypatch):

@@ -102,7 +102,8 @@ def assert_exports(run, auto_class, inputs, expected, **options):
 
 
 def test_a_language_model_goes_through_lora_to_transformers_and_peft(tmp_path):
-    base = publish(tmp_path / "base", NEOX)
+    base = publish(tmp_path / "base", NEOX).bfloat16()  # so the run stores it with 16 bits
+    base.save_pretrained(tmp_path / "base")
     run = train(tmp_path, *conversations(tmp_path / "chat.jsonl"), *LORA)
     assert json.loads((run / "config.json").read_text())["data"]["pack"]
     command("resume", run, "--run.steps", 3)
@@ -111,8 +112,8 @@ def test_a_language_model_goes_through_lora_to_transformers_and_peft(tmp_path):
 
     model = research.load(run).model
     expected = model(TOKENS)
-    assert np.abs(expected - logits_of(base, input_ids=TOKENS).numpy()).max() > 0.1
-    assert_exports(run, LanguageModel, {"input_ids": TOKENS}, expected)
+    assert np.abs(expected - logits_of(base.float(), input_ids=TOKENS).numpy()).max() > 0.1
+    assert_exports(run, LanguageModel, {"input_ids": TOKENS}, expected, dtype=torch.float32)
     assert transformers.AutoTokenizer.from_pretrained(tmp_path / "merged").chat_template
     documents = np.array([[0, 0, 0, 1, 1, 1, 1, 1]] * 2, np.int32)
     packed = model({"inputs": TOKENS, "documents": documents})
@@ -169,6 +170,16 @@ def test_a_classifier_of_images_keeps_its_preprocessing_and_its_statistics(tmp_p
     images = np.random.default_rng(0).standard_normal((2, 8, 8, 1), np.float32)
     inputs = np.array(model.module.config.pixels(images)).transpose(0, 3, 1, 2)
     assert_close(logits_of(tuned, pixel_values=inputs), model(images))
+
+
+def test_a_layer_that_the_files_lack_is_refused(tmp_path, mistake):
+    publish(tmp_path, NEOX)
+    description = json.loads((tmp_path / "config.json").read_text())
+    (tmp_path / "config.json").write_text(json.dumps(description | {"num_hidden_layers": 2}))
+    data = conversations(tmp_path / "chat.jsonl")
+    options = "--run.directory", tmp_path / "run"
+    error = mistake("train", "digits", "--model", f"hf:{tmp_path}", *data, *options)
+    assert "lacks network.gpt_neox.layers.1." in error
 
 
 def built(folder, config, **changes):

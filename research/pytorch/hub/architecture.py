@@ -103,7 +103,7 @@ class Architecture(NamedTuple):
         layers = {name.split(".")[0] for name, _ in module.named_parameters()}
         return sorted(layers - {module.base_model_prefix})
 
-    def example(self) -> dict[str, np.ndarray]:
+    def example(self) -> dict[str, Tree]:
         """Returns the arguments of a small call."""
         if self.task == "images":
             shape = (2, 3, self.size, self.size)

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import jax
 import jax.numpy as jnp
@@ -99,6 +99,9 @@ from research.runs.results.trained_model import TrainedModel
 from research.runs.storage.guarantee import protected_data
 from research.runs.storage.origin_list import ORIGINS, write_origins
 from research.runs.storage.privacy_records import GUARANTEE
+
+if TYPE_CHECKING:
+    from research.pytorch.hub.modules import HubModel
 
 Format = Literal["auto", "huggingface", "jax"]
 Function = Callable[[Any, Any], Any]
@@ -431,7 +434,7 @@ def _export_for_hugging_face(
         on_process_0(lambda: _add_tokenizer(tokenizer, destination))
         return
     if _is_converted_language_model(trained, model):
-        trained.module.save(destination)
+        cast("HubModel", trained.module).save(destination)
         if tokenizer is not None:
             on_process_0(lambda: _add_tokenizer(tokenizer, destination))
         return
@@ -444,7 +447,7 @@ def _export_for_hugging_face(
     labels = getattr(trained.schema.targets, "names", None) or [*map(str, numbers)]
     source = find_model(place, weights=False)
     if isinstance(model, ConvertedConfig):
-        trained.module.save(destination, labels)
+        cast("HubModel", trained.module).save(destination, labels)
         on_process_0(lambda: export_preprocessing(model, source, destination))
         return
     parameters = to_host(functions.parameters(state), keep=is_first())
