@@ -265,7 +265,8 @@ def test_a_command_is_valid(
     store = "research.base.object_store.Store.__init__"
     monkeypatch.setattr(store, lambda _, place: pytest.fail(f"the test would connect to {place}"))
     folder = published / "timm" if "hf:timm/" in line else published
-    monkeypatch.setattr("research.models.huggingface.hub.find_model", lambda *_, **__: folder)
+    for module in ("research.models.huggingface.hub", "research.experiment"):
+        monkeypatch.setattr(f"{module}.find_model", lambda *_, **__: folder)
     try:
         assert main(words) == 0
     except SystemExit as end:
