@@ -18,9 +18,9 @@ import dataclasses
 import json
 import sys
 import zlib
-from collections.abc import Iterable, Iterator, Sized
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
 from enum import Enum, auto
+from operator import length_hint
 from typing import TypeVar
 
 import jax
@@ -373,11 +373,7 @@ class EpochLoop(OwnLoop):
         cursor.loader = state_of_generators(loader)
         if cursor.first_loader is None:
             cursor.first_loader = _checksum(cursor.loader)
-        length = cursor.length
-        if isinstance(loader, Sized):
-            with suppress(TypeError):  # a DataLoader of a stream has the method, but no length
-                length = len(loader)
-        if length:
+        if length := length_hint(loader, cursor.length):
             self._plan(length)
 
     def _skip(self, iterator: Iterator[Batch]) -> Tree:
@@ -405,7 +401,7 @@ class EpochLoop(OwnLoop):
         if not cursor.next_batch or isinstance(cursor.next_batch, int):  # of an earlier release
             return
         # A stream of fresh batches has no length, and never begins as it did before.
-        is_fresh = not isinstance(self._loader, Sized) and all(
+        is_fresh = not length_hint(self._loader) and all(
             are_other_examples(known, first_batch)
             for known in (cursor.first_batch or {}, cursor.first_of_run or {})
         )

@@ -338,9 +338,11 @@ class OwnLoop(OpenRun):
 
     def _restore_parts(self, parts: Json) -> None:
         self._objects.restore(parts.get("objects", {}))
+        anchor = parts.get("anchor", {})
+        is_useless = anchor.get("lead") or anchor.get("lacks_buffer")  # so we advise to drop `data`
         if "data" in parts and self._position:
-            self._position.resume(parts["data"], parts.get("anchor", {}))
-        elif "data" in parts:
+            self._position.resume(parts["data"], anchor)
+        elif "data" in parts and not is_useless:
             self._unrestored = f"step {self.step} has a position in its data, but `data` is missing"
         elif self._position:
             self._unrestored = f"step {self.step} was saved without a position of `data`"

@@ -95,7 +95,8 @@ class OwnPosition:
         self._stream_starts: list[_StreamStart] = []  # in the restored position
         self._counters: list[dict[str, int]] = []  # at the start, and after each of the first steps
         self._has_moved = False  # whether the anchor of a resume has another batch
-        self.anchor: Json = {}
+        is_shuffled = has_shuffle_buffer(getattr(data, "dataset", data))
+        self.anchor: Json = {"lacks_buffer": is_shuffled}
         """What a checkpoint has to verify its position. That of process 0 counts."""
 
     def check_start(self) -> None:
@@ -122,7 +123,7 @@ class OwnPosition:
 
     def resume(self, positions: list[Tree], anchor: Json) -> None:
         """Moves the data to a `saved` position, and tests the `anchor`. All processes call it."""
-        self.anchor = anchor
+        self.anchor |= anchor
         if "position" in anchor and self._can_look_ahead:
             batch = self._batch_at(anchor["position"])
             if are_other_examples(anchor["batch"], batch):
@@ -141,7 +142,7 @@ class OwnPosition:
                 "at one of its earlier positions",
                 "give it the examples, the seed and the batch size with which the run began",
             )
-        if has_shuffle_buffer(getattr(self._data, "dataset", self._data)):
+        if self.anchor["lacks_buffer"]:
             cause = "the position of a shuffled Hugging Face stream lacks its buffer"
             refuse_other_examples(cause, SKIP_INSTEAD)
         if self.anchor.get("lead") and not is_verified:

@@ -564,6 +564,8 @@ def test_a_prefetcher_around_the_data_is_refused_at_a_resume(ahead, tmp_path):
     start(2)
     with pytest.raises(UserError, match="2 steps ahead") if ahead else contextlib.nullcontext():
         start(3)
+    if ahead:  # as the refusal advises
+        train(tmp_path, 3, create=lambda: np.arange(3))
 
 
 def prefetch_to_host(batches, ahead):

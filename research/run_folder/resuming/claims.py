@@ -19,6 +19,7 @@ from research.base.formats import Json
 from research.base.step_calls import StepCall, TracedStep, after_traced_step, listening_to_steps
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
+from research.hosts.group.processes import is_first
 from research.run_folder.own_tree import Recorded
 from research.run_folder.resuming.same_examples import SameExamples
 from research.run_folder.resuming.same_training import SameTraining
@@ -39,7 +40,7 @@ class Source(Enum):
 
 
 class Claims:
-    """The checks of one start. Only process 0 has to call them."""
+    """The checks of one start. Only those of process 0 count."""
 
     def __init__(self, folder: RunFolder, saved: Json, step: int, script: str, length: int):
         """`saved` is a result of `to_json` from the checkpoint of `step`, or empty."""
@@ -100,15 +101,15 @@ class Claims:
 
     def check_step(self, source: Source, ends_first_epoch: bool) -> None:
         """Raises UserError if one of the first two steps contradicts the checkpoint."""
-        is_first = self._step == self._start
-        self.training.check_calls(is_first)
-        if is_first:
+        is_first_step = self._step == self._start
+        self.training.check_calls(is_first_step)
+        if is_first_step:
             # Nothing has shown yet whether the loop shuffles or lowers its rate between epochs.
             if self.examples.knows_next or (self._start > 1 and not ends_first_epoch):
                 self.training.check_floats()
             self.examples.check_start_over(source is Source.DATA or ends_first_epoch)
-        if is_first and source is Source.DATA:
-            self.examples.check_next(FIX_FOR_DATA)
+            if source is Source.DATA:
+                self.examples.check_next(FIX_FOR_DATA)
         # A batch that follows the devices must not stop a job that has lost some of them.
         may_follow = self.training.circumstances.has_other_devices
         if source is Source.STEPS and not may_follow:
@@ -120,7 +121,7 @@ class Claims:
         self.training.check_calls(is_first_step=False)
         self._step += 1
         marks = self.examples.end_step(self._step) if self._is_read else {}
-        if self._saved_id and self.has_calls:
+        if self._saved_id and self.has_calls and is_first():
             after = {
                 "training": self.training.to_json(),
                 "examples": self.examples.to_json() | {"next": marks},

@@ -199,7 +199,7 @@ class SameExamples:
             if name in self._expected:
                 is_excused = mark.is_like(Mark(*self._expected[name]))
             if argument and argument.starts_over(mark, step) and not is_excused:
-                fix = "give their generator to `open_run` as `data`, or skip `run.step` batches"
+                fix = "skip `run.step` batches, or begin a new run with their generator as `data`"
                 if mark.is_key:
                     fix = "put the key into the state, or use `jax.random.fold_in(key, run.step)`"
                 cause = f"step {step} gets the same {name} as step {argument.first_step}"
