@@ -26,7 +26,7 @@ from research.hosts.group.processes import is_first, on_process_0
 from research.models.wrapping.compute import shares_settings
 from research.run_folder.storage.folder import RunFolder, read_json
 from research.run_folder.storage.remote_runs import working_folder
-from research.runs.preparation.chosen_plan import before_choice
+from research.runs.preparation.chosen_plan import before_choice, chooses_plan
 from research.runs.preparation.pretrained_inputs import with_fixed_start
 from research.runs.preparation.privacy_releases import load_secret, noise_of, with_privacy_of
 from research.runs.preparation.saved_experiment import lost_fields, saved_experiment
@@ -74,7 +74,7 @@ def _other_settings(
     versions = [saved, *(saved_experiment(folder, step, callbacks=False) for step in steps)]
     versions = [*map(before_choice, versions)]
 
-    if given.sharding.plan is not None:
+    if chooses_plan(given) or chooses_plan(saved):
         given = before_choice(given).replace({"compute.memory_gb": None})
     elif given.compute.memory_gb is not None:
         # The run has stored the remat of a budget, maybe for another mesh.

@@ -88,6 +88,7 @@ from research.runs.preparation.changed_examples import (
     why_other_examples,
     with_stored_encoding,
 )
+from research.runs.preparation.chosen_plan import as_new_run, changed_by
 from research.runs.preparation.consumed import Consumed, with_budget
 from research.runs.preparation.evaluated import (
     evaluated_digests,
@@ -415,7 +416,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
     if experiment.run.consumed:  # by the run from which these settings come
         experiment = experiment.replace({"run.consumed": ()})
     with spinner("reading data"):
-        setup = prepare(with_fixed_start(experiment))
+        setup = prepare(as_new_run(with_fixed_start(experiment)))
     choose_kernels(setup)
     check_no_rare_classes(setup.data)
     check_trainable(setup.training)
@@ -509,7 +510,7 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
             fork = fork.resolved(folder)
             step = fork.step if isinstance(fork.step, int) else None
             saved = saved_experiment(folder, None if step is None else step + 1)
-            changed = change(in_directory(saved, None))
+            changed = changed_by(change, in_directory(saved, None))
             check_changed_types(saved, changed)
             if only_reads:
                 report_changes(folder)
@@ -545,7 +546,8 @@ def _apply(
 ) -> tuple[Experiment, Experiment, str | None]:
     """Returns a run's experiment before and after `change`, and its new directory, if any."""
     saved, here = saved_experiment(folder), str(folder.path.absolute())
-    changed = change(in_directory(with_lost_callback(saved, folder), here))  # it may have moved
+    moved = in_directory(with_lost_callback(saved, folder), here)  # the folder may be elsewhere now
+    changed = changed_by(change, moved)
     check_changed_types(saved, changed)
     place = changed.run.directory
     if place and working_folder(place).resolve() != folder.path.resolve():

@@ -1,5 +1,7 @@
-"""With `--sharding.plan`, a run chooses its mesh, keeps it, and chooses again on other devices."""
+"""A run chooses its mesh, keeps it, and chooses again on other devices."""
 
+import math
+from dataclasses import asdict
 from pathlib import Path
 
 import jax
@@ -38,6 +40,32 @@ def use_devices(monkeypatch):
     """Gives a function that leaves this process only so many of its devices."""
     devices = jax.devices()
     return lambda count: monkeypatch.setattr(jax, "devices", lambda *_: devices[:count])
+
+
+def test_a_new_run_chooses_until_somebody_states_a_mesh(use_devices, tmp_path):
+    def axes(run):
+        return {axis: size for axis, size in asdict(run.experiment.mesh).items() if size != 1}
+
+    use_devices(4)
+    experiment = EXPERIMENT.replace({"sharding.plan": None}, directory=str(tmp_path))
+    first = research.train(experiment)
+    assert axes(first)["tensor"] > 1  # 2 rows need another axis
+    assert axes(research.train(experiment.replace(steps=3), if_exists="resume")) == axes(first)
+
+    use_devices(2)
+    assert math.prod(axes(research.resume(tmp_path, steps=4)).values()) == 2
+    stated = research.resume(tmp_path, lambda each: each.replace({"mesh.fsdp": 2}, steps=5))
+    assert axes(stated) == {"data": -1, "fsdp": 2} and stated.experiment.sharding.chosen is None
+
+
+def test_a_stored_run_that_has_not_chosen_keeps_its_mesh(use_devices, tmp_path):
+    use_devices(2)
+    experiment = EXPERIMENT.replace(
+        {"sharding.plan": None, "mesh.data": 2}, directory=str(tmp_path)
+    )
+    research.train(experiment)
+    research.resume(tmp_path, lambda each: each.replace({"mesh.data": -1}, steps=3))
+    assert research.resume(tmp_path, steps=4).experiment.mesh == research.MeshConfig()
 
 
 def test_a_run_keeps_its_plan_and_chooses_again_on_other_devices(

@@ -22,7 +22,7 @@ from research.experiment import Experiment
 from research.hosts.launcher import supervision
 from research.hosts.launcher.launch import last_error
 from research.hosts.system.jax_internals import has_backend
-from research.runs.preparation.chosen_plan import before_choice
+from research.runs.preparation.chosen_plan import before_choice, chooses_plan
 
 KNOWN = "RESEARCH_REQUIREMENTS"
 """Variable with the requirements that an earlier worker of the same slot has found."""
@@ -69,12 +69,13 @@ def script_requirements(script: Path) -> Json:
 def requirements_of(experiment: Experiment, devices: int | None) -> Json:
     """Returns what the controller needs to know about the run, such as the settings that limit its
     mesh (see `layout`) and a digest of all settings. The command may set the `devices`."""
+    has_open_mesh = chooses_plan(experiment)
     experiment = before_choice(experiment)  # each generation chooses for its own devices
     content = json.dumps(experiment.to_json(), sort_keys=True)
     content = re.sub(r"object-[0-9a-f]{32}", "object", content)  # a random name of data in memory
     kinds = ["cpu"] * devices if devices else _device_kinds()
     return {
-        "mesh": {} if experiment.sharding.plan else asdict(experiment.mesh),
+        "mesh": {} if has_open_mesh else asdict(experiment.mesh),
         "replicas": experiment.algorithm.num_models(),
         "batch": math.gcd(*experiment.batch_sizes.parts.values())
         if experiment.algorithm.splits_batch

@@ -46,11 +46,11 @@ class ShardingConfig:
     plan: Literal["estimated", "timed"] | None = field(default=None, metadata=declare(PLACEMENT))
     """Method by which the run chooses its own mesh, microbatches, ZeRO stage and activation
     checkpointing. It keeps any of these that you have changed from its default. estimated ranks all
-    plans with a cost model, and timed also measures the best few on your devices. By default, the
-    run chooses nothing."""
+    plans with a cost model, and timed also measures the best few on your devices. By default, a
+    new run of synchronous training uses estimated if you state no mesh."""
 
     chosen: str | None = field(default=None, metadata=declare(COUNTER))
-    """Record of the options that --sharding.plan has chosen. You need not set it. The run writes
+    """Record of the options that the run has chosen. You need not set it. The run writes
     it, and chooses again if it resumes on other devices."""
 
     def __post_init__(self) -> None:

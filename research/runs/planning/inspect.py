@@ -36,7 +36,7 @@ from research.run_folder.storage.folder import RunFolder, read_json
 from research.run_folder.timing.profiler import check_profile
 from research.runs.planning.problem import defaults_of, value_of
 from research.runs.plots.inspection import InspectionView
-from research.runs.preparation.chosen_plan import setup_with_chosen_plan
+from research.runs.preparation.chosen_plan import chooses_plan, setup_with_chosen_plan
 from research.runs.preparation.memory_budget import setup_within_budget
 from research.runs.preparation.saved_experiment import own_source, saved_experiment
 from research.runs.preparation.setup import RunSetup
@@ -83,7 +83,7 @@ def inspect_on(
     experiment: Experiment, devices: Any, data: Dataset | None = None, gpu: Hardware | None = None
 ) -> InspectionView:
     """Returns the cost of the largest step on `devices`. A planner gives the rates of its `gpu`."""
-    mesh = None if experiment.sharding.plan else experiment.mesh.build(devices)
+    mesh = None if chooses_plan(experiment) else experiment.mesh.build(devices)
     with spinner("reading data"):
         shapes = data or data_for_shapes(experiment)
         build = partial(RunSetup, data=shapes)

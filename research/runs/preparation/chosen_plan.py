@@ -1,5 +1,6 @@
-"""Turns `--sharding.plan` into a mesh, microbatches, a stage of ZeRO and remat.
+"""Chooses the mesh, the microbatches, the stage of ZeRO and the remat of a run.
 
+A new run without a stated mesh chooses them, and `--sharding.plan` also completes a stated mesh.
 They become ordinary settings, which a run prints and stores. `--sharding.chosen` lists them, so a
 later start knows which ones it may choose again. It keeps them if they still suit its devices.
 """
@@ -11,10 +12,12 @@ from functools import cache, partial
 import jax
 from jax.sharding import Mesh
 
+from research.algorithms import Synchronous
 from research.base import Tree
 from research.data import Dataset
-from research.experiment import Experiment
+from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import log
+from research.hosts.launcher.supervision import is_elastic
 from research.parallel.compiling.memory_budget import Need, fits_no_plan
 from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.library.choice.choosing import Choice
@@ -38,11 +41,45 @@ from research.runs.preparation.setup import RunSetup
 Build = Callable[[Experiment, Mesh], RunSetup]
 
 
+def chooses_plan(experiment: Experiment) -> bool:
+    """Returns whether the mesh of `experiment` follows its devices."""
+    return experiment.sharding.plan is not None or experiment.sharding.chosen is not None
+
+
+def as_new_run(experiment: Experiment) -> Experiment:
+    """Returns the settings of a new run, which chooses its plan unless it states a mesh."""
+    if experiment.sharding.plan is not None:
+        return experiment
+    stated = before_choice(experiment)
+    # One CPU has neither a mesh nor a limit of memory. A launcher has laid out an elastic run.
+    is_alone_on_cpu = jax.device_count() == 1 and jax.default_backend() == "cpu"
+    if is_alone_on_cpu or is_elastic() or not _leaves_mesh_open(stated):
+        return stated
+    return stated.replace({"sharding.chosen": "--mesh.data -1"})  # until its preparation chooses
+
+
+def changed_by(change: Callable[[Experiment], Experiment], saved: Experiment) -> Experiment:
+    """Returns `change(saved)`. A mesh that it states ends a choice that nobody has asked for."""
+    if saved.sharding.plan is not None or saved.sharding.chosen is None:
+        return change(saved)
+    stated = before_choice(change(before_choice(saved)))
+    if not _leaves_mesh_open(stated):
+        return stated
+    defaults = defaults_of(stated)
+    still_open = [path for path in defaults if value_of(stated, path) == defaults[path]]
+    kept = {path: value_of(saved, path) for path in still_open if path in defaults_of(saved)}
+    return stated.replace(kept | {"sharding.chosen": saved.sharding.chosen})
+
+
+def _leaves_mesh_open(experiment: Experiment) -> bool:
+    return experiment.mesh == MeshConfig() and isinstance(experiment.algorithm, Synchronous)
+
+
 def before_choice(experiment: Experiment) -> Experiment:
     """Returns `experiment` as the user has stated it. A chosen setting is open again, unless the
     user has changed it since."""
     chosen = experiment.sharding.chosen
-    if chosen is None or experiment.sharding.plan is None:
+    if chosen is None:
         return experiment
     opened = {
         path: default
@@ -81,7 +118,7 @@ def setup_with_chosen_plan(
         estimate = search.first_that_fits()
         plan = estimate.plan
         reason = choice.reason_for(estimate)
-    log(f"--sharding.plan chose {search.options(plan)} for {choice.machine}: {reason}")
+    log(f"the run chose {search.options(plan)} for {choice.machine}: {reason}")
     return search.setup(plan)
 
 

@@ -29,7 +29,7 @@ from research.models.wrapping.compute import shares_settings
 from research.parallel.spmd.mesh import AXES
 from research.privacy.clipping import MIXED_EXAMPLES
 from research.privacy.keys import RunSecret
-from research.runs.preparation.chosen_plan import setup_with_chosen_plan
+from research.runs.preparation.chosen_plan import chooses_plan, setup_with_chosen_plan
 from research.runs.preparation.distillation import label_data
 from research.runs.preparation.memory_budget import setup_within_budget
 from research.runs.preparation.pretrained import with_known_base
@@ -75,7 +75,7 @@ def prepare(
     experiment = with_data_for_model(with_known_base(experiment))
     experiment = replace(experiment, data=without_small_files(experiment.data))
     tune_process(experiment)
-    if mesh is None and experiment.sharding.plan is None:
+    if mesh is None and not chooses_plan(experiment):
         mesh = experiment.mesh.build()
     secret = secret or RunSecret.random()
     if experiment.algorithm.privacy_needs() != "none" or isinstance(experiment.distillation, PATE):

@@ -93,9 +93,10 @@ def _on_all_devices(experiment: "Experiment") -> "Experiment":
     """Returns `experiment`. Raises UserError if it leaves devices idle, as only Python may."""
     import jax
 
+    from research.runs.preparation.chosen_plan import chooses_plan
     from research.runs.preparation.setup import choose_dispatch
 
-    takes_all = -1 in astuple(experiment.mesh) or experiment.sharding.plan is not None
+    takes_all = -1 in astuple(experiment.mesh) or chooses_plan(experiment)
     if not takes_all and processes.count() == 1:
         choose_dispatch(experiment.run.initialize_from)
         experiment.mesh.sizes(jax.device_count())
