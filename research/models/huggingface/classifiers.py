@@ -183,7 +183,8 @@ def read_preprocessing(folder: Path) -> dict[str, Any]:
     pixels.require("do_rescale", True)
     settings = _preprocessing(pixels, 224, crop=pixels.get("crop_pct"), resample=3)
     if pixels.get("do_center_crop") and (cropped := pixels.get("crop_size")):
-        size = cropped["height"] if isinstance(cropped, dict) else cropped
+        height = cropped.get("height") if isinstance(cropped, dict) else cropped
+        size = Settings({"crop_size": height}, path).positive_int("crop_size")
         settings |= {"size": size, "crop": min(size / settings["size"], 1.0)}
     return settings
 
