@@ -39,6 +39,7 @@ ROWS: dict[str, tuple[MeshConfig, str, int, str]] = {
     "1f1b-stage4-data2": (MeshConfig(stage=4, data=2), "gpt2", 8, "1f1b"),
     "chunks-stage4-data2": (MeshConfig(stage=4, data=2), "gpt2", 8, "1f1b"),
     "1f1b-stage2-fsdp4": (MeshConfig(stage=2, data=1, fsdp=4), "llama", 4, "1f1b"),
+    "shared-head-stage2-fsdp4": (MeshConfig(stage=2, data=1, fsdp=4), "llama", 4, "1f1b"),
     "1f1b-stage2-tensor4": (MeshConfig(stage=2, data=1, tensor=4), "gpt2", 4, "1f1b"),
     "1f1b-lockstep-stage2-tensor4": (MeshConfig(stage=2, data=1, tensor=4), "gpt2", 4, "1f1b"),
     "1f1b-lockstep-stage2-fsdp4": (MeshConfig(stage=2, data=1, fsdp=4), "llama", 4, "1f1b"),
@@ -60,6 +61,8 @@ def of_row(name: str) -> tuple[list[Any], Step]:
         case = case.with_model(hidden=256)
     if name.startswith("heads"):
         case = case.with_model(context_parallelism="all_to_all")
+    if name.startswith("shared-head"):  # the head is large enough for the stages to share it
+        case = case.with_model(hidden=128)
     if name.startswith("chunks"):  # the stages still share the head by tokens
         case = case.with_model(max_logits=80)
     pipeline = PipelineConfig(schedule or "1f1b", skip_idle="lockstep" not in name)
