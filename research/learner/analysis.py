@@ -92,10 +92,9 @@ class Analysis:
 
     def separates_examples(self, train: bool = True) -> bool:
         """Returns whether a call with a part of a batch gives that part's share of the results."""
-        traits = self._plain_traits
         # Only dropout has a key for each example. Other noise belongs to the whole batch.
-        has_shared_noise = self.loss.uses_key or traits.draws > 0
-        if self.loss.may_compare_examples or has_shared_noise or traits.has_custom_gradient:
+        has_shared_noise = self.loss.uses_key or self._plain_traits.draws > 0
+        if self.loss.may_compare_examples or has_shared_noise:
             return False
         return self.keeps_examples_apart(train)
 

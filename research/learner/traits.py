@@ -19,7 +19,7 @@ from research.models.wrapping.effects import (
 )
 from research.models.wrapping.tracing import Trace
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.rewriting import equations_of, is_custom_gradient, is_float, pruned
+from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
 
 
@@ -39,8 +39,6 @@ class Traits(NamedTuple):
     has_dropout: bool = False
     has_batch_norm: bool = False
     """Whether it has such layers of Flax, except those that `eval()` has switched off."""
-    has_custom_gradient: bool = False
-    """Whether it has a user's `custom_vjp`, which need not be linear in the examples."""
     mapped_axes: frozenset[str] | None = None
     """The names by which its own `shard_map`s split arrays (None: it has none)."""
     scores: str | None = None
@@ -64,7 +62,6 @@ def traits_of(trace: Trace) -> Traits:
         noise=place_of_noise(jaxpr, layers),
         has_dropout=any(map(is_dropout, layers)),
         has_batch_norm=any(map(_is_batch_norm, layers)),
-        has_custom_gradient=any(map(is_custom_gradient, equations)),
         mapped_axes=mapped_axes(equations),
         scores=place_of_scores(equations),
         axis_names=trace.axis_names,

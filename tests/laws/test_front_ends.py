@@ -2,7 +2,9 @@
 run and in `research.shard`. A test of losses passes even if every device does all the work."""
 
 import math
+import random
 from collections import Counter
+from dataclasses import dataclass
 from functools import partial
 
 import jax
@@ -14,7 +16,7 @@ import research
 from research.learner.placed_model import shardings_of
 from research.parallel.compiling.collectives import collectives
 from research.parallel.spmd.layout import batch_sharding, path_text
-from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch
+from tests.own_models.axes import VOCABULARY, Built, experiment_of, learner_of, token_batch
 
 WIDTH = 32
 BATCH = token_batch()
@@ -177,3 +179,124 @@ def test_the_law_catches_a_front_end_that_ignores_annotations(monkeypatch):
     run, library = in_a_run(*case), in_the_library(*case)
     with pytest.raises(AssertionError):
         assert_alike(run, library)
+
+
+# Random models, with nothing stated but the plan --------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Drawn:
+    width: int
+    depth: int
+    has_attention: bool
+    is_gated: bool
+    is_tied: bool
+    is_scanned: bool
+
+    def build(self, specification, rngs):
+        return DrawnNetwork(self, rngs)
+
+
+class DrawnBlock(nnx.Module):
+    def __init__(self, drawn, rngs):
+        self.drawn = drawn
+        self.norm = nnx.LayerNorm(drawn.width, rngs=rngs)
+        if drawn.has_attention:
+            self.attention = nnx.MultiHeadAttention(4, drawn.width, decode=False, rngs=rngs)
+        if drawn.is_gated:
+            self.gate = nnx.Linear(drawn.width, 4 * drawn.width, rngs=rngs)
+        self.up = nnx.Linear(drawn.width, 4 * drawn.width, rngs=rngs)
+        self.down = nnx.Linear(4 * drawn.width, drawn.width, rngs=rngs)
+
+    def __call__(self, x):
+        if self.drawn.has_attention:
+            x = x + self.attention(x)
+        normed = self.norm(x)
+        hidden = nnx.gelu(self.up(normed))
+        if self.drawn.is_gated:
+            hidden = hidden * self.gate(normed)
+        return x + self.down(hidden)
+
+
+class DrawnNetwork(nnx.Module):
+    def __init__(self, drawn, rngs):
+        self.drawn = drawn
+        self.embed = nnx.Embed(VOCABULARY, drawn.width, rngs=rngs)
+        if drawn.is_scanned:
+            keys = jax.random.split(rngs.params(), drawn.depth)
+            self.layers = nnx.vmap(lambda key: DrawnBlock(drawn, nnx.Rngs(key)))(keys)
+        else:
+            self.layers = nnx.List([DrawnBlock(drawn, rngs) for _ in range(drawn.depth)])
+        if not drawn.is_tied:
+            self.head = nnx.Linear(drawn.width, VOCABULARY, rngs=rngs)
+
+    def __call__(self, tokens):
+        x = self.embed(tokens)
+        if self.drawn.is_scanned:
+            run = nnx.scan(lambda x, layer: layer(x), in_axes=(nnx.Carry, 0), out_axes=nnx.Carry)
+            x = run(x, self.layers)
+        else:
+            for layer in self.layers:
+                x = layer(x)
+        return self.embed.attend(x) if self.drawn.is_tied else self.head(x)
+
+
+def drawn_case(seed):
+    """Returns a model, and the options of `research.jit`."""
+    draw = random.Random(seed)
+    mesh = dict.fromkeys(draw.sample(["data", "fsdp", "tensor", "stage"], draw.choice([1, 2])), 2)
+    has_attention, is_gated, is_tied, is_scanned = (draw.random() < 0.5 for _ in range(4))
+    # Stages store a list of blocks otherwise in a run, which a test above measures.
+    is_scanned |= "stage" in mesh
+    model = Drawn(draw.choice([32, 64]), 4, has_attention, is_gated, is_tied, is_scanned)
+    options = {
+        "mesh": mesh,
+        "microbatches": draw.choice([2, 4] if "stage" in mesh else [1, 2]),
+        "remat": draw.choice([None, "full"]),
+        "zero": draw.choice([1, 2, 3]) if "fsdp" in mesh else 3,
+    }
+    return model, options
+
+
+def entries_on_a_device(weights):
+    return sum(map(math.prod, shard_shapes(weights).values()))
+
+
+def drawn_run(model, options):
+    settings = {f"mesh.{axis}": size for axis, size in ({"data": 1} | options["mesh"]).items()}
+    settings["optimizer.microbatches"] = options["microbatches"]
+    settings["compute.remat"] = options["remat"]
+    if options["zero"] < 3:
+        settings["sharding.zero"] = options["zero"]
+    optimizer = research.SGD(learning_rate=0.1, schedule="constant", clip=None)
+    setup = research.prepare(experiment_of(model, optimizer=optimizer).replace(settings))
+    with jax.set_mesh(setup.mesh):
+        compiled = setup.training.lower().compile()
+    weights = setup.training.functions.abstract_state.parameters
+    return entries_on_a_device(weights), bytes_by_axis(compiled, setup.mesh)
+
+
+def drawn_step(model, options):
+    graph, weights = nnx.split(model.build(None, nnx.Rngs(0)))
+
+    def loss(weights, batch):
+        targets = jax.nn.one_hot(batch["targets"], VOCABULARY)
+        logits = nnx.merge(graph, weights)(batch["inputs"])
+        return optax.softmax_cross_entropy(logits, targets).mean()
+
+    @research.jit(**options)
+    def step(weights, batch):
+        value, gradients = research.value_and_grad(loss)(weights, batch)
+        return jax.tree.map(lambda w, g: w - 0.1 * g, weights, gradients), value
+
+    placed = step.init(lambda: weights, BATCH)
+    mesh = jax.tree.leaves(placed)[0].sharding.mesh
+    batch = jax.device_put(BATCH, batch_sharding(mesh, len(BATCH["inputs"])))
+    compiled = step.lower(placed, batch).compile()
+    return entries_on_a_device(nnx.to_pure_dict(placed)), bytes_by_axis(compiled, mesh)
+
+
+@pytest.mark.parametrize("seed", [0, *map(exhaustive, range(1, 30))])
+def test_a_run_and_a_step_shard_a_random_model_alike(seed):
+    case = drawn_case(seed)
+    assert_alike(drawn_run(*case), drawn_step(*case))
