@@ -46,7 +46,7 @@ class Claims:
         """`saved` is a result of `to_json` from the checkpoint of `step`, or empty."""
         self._folder = folder
         self._next_steps: Json = {}  # by the id of their checkpoint
-        with suppress(UserError, KeyError):  # without it, the checks are those after a stop
+        with suppress(UserError, KeyError, TypeError):  # or the checks are those after a stop
             stored = read_json(folder.path / f"{NEXT_STEPS}.json")
             self._next_steps = {saved["id"]: stored[saved["id"]]}
             saved = saved | stored[saved["id"]]
