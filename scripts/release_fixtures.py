@@ -307,24 +307,26 @@ def train_step(directory, steps):
 
 
 def train_replicas(directory, steps):
-    algorithm = research.algorithms.DiLoCo(replicas=4, period=2)
-    loop = research.algorithms.ReplicatedLoop(init, step, algorithm)
+    compiled = research.jit(step, algorithm=research.algorithms.DiLoCo(replicas=4, period=2))
+    batches = inputs.reshape(5, -1, 3)
     with opened(directory, steps) as run:
-        state = run.restore_or(lambda: loop.init(weights()))
+        state = run.restore_or(lambda: compiled.init(lambda: init(weights()), batches[0]))
         for _ in run:
-            state, loss = loop.step(state, inputs[run.step].reshape(-1, 3))
+            state, loss = compiled(state, batches[run.step])
             run.record(state, loss=loss)
-    return loop.parameters(state)
+    return compiled.unreplicate(state)[0]
 
 
 def train_clients(directory, steps):
-    loop = research.algorithms.FederatedLoop(init, step, server_optimizer=optax.sgd(1.0, 0.5))
+    server = optax.sgd(1.0, 0.5)
+    algorithm = research.algorithms.FedAvg(clients_per_round=4, server_optimizer=server)
+    compiled = research.jit(step, algorithm=algorithm)
     with opened(directory, steps) as run:
-        server = run.restore_or(lambda: loop.init(weights()))
+        state = run.restore_or(lambda: compiled.init(lambda: init(weights()), inputs[0, 0]))
         for _ in run:
-            server = loop.round(server, [[x] for x in inputs[run.step]])
-            run.record(server, bias=server.parameters["bias"].sum())
-    return server.parameters
+            state, loss = compiled(state, dict(enumerate(inputs[run.step])))
+            run.record(state, loss=loss)
+    return compiled.unreplicate(state)[0]
 """
 
 
@@ -490,7 +492,7 @@ def runs_since_0_12(table: Experiment, text: Experiment) -> dict[str, Experiment
 
 
 def store_steps() -> dict[str, Any]:
-    """Stores step 3 of a user's step under `research.jit`, `ReplicatedLoop` and `FederatedLoop`.
+    """Stores step 3 of a user's step under `research.jit`: alone, with replicas and with clients.
     Returns the weights of each after 3 steps, and those of a copy after 5."""
     Path("steps.py").write_text(OWN_STEPS)
     program = runpy.run_path("steps.py")

@@ -11,8 +11,8 @@
 table.
 
 `algorithm.py` has the interface that all algorithms implement. The base classes and compiled
-functions of a family are in its `engine`. The files `own_*.py` apply them to your loss or your
-training loop.
+functions of a family are in its `engine`. The files `own_*.py` apply them to your loss, and
+`around_step.py` applies them to your step, with an engine's `step.py`.
 
 An algorithm of your own is a `ReplicatedAlgorithm` that returns a `Rule`, or a `FederatedAlgorithm`
 with a `client_update`. This module exports both with their parts.
@@ -70,8 +70,6 @@ from research.algorithms.federated.pfedme import PFedMe
 from research.algorithms.federated.q_fedavg import QFedAvg
 from research.algorithms.federated.scaffold import Scaffold
 from research.algorithms.federated.secure_dp_sgd import SecureDPSGD
-from research.algorithms.own_clients import FederatedLoop
-from research.algorithms.own_replicas import ReplicatedLoop
 from research.algorithms.private.dp_ftrl import DPFTRL
 from research.algorithms.private.dp_sgd import DPSGD, AdaptiveClip
 from research.algorithms.replicated.adasum import Adasum
@@ -200,7 +198,6 @@ __all__ = [
     "FedRep",
     "FedSGD",
     "FederatedAlgorithm",
-    "FederatedLoop",
     "Functions",
     "GradientAveraging",
     "GradientPush",
@@ -216,7 +213,6 @@ __all__ = [
     "PostLocalSGD",
     "QFedAvg",
     "ReplicatedAlgorithm",
-    "ReplicatedLoop",
     "Rule",
     "Scaffold",
     "ScheduledMessages",

@@ -27,6 +27,17 @@ class StepCall(NamedTuple):
     """The number of examples that its loss takes, if it has a batch."""
 
 
+class ReportingState:
+    """A node in the state of a loop whose step has metrics of its own, such as the ε spent."""
+
+    report: Callable[[Tree], Mapping[str, float]]
+    """Returns these metrics, given the whole state. It waits for the devices."""
+
+
+class SecretInputs:
+    """An argument of a step of which not even a digest may be stored, such as DP-SGD's sample."""
+
+
 _listeners: list[Callable[[StepCall], None]] = []
 
 

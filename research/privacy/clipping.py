@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from research.base import Tree
 from research.errors import UserError
@@ -66,6 +67,10 @@ class Groups(NamedTuple):
 
         numbers = jax.tree_util.tree_map_with_path(number, parameters)
         return cls(numbers, len(names))
+
+    def bounds(self, clip_norm: float) -> np.ndarray:
+        """Returns equal clipping norms [groups], which together have this `clip_norm`."""
+        return np.full((self.size,), clip_norm / self.size**0.5, np.float32)
 
     def squared_norms(self, tree: Tree) -> jax.Array:
         """Returns the squared norm of each group of one unit's `tree`, [groups]."""

@@ -28,6 +28,7 @@ from research.base.formats import Json
 from research.base.masking import masked_command
 from research.base.positions import refuse_other_examples
 from research.base.run_config import RunConfig
+from research.base.step_calls import ReportingState
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import log, warn
@@ -517,6 +518,8 @@ class OwnLoop(OpenRun):
         if self._names.has_evaluation(self.step):
             self._rare_steps.add(self.step)
         with self._failing_for_good():
+            if self._is_logged(self.step):
+                metrics = _reported_by(self.recorded.state) | metrics
             self.is_over = self.record_step(metrics)
         if self.is_over and self.stop.signal_name:
             self._stop_other_loops(self.stop.signal_name)
@@ -711,6 +714,13 @@ class OwnLoop(OpenRun):
 
     def resume_call(self) -> str:
         return f"research.open_run({self.folder.place!r}, ...)"
+
+
+def _reported_by(state: Tree) -> dict[str, ArrayLike]:
+    """Returns the metrics of the algorithms whose states are parts of a loop's `state`."""
+    nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, ReportingState))
+    reports = dict.fromkeys(node.report for node in nodes if isinstance(node, ReportingState))
+    return {name: value for report in reports for name, value in report(state).items()}
 
 
 def _or_on_purpose(flaw: NotFinite) -> str:

@@ -23,8 +23,6 @@ functions of its one model."""
 
 ALLOWED = {
     "algorithms/__init__.py": "the table of algorithms",
-    "algorithms/own_clients.py": "puts clients around any training loop",
-    "algorithms/own_replicas.py": "puts replicas around any training loop",
     "migrations/": "a migration names the algorithm whose stored settings it converts",
     "runs/migrations/": "the same, for those that need a run's data",
     "cost/goodput.py": "simulates failures of three ways to train, and no algorithm",

@@ -7,10 +7,10 @@ import optax
 import pytest
 
 import research
-from research.algorithms import DPSGD, AsyncSGD, DeepEnsemble, DiLoCo, ReplicatedLoop
+from research.algorithms import DPSGD, AsyncSGD, DeepEnsemble, DiLoCo
 from research.parallel.weight_rules.optimizer_sharding import placed_state
 from tests.laws.run import RELATIVE
-from tests.laws.test_structure import BASE, CLIENTS, WIDTH, losses_of
+from tests.laws.test_structure import BASE, CLIENTS, losses_of
 
 FAMILIES = {
     "stages": ({}, {"mesh": {"fsdp": 2, "stage": 2}, "pipeline": {"blocks": "layers"}}),
@@ -80,17 +80,3 @@ def test_a_history_is_sharded_like_its_parameter_and_other_state_as_stated():
 
     state = jax.tree.leaves(placed_state(init, {"w": w}, mesh))
     assert [x.sharding.shard_shape(x.shape) for x in state] == [(3, 2, 12), (2, 12, 3), (5, 5)]
-
-
-def test_an_own_loop_keeps_the_sharding_of_its_parameters():
-    mesh, adam = research.MeshConfig(replica=2, data=1, tensor=4).build(), optax.adam(0.1)
-
-    def step(state, batch):
-        update, moments = adam.update(jax.grad(lambda w: (batch @ w).sum())(state[0]), state[1])
-        return (state[0] + update, moments), {}
-
-    loop = ReplicatedLoop(lambda w: (w, adam.init(w)), step, DiLoCo(replicas=2, period=2), mesh)
-    weights = jax.device_put(jnp.eye(WIDTH), jax.NamedSharding(mesh, jax.P(None, "tensor")))
-    state, _ = loop.step(loop.init(weights), np.ones((4, WIDTH), np.float32))
-    assert {share(x) for x in jax.tree.leaves(state) if x.ndim == 3} == {1 / 8}
-    assert share(loop.parameters(state)) == 1 / 4

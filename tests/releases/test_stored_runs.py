@@ -9,6 +9,7 @@ from pathlib import Path
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import research
@@ -186,15 +187,61 @@ def test_a_loop_continues_within_an_epoch_with_its_objects_and_its_best_step(rel
     assert result["best"] == pytest.approx(expected["best"], **CLOSE)
 
 
-@pytest.mark.parametrize("name", ["step", "replicas", "clients"])
-def test_a_step_continues_with_the_state_of_its_loop(name, tmp_path):
-    """The step ran under `research.jit`, `ReplicatedLoop` or `FederatedLoop`."""
-    expected = unpack("9f5cc391", tmp_path)[name]
-    run_loop = runpy.run_path(str(tmp_path / "steps.py"))[f"train_{name}"]
+def assert_has_weights(weights, expected):
+    for key, values in expected.items():
+        assert weights[key] == pytest.approx(np.array(values), **CLOSE)
+
+
+def test_a_step_continues_with_the_state_of_its_loop(tmp_path):
+    expected = unpack("9f5cc391", tmp_path)["step"]
+    run_loop = runpy.run_path(str(tmp_path / "steps.py"))["train_step"]
     for steps, stage in [(3, "stored"), (5, "continued")]:
-        weights = run_loop(tmp_path / "runs" / name, steps)
-        for key, values in expected[stage].items():
-            assert weights[key] == pytest.approx(np.array(values), **CLOSE)
+        assert_has_weights(run_loop(tmp_path / "runs/step", steps), expected[stage])
+
+
+def port_replicas(state, folder):
+    own = state.algorithm
+    old = research.load(folder).restore({"step": own.step, "replicas": (state.arrays, own.rule)})
+    state.arrays, rule = old["replicas"]
+    state.algorithm = own._replace(step=old["step"], rule=rule)
+    return state
+
+
+def port_clients(state, folder):
+    own = state.algorithm
+    like = {"round": own.step, "parameters": state.arrays["0"], "optimizer": own.optimizer}
+    old = research.load(folder).restore(like)
+    state.arrays["0"] = old["parameters"]
+    state.algorithm = own._replace(step=old["round"], optimizer=old["optimizer"])
+    return state
+
+
+@pytest.mark.parametrize("name", ["replicas", "clients"])
+def test_the_state_of_a_deleted_loop_continues_after_its_upgrade_step(name, tmp_path):
+    """Version 0.12 stored these states with its `ReplicatedLoop` and `FederatedLoop`."""
+    expected = unpack("9f5cc391", tmp_path)[name]
+    program = runpy.run_path(str(tmp_path / "steps.py"))
+    inputs = program["inputs"]  # [step, client, row, 3]
+    if name == "replicas":
+        algorithm = research.algorithms.DiLoCo(replicas=4, period=2)
+        port, batches, first = port_replicas, inputs.reshape(5, -1, 3), inputs[0].reshape(-1, 3)
+    else:
+        server = optax.sgd(1.0, 0.5)
+        algorithm = research.algorithms.FedAvg(clients_per_round=4, server_optimizer=server)
+        port, batches, first = port_clients, [dict(enumerate(x)) for x in inputs], inputs[0, 0]
+    step = research.jit(program["step"], algorithm=algorithm)
+
+    def ported():
+        state = step.init(lambda: program["init"](program["weights"]()), first)
+        return port(state, tmp_path / "runs" / name)
+
+    with program["opened"](tmp_path / "new", 5) as run:
+        state = run.restore_or(ported, step=lambda state: int(state.algorithm.step))
+        assert_has_weights(step.unreplicate(state)[0], expected["stored"])
+        for number in run:
+            state, loss = step(state, batches[number])
+            run.record(state, loss=loss)
+    assert_has_weights(step.unreplicate(state)[0], expected["continued"])
 
 
 @pytest.mark.parametrize("name", STAGED)

@@ -29,6 +29,7 @@ from research.algorithms.federated.engine.method import (
     Client,
     ClientUpdate,
     LocalResult,
+    LocalTraining,
     difference,
 )
 from research.base.configuration import PositiveInt
@@ -55,6 +56,7 @@ class FedAvgDPSGD(AggregationSettings, ExamplePrivacy):
     def client_update(self, client: Client) -> ClientUpdate:
         """Trains client k by DP-SGD. It sends `delta`, which is averaged over the clients."""
         (z, q, _), training = self.event(), client.training
+        assert isinstance(training, LocalTraining)
 
         def step(i: jax.Array, state: Any) -> Any:
             w, optimizer_state, metrics = state

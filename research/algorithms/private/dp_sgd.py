@@ -30,8 +30,10 @@ Communication: each of n devices sends 2·(n-1)/n times the size of the paramete
 from dataclasses import dataclass
 
 from research.algorithms.private.engine.base import Mechanism, PrivateAlgorithm
+from research.algorithms.private.engine.step import PrivateStep
 from research.base.configuration import InnerShare, PositiveFloat, choices
 from research.data import PoissonBatches, Source
+from research.parallel.steps.jit import Jit
 from research.privacy import Event, Plan, Quantile, StepKeys
 
 
@@ -77,6 +79,9 @@ class DPSGD(PrivateAlgorithm):
         self, source: Source, event: Event, rows: int, microbatches: int, keys: StepKeys
     ) -> PoissonBatches:
         return PoissonBatches(source, event.sampling_probability, rows, microbatches, keys.sampling)
+
+    def around(self, step: Jit) -> PrivateStep:
+        return PrivateStep(step, self)
 
     def mechanism(self, plan: Plan, keys: StepKeys) -> Mechanism:
         mechanism, adaptive = super().mechanism(plan, keys), self.adaptive_clip

@@ -26,10 +26,6 @@ from research.parallel.weight_rules.axis_names import USUAL_NAMES
 from research.parallel.weight_rules.own_meshes import mesh_outside_of_traces
 
 
-class OtherMesh(UserError):
-    """A sharded loss was called inside a loop over replicas whose mesh lacks its axes."""
-
-
 def as_mesh(mesh: Mapping[str, int] | Mesh, devices: Sequence[jax.Device] | None = None) -> Mesh:
     """Returns a mesh with all our axes. That of a user keeps the order of its devices, unless it
     gets other `devices`."""
@@ -195,9 +191,9 @@ def mesh_of_step(mesh: Mesh) -> AbstractMesh:
     if "replica" not in outer.manual_axes:
         return mesh.abstract_mesh
     if {**outer.shape, "replica": 1} != {**mesh.shape, "replica": 1}:
-        raise OtherMesh(
+        raise UserError(
             f"the replicas have the mesh {describe(outer)}, but the loss was sharded for "
-            f"{describe(mesh)}: give `shard` a mesh with `replica`, and the loop `sharded.mesh`"
+            f"{describe(mesh)}: use `research.value_and_grad` in the step instead"
         )
     return outer
 

@@ -64,8 +64,8 @@ def shard(
             weights. Frozen weights are sharded like the parameters. If the only further argument is
             a random key, you can leave it out.
         mesh: the number of devices along each mesh axis, as in `{"fsdp": 4, "tensor": 2}`. The axes
-            are `data`, `fsdp`, `tensor`, `context`, `expert` and `stage`, and `replica` for a
-            `ReplicatedLoop`. One size may be -1, which takes all remaining devices. You can also
+            are `data`, `fsdp`, `tensor`, `context`, `expert` and `stage`, and `replica` for the
+            copies of a model. One size may be -1, which takes all remaining devices. You can also
             pass a `jax.sharding.Mesh` with these names. By default, Reigen chooses the mesh, and
             also `zero`, `microbatches` and `remat` unless you state them.
         has_aux: whether the loss returns a pair `(loss, aux)`, as in `jax.value_and_grad`. Use it

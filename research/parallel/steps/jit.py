@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import fields
 from functools import partial, update_wrapper, wraps
 from types import MethodType
-from typing import NamedTuple, cast
+from typing import NamedTuple, Protocol, cast, runtime_checkable
 
 import jax
 import jax.numpy as jnp
@@ -53,7 +53,16 @@ from research.parallel.weight_rules.own_meshes import is_about_own_mesh
 OPTIONS_OF_SHARD = [field.name for field in fields(Options)]
 
 
-def jit(fun: Function | None = None, /, **options: Tree) -> "Jit":
+@runtime_checkable
+class WrapsSteps(Protocol):
+    """An algorithm, as this folder knows it."""
+
+    def around(self, step: "Jit") -> Function: ...
+
+
+def jit(
+    fun: Function | None = None, /, *, algorithm: WrapsSteps | None = None, **options: Tree
+) -> "Jit":
     """Compiles a training step so that it runs on all your devices.
 
     Use it instead of `jax.jit`, `nnx.jit` or `equinox.filter_jit`. Inside the step, compute the
@@ -69,6 +78,9 @@ def jit(fun: Function | None = None, /, **options: Tree) -> "Jit":
 
     Args:
         fun: the training step. Leave it out to get a decorator, as in `@research.jit(mesh=...)`.
+        algorithm: a training algorithm from `research.algorithms` that runs around the step: one
+            for replicas such as `DiLoCo`, a federated one such as `FedAvg`, or `DPSGD`. The state
+            must then come from the step's `init`, and `unreplicate` returns your own pytree.
         **options: any option of the function that it replaces, such as `static_argnums`,
             `donate_argnums` or Equinox's `donate`, and any option of `research.shard`, such as
             `mesh`, `microbatches`, `remat` or `dtype`. If you leave out `mesh`, Reigen chooses one.
@@ -101,10 +113,18 @@ def jit(fun: Function | None = None, /, **options: Tree) -> "Jit":
         raise UserError(f"`research.jit` has no option `{name}`: {fix}")
     replaced_jits.check_options(options)
     of_shard = options_of(**{name: options[name] for name in options if name in OPTIONS_OF_SHARD})
+    if algorithm is not None and (
+        isinstance(algorithm, type) or not isinstance(algorithm, WrapsSteps)
+    ):
+        raise UserError(
+            f"algorithm={algorithm!r} is no algorithm: pass one with its settings, such as "
+            "`research.algorithms.DiLoCo(replicas=4)`"
+        )
     if fun is None:
-        return partial(jit, **options)  # type: ignore[return-value]
+        return partial(jit, algorithm=algorithm, **options)  # type: ignore[return-value]
     stated = {name: options[name] for name in options if name in replaced_jits.OPTIONS}
-    return Jit(fun, stated, of_shard)
+    step = Jit(fun, stated, of_shard)
+    return step if algorithm is None else cast(Jit, algorithm.around(step))
 
 
 class PureCall(NamedTuple):

@@ -78,7 +78,7 @@ def key_of(loss: TracedLoss) -> Hashable:
 
 def obstacle_of(loss: TracedLoss) -> str | None:
     """Returns why a `loss` cannot be sharded, and what to do."""
-    if jax.sharding.get_abstract_mesh().manual_axes:
+    if {*jax.sharding.get_abstract_mesh().manual_axes} - {"replica"}:  # an algorithm's is ours
         return "it lies in a `shard_map`: leave that out"
     if any(type(effect).__name__ == "NamedAxisEffect" for effect in loss.jaxpr.effects):
         return "it has a collective over an axis from outside: give it the whole batch instead"
@@ -113,10 +113,11 @@ def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Surv
         for argument, structure in enumerate(structures)
         for leaf in range(structure.num_leaves)
     ]
-    marks: dict[str, Origin] = {}
-    _follow(program, inputs, marks)
+    marks: dict[str, list[Origin]] = {}
+    follow_origins(program, inputs, marks)
     for number, loss in enumerate(recorder.losses.values()):
-        origins = [marks.get(_mark(number, n)) for n in range(len(loss.traced.closure))]
+        marked = (marks.get(_mark(number, n)) for n in range(len(loss.traced.closure)))
+        origins = [found[0] if found else None for found in marked]
         loss.closure = Closure(origins, structures)
     return Survey(program, _results_of(program), recorder.losses)
 
@@ -198,8 +199,8 @@ def _mark(loss: int, position: int) -> str:
     return f"input {position} of loss {loss}"
 
 
-def _follow(
-    program: Jaxpr, inputs: Sequence[Origin | None], marks: dict[str, Origin]
+def follow_origins(
+    program: Jaxpr, inputs: Sequence[Origin | None], marks: dict[str, list[Origin]]
 ) -> list[Origin | None]:
     """Returns the origins of a program's outputs. It adds those of all marked arrays to `marks`."""
     origins = dict(zip(program.invars, inputs, strict=True))
@@ -212,12 +213,12 @@ def _follow(
         if not any(operands):
             continue
         for body in bodies_of(equation):
-            results = _follow(body.jaxpr, body.inputs(operands), marks)
+            results = follow_origins(body.jaxpr, body.inputs(operands), marks)
             origins |= zip(equation.outvars, results, strict=True)
         if equation.primitive.name in ELEMENTWISE:
             origins[equation.outvars[0]] = _first_of_same_shape(equation, operands)
         if equation.primitive.name == "name" and operands[0]:
-            marks.setdefault(equation.params["name"], operands[0])
+            marks.setdefault(equation.params["name"], []).append(operands[0])
     return origins_of(program.outvars)
 
 

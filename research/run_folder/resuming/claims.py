@@ -16,7 +16,13 @@ from enum import Enum, auto
 
 from research.base import Tree
 from research.base.formats import Json
-from research.base.step_calls import StepCall, TracedStep, after_traced_step, listening_to_steps
+from research.base.step_calls import (
+    SecretInputs,
+    StepCall,
+    TracedStep,
+    after_traced_step,
+    listening_to_steps,
+)
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import is_first
@@ -74,6 +80,8 @@ class Claims:
         thread = threading.get_ident()
 
         def before_call(call: StepCall) -> None:
+            if any(isinstance(argument, SecretInputs) for argument in call.arguments):
+                return
             if self._is_read and threading.get_ident() == thread and (last := recorded()):
                 self.has_calls = True
                 name = getattr(call.function, "__name__", type(call.function).__name__)

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import pytest
 
 import research
-from research.algorithms import FederatedLoop, LocalSGD, ReplicatedLoop
+from research.algorithms import LocalSGD
 from research.base.spelling import spelled_as_arguments
 from research.errors import UserError
 from research.hosts.group import processes
@@ -111,12 +111,12 @@ def _open_run(folder):
             run.record(state)
 
 
-def _init(weights):
-    return (weights,)
+def _with_replicas(_):
+    @research.jit(algorithm=LocalSGD(replicas=2), mesh={"data": 1})
+    def step(weights, x):
+        return weights - research.grad(lambda w: (x @ w).mean())(weights)
 
-
-def _step(state, batch):
-    return state, {}
+    step.init(lambda: jnp.ones(8), jnp.ones((4, 8)))
 
 
 ENTRY_POINTS = {
@@ -124,8 +124,7 @@ ENTRY_POINTS = {
         lambda w, x: (x @ w).mean(), jnp.ones(8), jnp.ones((4, 8)), mesh={"data": 2}
     ),
     "open_run": _open_run,
-    "ReplicatedLoop": lambda _: ReplicatedLoop(_init, _step, LocalSGD()),
-    "FederatedLoop": lambda _: FederatedLoop(_init, _step).init(jnp.ones(8)),
+    "algorithm": _with_replicas,
 }
 
 

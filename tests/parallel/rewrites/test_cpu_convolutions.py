@@ -12,7 +12,7 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import research
-from research.algorithms import LocalSGD, ReplicatedLoop
+from research.algorithms import LocalSGD
 from research.data import shapes_only
 from research.parallel.rewrites.operations import cpu_convolutions
 from research.parallel.rewrites.operations.cpu_convolutions import patches, with_fast_convolutions
@@ -235,12 +235,11 @@ def test_shard_gets_them(options, is_own_jit):
 
 
 def test_replicas_get_them():
-    def step(state, batch):
-        value, gradients = jax.value_and_grad(loss)(state[0], batch)
-        return (jax.tree.map(jnp.subtract, state[0], gradients),), value
+    @research.jit(algorithm=LocalSGD(replicas=2), mesh={"replica": 2})
+    def step(kernels, batch):
+        return jax.tree.map(jnp.subtract, kernels, research.grad(loss)(kernels, batch))
 
-    loop = ReplicatedLoop(lambda kernels: (kernels,), step, LocalSGD(replicas=2))
-    assert_has_fast_forms(loop.step.lower(loop.init(KERNELS), BATCH))
+    assert_has_fast_forms(step.lower(step.init(lambda: KERNELS, BATCH), BATCH))
 
 
 def test_a_run_on_one_device_gets_them():

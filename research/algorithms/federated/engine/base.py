@@ -44,6 +44,7 @@ from research.algorithms.federated.engine.method import (
     nearest_to_ten,
     zeros_like,
 )
+from research.algorithms.federated.engine.step import FederatedStep
 from research.base import Tree
 from research.base.configuration import (
     Decay,
@@ -65,6 +66,7 @@ from research.hosts.group.processes import count
 from research.learner.stack import check_divides
 from research.optimizers import SGD, Optimizer
 from research.parallel.spmd.mesh import MeshConfig
+from research.parallel.steps.jit import Jit
 from research.privacy import Account, Budget, Event, SimulationSeed, StepKeys
 from research.privacy.release import Release, expected_mean
 
@@ -120,6 +122,9 @@ class FederatedAlgorithm(FederatedMethod):
         if (count := self.num_models()) is not None:
             check_divides(count, setup.mesh, "clients a round", "--algorithm.clients-per-round")
         return FederatedTraining(self, setup, self.functions(setup))
+
+    def around(self, step: Jit) -> FederatedStep:
+        return FederatedStep(step, self)
 
     def num_models(self) -> int | None:
         return self.clients_per_round

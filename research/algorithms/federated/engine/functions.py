@@ -25,7 +25,6 @@ import numpy as np
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.aggregation.stages import size_of
 from research.algorithms.algorithm import Functions, Setup, State, Training
 from research.algorithms.federated.engine.aggregation import Aggregation
 from research.algorithms.federated.engine.local_optimizer import local_optimizer
@@ -34,7 +33,7 @@ from research.algorithms.federated.engine.round import (
     ClientResults,
     FederatedState,
     Population,
-    Round,
+    RoundOfRun,
     WithStatistics,
     joined,
     shardings,
@@ -108,16 +107,16 @@ class FederatedFunctions(Functions):
         server = replace(algorithm.server_optimizer, average_decay=setup.optimizer.average_decay)
         self.population = Population(num_clients, cohort, self._min_clients())
         self.copies = algorithm.num_server_models()
-        self.round = Round(
+        self.round = RoundOfRun(
             algorithm,
             single,
-            local_optimizer(setup.optimizer, single, setup.steps),
             algorithm.clients_side_by_side(self.models_per_device),
             self.aggregation,
             single.fitted(server.build(setup.steps), is_outer=True),
             self.population,
             byzantine,
             len(data.train_clients.indexes) if isinstance(data, FederatedDataset) else None,
+            local=local_optimizer(setup.optimizer, single, setup.steps),
         )
         if algorithm.local_statistics and not single.keeps_statistics:
             raise UserError(
@@ -185,11 +184,7 @@ class FederatedFunctions(Functions):
     def extra_metrics(self, step: int, state: FederatedState) -> dict[str, Any]:
         """Returns the bytes that the server and its clients have sent: `bytes_sent` in the last
         round, and `bytes_sent_total` in all rounds."""
-        download = self.algorithm.download(state.parameters, state.server)
-        upload = self.algorithm.upload(state.parameters, state.server)
-        download, upload = self.round.sent.take((download, upload))
-        of_client = size_of(download) + self.aggregation.bytes_sent(upload)
-        of_round = self.population.cohort * of_client
+        of_round = self.round.bytes_sent(state.parameters, state.server)
         return {"bytes_sent": of_round, "bytes_sent_total": step * of_round}
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
@@ -401,7 +396,7 @@ def split_client_info(batch: Batch) -> tuple[Batch, Batch]:
 
 
 def expected_messages(
-    round_: Round, state: FederatedState, client_states_cross_devices: bool
+    round_: RoundOfRun, state: FederatedState, client_states_cross_devices: bool
 ) -> list[Expected]:
     """Returns the expected messages of a round. `state` has the shapes of what is on the devices.
 

@@ -17,6 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from research.algorithms.around_step import is_schedule
 from research.base import Tree
 from research.learner import Learner
 from research.optimizers import Optimizer
@@ -38,12 +39,12 @@ class LocalOptimizer(NamedTuple):
         optimizer = optax.with_extra_args_support(self.transformation)
 
         def at_round(node: Tree) -> Tree:
-            if not _is_schedule(node):
+            if not is_schedule(node):
                 return node
             return node._replace(count=jnp.full_like(node.count, number))
 
         def update(gradients: Tree, state: Tree, params: Tree = None, **extra: Tree) -> Tree:
-            state = jax.tree.map(at_round, state, is_leaf=_is_schedule)
+            state = jax.tree.map(at_round, state, is_leaf=is_schedule)
             return optimizer.update(gradients, state, params, **extra)
 
         return optax.GradientTransformationExtraArgs(optimizer.init, update)
@@ -87,12 +88,6 @@ def local_optimizer(optimizer: Optimizer, model: Learner, rounds: int) -> LocalO
 
 def _nodes(state: Tree, is_wanted: Callable[[Tree], bool]) -> list[Tree]:
     return [node for node in jax.tree.leaves(state, is_leaf=is_wanted) if is_wanted(node)]
-
-
-def _is_schedule(node: Tree) -> bool:
-    # Optax does not export the state of the schedules of `inject_hyperparams`.
-    is_injected = type(node).__name__ == "WrappedScheduleState"
-    return is_injected or isinstance(node, optax.ScaleByScheduleState)
 
 
 def _accumulates(node: Tree) -> bool:

@@ -18,7 +18,7 @@ between rounds. Settings that only some algorithms have are in `base.py`.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Protocol, Self
 
 import jax
 import jax.numpy as jnp
@@ -112,8 +112,36 @@ ChangeGradient = Callable[[Tree, Tree], Tree]
 """`change_gradient(gradient, parameters)`: the gradient that a local step uses instead."""
 
 
+class ClientTraining(Protocol):
+    """How a client takes local steps: by a learner in a run, or by a user's own step."""
+
+    @property
+    def model(self) -> Learner: ...
+
+    @property
+    def learning_rate(self) -> jax.Array: ...
+
+    @property
+    def momentum(self) -> float: ...
+
+    @property
+    def is_split(self) -> bool: ...
+
+    def start(self, parameters: Tree) -> Tree:
+        """Returns the state with which the optimizer of some `parameters` begins a round."""
+
+    def step(
+        self, before: TrainState, batch: Batch, key: jax.Array, change: ChangeGradient | None
+    ) -> tuple[TrainState, Sums]:
+        """Returns the model after a local step, and the metrics of the `batch`. A parameter for
+        which `change` returns None does not train."""
+
+    def sums(self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array) -> Sums:
+        """Returns only these metrics."""
+
+
 class LocalTraining(NamedTuple):
-    """The model and the optimizer that all clients use in a round."""
+    """The model and the optimizer that all clients of a run use in a round."""
 
     model: Learner
     optimizer: optax.GradientTransformation  # its updates still need `learning_rate_factor`
@@ -121,6 +149,44 @@ class LocalTraining(NamedTuple):
     learning_rate_factor: jax.Array  # [] float32: learning_rate / peak learning rate
     momentum: float = 0.0  # of SGD
     is_split: bool = False  # whether a client's model is split over several devices
+
+    def start(self, parameters: Tree) -> Tree:
+        return self.optimizer.init(parameters)
+
+    def step(
+        self, before: TrainState, batch: Batch, key: jax.Array, change: ChangeGradient | None
+    ) -> tuple[TrainState, Sums]:
+        gradient, sums, buffers = self.model.gradients(
+            before.parameters, before.buffers, batch, key
+        )
+        if change is not None:
+            gradient = change(gradient, before.parameters)
+        factor = self._learning_rate_factor_after(gradient)
+        after, _ = self.model.apply_update(
+            before._replace(buffers=buffers),
+            gradient,
+            key,
+            mean_loss(sums.totals),
+            self.optimizer,
+            lambda updates: jax.tree.map(lambda u: factor * u, updates),
+            with_norms=False,
+        )
+        return after, sums
+
+    def sums(self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array) -> Sums:
+        return self.model.gradients(parameters, buffers, batch, key)[1]
+
+    def _learning_rate_factor_after(self, gradient: Tree) -> jax.Array:
+        """Returns `learning_rate_factor`, made to depend on the whole `gradient`.
+
+        If an update could begin before the backward pass ends, XLA would copy each matrix that this
+        pass reads, in every step: a tenth of a small model's round on a CPU. If the model is split,
+        the factor is returned as it is: the dependence would need communication.
+        """
+        factor = self.learning_rate_factor
+        if self.is_split or self.model.skips:  # a skipped gradient is NaN
+            return factor
+        return factor + 0 * sum(leaf.ravel()[0] for leaf in jax.tree.leaves(gradient))
 
 
 class LocalResult(NamedTuple):
@@ -165,7 +231,7 @@ class LocalBatches(NamedTuple):
 class Client(NamedTuple):
     """One client in one round: what the server has sent, what the client has kept, and its data."""
 
-    training: LocalTraining
+    training: ClientTraining
     parameters: Tree  # the server's parameters
     buffers: Tree  # the server's statistics of BatchNorm
     server_state: Tree  # other arrays that the server sends to all clients; () for none
@@ -201,7 +267,7 @@ class Client(NamedTuple):
     def train(
         self,
         parameters: Tree,
-        change_gradient: ChangeGradient = lambda gradient, parameters: gradient,
+        change_gradient: ChangeGradient | None = None,
         frozen: Tree = (),
         steps: jax.Array | int | None = None,
         batch_index: Callable[[jax.Array], jax.Array] = lambda i: i,
@@ -214,46 +280,27 @@ class Client(NamedTuple):
         The optimizer starts with a new state. Step i uses batch `batch_index(i)`. `parameters` may
         be a part of the model's parameters, if the other part is `frozen`.
         """
-        optimizer = self.training.optimizer
+
+        def change(gradient: Tree, weights: Tree) -> Tree:
+            gradient, weights = (select_like(parameters, tree) for tree in (gradient, weights))
+            return change_gradient(gradient, weights) if change_gradient else gradient
+
+        is_plain = change_gradient is None and not jax.tree.leaves(frozen)
 
         def step(i: jax.Array, state: tuple[Tree, Tree, Tree, Sums]) -> Any:
-            parameters, buffers, optimizer_state, metrics = state
-            all_parameters = join(parameters, frozen)
-            gradient, step_metrics, buffers = self._gradient(
-                all_parameters, buffers, batch_index(i), i
-            )
-            gradient = change_gradient(select_like(parameters, gradient), parameters)
-            factor = self._learning_rate_factor_after(gradient)
-            (_, all_parameters, buffers, optimizer_state), _ = self.training.model.apply_update(
-                TrainState(i, all_parameters, buffers, optimizer_state),
-                gradient,
-                jax.random.fold_in(self.key, i),
-                mean_loss(step_metrics.totals),
-                optimizer,
-                lambda updates: jax.tree.map(lambda u: factor * u, updates),
-                with_norms=False,
-            )
-            parameters = select_like(parameters, all_parameters)
-            metrics = jax.tree.map(jnp.add, metrics, step_metrics)
-            return parameters, buffers, optimizer_state, metrics
+            trained, buffers, optimizer_state, metrics = state
+            before = TrainState(i, join(trained, frozen), buffers, optimizer_state)
+            batch = self.batches.at(batch_index(i))
+            key = jax.random.fold_in(self.key, i)
+            after, sums = self.training.step(before, batch, key, None if is_plain else change)
+            metrics = jax.tree.map(jnp.add, metrics, sums)
+            return select_like(trained, after.parameters), after.buffers, after.optimizer, metrics
 
         metrics = self.zero_metrics(join(parameters, frozen))
-        initial = (parameters, self.buffers, optimizer.init(parameters), metrics)
+        initial = (parameters, self.buffers, self.training.start(parameters), metrics)
         count = self.num_steps if steps is None else steps
-        parameters, buffers, _, metrics = self.loop(count, self.max_steps, step, initial)
-        return LocalResult(parameters, buffers, metrics)
-
-    def _learning_rate_factor_after(self, gradient: Tree) -> jax.Array:
-        """Returns `learning_rate_factor`, made to depend on the whole `gradient`.
-
-        If an update could begin before the backward pass ends, XLA would copy each matrix that this
-        pass reads, in every step: a tenth of a small model's round on a CPU. If the model is split,
-        the factor is returned as it is: the dependence would need communication.
-        """
-        factor = self.training.learning_rate_factor
-        if self.training.is_split or self.training.model.skips:  # a skipped gradient is NaN
-            return factor
-        return factor + 0 * sum(leaf.ravel()[0] for leaf in jax.tree.leaves(gradient))
+        trained, buffers, _, metrics = self.loop(count, self.max_steps, step, initial)
+        return LocalResult(trained, buffers, metrics)
 
     def full_gradient(self, parameters: Tree) -> Tree:
         """Returns the gradient of the mean loss at `parameters`, over all batches of this round.
@@ -318,9 +365,9 @@ class Client(NamedTuple):
 
     def zero_metrics(self, parameters: Tree) -> Sums:
         """Returns the metrics of no steps: zeros."""
-        first = jnp.int32(0)
         shapes = jax.eval_shape(
-            lambda w: self._gradient(w, self.buffers, first, first)[1], parameters
+            lambda w: self.training.sums(w, self.buffers, self.batches.at(jnp.int32(0)), self.key),
+            parameters,
         )
         return jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), shapes)
 

@@ -16,17 +16,18 @@ updates are added to a sum, so that a device stores the updates of one group at 
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import NamedSharding
+from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from research.aggregation.stages import size_of
 from research.aggregation.updates import finite
 from research.algorithms.federated.engine.aggregation import (
     AggregatedUpdate,
@@ -37,6 +38,7 @@ from research.algorithms.federated.engine.aggregation import (
 from research.algorithms.federated.engine.local_optimizer import LocalOptimizer
 from research.algorithms.federated.engine.method import (
     Client,
+    ClientTraining,
     FederatedMethod,
     LocalBatches,
     LocalTraining,
@@ -45,7 +47,7 @@ from research.algorithms.federated.engine.method import (
 )
 from research.algorithms.federated.engine.parts import fill, select_like
 from research.algorithms.integer_state import as_summand, from_mean
-from research.algorithms.sent_part import SentPart
+from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.base import Tree
 from research.communication.collective import DEVICE, Replicas
 from research.learner import Batch, Learner, StepMetrics, Sums, TrainState
@@ -194,13 +196,32 @@ class ClientResults(NamedTuple):
     separate: SeparateUpdates  # [clients, ...]; its updates are () if their sum is enough
 
 
+class ServerModel(Protocol):
+    """The part of `Learner` that a round needs beside local steps. A user's own step has it too."""
+
+    @property
+    def mesh(self) -> Mesh: ...
+
+    @property
+    def fixed(self) -> Tree: ...
+
+    def key(self, step: jax.Array) -> jax.Array: ...
+
+    def with_statistics(
+        self, buffers: Tree, changed: Callable[..., Tree], *others: Tree
+    ) -> Tree: ...
+
+    def metrics(
+        self, step: jax.Array, sums: Sums, gradient_norm: jax.Array, parameter_norm: jax.Array
+    ) -> StepMetrics: ...
+
+
 @dataclass(frozen=True)
 class Round:
-    """The pure functions of a round."""
+    """The pure functions of a round. A subclass says how its clients take local steps."""
 
     algorithm: FederatedMethod
-    model: Learner
-    local: LocalOptimizer
+    model: ServerModel
     width: int
     """Number of clients that a device computes side by side."""
     aggregation: Aggregation
@@ -215,26 +236,29 @@ class Round:
     @cached_property
     def sent(self) -> SentPart:
         """The parameters that clients and server send. Frozen ones have an update of 0."""
-        return SentPart.of(self.model)
+        return EVERYTHING
 
-    def learning_rate(self, step: jax.Array) -> jax.Array:
-        """Returns the learning rate of the local steps in a round, [] float32."""
-        return jnp.asarray(self.local.schedule(step), jnp.float32)
+    def training(self, state: FederatedState, client: jax.Array) -> ClientTraining:
+        """Returns the local steps of the `client` with this number, in the round after `state`."""
+        raise NotImplementedError
+
+    def bytes_sent(self, parameters: Tree, server_state: Tree) -> int:
+        """Returns the bytes that the server and its clients send in a round."""
+        download = self.algorithm.download(parameters, server_state)
+        upload = self.algorithm.upload(parameters, server_state)
+        download, upload = self.sent.take((download, upload))
+        return self.population.cohort * (size_of(download) + self.aggregation.bytes_sent(upload))
 
     def client(
         self, state: FederatedState, info: Tree, client_state: Tree, examples: Batch
     ) -> Client:
         """Returns the input of the algorithm's `client_update`. The `examples` are those of all
         clients of the device."""
-        local, learning_rate = self.local, self.learning_rate(state.step)
-        factor = learning_rate / local.peak_learning_rate
-        is_split = self.model.mesh.size > self.model.mesh.shape[DEVICE]
         buffers = state.buffers
         if isinstance(client_state, WithStatistics):
             client_state, buffers = client_state.state, fill(client_state.statistics, buffers)
-        optimizer = local.in_round(state.step)
         return Client(
-            LocalTraining(self.model, optimizer, learning_rate, factor, local.momentum, is_split),
+            self.training(state, info["client"]),
             state.parameters,
             buffers,
             state.server,
@@ -246,15 +270,6 @@ class Round:
             info["client"],
             info.get("staleness", 0),
         )
-
-    def personalized(self, client: Client) -> Client:
-        """Returns a `client` with its own model, for an evaluation.
-
-        Fine-tuning is no round, and often follows the last one. So a schedule inside the optimizer
-        starts again, and counts the steps of the fine-tuning.
-        """
-        training = client.training._replace(optimizer=self.local.transformation)
-        return self.algorithm.personalized(client._replace(training=training))
 
     def _run_client(
         self, state: FederatedState, examples: Batch, check: bool, info: Tree, client_state: Tree
@@ -423,3 +438,36 @@ class Round:
             byzantine = jnp.asarray(self.byzantine)[info["client"]]
             metrics["byzantine"] = jnp.sum(byzantine, dtype=jnp.float32)
         return metrics
+
+
+@dataclass(frozen=True)
+class RoundOfRun(Round):
+    """A round whose clients train a learner."""
+
+    model: Learner
+    local: LocalOptimizer = field(kw_only=True)
+
+    @cached_property
+    def sent(self) -> SentPart:
+        return SentPart.of(self.model)
+
+    def learning_rate(self, step: jax.Array) -> jax.Array:
+        """Returns the learning rate of the local steps in a round, [] float32."""
+        return jnp.asarray(self.local.schedule(step), jnp.float32)
+
+    def training(self, state: FederatedState, client: jax.Array) -> LocalTraining:
+        local, learning_rate = self.local, self.learning_rate(state.step)
+        factor = learning_rate / local.peak_learning_rate
+        is_split = self.model.mesh.size > self.model.mesh.shape[DEVICE]
+        optimizer = local.in_round(state.step)
+        return LocalTraining(self.model, optimizer, learning_rate, factor, local.momentum, is_split)
+
+    def personalized(self, client: Client) -> Client:
+        """Returns a `client` with its own model, for an evaluation.
+
+        Fine-tuning is no round, and often follows the last one. So a schedule inside the optimizer
+        starts again, and counts the steps of the fine-tuning.
+        """
+        assert isinstance(client.training, LocalTraining)
+        training = client.training._replace(optimizer=self.local.transformation)
+        return self.algorithm.personalized(client._replace(training=training))

@@ -64,7 +64,7 @@ from research.learner.traits import never_updated
 from research.losses import Loss
 from research.optimizers import Optimizer
 from research.parallel.dimensions.splits import Split
-from research.parallel.layer_stacks.paths import NO_LISTS
+from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.spmd.layout import BatchLayout, batch_sharding, constrain
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import (
@@ -119,7 +119,99 @@ class PrivateState(NamedTuple):
     past_noise: Tree  # y of the last steps: [bands - 1, ...] like the parameters; () with 1 band
 
 
-class PrivateFunctions(Functions):
+class Secrets(NamedTuple):
+    """The inputs of a step that nobody may learn."""
+
+    noise: jax.Array  # uint32 [8]: the key of the noise
+    dropout: jax.Array  # a key of JAX
+    exact_noise: jax.Array | None
+
+
+class PrivateGradient:
+    """Turns a clipped sum into the noisy gradient of a step, in a run or in a user's own step."""
+
+    def __init__(
+        self, mechanism: Mechanism, microbatches: int, shards: Tree, lists: StackedLists = NO_LISTS
+    ):
+        """`shards` are the shapes and shardings of the gradient, which stacks these `lists`."""
+        self.mechanism = mechanism
+        self.microbatches = microbatches
+        self._shards = shards
+        self._lists = lists
+        self._clipped_apart = lists if mechanism.clip_by_layer else NO_LISTS
+        self.groups = Groups.of(self._clipped_apart.listed(shards), mechanism.clip_by_layer)
+        self.noise_multiplier = noise_of_sum(
+            mechanism.event.noise_multiplier, mechanism.quantile, self.groups.size
+        )
+        self.grid, self.count_noise = self._exact_noise(shards)
+
+    def _exact_noise(self, parameters: Tree) -> tuple[Any, Any]:
+        """Returns the grid of the vectors and the noise of the counts, or (None, None)."""
+        summands, quantile = self.mechanism.exact_summands, self.mechanism.quantile
+        if summands is None:
+            return None, None
+        size = sum(leaf.size for leaf in jax.tree.leaves(parameters))
+        deviation = 1.0 if quantile is None else quantile.deviation
+        counts = CountNoise.of(self.groups.size, deviation)
+        return Grid.finest(size, summands, self.noise_multiplier), counts
+
+    def _stated_bounds(self) -> np.ndarray:
+        return self.groups.bounds(self.mechanism.clip_norm)
+
+    def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
+        """Returns the keys of noise and dropout, uint32 [10]. Exact noise itself is an input,
+        int32 [parameters + groups]."""
+        noise, dropout = (self.mechanism.keys.at(step, purpose) for purpose in (NOISE, DROPOUT))
+        inputs = {KEY: np.concatenate([key_words(noise), key_words(dropout)[:2]])}
+        if self.grid is not None:
+            counts = self.count_noise.sample(derive(noise, b"counts"))
+            inputs[EXACT_NOISE] = np.concatenate([self.grid.sample(noise), counts])
+        return inputs
+
+    def split_secrets(self, batch: Batch) -> tuple[Batch, Secrets]:
+        """Returns the examples of a step's `batch`, and its `extra_inputs`."""
+        batch = dict(batch)
+        exact_noise = batch.pop(EXACT_NOISE, None)
+        noise, dropout = jnp.split(batch.pop(KEY), [KEY_WORDS])
+        dropout = jax.random.wrap_key_data(dropout, impl="threefry2x32")
+        return batch, Secrets(noise, dropout, exact_noise)
+
+    def with_keys(self, batch: Batch, key: jax.Array) -> Batch:
+        """Returns the `batch` with a key of dropout for each example."""
+        # Dropout depends on the position of an example among all examples of the step. So it is the
+        # same on a mesh with another number m of microbatches. Examples fill one microbatch after
+        # another, and row r is in microbatch r mod m.
+        rows = jnp.arange(num_rows(batch))
+        row, microbatch = jnp.divmod(rows, self.microbatches)
+        positions = microbatch * (len(rows) // self.microbatches) + row
+        keys = jax.vmap(lambda position: jax.random.fold_in(key, position))(positions)
+        return batch | {"keys": constrain(keys, "batch")}
+
+    def release(
+        self, summed: ClippedSum, bounds: jax.Array, past_noise: Tree, secrets: Secrets
+    ) -> tuple[Tree, jax.Array, Tree]:
+        """Returns g̃, and the clipping norms and the past noise for the next step."""
+        expected, quantile = self.mechanism.expected, self.mechanism.quantile
+        bound = jnp.sqrt(jnp.sum(bounds**2))  # C
+        within = summed.within
+        if secrets.exact_noise is None:
+            own = self._lists.listed(self._shards)
+            noise = self._lists.stacked(gaussian(own, secrets.noise, shardings_of(own)))
+            noise, past_noise = correlate(noise, past_noise, self.mechanism.bands)
+            deviation = self.noise_multiplier * bound
+            noisy = jax.tree.map(lambda s, y: s + deviation * y, summed.gradients, noise)
+            if quantile is not None:
+                within += quantile.deviation * gaussian(within, secrets.noise, purpose=COUNTS)
+        else:
+            noise, noise_of_counts = jnp.split(secrets.exact_noise, [self.grid.size])
+            noisy = self._lists.unstacking(self.grid.release)(summed.gradients, noise, bound)
+            within = self.count_noise.release(within, noise_of_counts)
+        if quantile is not None:
+            bounds = adapt_bounds(bounds, within, quantile, expected)
+        return jax.tree.map(lambda leaf: leaf / expected, noisy), bounds, past_noise
+
+
+class PrivateFunctions(PrivateGradient, Functions):
     """Functions of one model with a private training step, compiled for one mesh."""
 
     def __init__(
@@ -132,16 +224,8 @@ class PrivateFunctions(Functions):
         """`single` are the functions of the model without privacy. Raises UserError for models and
         meshes that mix the examples of a batch."""
         check_separable(single)
-        super().__init__(single)
-        self.mechanism, self.microbatches = mechanism, microbatches
-        parameters = single.abstract_state.parameters
-        self._lists = single.lists
-        self._clipped_apart = self._lists if mechanism.clip_by_layer else NO_LISTS
-        self.groups = Groups.of(self._clipped_apart.listed(parameters), mechanism.clip_by_layer)
-        self.noise_multiplier = noise_of_sum(
-            mechanism.event.noise_multiplier, mechanism.quantile, self.groups.size
-        )
-        self.grid, self.count_noise = self._exact_noise(parameters)
+        Functions.__init__(self, single)
+        PrivateGradient.__init__(self, mechanism, microbatches, single.shards, single.lists)
         self._clip = self._clip_function(norm_method)
 
         replicated = self.replicated
@@ -164,21 +248,7 @@ class PrivateFunctions(Functions):
             return state
         return state._replace(bounds=jax.device_put(self._stated_bounds(), self.replicated))
 
-    def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
-        """Returns the keys of noise and dropout, uint32 [10]. Exact noise itself is an input,
-        int32 [parameters + groups]."""
-        noise, dropout = (self.mechanism.keys.at(step, purpose) for purpose in (NOISE, DROPOUT))
-        inputs = {KEY: np.concatenate([key_words(noise), key_words(dropout)[:2]])}
-        if self.grid is not None:
-            counts = self.count_noise.sample(derive(noise, b"counts"))
-            inputs[EXACT_NOISE] = np.concatenate([self.grid.sample(noise), counts])
-        return inputs
-
     # A step -------------------------------------------------------------------------------------
-
-    def _stated_bounds(self) -> np.ndarray:
-        bound = self.mechanism.clip_norm / self.groups.size**0.5
-        return np.full((self.groups.size,), bound, np.float32)
 
     def _initial(self, weights: Tree = None) -> PrivateState:
         single = self.single.init(weights)
@@ -191,36 +261,14 @@ class PrivateFunctions(Functions):
         )
 
     def _step(self, state: PrivateState, batch: Batch) -> tuple[PrivateState, StepMetrics]:
-        expected, quantile = self.mechanism.expected, self.mechanism.quantile
-        batch = dict(batch)
-        exact_noise = batch.pop(EXACT_NOISE, None)
-        key, dropout = jnp.split(batch.pop(KEY), [KEY_WORDS])
+        batch, secrets = self.split_secrets(batch)
         summed = self.clipped_sum(
-            state.parameters,
-            state.bounds,
-            batch,
-            jax.random.wrap_key_data(dropout, impl="threefry2x32"),
-            state.buffers,
+            state.parameters, state.bounds, batch, secrets.dropout, state.buffers
         )
-
+        gradients, bounds, past_noise = self.release(
+            summed, state.bounds, state.past_noise, secrets
+        )
         bound = jnp.sqrt(jnp.sum(state.bounds**2))  # C
-        past_noise, within = state.past_noise, summed.within
-        if exact_noise is None:
-            own = self._lists.listed(self.single.shards)
-            noise = self._lists.stacked(gaussian(own, key, shardings_of(own)))
-            noise, past_noise = correlate(noise, past_noise, self.mechanism.bands)
-            deviation = self.noise_multiplier * bound
-            noisy = jax.tree.map(lambda s, y: s + deviation * y, summed.gradients, noise)
-            if quantile is not None:
-                within += quantile.deviation * gaussian(within, key, purpose=COUNTS)
-        else:
-            noise, noise_of_counts = jnp.split(exact_noise, [self.grid.size])
-            noisy = self._lists.unstacking(self.grid.release)(summed.gradients, noise, bound)
-            within = self.count_noise.release(within, noise_of_counts)
-        gradients = jax.tree.map(lambda leaf: leaf / expected, noisy)
-        bounds = state.bounds
-        if quantile is not None:
-            bounds = adapt_bounds(bounds, within, quantile, expected)
 
         public_key = self.single.key(state.step)  # the loss is private, so no optimizer gets it
         model, norms = self.single.apply_update(TrainState(*state[:4]), gradients, public_key)
@@ -268,14 +316,7 @@ class PrivateFunctions(Functions):
         after it, which then drop other units. If all keys are random, this changes no
         probabilities.
         """
-        # Dropout depends on the position of an example among all examples of the step. So it is the
-        # same on a mesh with another number m of microbatches. Examples fill one microbatch after
-        # another, and row r is in microbatch r mod m.
-        rows = jnp.arange(num_rows(batch))
-        row, microbatch = jnp.divmod(rows, self.microbatches)
-        positions = microbatch * (len(rows) // self.microbatches) + row
-        keys = jax.vmap(lambda position: jax.random.fold_in(key, position))(positions)
-        batch = batch | {"keys": constrain(keys, "batch")}
+        batch = self.with_keys(batch, key)
         return sum_over_microbatches(
             self._clip, (parameters, buffers or {}), batch, bounds, self.microbatches, self.single
         )
@@ -288,16 +329,6 @@ class PrivateFunctions(Functions):
 
         layout = BatchLayout.of(batch_sharding(self.mesh, rows), rows)
         return Clipping(summed, layout, self.groups.size, self.grid)
-
-    def _exact_noise(self, parameters: Tree) -> tuple[Any, Any]:
-        """Returns the grid of the vectors and the noise of the counts, or (None, None)."""
-        summands, quantile = self.mechanism.exact_summands, self.mechanism.quantile
-        if summands is None:
-            return None, None
-        size = sum(leaf.size for leaf in jax.tree.leaves(parameters))
-        deviation = 1.0 if quantile is None else quantile.deviation
-        counts = CountNoise.of(self.groups.size, deviation)
-        return Grid.finest(size, summands, self.noise_multiplier), counts
 
     def _clip_function(self, norm_method: NormMethod) -> ClipMicrobatch:
         # A parameter that is never updated must not use up a part of the clipping norm.

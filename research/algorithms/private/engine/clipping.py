@@ -149,16 +149,18 @@ def sum_over_microbatches(
     batch: Batch,
     bounds: jax.Array,
     microbatches: int,
-    learner: Learner,
+    learner: Learner | None = None,
 ) -> ClippedSum:
     """Returns the clipped sum of the whole `batch`, with the memory of one microbatch at a time.
 
     As in gradient accumulation, the loop is manual over the mesh axis `data`, and the sums are
     reduced once after it. The gradient of an example must not be summed over devices before it is
     clipped. With `check_vma`, `shard_map` would do that silently, because the parameters of the
-    `model` are replicated over `data`.
+    `model` are replicated over `data`. A `learner` may gather them once, by its stage of ZeRO.
     """
-    manual = {"data"} if learner.mesh.shape["data"] > 1 and learner.zero == 3 else set()
+    mesh = jax.sharding.get_abstract_mesh() if learner is None else learner.mesh
+    gathers = learner is not None and learner.zero < 3
+    manual = {"data"} if mesh.shape["data"] > 1 and not gathers else set()
     has_examples = jnp.any(into_microbatches(weights_of_examples(batch), microbatches) > 0, axis=1)
     count = jnp.max(jnp.where(has_examples, jnp.arange(1, microbatches + 1), 0))
 
@@ -184,7 +186,7 @@ def sum_over_microbatches(
         total = on_device(*given, batch)
         return total.gradients, total._replace(gradients=())
 
-    if learner.zero < 3:
+    if learner is not None and gathers:
         parameters, buffers = model
         given = (learner.gathered(parameters), buffers), bounds, count
         gradients, total = scattered_once(of_whole, learner.shards, given, batch)

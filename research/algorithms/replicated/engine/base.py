@@ -25,6 +25,7 @@ from research.aggregation.robust import PlainMean, RobustRule, combine_gathered
 from research.algorithms.algorithm import Algorithm, Setup, Training, on_shared_batches
 from research.algorithms.replicated.engine.functions import ReplicatedFunctions
 from research.algorithms.replicated.engine.rule import Rule, on_part
+from research.algorithms.replicated.engine.step import ReplicatedStep
 from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.base.configuration import PositiveInt, option_name
@@ -35,13 +36,14 @@ from research.data.federated.partition import Division
 from research.data.federated.replica_batches import ReplicaBatches
 from research.errors import UserError
 from research.learner import Learner
-from research.learner.stack import check_divides
+from research.learner.stack import Schedule, check_divides
 from research.models.parameters import without_model
 from research.optimizers import Optimizer, ScheduledOptimizer
 from research.optimizers.groups import with_rate_factors
 from research.optimizers.mup.running import clipped_by_mup
 from research.optimizers.optimizer import with_other_numbers
 from research.parallel.layer_stacks.stored_parameters import Parameter
+from research.parallel.steps.jit import Jit
 
 
 @dataclass(frozen=True)
@@ -124,6 +126,17 @@ class ReplicatedAlgorithm(Algorithm):
         training = on_shared_batches(setup, functions, replicas.per_device, PartitionedTraining)
         cast(PartitionedTraining, training).partition = self.partition
         return training
+
+    def around(self, step: Jit) -> ReplicatedStep:
+        if isinstance(self.partition, Partition):
+            raise UserError(
+                "a step draws no batches, so it cannot apply a partition: leave that out, and give "
+                "each replica its own consecutive rows of your batches"
+            )
+        if type(self).build is not ReplicatedAlgorithm.build:  # that may change the training
+            super().around(step)
+        schedule: Schedule = "vmap" if self.schedule == "vmap" else "scan"
+        return ReplicatedStep(step, self, self.rule, schedule, self.drops_replicas())
 
     def _sends_everything(self) -> bool:
         return False

@@ -100,6 +100,21 @@ def consensus_distance(parameters: Tree) -> jax.Array:
     return optax.tree.norm(differences) / jnp.sqrt(count)
 
 
+def traffic(scheduled_messages: list[ScheduledMessages], steps: int) -> dict[str, int]:
+    """Returns the metrics of what a replica has sent in so many `steps`."""
+    return {
+        "bytes_sent": bytes_at(scheduled_messages, steps - 1),
+        "bytes_sent_total": bytes_before(scheduled_messages, steps),
+        "messages_sent_total": messages_before(scheduled_messages, steps),
+    }
+
+
+def mean_metrics(rule: Rule, parameters: Tree, state: Tree) -> dict[str, jax.Array]:
+    """Returns the means of a rule's `metrics`, for arrays [replicas, ...]."""
+    of_each = jax.vmap(partial(metrics_of, rule, taken=LOGGED))
+    return jax.tree.map(jnp.mean, of_each(parameters, state))
+
+
 def like_parameters(state: Tree, parameters: Tree, placed: TrainState) -> Tree:
     """Returns the shardings of a rule's `state`.
 
@@ -136,6 +151,67 @@ def _has_some_layers(
         return False
     entry = sharding.spec[1] if len(sharding.spec) > 1 else None
     return shape[1] % math.prod(sharding.mesh.shape[axis] for axis in axes_of_dimension(entry)) == 0
+
+
+class Exchanges:
+    """Calls a rule around one update of a replica, which a learner or a user's step computes.
+
+    The methods come in the order of their calls. If it `drops`, a replica that fails the `screen`
+    is left out of the exchanges.
+    """
+
+    def __init__(self, rule: Rule, state: Tree, context: StepContext, drops: bool):
+        self.context = context
+        self.can_update: jax.Array | None = None
+        """Whether the replica's optimizer has a finite gradient (None: nobody asks)."""
+        self._rule = rule
+        self._state = state
+        self._drops = drops
+        self._has_finite_step: jax.Array | None = None
+
+    def screen(self, *trees: Tree) -> None:
+        """Lets the replica take part only if all `trees` are finite."""
+        if self._drops:
+            self.can_update = is_finite(*trees)
+            self.context = self.context._replace(alive=self.can_update)
+
+    def on_gradients(self, gradients: Tree) -> Tree:
+        """Returns the gradients for the replica's optimizer."""
+        with jax.named_scope("exchange"):
+            gradients, self._state = self._rule.on_gradients(gradients, self._state, self.context)
+        if self._drops:  # the exchanged gradient may also be infinite
+            self.can_update = is_finite(gradients)
+        return gradients
+
+    def on_updates(self, updates: Tree) -> Tree:
+        """Returns the step that the replica takes in place of its optimizer's."""
+        updates, self._state = self._rule.on_updates(updates, self._state, self.context)
+        if self._drops and self._rule.on_updates is not unchanged:
+            self._has_finite_step = is_finite(updates)
+        return updates
+
+    def finish(
+        self,
+        before: Replica,
+        after: TrainState,
+        skips: bool = False,
+        as_shards: Callable[[Tree], Tree] = lambda parameters: parameters,
+    ) -> Replica:
+        """Returns the replica with the model `after` its update, and with exchanged parameters."""
+        rule, context = self._rule, self.context
+        optimizer = after.optimizer
+        if not skips:  # an optimizer that skips moves only its schedule
+            optimizer = where(self.can_update, optimizer, before.optimizer)
+        # A dropped replica also takes an exchanged step, so that it stays equal to the others.
+        can_move = self.can_update if self._has_finite_step is None else self._has_finite_step
+        parameters = as_shards(where(can_move, after.parameters, before.parameters))
+        buffers = where(context.alive, after.buffers, before.buffers)
+        with jax.named_scope("exchange"):
+            parameters, state = rule.on_parameters(parameters, self._state, context)
+            optimizer, state = rule.on_optimizer(optimizer, state, context)
+        parameters = jax.lax.optimization_barrier(as_shards(parameters))
+        was_dropped = 0 if context.alive is None else 1 - context.alive.astype(jnp.int32)
+        return Replica(parameters, buffers, optimizer, state, before.dropped + was_dropped)
 
 
 class ReplicatedFunctions(Functions):
@@ -218,18 +294,14 @@ class ReplicatedFunctions(Functions):
         return {
             **self.rule.constant_metrics,
             **(self._rule_metrics(state) if self.rule.metrics else {}),
-            "bytes_sent": bytes_at(self._scheduled_messages, step - 1),
-            "bytes_sent_total": bytes_before(self._scheduled_messages, step),
-            "messages_sent_total": messages_before(self._scheduled_messages, step),
+            **traffic(self._scheduled_messages, step),
             "consensus_distance": self._distance(state.parameters),
         }
 
     @cached_property
     def _rule_metrics(self) -> Callable[[ReplicatedState], dict[str, jax.Array]]:
         def means(state: ReplicatedState) -> dict[str, jax.Array]:
-            of_one = partial(metrics_of, self.rule, taken=LOGGED)
-            of_each = jax.vmap(of_one, axis_size=self.replicas.count)
-            return jax.tree.map(jnp.mean, of_each(state.parameters, state.replicas.exchange))
+            return mean_metrics(self.rule, state.parameters, state.replicas.exchange)
 
         return jax.jit(means, out_shardings=self.replicated)
 
@@ -294,38 +366,19 @@ class ReplicatedFunctions(Functions):
     ) -> tuple[Replica, StepMetrics]:
         """Returns a replica after its update, and after its exchange with the other replicas."""
         gradients, sums, buffers = jax.lax.optimization_barrier(result)
-        alive = is_finite(gradients, sums.totals.loss) if self._drop else None
         key, as_input = self.single.key(step), self.single.inputs.get
-        context = StepContext(self.replicas, step, number, key, alive, self._specs, as_input)
+        context = StepContext(self.replicas, step, number, key, None, self._specs, as_input)
+        exchanges = Exchanges(self.rule, replica.exchange, context, self._drop)
+        exchanges.screen(gradients, sums.totals.loss)
         with jax.named_scope("exchange"):
-            gradients = self._weighted(gradients, sums.totals.targets, context)
-            gradients, rule_state = self.rule.on_gradients(gradients, replica.exchange, context)
-        updates = None
-
-        def exchange(own: Tree) -> Tree:
-            nonlocal updates, rule_state
-            updates, rule_state = self.rule.on_updates(own, rule_state, context)
-            return updates
-
+            gradients = self._weighted(gradients, sums.totals.targets, exchanges.context)
+        gradients = exchanges.on_gradients(gradients)
         before = TrainState(step, replica.parameters, buffers, replica.optimizer)
-        (_, parameters, buffers, optimizer), _ = self.single.apply_update(
-            before, gradients, context.key, change=exchange, with_norms=False
+        after, _ = self.single.apply_update(
+            before, gradients, key, change=exchanges.on_updates, with_norms=False
         )
-        # The exchanged gradient may also be infinite.
-        can_update = is_finite(gradients) if self._drop else None
-        if not self.single.skips:  # an optimizer that skips moves only its schedule
-            optimizer = where(can_update, optimizer, replica.optimizer)
-        # A dropped replica also takes an exchanged step, so that it stays equal to the others.
-        shares_steps = self._drop and self.rule.on_updates is not unchanged
-        can_move = is_finite(updates) if shares_steps else can_update
-        parameters = self.single.as_shards(where(can_move, parameters, replica.parameters))
-        buffers = where(alive, buffers, replica.buffers)
-        with jax.named_scope("exchange"):
-            parameters, rule_state = self.rule.on_parameters(parameters, rule_state, context)
-            optimizer, rule_state = self.rule.on_optimizer(optimizer, rule_state, context)
-        parameters = jax.lax.optimization_barrier(self.single.as_shards(parameters))
-        was_dropped = 0 if alive is None else 1 - alive.astype(jnp.int32)
-        updated = Replica(parameters, buffers, optimizer, rule_state, replica.dropped + was_dropped)
+        updated = exchanges.finish(replica, after, self.single.skips, self.single.as_shards)
+        context, can_update = exchanges.context, exchanges.can_update
         return updated, self._metrics(step, sums, gradients, updated, context, can_update)
 
     def _weighted(self, gradients: Tree, targets: jax.Array, context: StepContext) -> Tree:
@@ -380,13 +433,14 @@ def step_on_devices(
     schedule: Schedule,
     train: Callable[..., Tree],
     communicate: Callable[..., tuple[Tree, Tree]],
-    step: jax.Array,
+    step: Tree,
     stacked: Tree,
     batch: Tree,
 ) -> tuple[Tree, Tree]:
     """Returns the `stacked` states [replicas, ...] after a step on `batch`, and its metrics.
 
-    Both functions are written for one replica, with its index `number`:
+    All replicas get `step`, which may also have other arrays beside the step's number. Both
+    functions are written for one replica, with its index `number`:
 
     `train(step, number, state, part)` trains on a part of the batch, without communication.
     `communicate(step, number, state, result)` gets what `train` returned. It returns the new state,

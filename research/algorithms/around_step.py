@@ -1,0 +1,558 @@
+"""An algorithm around a user's own step: the part that all families share.
+
+    train_step = research.jit(step, algorithm=DiLoCo(replicas=4))
+    state = train_step.init(create, batch)
+    state, loss = train_step(state, batch)
+
+The user's loop passes a `StepState` in the place of each argument of its state. A family gets their
+arrays as a list, and runs the `LocalStep` on them with the engine that its runs have.
+"""
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache, partial, update_wrapper
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.sharding import NamedSharding
+from jax.stages import Lowered
+
+from research.algorithms.algorithm import Algorithm
+from research.base import Tree
+from research.base.configuration import check_range, field_types, is_shipped
+from research.base.plain_text import listed
+from research.base.spelling import spelled_as_arguments
+from research.base.step_calls import AsWritten, ReportingState, after_traced_step, live_steps
+from research.errors import UserError, located
+from research.hosts.group.log import log
+from research.optimizers import SGD
+from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
+from research.parallel.library.comparison import Call
+from research.parallel.library.mesh_step import Flat, MeshStep, StepPlan
+from research.parallel.library.meshes import as_mesh, create_on
+from research.parallel.library.step_shardings import StepShardings
+from research.parallel.library.trees import ARRAYS, shapes_of
+from research.parallel.spmd.compilation import prepare_own_loop
+from research.parallel.spmd.mesh import MeshConfig, describe
+from research.parallel.steps.initial_state import creation_of
+from research.parallel.steps.jit import Jit
+from research.parallel.steps.local_step import (
+    LocalStep,
+    LocalSteps,
+    Selection,
+    as_array,
+    size_of_replica_axis,
+)
+from research.parallel.steps.modules import hide_settings, merge_modules, split_modules
+from research.parallel.steps.roles import is_returned
+from research.parallel.steps.survey import forward_program
+
+
+@jax.tree_util.register_dataclass
+@dataclass(eq=False)
+class StepState(ReportingState):
+    """One argument of a step's state, as the algorithm keeps it."""
+
+    arrays: Tree
+    """The argument's arrays, in nested dicts by their names. Replicas add a first axis."""
+    algorithm: Tree
+    """The algorithm's own state, or () if another argument has it."""
+    argument: int = field(metadata={"static": True})
+    report: Callable[[Tree], Mapping[str, float]] = field(metadata={"static": True}, repr=False)
+
+
+class State(NamedTuple):
+    """The whole state, as a family sees it."""
+
+    arrays: Tree
+    """The user's arrays: a list, or around the compiled program the tree of `LocalStep.arguments`,
+    whose names `check` reports."""
+    algorithm: Tree
+
+
+class Inputs(NamedTuple):
+    """The arrays of a call, without its state."""
+
+    shared: list[Tree]
+    """The user's arrays after the state, with None for those of the batch."""
+    batch: Tree
+    """The examples, and whatever else the family adds."""
+
+
+class AlgorithmStep:
+    """A step of `research.jit` that trains with an algorithm. Its `init` creates the state."""
+
+    def __init__(self, step: Jit, algorithm: Algorithm, copies: int | None):
+        """The algorithm computes so many `copies` of the model in a call (None: any number)."""
+        update_wrapper(self, step._function, updated=())
+        self._step = step
+        self._method = type(algorithm).__name__
+        self._name = step._name
+        live_steps.discard(step)  # only this object takes the user's state
+        live_steps.add(self)
+        self._copies = copies
+        self._steps: LocalSteps | None = None
+        self._programs = cache(self._program)
+        if is_shipped(type(algorithm)):  # a user's check may read the optimizer of a run
+            for name, annotation in field_types(type(algorithm)).items():
+                if isinstance(value := getattr(algorithm, name), int | float):
+                    check_range(annotation, value, f"experiment.algorithm.{name}")
+            algorithm.check(MeshConfig(), SGD(momentum=0.0), batch_size=1)
+
+        def report(state: Tree) -> Mapping[str, float]:
+            return self.metrics([part for part in _parts_of(state) if part.report is report])
+
+        self._report = report
+
+    # What a family defines ----------------------------------------------------------------------
+
+    def _num_parts(self, groups: int) -> int:
+        """Returns the number of parts into which a batch is split, on `groups` of devices."""
+        return 1
+
+    def _num_examples(self, local: LocalStep) -> int | None:
+        """Returns the number of examples in an average call, if the shapes tell it."""
+        return local.rows * self._num_parts(local.mesh.shape["replica"])
+
+    def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
+        """Returns the state before the first step, given the arrays of the user's `create`."""
+        raise NotImplementedError
+
+    def _shardings(self, local: LocalStep, shapes: State) -> State:
+        """Returns the shardings of a state with these `shapes`."""
+        raise NotImplementedError
+
+    def _inputs(self, others: tuple[Tree, ...], named: dict[str, Tree]) -> tuple[LocalStep, Inputs]:
+        """Returns the local step and its inputs for the arguments after the state."""
+        assert self._steps is not None
+        local, arrays = self._steps.for_inputs(others, named)
+        shared = [None if n in local.batch_axes else array for n, array in enumerate(arrays)]
+        return local, Inputs(shared, {number: arrays[number] for number in local.batch_axes})
+
+    def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
+        """Returns the next state and the outputs of the user's step."""
+        raise NotImplementedError
+
+    def _one_model(self, arrays: dict[int, jax.Array]) -> dict[int, jax.Array]:
+        """Returns some `arrays` of the state, by their numbers, as the user's step has them."""
+        return arrays
+
+    def _for_each_copy(self, function: Callable[[Tree], Tree]) -> Callable[[Tree], Tree]:
+        """Returns a `function` of one model's arrays as a function of the state's."""
+        return function
+
+    def _metrics(self, state: State) -> dict[str, Tree]:
+        raise NotImplementedError
+
+    # What users call ----------------------------------------------------------------------------
+
+    @lifting_flags
+    def init(self, create: Callable[[], Tree], /, *arguments: Tree, **named: Tree) -> Tree:
+        """Creates the sharded state of the training, with that of the algorithm.
+
+        Args:
+            create: a function without arguments that returns the step's first argument, or a tuple
+                of the first few. These must have all that the step changes.
+            *arguments: the step's remaining arguments, as arrays or shapes. For clients, give one
+                local batch. For DP-SGD, give a batch of the expected size.
+            **named: the step's keyword arguments.
+
+        Returns:
+            A pytree for each of the arguments from `create`. Pass it in the place of that argument.
+
+        Raises:
+            UserError: if the step does not return its trained weights, or does not suit the
+                algorithm.
+        """
+        prepare_own_loop()
+        creation = creation_of(with_user_flags(create), as_mesh({}, jax.local_devices()[:1]))
+        shapes = creation.shapes
+        is_spread = type(shapes) is tuple and not self._step._binds(shapes, *arguments, **named)
+        if not self._step._binds(*(shapes if is_spread else [shapes]), *arguments, **named):
+            raise UserError(
+                f"the step takes {inspect.signature(self._step._function)}, which `init` cannot "
+                "fill: let `create` return the first arguments, and pass all others after it"
+            )
+
+        def as_arguments(created: Tree) -> tuple[Tree, ...]:
+            return created if is_spread else (created,)
+
+        groups = size_of_replica_axis(self._step, self._copies)
+        state = jax.tree.map(_as_shape, as_arguments(shapes))
+        with located(), spelled_as_arguments():
+            steps = LocalSteps(self._step, state, self._num_parts(groups), groups)
+            local, _ = steps.for_inputs(arguments, named)
+            self._first = local
+            self._shapes = jax.eval_shape(lambda x: self._start(local, x), local.state_shapes)
+            self._placed = _named(local, self._shardings(local, self._shapes))
+        self._expected = _outline(_named(local, self._shapes))
+        self._steps = steps
+        log(self._summary())
+
+        def start() -> State:
+            created = steps.pure.flat(as_arguments(creation.function()), {}).leaves
+            arrays = [*map(as_array, created, (shape.dtype for shape in local.state_shapes))]
+            return _named(local, self._start(local, arrays))
+
+        created = create_on(
+            local.mesh, creation.names, start, (), hide_settings, lambda _: self._placed
+        )
+        parts = self._wrapped(created)
+        return tuple(parts) if is_spread else parts[0]
+
+    @lifting_flags
+    def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
+        """Takes a step, and returns what your function returns."""
+        local, state, inputs = self._call(arguments, named)
+        self._before_step(arguments)
+        after, outputs = self._programs(local)(state, inputs)
+
+        parts = self._wrapped(after)
+        leaves = jax.tree.leaves(local.roles.result, is_leaf=is_returned)
+        returned = {leaf.argument for leaf in leaves if is_returned(leaf)}
+        for position, (old, new) in enumerate(zip(arguments, parts, strict=False)):
+            stays_with_caller = position in local.roles.in_place or position not in returned
+            if stays_with_caller and isinstance(new, StepState):
+                old.arrays = new.arrays
+                old.algorithm = new.algorithm
+                parts[position] = old
+        for listener in tuple(after_traced_step):
+            listener(self, self._first, arguments, named)
+        return local.result(parts, outputs)
+
+    def _before_step(self, arguments: tuple[Tree, ...]) -> None:
+        """Is called before each step, but not by `check` or `lower`."""
+
+    @lifting_flags
+    def unreplicate(self, state: Tree) -> Tree:
+        """Returns your own pytree or NNX module with the trained model, as for an evaluation.
+
+        Replicas are averaged, except for their keys. With clients, it is the server's model.
+
+        Args:
+            state: one argument of the step's state, or a tuple of several.
+        """
+        local = self._checked_parts(state)
+
+        def of_argument(part: Tree) -> Tree:
+            if not isinstance(part, StepState):
+                return part
+            numbers = jax.tree.leaves(local.arguments.numbers[str(part.argument)])
+            arrays = self._one_model(dict(zip(numbers, jax.tree.leaves(part.arrays), strict=True)))
+            return local.user_tree(part.argument, [*map(arrays.get, local.roles.state)])
+
+        return merge_modules(jax.tree.map(of_argument, state, is_leaf=_is_part))
+
+    @lifting_flags
+    def map(self, function: Callable[[Tree], Tree], state: StepState) -> StepState:
+        """Returns the state after a change between two steps, such as a new target network.
+
+        Args:
+            function: takes your own pytree or module, and returns one with the same shapes. It
+                changes each replica by itself, or the server's model.
+            state: one argument of the step's state.
+        """
+        local = self._checked_parts(state)
+        if not _is_part(state):
+            raise UserError("`map` changes one argument of the state: call it once for each")
+        selection = Selection(local.arguments.numbers[str(state.argument)])
+        members = sorted(jax.tree.leaves(selection.numbers))
+
+        def changed(arrays: Tree) -> Tree:
+            tree = local.user_tree(state.argument, selection.put(arrays, local.state_shapes))
+            assert self._steps is not None
+            result = split_modules(with_user_flags(function)(merge_modules(tree)))
+            leaves = self._steps.pure.flat((*[None] * state.argument, result), {}).leaves
+            shapes = [local.state_shapes[number] for number in members]
+            if [*map(jnp.shape, leaves)] != [shape.shape for shape in shapes]:
+                raise UserError("the function of `map` must return a tree like the one it gets")
+            new = map(as_array, leaves, (shape.dtype for shape in shapes))
+            return jax.tree.map(dict(zip(members, new, strict=True)).get, selection.numbers)
+
+        arrays = self._for_each_copy(changed)(state.arrays)
+        placed = jax.device_put(arrays, self._placed.arrays[str(state.argument)])
+        # A result may be another array of the state, and a step can donate each one only once.
+        return replace(state, arrays=jax.tree.map(jnp.copy, placed))
+
+    def metrics(self, state: Tree) -> dict[str, float]:
+        """Returns the algorithm's metrics, such as `bytes_sent_total` or `epsilon`. It waits for
+        the devices. `open_run` logs them by itself.
+
+        Args:
+            state: the step's state, or a tuple of all its arguments that `init` has created.
+        """
+        whole = self._whole(state)
+        with jax.set_mesh(self._first.mesh):
+            metrics = self._metrics(_listed(self._first, whole))
+        return {name: float(value) for name, value in metrics.items()}
+
+    @lifting_flags
+    def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
+        """Returns the lowered program that a call would run, to read its text or its cost.
+
+        Args:
+            *arguments: the arguments of a call. The state may have shapes in place of arrays.
+            **named: its keyword arguments.
+        """
+        local, state, inputs = self._call(arguments, named)
+        return self._programs(local).lower(state, inputs)
+
+    @no_strict_flags()
+    def check(self, /, *arguments: Tree, **named: Tree) -> bool:
+        """Checks that a call computes the same as a loop on one device with JAX's own gradient.
+
+        Args:
+            *arguments: the arguments of a call. They are neither changed nor donated.
+            **named: its keyword arguments.
+
+        Returns:
+            True if all results agree up to rounding. False, with a warning, if the comparison could
+            have missed a fault.
+
+        Raises:
+            RunError: if a result differs by more than rounding explains. It names the first one.
+        """
+        local, state, inputs = self._call(arguments, named)
+        reference = partial(self._advance_named, local.on_one_device())
+        return self._programs(local).compare(reference, ((state, inputs), {}))
+
+    def __repr__(self) -> str:
+        """Returns what the algorithm takes for the weights and the batch, and the plan."""
+        if self._steps is None:
+            return f"a step with {self._method}, whose `init` makes its plan"
+        return "\n".join(map(str, filter(None, [self._summary(), self._first.planned.main])))
+
+    def _summary(self) -> str:
+        local = self._first
+        arrays = local.roles.arrays
+        batch = [arrays[len(local.state_shapes) + number].name for number in local.batch_axes]
+        size = sum(local.state_shapes[number].size for number in local.roles.weights)
+        return (
+            f"{self._method} trains {size:,} weights on {describe(local.mesh)}, and finds the "
+            f"examples in {listed(batch, 4)}"
+        )
+
+    # The compiled program -----------------------------------------------------------------------
+
+    def _call(
+        self, arguments: tuple[Tree, ...], named: dict[str, Tree]
+    ) -> tuple[LocalStep, State, Inputs]:
+        count = len(self._steps.state) if self._steps else 1
+        state = self._whole(arguments[:count])
+        with located(), spelled_as_arguments():
+            local, inputs = self._inputs(arguments[count:], named)
+        if local.weights != self._first.weights:
+            raise UserError(
+                "with these static arguments, the step trains other weights than with those of "
+                "`init`: let it train all of them, and select by a traced flag"
+            )
+        return local, state, inputs
+
+    @lifting_flags
+    def _as_written(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> AsWritten:
+        """Returns the program by which a resume knows the user's step: the local one of `init`."""
+        local = self._first.on_one_device()
+
+        def like_state(call: Call) -> list[jax.Array]:
+            after, _ = local(*call[0])
+            return [*map(jnp.broadcast_to, after, map(jnp.shape, self._shapes.arrays))]
+
+        call = Flat.of(((local.state_shapes, local.input_shapes), {}))
+        return AsWritten(forward_program(like_state, call), static=[])
+
+    def _program(self, local: LocalStep) -> MeshStep:
+        plan = StepPlan(
+            shardings=_Shardings(local, self._placed, self._num_examples(local)),
+            compilation=local.plan.compilation,
+            tolerance=local.plan.tolerance,
+            limit=local.plan.limit,
+            notes=local.plan.notes,
+        )
+        stated = self._step._of_jax
+        donates = jax.tree.leaves([stated.get("donate_argnums"), stated.get("donate_argnames")])
+        options = {"donate_argnums": (0,) if donates else ()}
+        options |= {name: stated[name] for name in stated.keys() & {"compiler_options"}}
+
+        def step(state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
+            return self._advance_named(local, state, inputs)
+
+        step.__name__ = self._name
+        return MeshStep(step, options, lambda _: plan, hide_settings)
+
+    def _advance_named(
+        self, local: LocalStep, state: State, inputs: Inputs
+    ) -> tuple[State, list[Tree]]:
+        with located():
+            after, outputs = self._advance(local, _listed(local, state), inputs)
+        return _named(local, after), outputs
+
+    # For families that form the batches of the step themselves ----------------------------------
+
+    @property
+    def _batch_arguments(self) -> list[int]:
+        local = self._first
+        arrays = local.roles.arrays[len(local.state_shapes) :]
+        return sorted({arrays[number].argument for number in local.batch_axes})
+
+    def _beside_batch(
+        self, others: tuple[Tree, ...], named: dict[str, Tree]
+    ) -> tuple[LocalStep, list[Tree], list[Tree]]:
+        """Returns the local step for batches like that of `init`, its shared inputs, and whatever
+        the user has passed in the place of the batch's arguments."""
+        assert self._steps is not None
+        positions = [argument - len(self._steps.state) for argument in self._batch_arguments]
+        if positions[-1] >= len(others):
+            raise UserError(f"with {self._method}, pass the batch by position, also to `init`")
+        usual = [*others]
+        for position, argument in zip(positions, self._batch_arguments, strict=True):
+            usual[position] = self._first.user_tree(argument, self._first.state_shapes)
+        local, inputs = AlgorithmStep._inputs(self, tuple(usual), named)
+        return local, inputs.shared, [others[position] for position in positions]
+
+    def _examples(self, data: Sequence[Tree]) -> dict[str, np.ndarray]:
+        """Returns the arrays [examples, ...] in `data`, by their numbers among the inputs. Raises
+        UserError unless it is like the batch's arguments, with any number of examples."""
+        local = self._first
+        like = [local.user_tree(argument, local.state_shapes) for argument in self._batch_arguments]
+        error = UserError(
+            f"the examples are not like the batch of `init`, {jax.tree.map(jnp.shape, like)}: give "
+            "arrays of these shapes, with one number of examples above 0 for all of them"
+        )
+        arrays = jax.tree.leaves(data)
+        is_alike = jax.tree.structure([*data]) == jax.tree.structure(like)  # type: ignore[operator]
+        if not is_alike or len(arrays) != len(local.batch_axes):
+            raise error
+        examples = {}
+        for array, (number, axis) in zip(arrays, sorted(local.batch_axes.items()), strict=True):
+            expected = local.input_shapes[number]
+            if np.ndim(array) != expected.ndim:
+                raise error
+            rows = np.moveaxis(np.asarray(array), axis, 0)
+            if rows.shape[1:] != expected.shape[:axis] + expected.shape[axis + 1 :]:
+                raise error
+            examples[str(number)] = rows
+        if len({*map(len, examples.values())}) > 1 or not len(rows):
+            raise error
+        return examples
+
+    # The user's arguments -----------------------------------------------------------------------
+
+    @property
+    def _owner(self) -> int:
+        """The argument that has the algorithm's own state."""
+        roles = self._first.roles
+        return roles.arrays[roles.weights[0]].argument
+
+    def _wrapped(self, state: State) -> list[Tree]:
+        """Returns the arguments of a `state`. Those without arrays, as of SGD, are the user's."""
+        assert self._steps is not None
+        parts = []
+        for position, created in enumerate(self._steps.state):
+            arrays = state.arrays.get(str(position))
+            own = state.algorithm if position == self._owner else ()
+            is_empty = arrays is None
+            part = (
+                merge_modules(created)
+                if is_empty
+                else StepState(arrays, own, position, self._report)
+            )
+            parts.append(part)
+        return parts
+
+    def _whole(self, arguments: Tree) -> State:
+        """Inverts `_wrapped`. Raises UserError for a state that `init` has not created."""
+        self._checked_parts(arguments)
+        parts = _parts_of(arguments)
+        arrays = {str(part.argument): part.arrays for part in parts}
+        own = next((part.algorithm for part in parts if part.argument == self._owner), None)
+        state = State(arrays, own)
+        if _outline(state) != self._expected:
+            raise self._not_from_init()
+        return state
+
+    def _checked_parts(self, state: Tree) -> LocalStep:
+        """Returns the local step of `init`. Raises UserError unless the `state` is from there."""
+        if self._steps is None or not _parts_of(state):
+            raise self._not_from_init()
+        return self._first
+
+    def _not_from_init(self) -> UserError:
+        return UserError(
+            f"with {self._method}, the whole state must come from this step's `init`: write "
+            "`state = step.init(create, batch)`, and then pass what the step returns"
+        )
+
+
+class _Shardings(StepShardings):
+    """The shardings of the state, and of any frozen weights among the inputs."""
+
+    def __init__(self, local: LocalStep, state: State, rows: int | None):
+        super().__init__(local.mesh, losses=[], rows=rows, carried=set())
+        self._state = state
+        self._inputs = local.input_shardings
+
+    def of(self, tree: Tree) -> Tree:
+        def of_node(node: Tree) -> Tree:
+            if isinstance(node, State):
+                return self._state
+            unknown = jax.tree.map(lambda _: self.unknown, node)
+            if not isinstance(node, Inputs):
+                return unknown
+            pairs = zip(unknown.shared, self._inputs, strict=True)
+            return unknown._replace(shared=[leaf and (known or leaf) for leaf, known in pairs])
+
+        return jax.tree.map(of_node, tree, is_leaf=lambda node: isinstance(node, State | Inputs))
+
+    def targets_of_argument(self, tree: Tree) -> list[NamedSharding | None]:
+        return self.targets(tree)
+
+
+def _outline(tree: Tree) -> tuple[Tree, list[tuple[int, ...]]]:
+    leaves, structure = jax.tree.flatten(tree)
+    return structure, [*map(jnp.shape, leaves)]
+
+
+def _is_part(node: Tree) -> bool:
+    return isinstance(node, StepState)
+
+
+def _parts_of(tree: Tree) -> list[StepState]:
+    return [*filter(_is_part, jax.tree.leaves(tree, is_leaf=_is_part))]
+
+
+def _named(local: LocalStep, state: State) -> State:
+    return state._replace(arrays=local.arguments.of(state.arrays))
+
+
+def _listed(local: LocalStep, state: State) -> State:
+    return state._replace(arrays=local.arguments.put(state.arrays, local.state_shapes))
+
+
+def _as_shape(leaf: Tree) -> Tree:
+    """Returns a shape without a weak type, since a state keeps its types from step to step."""
+    return shapes_of(leaf) if isinstance(leaf, ARRAYS) else leaf
+
+
+def key_of_step(step: jax.Array) -> jax.Array:
+    """Returns the key with which a run of seed 0 draws in a `step`, as for a random rounding."""
+    return jax.random.fold_in(jax.random.fold_in(jax.random.key(0), 1), step)
+
+
+def schedule_counters(local: LocalStep) -> list[int]:
+    """Returns the arrays of the state that count the steps of an Optax schedule."""
+    numbers = local.roles.state
+    arguments = sorted({local.roles.arrays[number].argument for number in numbers})
+    state = merge_modules([local.user_tree(argument, numbers) for argument in arguments])
+    schedules = filter(is_schedule, jax.tree.leaves(state, is_leaf=is_schedule))
+    return jax.tree.leaves([schedule.count for schedule in schedules])
+
+
+def is_schedule(node: Tree) -> bool:
+    """Returns whether `node` is the state of a schedule in an Optax optimizer."""
+    # Optax does not export the state of the schedules of `inject_hyperparams`.
+    is_injected = type(node).__name__ == "WrappedScheduleState"
+    return is_injected or isinstance(node, optax.ScaleByScheduleState)

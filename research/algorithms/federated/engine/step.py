@@ -1,0 +1,412 @@
+"""Clients around a user's own step, with the round and the aggregation that runs have.
+
+The step is the clients' local step. Its state has three parts:
+
+    trained weights       the server's parameters
+    optimizer and keys    begin anew for each client in each round
+    all else it changes   is averaged over the clients, as the statistics of BatchNorm are
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, fields
+from functools import cache, cached_property
+from typing import NamedTuple, NoReturn
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.sharding import NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from research.algorithms.around_step import (
+    AlgorithmStep,
+    Inputs,
+    State,
+    key_of_step,
+    schedule_counters,
+)
+from research.algorithms.federated.engine.aggregation import Aggregation
+from research.algorithms.federated.engine.method import ChangeGradient, FederatedMethod
+from research.algorithms.federated.engine.parts import fill
+from research.algorithms.federated.engine.round import FederatedState, Population, Round, shardings
+from research.base import Tree
+from research.communication.collective import DEVICE
+from research.errors import UserError
+from research.learner import Batch, StepMetrics, Sums, TrainState
+from research.learner.stack import check_divides, stack_copies
+from research.losses import Totals
+from research.models.model import Extras
+from research.parallel.steps.jit import Jit
+from research.parallel.steps.local_step import LocalStep
+
+OF_RUNS = (
+    *("sampling", "failure_rate", "stragglers", "attack", "privacy"),
+    *("fine_tuning_steps", "local_statistics"),
+)
+"""The settings for which a run chooses or evaluates the clients itself."""
+TINY_GRADIENT = 2.0**-20
+"""The entries of a gradient that no optimizer clips."""
+
+
+class FederatedStep(AlgorithmStep):
+    """A step of `research.jit` whose calls are rounds. Each takes `{number: examples}`."""
+
+    def __init__(self, step: Jit, algorithm: FederatedMethod):
+        _check_settings(algorithm)
+        super().__init__(step, algorithm, algorithm.clients_per_round)
+        self._algorithm = algorithm
+        self._num_clients: int = getattr(algorithm.partition, "num_clients", 0)
+        self._sizes: set[int] = set()
+        """The numbers of examples that clients have had so far."""
+        self._round = cache(self._new_round)
+
+    def _new_round(self, local: LocalStep) -> "_RoundOfStep":
+        algorithm = self._algorithm
+        cohort = algorithm.clients_per_round
+        check_divides(cohort, local.mesh, "clients", "clients_per_round =")
+        model = _ModelOfStep(local)
+        aggregation = Aggregation(algorithm.stages([], self._num_clients))
+        if not aggregation.is_mean:
+            _check_nothing_bypasses(local, jax.tree.leaves(model.buffers.numbers))
+        least = max(algorithm.min_clients, 1 if aggregation.is_grouped else aggregation.min_updates)
+        return _RoundOfStep(
+            algorithm=algorithm,
+            model=model,
+            width=algorithm.clients_side_by_side(cohort // local.mesh.shape[DEVICE]),
+            aggregation=aggregation,
+            optimizer=_server_optimizer(algorithm),
+            population=Population(max(self._num_clients, cohort), cohort, least),
+            byzantine=None,
+        )
+
+    def _num_examples(self, local: LocalStep) -> None:
+        return None
+
+    def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
+        round_ = self._round(local)
+        weights = local.weights.of(arrays)
+        server = self._algorithm.server_state(weights, self._num_clients)
+        of_client = self._algorithm.client_state(weights)
+        is_default = self._algorithm.partition is FederatedMethod.partition
+        if jax.tree.leaves(of_client) and (is_default or not self._num_clients):
+            raise UserError(
+                f"{self._method} keeps a state for each client, so it needs the number of all "
+                "clients: give it as partition=research.data.IID(num_clients=...)"
+            )
+        zero = jnp.zeros((), jnp.int32)
+        own = FederatedState(
+            step=zero,
+            parameters=(),
+            buffers=(),
+            optimizer=round_.optimizer.init(weights),
+            server=server,
+            clients=stack_copies(of_client, self._num_clients),
+            dropped=zero,
+            stages=round_.aggregation.init(self._algorithm.upload(weights, server)),
+        )
+        return State(arrays, own)
+
+    def _shardings(self, local: LocalStep, shapes: State) -> State:
+        own = self._of_server(local, shapes.algorithm)
+        return State(local.state_shardings, own._replace(parameters=()))
+
+    def _of_server(self, local: LocalStep, shapes: FederatedState) -> FederatedState:
+        """Returns the shardings of the algorithm's state, with those of the weights."""
+        whole: Tree = NamedSharding(local.mesh, P())
+        model = TrainState(whole, local.weights.of(local.state_shardings), (), ())
+        shapes = shapes._replace(parameters=local.weights.of(local.state_shapes))
+        divides = self._num_clients % local.mesh.shape[DEVICE] == 0
+        return shardings(shapes, model, has_several_models=False, divides=divides)
+
+    # A round ------------------------------------------------------------------------------------
+
+    def _inputs(self, others: tuple[Tree, ...], named: dict[str, Tree]) -> tuple[LocalStep, Inputs]:
+        local, shared, given = self._beside_batch(others, named)
+        cohort = self._algorithm.clients_per_round
+        if not all(
+            isinstance(x, Mapping) and x.keys() == given[0].keys() for x in given
+        ) or not all(isinstance(number, int | np.integer) and number >= 0 for number in given[0]):
+            raise UserError(
+                f"with {self._method}, a call is a round: pass its clients in the place of the "
+                "batch, as in {0: examples, 7: examples}"
+            )
+        numbers = [*given[0]]
+        if len(numbers) != cohort:
+            raise UserError(
+                f"this round has {len(numbers)} clients, but clients_per_round is {cohort}: give "
+                "so many, or change that setting"
+            )
+        clients = [self._examples([each[number] for each in given]) for number in numbers]
+        sizes = [len(jax.tree.leaves(examples)[0]) for examples in clients]
+        self._check_clients(numbers, sizes)
+        return local, Inputs(shared, self._cohort(local, numbers, clients, sizes))
+
+    def _check_clients(self, numbers: Sequence[int], sizes: Sequence[int]) -> None:
+        algorithm = self._algorithm
+        if jax.tree.leaves(self._shapes.algorithm.clients) and max(numbers) >= self._num_clients:
+            raise UserError(
+                f"client {max(numbers)} is not among the {self._num_clients} clients of the "
+                "algorithm's partition: number them from 0, or raise its num_clients"
+            )
+        weighs_all = algorithm.weighs_participation and algorithm.weighting == "examples"
+        if weighs_all and len(numbers) < self._num_clients and len({*self._sizes, *sizes}) > 1:
+            raise UserError(
+                f"{self._method} weighs a round against all clients, whose unequal sizes a step "
+                'does not know: use weighting="uniform"'
+            )
+        self._sizes.update(sizes)
+
+    def _cohort(
+        self, local: LocalStep, numbers: Sequence[int], clients: list[Batch], sizes: Sequence[int]
+    ) -> tuple[Batch, Batch]:
+        """Returns the descriptions and the examples of the clients, as `Cohorts.rows` does."""
+        work = self._algorithm.local_work(local.rows)
+        most = -(-max(sizes) // local.rows)
+        room = 1 << (most - 1).bit_length()  # batches; a power of two, so that few programs suffice
+        steps = min(room * work.epochs, work.max_steps or room * work.epochs)
+        share = 1 + min(room, steps) * local.rows  # position 0 stands for padding
+        per_device = len(clients) // local.mesh.shape[DEVICE]
+
+        order = np.zeros((len(clients), steps * local.rows), np.int32)
+        for row, size in enumerate(sizes):
+            first = row % per_device * share + 1
+            epoch = np.pad(np.arange(first, first + size), (0, -size % local.rows))
+            positions = np.tile(epoch, work.epochs)[: order.shape[1]]
+            order[row, : len(positions)] = positions
+        order = order.reshape(len(clients), steps, local.rows)
+        info = {
+            "client": np.array(numbers, np.int32),
+            "present": np.ones(len(clients), bool),
+            "steps": order.any(axis=2).sum(axis=1, dtype=np.int32),
+            "examples": np.array(sizes, np.float32),
+            "order": order,
+        }
+
+        def stacked(*arrays: np.ndarray) -> np.ndarray:  # [clients, share, ...]
+            return np.stack([array[np.arange(-1, share - 1) % len(array)] for array in arrays])
+
+        return info, jax.tree.map(stacked, *clients)
+
+    def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
+        round_ = self._round(local)
+        model = round_.model
+        info, examples = inputs.batch
+        before: FederatedState = state.algorithm._replace(
+            parameters=local.weights.of(state.arrays), buffers=model.buffers.of(state.arrays)
+        )
+        # Clients do not read the server's optimizer. They get the step's other arrays in its place.
+        sent = before._replace(optimizer=(state.arrays, inputs.shared), clients=())
+        kept = jax.tree.map(lambda table: jnp.take(table, info["client"], axis=0), before.clients)
+        results, kept = round_.run_clients(sent, info, kept, examples)
+        placed = self._of_server(local, self._shapes.algorithm)
+        after, metrics = round_.run_server(before, info, results, None, placed)
+        clients = jax.tree.map(lambda x, new: x.at[info["client"]].set(new), before.clients, kept)
+
+        arrays = model.buffers.put(after.buffers, local.weights.put(after.parameters, state.arrays))
+        own = after._replace(parameters=(), buffers=(), clients=clients)
+        return State(arrays, own), _outputs(round_, state.arrays, inputs.shared, metrics)
+
+    def _metrics(self, state: State) -> dict[str, Tree]:
+        own: FederatedState = state.algorithm
+        weights = self._first.weights.of(state.arrays)
+        of_round = self._round(self._first).bytes_sent(weights, own.server)
+        return {
+            "bytes_sent": of_round,
+            "bytes_sent_total": int(own.step) * of_round,
+            "clients_dropped": own.dropped,
+        }
+
+
+class _ModelOfStep:
+    """Is the `ServerModel` of a step."""
+
+    def __init__(self, local: LocalStep):
+        self.local = local
+        self.mesh = local.mesh
+        self.fixed = jax.tree.map(lambda _: False, local.weights.numbers)
+        self.buffers = local.select({*jax.tree.leaves(local.buffers.numbers)} - local.roles.keys)
+        self.renewed = local.select(
+            {*local.roles.optimizer, *local.roles.keys} & {*local.roles.state}
+        )
+        self.averaged = [n for n in range(len(local.output_axes)) if local.has_mean(n)]
+        """The positions of the outputs that are averaged over all local steps."""
+
+    def key(self, step: jax.Array) -> jax.Array:
+        return key_of_step(step)
+
+    def with_statistics(self, buffers: Tree, changed: Callable[..., Tree], *others: Tree) -> Tree:
+        return jax.tree.map(changed, buffers, *others)
+
+    def metrics(
+        self, step: jax.Array, sums: Sums, gradient_norm: jax.Array, parameter_norm: jax.Array
+    ) -> StepMetrics:
+        return {name: total / sums.totals.targets for name, total in sums.totals.metrics.items()}
+
+
+@dataclass(frozen=True)
+class _RoundOfStep(Round):
+    model: _ModelOfStep
+
+    def training(self, state: FederatedState, client: jax.Array) -> "_TrainingOfStep":
+        arrays, shared = state.optimizer
+        name = type(self.algorithm).__name__
+        return _TrainingOfStep(self.model, _Visit(state.step, client), arrays, shared, name)
+
+
+class _Visit(NamedTuple):
+    """The numbers that a client folds into the step's keys."""
+
+    round: jax.Array
+    client: jax.Array
+
+
+class _TrainingOfStep:
+    """Is the `ClientTraining` of a step, for the server's `arrays` and the `shared` inputs."""
+
+    def __init__(
+        self, model: _ModelOfStep, visit: _Visit, arrays: list[Tree], shared: list[Tree], name: str
+    ):
+        self._model = model
+        self._local = local = model.local
+        self._visit = visit
+        self._shared = shared
+        self._method = name
+        self.is_split = local.mesh.size > local.mesh.shape[DEVICE]
+        # As in a run, a schedule counts rounds.
+        self._counters = dict.fromkeys(schedule_counters(local), visit.round)
+        self._arrays = local.state_with_keys(arrays, *visit)
+
+    def start(self, parameters: Tree) -> Tree:
+        return self._model.renewed.of(self._arrays)
+
+    def step(
+        self, before: TrainState, batch: Batch, key: jax.Array, change: ChangeGradient | None
+    ) -> tuple[TrainState, Sums]:
+        local = self._local
+        parts = local.weights, self._model.buffers, self._model.renewed
+        arrays = self._arrays
+        for part, tree in zip(parts, before[1:], strict=True):
+            arrays = part.put(tree, arrays)
+
+        def on_gradients(gradients: Tree, weights: Tree) -> Tree:
+            assert change is not None
+            return fill(change(gradients, weights), jax.tree.map(jnp.zeros_like, gradients))
+
+        examples = {number: batch[str(number)] for number in local.batch_axes}
+        inputs = local.inputs_with(self._shared, examples, *self._visit, before.step)
+        after, outputs = local(self._in_round(arrays), inputs, on_gradients if change else None)
+        averaged = {str(n): outputs[n].astype(jnp.float32) for n in self._model.averaged}
+        sums = Sums(
+            Totals(loss=jnp.zeros(()), metrics=averaged, targets=jnp.ones(())), Extras({}, {})
+        )
+        return TrainState(before.step + 1, *(part.of(after) for part in parts)), sums
+
+    def _in_round(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
+        counters = self._counters
+        return [jnp.full_like(x, counters[n]) if n in counters else x for n, x in enumerate(arrays)]
+
+    def sums(self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array) -> Sums:
+        before = TrainState(jnp.int32(0), parameters, buffers, self.start(parameters))
+        return self.step(before, batch, key, None)[1]
+
+    @cached_property
+    def learning_rate(self) -> jax.Array:
+        """The rate of the step's SGD, which its answer to a known gradient shows. It is NaN if the
+        weights have different rates."""
+        self._check_plain_sgd()
+        local = self._local
+        zeros = jax.tree.map(jnp.zeros_like, local.weights.of(self._arrays))
+        tiny = jax.tree.map(lambda zero: zero + TINY_GRADIENT, zeros)
+        arrays = self._in_round(local.weights.put(zeros, self._arrays))
+        after, _ = local.on_one_device()(
+            arrays, _without_examples(local, self._shared), lambda *_: tiny
+        )
+        moves = jnp.stack([x.ravel()[0] for x in jax.tree.leaves(local.weights.of(after))])
+        rates = -moves.astype(jnp.float32) / TINY_GRADIENT
+        return jnp.where(jnp.allclose(rates, rates[0], rtol=0.01, atol=0), rates[0], jnp.nan)
+
+    @property
+    def momentum(self) -> float:
+        self._check_plain_sgd()
+        return 0.0
+
+    def _check_plain_sgd(self) -> None:
+        roles = self._local.roles
+        if moments := [*filter(roles.follows_gradient, roles.optimizer)]:
+            raise UserError(
+                f"{self._method} computes with local steps of plain SGD, but the step's optimizer "
+                f"keeps {roles.arrays[moments[0]].name}: use SGD without momentum, or FedAvg"
+            )
+
+    @property
+    def model(self) -> NoReturn:
+        raise UserError(
+            f"{self._method} calls the loss outside of a local step: give your loss to "
+            "`research.Experiment.from_loss`"
+        )
+
+
+def _without_examples(local: LocalStep, shared: list[Tree]) -> list[Tree]:
+    """Returns the inputs of a step of which only results without the batch are used."""
+    pairs = zip(shared, local.input_shapes, strict=True)
+    return [jnp.zeros(like.shape, like.dtype) if array is None else array for array, like in pairs]
+
+
+def _outputs(
+    round_: _RoundOfStep, arrays: list[Tree], shared: list[Tree], metrics: StepMetrics
+) -> list[Tree]:
+    """Returns the outputs of a round. The means are NaN if it had too few finite updates."""
+    local = round_.model.local
+    has_enough = metrics["clients"] >= round_.population.min_clients
+    has_enough &= metrics.get("groups", jnp.inf) >= round_.aggregation.min_updates
+    outputs = {n: jnp.where(has_enough, metrics[str(n)], jnp.nan) for n in round_.model.averaged}
+    if len(outputs) < len(local.output_axes):  # such as the next key
+        _, of_one_step = local.on_one_device()(arrays, _without_examples(local, shared))
+        outputs = dict(enumerate(of_one_step)) | outputs
+    return [outputs[number] for number in sorted(outputs)]
+
+
+def _check_settings(algorithm: FederatedMethod) -> None:
+    """Raises UserError for an algorithm that needs more than the clients of a call."""
+    name = type(algorithm).__name__
+    fix = "give your loss to `research.Experiment.from_loss`"
+    for field in fields(algorithm):
+        if field.name in OF_RUNS and getattr(algorithm, field.name) != field.default:
+            raise UserError(
+                f"{name} cannot apply `{field.name}` to the clients of your own loop: leave that "
+                f"setting out, or {fix}"
+            )
+    needs_run = (
+        algorithm.has_personal_models
+        or algorithm.simulates_arrivals
+        or algorithm.num_server_models() is not None
+        or algorithm.privacy_needs() != "none"
+        or algorithm.local_work(batch_size=1).batch_size is None
+    )
+    if needs_run:
+        raise UserError(f"{name} needs more than one model that takes local steps: {fix}")
+
+
+def _check_nothing_bypasses(local: LocalStep, averaged: Sequence[int]) -> None:
+    """Raises UserError for an array that would reach the server beside a secure or robust sum."""
+    for number in averaged:
+        if local.reads_data(local.roles.successors[number]):
+            raise UserError(
+                f"the server averages {local.roles.arrays[number].name}, which would bypass "
+                "`aggregate`: compute it outside of the step, or leave `aggregate` out"
+            )
+
+
+def _server_optimizer(algorithm: FederatedMethod) -> optax.GradientTransformation:
+    settings = algorithm.server_optimizer
+    if isinstance(settings, optax.GradientTransformation):
+        return settings
+    if getattr(settings, "schedule", None) != "constant" and not getattr(
+        settings, "decay_steps", 0
+    ):
+        raise UserError(
+            "the schedule of server_optimizer needs the number of rounds, which a step does not "
+            'tell: give it schedule="constant" or `decay_steps`, or pass an Optax optimizer'
+        )
+    return settings.build(1)

@@ -1,0 +1,189 @@
+"""Reads from one trace of a step what each of its results is computed from.
+
+In this trace, a loss runs forward only, and its gradient is a source of its own:
+
+    loss, gradient = research.value_and_grad(f)(w)      loss       ← w and the batch
+    moment = 0.9 * moment + gradient                    new moment ← moment and the gradient
+    w = w - rate * moment                               new w      ← w, moment and the gradient
+
+A primitive that the walk does not know may give each of its results all of its operands. So a
+result cannot depend on an input that is not among its sources.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial, reduce
+from operator import or_
+
+import jax
+import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
+from jax.extend.core import Jaxpr, JaxprEqn, Var, get_opaque_trace_state
+from jax.sharding import use_abstract_mesh
+
+from research.base import Tree
+from research.errors import place_of_caller
+from research.parallel.jaxprs.bodies import Body, bodies_of, condition_of
+from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
+from research.parallel.library.comparison import Call
+from research.parallel.library.explicit_axes import call_with_explicit_axes
+from research.parallel.library.mesh_step import Flat
+from research.parallel.library.meshes import as_mesh
+from research.parallel.steps.gradient import DIFFERENTIATE, Objective
+from research.parallel.steps.lifting import Origin
+from research.parallel.steps.survey import follow_origins
+from research.parallel.weight_rules.own_meshes import NO_MESH
+
+Sources = int
+"""A set of inputs, in which bit n stands for input n. Sets of Python would be slow: after a clip by
+the global norm, thousands of arrays depend on thousands of inputs."""
+
+_LOSS = "loss of the step"
+_GRADIENT = "gradient of the step"
+
+
+def as_sources(numbers: Iterable[int]) -> Sources:
+    """Returns the set of the inputs with these `numbers`."""
+    return _joined(1 << number for number in numbers)
+
+
+@dataclass
+class Cut:
+    """A call of `research.value_and_grad`, at which an algorithm can change the gradient."""
+
+    place: str | None
+    """The user's file and line."""
+    weights: list[jax.ShapeDtypeStruct]
+    origins: list[set[int]] = field(default_factory=list)
+    """For each of the `weights`, the inputs that it is, perhaps after a cast or an update."""
+    runs_once: bool = True
+    """Whether the step calls it once, outside of any loop, branch or other transformation."""
+
+
+def key_of_cut(weights: Tree) -> Hashable:
+    """Returns what the running call of `research.value_and_grad` has in common in all traces."""
+    leaves, structure = jax.tree.flatten(weights)
+    return place_of_caller(), structure, *map(jnp.shape, leaves)
+
+
+class Dataflow:
+    """The trace of a `step` for the shapes of a `call`. Inputs and outputs are numbered leaves."""
+
+    def __init__(self, step: Callable[[Call], Tree], call: Flat):
+        self.cuts: dict[Hashable, Cut] = {}
+        self.program, self.results = self._traced(step, call)
+
+        count = len(call.leaves)
+        self.gradient: Sources = 1 << count
+        """The source that stands for all gradients."""
+        self.key_data: Sources = 0
+        """The inputs from which the step makes random keys, as from `jax.random.PRNGKey`'s."""
+        self.draws: dict[JaxprEqn, Sources] = defaultdict(int)
+        """The sources of each draw of random numbers."""
+        inputs = [1 << number for number in range(count)]
+        self.sources = _walk(self.program, inputs, self._of_equation)
+        """The sources of each output."""
+        self.direct_sources = _walk(self.program, inputs, self._outside_of_losses)
+        """Those that do not only reach it through the value of a loss."""
+
+        marks: dict[str, list[Origin]] = defaultdict(list)
+        origins = follow_origins(self.program, [Origin(0, n) for n in range(count)], marks)
+        self.origins = [origin and origin.leaf for origin in origins]
+        """For each output, the input of which it looks like an update, or None."""
+        for number, cut in enumerate(self.cuts.values()):
+            of_weights = (marks[_mark(number, n)] for n in range(len(cut.weights)))
+            cut.origins = [{origin.leaf for origin in found} for found in of_weights]
+
+    def _traced(self, step: Callable[[Call], Tree], call: Flat) -> tuple[Jaxpr, Tree]:
+        def flat_step(*leaves: jax.Array) -> Tree:
+            with DIFFERENTIATE(partial(self._forward, get_opaque_trace_state())):
+                return step(call.call(leaves))
+
+        explicit = partial(call_with_explicit_axes, flat_step, names=[])
+        mesh = as_mesh({}, jax.local_devices()[:1]).abstract_mesh
+        with use_abstract_mesh(NO_MESH), use_abstract_mesh(mesh):
+            trace = make_jaxpr(lambda *leaves: explicit(leaves), return_shape=True)
+            program, results = trace(*map(abstract_value, call.leaves))
+        return program.jaxpr, results
+
+    def _forward(self, trace_of_step: object, objective: Objective, weights: Tree) -> Tree:
+        """Is the `Differentiate` of this trace."""
+        key = key_of_cut(weights)
+        is_new = key not in self.cuts
+        leaves = jax.tree.leaves(weights)
+        cut = self.cuts.setdefault(key, Cut(place_of_caller(), [*map(abstract_value, leaves)]))
+        cut.runs_once = is_new and get_opaque_trace_state() == trace_of_step
+        for position, weight in enumerate(leaves):
+            checkpoint_name(weight, _mark([*self.cuts].index(key), position))
+        with DIFFERENTIATE(None):
+            loss, aux = objective(weights)
+        gradients = jax.tree.map(lambda w: checkpoint_name(jnp.zeros_like(w), _GRADIENT), weights)
+        return (checkpoint_name(loss, _LOSS), aux), gradients
+
+    def _of_equation(self, equation: JaxprEqn, operands: Sources) -> Sources:
+        name = equation.primitive.name
+        if name == "name" and equation.params["name"] == _GRADIENT:
+            return self.gradient
+        if name == "random_wrap":
+            self.key_data |= operands
+        if name == "random_bits":
+            self.draws[equation] |= operands
+        if equation.effects or name == "pure_callback":  # a ref, or Python, may remember anything
+            return 2 * self.gradient - 1
+        return operands
+
+    def _outside_of_losses(self, equation: JaxprEqn, operands: Sources) -> Sources:
+        if equation.primitive.name != "name":
+            return operands
+        return {_LOSS: 0, _GRADIENT: self.gradient}.get(equation.params["name"], operands)
+
+
+def _mark(cut: int, position: int) -> str:
+    return f"weight {position} of gradient {cut}"
+
+
+Rule = Callable[[JaxprEqn, Sources], Sources]
+"""Returns the sources of the results of an equation without bodies, given those of its operands."""
+
+
+def _walk(program: Jaxpr, inputs: Sequence[Sources], rule: Rule) -> list[Sources]:
+    """Returns the sources of a program's outputs."""
+    known = dict(zip(program.invars, inputs, strict=True))
+
+    def sources_of(atoms: Sequence[object]) -> list[Sources]:
+        return [known.get(atom, 0) if isinstance(atom, Var) else 0 for atom in atoms]
+
+    for equation in program.eqns:
+        operands = sources_of(equation.invars)
+        if bodies := bodies_of(equation):
+            branches = [_through(body, equation, operands, rule) for body in bodies]
+            results = [*map(_joined, zip(*branches, strict=True))]
+        else:
+            results = [rule(equation, _joined(operands))] * len(equation.outvars)
+        known.update(zip(equation.outvars, results, strict=True))
+    return sources_of(program.outvars)
+
+
+def _through(body: Body, equation: JaxprEqn, operands: list[Sources], rule: Rule) -> list[Sources]:
+    """Returns the sources of a body's outputs after any number of iterations. They include the
+    sources of the decision which branch runs, or how often a loop does."""
+    constants, carry, stacks = body.split(operands)
+    while True:
+        outputs = _walk(body.jaxpr, [*constants, *carry, *stacks], rule)
+        grown = [*map(or_, carry, outputs)]
+        if grown == carry:
+            break
+        carry = grown
+
+    decision = 0
+    if equation.primitive.name == "cond":
+        decision = operands[0]
+    if equation.primitive.name == "while":
+        of_test = operands[: equation.params["cond_nconsts"]]
+        [decision] = _walk(condition_of(equation).jaxpr, [*of_test, *carry], rule)
+    return [sources | decision for sources in (*carry, *outputs[len(carry) :])]
+
+
+def _joined(sets: Iterable[Sources]) -> Sources:
+    return reduce(or_, sets, 0)

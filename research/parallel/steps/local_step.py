@@ -1,0 +1,382 @@
+"""A user's step as a pure function of arrays, which an algorithm runs for its replicas or clients.
+
+    state, outputs = local(state, inputs, on_gradients)
+
+`state` and `inputs` are lists of the arrays in the step's arguments, and `outputs` those of its
+results that are not the new state. The loss runs by the plan of `research.jit`, for the rows of one
+replica. Nothing here knows an algorithm.
+"""
+
+import copy
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial, wraps
+from itertools import takewhile
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import Mesh, NamedSharding
+
+from research.base import Tree
+from research.base.configuration import multiples_near
+from research.errors import UserError, in_one_line, place_of_error
+from research.parallel.jaxprs.rewriting import place_of
+from research.parallel.jaxprs.tracing import abstract_value
+from research.parallel.layer_stacks.paths import Path, nested
+from research.parallel.library.comparison import Call
+from research.parallel.library.mesh_step import Flat, MeshStep, Signature, StepPlan
+from research.parallel.library.meshes import as_mesh
+from research.parallel.library.trees import restore_static
+from research.parallel.spmd.mesh import AXES
+from research.parallel.steps.dataflow import Cut, Dataflow, as_sources, key_of_cut
+from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective, by_jax
+from research.parallel.steps.jit import Jit
+from research.parallel.steps.modules import merge_modules, split_modules
+from research.parallel.steps.planner import Planned, Planner
+from research.parallel.steps.roles import Roles, batch_axes, is_returned
+
+Arrays = Sequence[jax.Array]
+OnGradients = Callable[[Tree, Tree], Tree]
+"""`on_gradients(gradients, weights)` returns the gradients that the step's optimizer gets."""
+
+
+class Selection(NamedTuple):
+    """Some arrays of a list, as a nested dict."""
+
+    numbers: Tree
+
+    @classmethod
+    def at(cls, paths: Mapping[int, Path]) -> "Selection":
+        return cls(nested({path: number for number, path in paths.items()}))
+
+    def of(self, arrays: Sequence[Tree]) -> Tree:
+        return jax.tree.map(arrays.__getitem__, self.numbers)
+
+    def by_number(self, tree: Tree) -> dict[int, Tree]:
+        return dict(zip(jax.tree.leaves(self.numbers), jax.tree.leaves(tree), strict=True))
+
+    def put(self, tree: Tree, arrays: Sequence[Tree]) -> list[Tree]:
+        """Returns the `arrays`, with those of a `tree` like the selection in their place."""
+        new = self.by_number(tree)
+        return [new.get(number, array) for number, array in enumerate(arrays)]
+
+
+def size_of_replica_axis(step: Jit, copies: int | None) -> int:
+    """Returns the number of groups of devices for so many `copies` of a model. The groups are as
+    small as possible, and for None each is a host or a slice, if there are several."""
+    if step._of_shard.mesh is not None:
+        return as_mesh(step._of_shard.mesh, step._devices).shape["replica"]
+    devices = step._devices or jax.devices()
+    if copies is not None:
+        return math.gcd(copies, len(devices))
+    islands = {getattr(device, "slice_index", device.process_index) for device in devices}
+    return len(islands) if len(islands) > 1 else len(devices)
+
+
+class LocalSteps:
+    """The local steps for one `state`: the shapes of a step's first arguments, with split modules.
+
+    Each takes one of so many `parts` of a batch, on one of so many `groups` of devices.
+    """
+
+    def __init__(self, step: Jit, state: tuple[Tree, ...], parts: int, groups: int):
+        @wraps(step._function)
+        def pure(*arguments: Tree, **named: Tree) -> Tree:
+            merged = merge_modules(arguments[: len(state)])
+            result = step._plain(*merged, *arguments[len(state) :], **named)
+            return split_modules(merged), split_modules(result)
+
+        self.state = state
+        self.parts = parts
+        self.pure: MeshStep = step._mesh_step(pure, step._of_jax)
+        self._step = step
+        self._groups = groups
+        self._planner: Planner | None = None
+        self._known: dict[Signature, LocalStep] = {}
+
+    def for_inputs(
+        self, others: tuple[Tree, ...], named: dict[str, Tree]
+    ) -> "tuple[LocalStep, list[Tree]]":
+        """Returns the step for the arguments after the state, and their arrays."""
+        without_state = *[None] * len(self.state), *others
+        inputs = self.pure.flat(without_state, named)
+        if inputs.signature not in self._known:
+            call = self._step._scalars.flat(self.pure, ((*self.state, *others), named))
+            inputs = self.pure.flat(without_state, named)  # a number may have become static
+            self._known[inputs.signature] = LocalStep(self, call)
+        return self._known[inputs.signature], inputs.leaves
+
+    def planned(self, call: Flat) -> Planned:
+        """Returns the plan for the `call` of one replica."""
+        self._planner = self._planner or self._planner_for(call)
+        return self._planner.planned(self.pure.as_written, call)
+
+    def _planner_for(self, call: Flat) -> Planner:
+        options = self._step._of_shard
+        if options.mesh is not None or self._groups == 1:
+            return Planner(options, self._step._devices)
+
+        # Choose the plan for one group of devices, and then state it for all groups.
+        devices = self._step._devices or jax.devices()
+        group = devices[: len(devices) // self._groups]
+        chosen = Planner(options, group).planned(self.pure.as_written, call)
+        sizes = {axis: chosen.plan.mesh.shape[axis] for axis in AXES} | {"replica": self._groups}
+        options = replace(options, mesh=sizes, timed=False, memory_gb=None)
+        if chosen.main is not None:
+            settings = chosen.main._settings
+            options = replace(
+                options,
+                zero=settings.zero,  # type: ignore[arg-type]
+                shard_over_context=settings.shard_over_context,
+                microbatches=settings.microbatches,
+                remat=settings.remat,
+            )
+        return Planner(options, devices[: math.prod(sizes.values())])
+
+
+class LocalStep:
+    """The step for the shapes of one `call`. Raises UserError if its arrays have no clear roles."""
+
+    def __init__(self, steps: LocalSteps, call: Flat):
+        self._as_written = steps.pure.as_written
+        num_state = len(steps.state)
+        whole = Dataflow(self._as_written, call)
+        axes = batch_axes(whole, call, num_state)
+        self._call = _part_of(call, axes, steps.parts)
+        self.roles = roles = Roles(self._flow_of_part(whole, steps.parts), self._call, num_state)
+        self.cuts = [*roles.flow.cuts.values()]
+
+        size = len(roles.state)
+        self.state_shapes = self._call.leaves[:size]
+        self.input_shapes = self._call.leaves[size:]
+        self.batch_axes = {number - size: axis for number, axis in axes.items()}
+        """For each input of the batch, the axis of its examples."""
+        first = min(axes)
+        self.rows = self._call.leaves[first].shape[axes[first]]
+        self._batch = as_sources(axes)
+        self._input_keys = {n - size for n in roles.keys if n >= size and n not in axes}
+        self._check_keys()
+
+        self.arguments = self.select(roles.state)
+        """All arrays of the state, by the position of their argument and their names in it."""
+        paths = {number: self._path(number) for number in roles.weights}
+        parents = zip(*(path[:-1] for path in paths.values()), strict=False)
+        shared = len([*takewhile(lambda names: len({*names}) == 1, parents)])
+        self.weights = Selection.at({number: path[shared:] for number, path in paths.items()})
+        """The trained weights, without the names that they all begin with, such as `params`."""
+        self.optimizer = self.select(roles.optimizer)
+        self.buffers = self.select({*roles.changed} - {*roles.weights, *roles.optimizer})
+        """All else that the step changes, such as statistics, a moving average or a key."""
+
+        of_part, of_whole = (jax.tree.leaves(flow.results) for flow in (roles.flow, whole))
+        self.output_axes = [_grown_axis(of_part[n].shape, of_whole[n].shape) for n in roles.outputs]
+        """For each output, the axis that has an entry for each example, or None."""
+
+        self.planned = steps.planned(self._call)
+        self.plan: StepPlan = self.planned.plan
+        self.mesh: Mesh = self.plan.mesh
+        shardings = jax.tree.leaves([*map(self.plan.shardings.of, self._call.trees())])
+        self.state_shardings: list[NamedSharding] = shardings[:size]
+        self.input_shardings: list[NamedSharding | None] = [
+            None if sharding is self.plan.shardings.unknown else sharding
+            for sharding in shardings[size:]
+        ]
+
+    def select(self, numbers: Iterable[int]) -> Selection:
+        """Returns the arrays of the state with these `numbers`."""
+        return Selection.at({number: self._path(number) for number in numbers})
+
+    def _path(self, number: int) -> Path:
+        array = self.roles.arrays[number]
+        return str(array.argument), *array.path
+
+    def _flow_of_part(self, whole: Dataflow, parts: int) -> Dataflow:
+        try:
+            return whole if parts == 1 else Dataflow(self._as_written, self._call)
+        except (TypeError, ValueError) as error:
+            raise UserError(
+                f"the step fails for 1/{parts} of the batch ({in_one_line(error)}): take the "
+                "number of examples from the shape of the batch"
+            ).at(place_of_error(error)) from error
+
+    def on_one_device(self) -> "LocalStep":
+        """Returns the same step with JAX's own gradient, as a reference."""
+        plain = copy.copy(self)
+        plain.mesh = as_mesh({}, self.mesh.local_devices[:1])
+        plain.plan = replace(self.plan, trace=lambda step, call: step(call))
+        return plain
+
+    # A step -------------------------------------------------------------------------------------
+
+    def __call__(
+        self, state: Arrays, inputs: Arrays, on_gradients: OnGradients | None = None
+    ) -> tuple[list[jax.Array], list[jax.Array]]:
+        """Returns the new state and the outputs.
+
+        `on_gradients` gets trees like the `weights` for each gradient of the step. The weights that
+        this gradient leaves out, such as a GAN's other network, have zeros.
+        """
+
+        def changed(objective: Objective, weights: Tree, usual: Differentiate) -> Tree:
+            result, gradients = usual(objective, weights)
+            assert on_gradients is not None
+            zeros = [*map(jnp.zeros_like, state)]
+            new = on_gradients(
+                self.from_cut(gradients, zeros, weights), self.from_cut(weights, state, weights)
+            )
+            return result, self.to_cut(new, gradients, weights)
+
+        return self.run(state, inputs, changed if on_gradients else None)
+
+    def run(
+        self,
+        state: Arrays,
+        inputs: Arrays,
+        at_cut: Callable[[Objective, Tree, Differentiate], Tree] | None,
+    ) -> tuple[list[jax.Array], list[jax.Array]]:
+        """Is a call in which `at_cut(objective, weights, usual)` takes the place of the `usual`
+        way to differentiate."""
+
+        def step(call: Call) -> Tree:
+            usual = DIFFERENTIATE.value
+            with DIFFERENTIATE(partial(at_cut, usual=usual or by_jax) if at_cut else usual):  # type: ignore[call-arg]
+                return self._as_written(call)
+
+        results = jax.tree.leaves(self.plan.trace(step, self._call.call([*state, *inputs])))
+        after = [*state]
+        for number in self.roles.changed:
+            after[number] = as_array(results[self.roles.successors[number]], state[number].dtype)
+        return after, [jnp.asarray(results[number]) for number in self.roles.outputs]
+
+    def from_cut(self, tree: Tree, others: Arrays, weights: Tree) -> Tree:
+        """Converts a `tree` like the differentiated `weights` to one like our `weights`. The list
+        `others`, which is like the state, gives the arrays that it lacks."""
+        arrays = [*others]
+        for number, leaf in zip(self._origins(weights), jax.tree.leaves(tree), strict=True):
+            if number is not None:
+                arrays[number] = jnp.asarray(leaf, arrays[number].dtype)
+        return self.weights.of(arrays)
+
+    def to_cut(self, tree: Tree, others: Tree, weights: Tree) -> Tree:
+        """Inverts `from_cut`. The tree `others` gives the arrays that do not train."""
+        trained = self.weights.by_number(tree)
+        leaves, structure = jax.tree.flatten(others)
+        pairs = zip(self._origins(weights), leaves, strict=True)
+        arrays = [leaf if n is None else trained[n].astype(leaf.dtype) for n, leaf in pairs]
+        return jax.tree.unflatten(structure, arrays)
+
+    def _origins(self, weights: Tree) -> list[int | None]:
+        """Returns the number of each differentiated array in the state, if it is trained."""
+        cut: Cut = self.roles.flow.cuts[key_of_cut(weights)]
+        trained = {*self.roles.weights}
+        numbers: list[int | None] = []
+        for weight, origins in zip(cut.weights, cut.origins, strict=True):
+            shapes = [self.state_shapes[number].shape for number in origins & trained]
+            if shapes not in ([], [weight.shape]):
+                raise UserError(
+                    "the algorithm changes this gradient, which serves several sets of weights: "
+                    "differentiate them together, outside of any `vmap`"
+                ).at(cut.place)
+            numbers.append(min(origins & trained, default=None))
+        return numbers
+
+    # Keys, batches and results ------------------------------------------------------------------
+
+    def state_with_keys(self, state: Arrays, *numbers: jax.Array) -> list[jax.Array]:
+        """Returns the `state` with these `numbers` folded into its keys."""
+        return [folded(x, numbers) if n in self.roles.keys else x for n, x in enumerate(state)]
+
+    def _check_keys(self) -> None:
+        """Raises UserError for random numbers that other keys and examples would not change."""
+        varying = self._batch | as_sources(self.roles.keys)
+        for draw, sources in self.roles.flow.draws.items():
+            if not sources & varying:
+                raise UserError(
+                    "the step draws from a key that is none of its arguments, so every replica, "
+                    "client or example would get the same numbers: pass the key to the step, or "
+                    "draw fixed numbers outside of it"
+                ).at(place_of(draw))
+
+    def inputs_with(
+        self, shared: Sequence[Tree], batch: Mapping[int, jax.Array], *numbers: jax.Array
+    ) -> list[jax.Array]:
+        """Returns the `shared` inputs with the `numbers` folded into their keys, and with a `batch`
+        whose examples come first."""
+        inputs = [folded(x, numbers) if n in self._input_keys else x for n, x in enumerate(shared)]
+        for number, axis in self.batch_axes.items():
+            inputs[number] = jnp.moveaxis(batch[number], 0, axis)
+        return inputs
+
+    def reads_batch(self, output: int) -> bool:
+        """Returns whether a result depends on the batch in any other way than by a gradient."""
+        return bool(self.roles.flow.sources[output] & self._batch)
+
+    def reads_data(self, output: int) -> bool:
+        """Returns whether a result depends on the batch in any way."""
+        flow = self.roles.flow
+        return bool(flow.sources[output] & (self._batch | flow.gradient))
+
+    def has_mean(self, position: int) -> bool:
+        """Returns whether the output at this `position` is a metric. A key or a counter is not."""
+        output = self.roles.outputs[position]
+        dtype = self.roles.flow.program.outvars[output].aval.dtype  # type: ignore[attr-defined]
+        if jnp.issubdtype(dtype, jax.dtypes.prng_key):
+            return False
+        return jnp.issubdtype(dtype, jnp.inexact) or self.reads_data(output)
+
+    def user_tree(self, argument: int, state: Sequence[Tree]) -> Tree:
+        """Returns an argument with split modules: with the arrays of a `state`, or with shapes."""
+        arguments, _ = self._call.call([*state, *self.input_shapes])
+        return restore_static(arguments[argument])
+
+    def result(self, arguments: Sequence[Tree], outputs: Arrays) -> Tree:
+        """Returns the step's own result, with these `arguments` in the place of its new state."""
+        by_number = dict(zip(self.roles.outputs, outputs, strict=True))
+
+        def filled(leaf: Tree) -> Tree:
+            return leaf if is_returned(leaf) else by_number[leaf]
+
+        result = jax.tree.map(filled, self.roles.result, is_leaf=is_returned)
+        result = merge_modules(restore_static(result))
+        return jax.tree.map(
+            lambda leaf: arguments[leaf.argument] if is_returned(leaf) else leaf,
+            result,
+            is_leaf=is_returned,
+        )
+
+
+def as_array(leaf: Tree, dtype: jnp.dtype) -> jax.Array:
+    """Returns a leaf of the state without a weak type, which a loop could not carry."""
+    return leaf if jnp.issubdtype(dtype, jax.dtypes.prng_key) else jnp.asarray(leaf, dtype)
+
+
+def _part_of(call: Flat, axes: Mapping[int, int], parts: int) -> Flat:
+    """Returns the shapes of a `call` with one of so many `parts` of its batch."""
+    shapes = [*map(abstract_value, call.leaves)]
+    for number, axis in axes.items():
+        sizes = [*shapes[number].shape]
+        if sizes[axis] % parts or not sizes[axis]:
+            raise UserError(
+                f"a batch of {sizes[axis]} examples does not divide over {parts} replicas: use "
+                f"{multiples_near(sizes[axis], parts)} examples"
+            )
+        sizes[axis] //= parts
+        shapes[number] = shapes[number].update(shape=tuple(sizes))
+    return Flat.of(call.call(shapes))
+
+
+def _grown_axis(part: tuple[int, ...], whole: tuple[int, ...]) -> int | None:
+    axes = [axis for axis, sizes in enumerate(zip(part, whole, strict=True)) if len({*sizes}) > 1]
+    return axes[0] if len(axes) == 1 else None
+
+
+def folded(key: jax.Array, numbers: Sequence[jax.Array | int]) -> jax.Array:
+    """Returns a typed or a legacy `key` of any shape, with the `numbers` folded in."""
+    is_typed = jnp.issubdtype(key.dtype, jax.dtypes.prng_key)
+    if key.ndim > (0 if is_typed else 1):
+        return jax.vmap(partial(folded, numbers=numbers))(key)
+    for number in numbers:
+        key = jax.random.fold_in(key, number)
+    return key
