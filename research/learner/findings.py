@@ -13,7 +13,7 @@ from flax import nnx
 from research.base import Tree
 from research.base.plain_text import listed
 from research.errors import UserError
-from research.hosts.group.log import errors_as_warnings, warn_once
+from research.hosts.group.log import inform_once, warn_of_cost
 from research.learner.learner import Learner
 from research.learner.objectives import Turns, switches_fields
 from research.learner.state import Batch
@@ -24,6 +24,7 @@ from research.models.model import inputs_of
 from research.models.wrapping import any_module, modes
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.compute import types_of
+from research.models.wrapping.effects import place_of_noise
 from research.models.wrapping.pipeline_stages import large_lists, staged_layers, staged_list
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
 from research.optimizers.groups import name_of
@@ -68,18 +69,14 @@ def findings(learner: Learner) -> dict[str, str]:
 
 
 def check_module(learner: Learner) -> None:
-    """Raises UserError for a module that would train wrongly without a sign of it, and warns of
-    one that seems to be in the wrong mode."""
+    """Raises UserError for a module that would train wrongly without a sign, as in a wrong mode."""
     check_flags(learner)
-    confirmation = "if this is intended, let `build` return research.with_modes(module)"
-    with errors_as_warnings("the modes of the model were not checked"):
-        for doubt in doubts_about_modes(learner):
-            warn_once(f"{doubt} ({confirmation})")
+    check_modes(learner)
     if learner.structure.is_model and not learner.has_own_objective:
         return
     check_collectives(learner.shapes, learner.traits.axis_names)
     for sentence in unreached(learner):
-        warn_once(sentence)
+        warn_of_cost(sentence)
     buffers = learner.abstract_model.buffers
     if isinstance(learner.loss, Turns) and learner.structure.overwritten(buffers):
         raise UserError(
@@ -235,8 +232,9 @@ def check_flags(learner: Learner) -> None:
             )
 
 
-def doubts_about_modes(learner: Learner) -> Iterator[str]:
-    """Yields a sentence if evaluation is random, or training leaves out dropout or statistics."""
+def check_modes(learner: Learner) -> None:
+    """Raises UserError if evaluation has dropout, or a flag of the mode is unknown. Names the
+    layers that training leaves switched off, as in a teacher or a frozen backbone."""
     module = learner.shapes
     has_objective = learner.has_own_objective
     # An objective gets no stated arguments, so they confirm nothing.
@@ -248,22 +246,26 @@ def doubts_about_modes(learner: Learner) -> Iterator[str]:
     if has_objective:
         fix = "let the objective pass `context.training` on to its layers"
     elif unknown := [flag for flag in modes.hidden_flags(module) if flag not in modes.FLAGS]:
-        yield (
+        raise UserError(
             f"the flag `{unknown[0]}` behind the options of {name}.__call__ switches random "
             f"numbers or statistics, but keeps its default: {modes.how_to_state(unknown[0])}"
         )
-        return
 
     # The learner's traits leave out the dropout of NNX.
     training = traits_of(learner.analysis.trace(True))
     if training.has_dropout and not training.noise:
-        yield f"{name} has dropout, but trains without it: {fix}"
+        inform_once(f"{name} has dropout, but trains without it: to change that, {fix}")
     if training.has_batch_norm and not any(jax.tree.leaves(training.changes)):
-        yield f"{name} has BatchNorm, but training never updates its statistics: {fix}"
-    if training.noise and (place := traits_of(learner.analysis.trace(False)).noise):
-        yield (
-            f"{name} draws dropout or other random numbers in evaluation (at {place}), so the "
-            f"validation loss and the best step depend on them: {fix}"
+        inform_once(f"{name} keeps the statistics of BatchNorm frozen: to change that, {fix}")
+    if not training.noise:
+        return
+    # Other noise, as in a VAE or a diffusion model, is a part of the loss in both modes.
+    evaluation = learner.analysis.trace(False)
+    if place := place_of_noise(evaluation.program.jaxpr, evaluation.layers, only_masks=True):
+        raise UserError(
+            f"{name} draws dropout or another random mask in evaluation (at {place}), which spoils "
+            f"its scores: {fix}, or confirm it by letting `build` return "
+            "research.with_modes(module)"
         )
 
 

@@ -1,11 +1,14 @@
 """The traced program, and no name alone, decides whether a module has the right mode."""
 
+import re
+
 import jax
 import numpy as np
 import pytest
 from flax import linen, nnx
 
 from research import SGD, with_modes
+from research.errors import UserError
 from research.hosts.group.log import forget_printed
 from research.learner.findings import check_module, findings
 
@@ -131,23 +134,32 @@ def test_an_objective_keeps_a_field_that_only_has_the_name_of_a_flag(fit):
     assert fit(lambda rngs: Negating(), (X, X), **OBJECTIVE).evaluate()["loss"] == 0
 
 
-RANDOM = f"random numbers in evaluation (at {__file__}:"
-DOUBTS = {
+RANDOM = f"random mask in evaluation (at {__file__}:"
+WRONG = {
     "unknown field": (lambda rngs: Field(noisy=True), LOSS, RANDOM),
     "given streams": (lambda rngs: Field(noisy=True), {"objective": with_streams}, RANDOM),
-    "noise": (Noisy, OBJECTIVE, RANDOM),
     "unknown option": (lambda rngs: Wrapper(Unusual(rngs)), LOSS, "`fitting` behind the options"),
+}
+NOTED = {
+    "noise": (Noisy, OBJECTIVE, None),
     "forgotten flag": (Net, OBJECTIVE, "trains without it"),
     "teacher": (lambda rngs: holding(Field(), rngs), OBJECTIVE, "trains without it"),
-    "statistics": (lambda rngs: Normalized(4, rngs=rngs), OBJECTIVE, "never updates"),
+    "statistics": (lambda rngs: Normalized(4, rngs=rngs), OBJECTIVE, "frozen"),
     "statistics behind options": (lambda rngs: Wrapper(Normalized(4, rngs=rngs)), LOSS, None),
     "mask of the objective": (lambda rngs: Field(True), {"objective": masking}, None),
     "intended": (lambda rngs: with_modes(Field(noisy=True)), OBJECTIVE, None),
 }
 
 
-@pytest.mark.parametrize("case", DOUBTS)
-def test_a_run_warns_only_of_a_mode_that_it_cannot_set(case, fit, capsys):
-    build, parts, sentence = DOUBTS[case]
+@pytest.mark.parametrize("case", WRONG)
+def test_a_wrong_mode_that_a_run_cannot_set_is_refused(case, fit):
+    build, parts, sentence = WRONG[case]
+    with pytest.raises(UserError, match=re.escape(sentence)):
+        check_module(fit(build, (X, X), steps=0, **parts).learner)
+
+
+@pytest.mark.parametrize("case", NOTED)
+def test_a_run_names_the_layers_that_stay_switched_off(case, fit, capsys):
+    build, parts, sentence = NOTED[case]
     printed = warnings_of(fit(build, (X, X), steps=0, **parts), capsys)
     assert sentence in printed if sentence else not printed

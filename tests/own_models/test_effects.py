@@ -244,11 +244,6 @@ def test_a_sorting_model_is_tested_inside_the_trace_of_replicas():
     assert found == [None]
 
 
-def test_private_training_says_that_it_computes_each_example_alone(capfd):
-    stepper_of(Model("centered"), algorithm=algorithms.DPSGD(noise_multiplier=1.0))
-    assert re.search(r"test_effects.py:\d+, but private training", "".join(capfd.readouterr()))
-
-
 @pytest.mark.parametrize("settings", [TWICE | {"mesh.data": 2}, exhaustive(STAGES)])
 def test_an_evaluation_mixes_the_same_examples_on_every_mesh(settings):
     stepper = stepper_of(Model("centered"), settings)

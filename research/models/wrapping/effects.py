@@ -48,8 +48,8 @@ def methods_of(layers: list[Any]) -> list[Any]:
     return list(filter(inspect.isfunction, members))
 
 
-def place_of_noise(jaxpr: Any, layers: list[Any]) -> str | None:
-    """Returns the user's line at which `layers` draw a mask, or a key from a stream of Flax.
+def place_of_noise(jaxpr: Any, layers: list[Any], only_masks: bool = False) -> str | None:
+    """Returns the user's line at which `layers` draw a mask, or else a key from a stream of Flax.
 
     It is None if no result depends on such a draw. The noise of an objective does not count.
     """
@@ -61,7 +61,7 @@ def place_of_noise(jaxpr: Any, layers: list[Any]) -> str | None:
     # JAX caches its samplers, so `random_bits` itself may have the frames of an earlier call.
     for equation in reversed(list(equations_of(needed))):
         is_mask = "bernoulli" in str(equation.params.get("name"))
-        if not is_mask and equation.primitive.name != "random_fold_in":
+        if not is_mask and (only_masks or equation.primitive.name != "random_fold_in"):
             continue
         frames = [frame for frame in frames_of(equation) if not frame.file_name.startswith(JAX)]
         is_own = any((frame.file_name, frame.function_start_line) in methods for frame in frames)

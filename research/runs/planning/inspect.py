@@ -28,7 +28,7 @@ from research.errors import UserError
 from research.experiment import Experiment, TokensConfig
 from research.hosts.group.log import errors_as_warnings, spinner
 from research.hosts.system.hardware import Hardware
-from research.learner.findings import doubts_about_modes, unreached
+from research.learner.findings import unreached
 from research.models.specification import Specification
 from research.models.wrapping.compute import shares_settings
 from research.parallel.spmd.compilation import compile_program
@@ -121,7 +121,7 @@ def inspect_on(
     with jax.set_mesh(mesh), errors_as_warnings("the summary of the model is incomplete"):
         if gpu is None:
             passes = inferred(run)
-            warnings += (*unsplit_weights(run), *doubts_about_modes(step.single))
+            warnings += (*unsplit_weights(run),)
     found: Any = {"warnings": warnings, "derived": run.derived, "passes": passes}
     found["choices"] = _choices(experiment, step)
     found["settings"] = setting_texts(experiment)
