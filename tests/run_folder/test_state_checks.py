@@ -178,14 +178,18 @@ def test_replicas_are_compared_before_the_first_step_and_at_each_save(tmp_path):
     assert saved(tmp_path) == [1]
 
 
-def test_replicas_on_gpus_may_drift_with_one_warning(tmp_path, monkeypatch, capsys):
-    split = on_mesh(ONES, on_device_3=flipped(ONES))
-    with open_run(tmp_path, 2, checkpoint_every=1) as run:
+def test_replicas_on_gpus_may_differ_only_by_rounding(tmp_path, monkeypatch):
+    rounded = on_mesh(ONES, on_device_3=flipped(ONES))
+    apart = on_mesh(ONES, on_device_3=np.float32([1, 1, 1, 1.2]))
+    with (
+        pytest.raises(RunError, match=f"{DIFFERENCE} at step 2"),
+        open_run(tmp_path, 2, checkpoint_every=1) as run,
+    ):
         run.restore_or(partial(on_mesh, ONES))
         monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
-        for _ in run:
-            run.record(split)
-    assert capsys.readouterr().err.count("may be mere rounding") == 1
+        for _, state in zip(run, (rounded, apart), strict=True):
+            run.record(state)
+    assert saved(tmp_path) == [1]
 
 
 @pytest.fixture(params=["NumPy", "the program for accelerators"])

@@ -9,6 +9,7 @@ infinite but not NaN, and a history that starts as NaN may hold anything.
 """
 
 import json
+import math
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,7 +25,6 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax.typing import ArrayLike
 
 from research.errors import RunError
-from research.hosts.group.log import warn
 from research.hosts.group.processes import gather_from_processes, index
 from research.hosts.system.cpu import cores
 from research.run_folder.storage.environment import processor
@@ -39,6 +39,12 @@ prime, so these rows are not those of a matrix, whose order a sum would miss."""
 
 BLOCK_BYTES = 251 * ROW_BYTES
 """Bytes that the host reads at a time. They are still cached when it looks for NaN in them."""
+
+
+DRIFT = 0.02
+"""Largest distance between replicas that counts as rounding, as a share of the norm of all
+replicated floats. One array alone may differ wholly: Adam makes a full step of the rounding errors
+in a gradient that should be 0. The value is a judgment, and was not measured on GPUs."""
 
 
 class Worst(IntEnum):
@@ -107,7 +113,6 @@ class StateGuard:
 
     def __init__(self) -> None:
         self._allowed: dict[str, Worst] = {}
-        self._has_warned_of_drift = False
         self.find_first_values: Callable[[Sequence[str]], Mapping[str, Worst]] = lambda names: {}
         """Returns the worst values with which arrays began, if that is not known in advance."""
 
@@ -126,9 +131,7 @@ class StateGuard:
         """Lets each array keep the kind of value that it has now, and compares the replicas."""
         findings = examine(arrays)
         self.allow(findings.worst)
-        if findings.has_mixed_cpus:
-            self._warn_of_drift(findings, step)
-        elif findings.difference:
+        if findings.difference and not (findings.has_mixed_cpus and _is_rounding(arrays)):
             raise RunError(
                 f"{findings.difference} before step {step + 1}, so they would train different "
                 "models: create the state with the same seed in all processes"
@@ -140,9 +143,8 @@ class StateGuard:
         if flaw := self.first_violation(findings.worst):
             return flaw
         # Some kernels of GPUs add in a varying order, also where replicas repeat the same work.
-        if findings.has_mixed_cpus or jax.default_backend() == "gpu":
-            self._warn_of_drift(findings, step)
-        elif findings.difference:
+        may_round = findings.has_mixed_cpus or jax.default_backend() == "gpu"
+        if findings.difference and not (may_round and _is_rounding(arrays)):
             raise RunError(
                 f"{findings.difference} at step {step}, and {what_is_kept()}: give a "
                 "step the same keys and arrays in all processes, or check that host's hardware"
@@ -158,14 +160,6 @@ class StateGuard:
     def _violations(self, worst: Mapping[str, Worst]) -> list[NotFinite]:
         flaws = (NotFinite(name, value) for name, value in worst.items())
         return [flaw for flaw in flaws if flaw.worst > self._allowed.get(flaw.name, Worst.FINITE)]
-
-    def _warn_of_drift(self, findings: Findings, step: int) -> None:
-        if findings.difference and not self._has_warned_of_drift:
-            self._has_warned_of_drift = True
-            warn(
-                f"step {step}: {findings.difference}, which may be mere rounding on these "
-                "devices: check that all processes have the same seeds"
-            )
 
 
 class Refused(Exception):
@@ -252,6 +246,37 @@ def _first_difference(replicas: Sequence[Replica]) -> str | None:
             other = next(copy for copy in copies if copy.checksum != usual.checksum)
             return f"{other.name} has other values in {other.place} than in {usual.place}"
     return None
+
+
+def _is_rounding(arrays: Arrays) -> bool:
+    """Returns whether the replicas are within `DRIFT` of each other. All processes call it."""
+    sketches = []
+    for name, array in arrays.items():
+        if not isinstance(array, jax.Array) or not _has_replicas(array):
+            continue
+        if not jnp.issubdtype(array.dtype, jnp.inexact):
+            continue  # keys and counters that differ soon change the floats
+        owner = index() if array.is_fully_addressable else None
+        for shard in array.addressable_shards:
+            with jax.set_mesh(Mesh([shard.device], "device")):
+                sketches.append((f"{name} {shard.index} {owner}", *_sketch(shard.data).tolist()))
+    projections: dict[str, list[float]] = defaultdict(list)
+    norms: dict[str, float] = {}
+    for report in gather_from_processes("drift", json.dumps(sketches)):
+        for shard_name, projection, norm in json.loads(report):
+            projections[shard_name].append(projection)
+            norms[shard_name] = norm
+    distances = [max(values) - min(values) for values in projections.values()]
+    return math.hypot(*distances) <= DRIFT * math.hypot(*norms.values())
+
+
+@jax.jit
+def _sketch(shard: jax.Array) -> jax.Array:
+    """Returns a sum of the finite values with random signs, and their norm, [2]. The sums of two
+    shards differ by about their distance, so no shard has to be sent."""
+    values = jnp.nan_to_num(shard.real.astype(jnp.float32), posinf=0, neginf=0)
+    signs = jax.random.rademacher(jax.random.key(0), values.shape, jnp.float32)
+    return jnp.stack([jnp.sum(signs * values), jnp.linalg.norm(values.ravel())])
 
 
 # Summaries of shards ------------------------------------------------------------------------------
