@@ -51,7 +51,7 @@ from research.hosts.group.log import (
     is_notebook,
     log,
     spinner,
-    warn,
+    warn_of_failure,
 )
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest
@@ -243,7 +243,7 @@ class OpenRun(Recorder):
             return step, state
         finally:
             for warning in warnings:
-                warn(warning)
+                warn_of_failure(warning)
 
     def _continue_from(self, state: Tree, step: int) -> None:
         self.state = state

@@ -31,7 +31,7 @@ from research.base.run_config import RunConfig
 from research.base.step_calls import ReportingState
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.consistency import check_same_run
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import inform, log, warn_of_failure
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
 from research.hosts.launcher.supervision import report_phase
@@ -284,7 +284,7 @@ class OwnLoop(OpenRun):
         try:
             return self.checkpoints.restore(
                 abstract,
-                warn,
+                warn_of_failure,
                 check_dtypes=self._tree.check_dtypes,
                 find_flaw=lambda arrays: self.guard.first_violation(examine(arrays).worst),
             )
@@ -673,9 +673,13 @@ class OwnLoop(OpenRun):
                 f"recorded state, so {self._what_is_kept()}: put `break` after `run.record`"
             )
         if self.is_in_step and self._position:
-            warn(f"step {self.step + 1} was not recorded, so a resume skips any batch that it took")
+            inform(
+                f"step {self.step + 1} was not recorded, so a resume skips any batch that it took"
+            )
         if self.is_in_step and self._objects:
-            warn(f"step {self.step + 1} was not recorded, but registered objects have its changes")
+            inform(
+                f"step {self.step + 1} was not recorded, but registered objects have its changes"
+            )
         self.save()
         self.stop.signal_name = BY_BREAK
 

@@ -13,7 +13,7 @@ from research.base import Tree
 from research.base.configuration import nearest
 from research.base.run_config import RunConfig
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import inform_once
 from research.hosts.group.processes import count, to_host
 from research.run_folder.own_tree import NUMBERS, Array
 from research.run_folder.recorder import as_floats
@@ -115,7 +115,7 @@ def logged_numbers(metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
         with np.errstate(invalid="ignore"):  # infinities of both signs
             numbers[name] = float(entries.mean())
         if entries.size > MAX_ENTRIES:
-            warn_once(
+            inform_once(
                 f"the metric `{name}` has more than {MAX_ENTRIES} entries, so only their mean is "
                 "logged: record the statistics that you need, or images as [height, width, 1 or 3]"
             )

@@ -3,7 +3,7 @@
 from research.base.formats import Json
 from research.base.run_plans import StoredPlans
 from research.errors import UserError
-from research.hosts.group.log import errors_as_warnings, warn
+from research.hosts.group.log import errors_as_warnings, warn_of_failure
 from research.hosts.group.processes import is_first, on_process_0
 from research.run_folder.storage.folder import RunFolder, read_json
 
@@ -15,7 +15,7 @@ def read_plans(folder: RunFolder) -> StoredPlans:
         try:
             return dict(read_json(folder.path / "plans.json", fix="the plan is chosen again"))
         except UserError as error:
-            warn(str(error))
+            warn_of_failure(str(error))
             return {}
 
     return StoredPlans(on_process_0(read))

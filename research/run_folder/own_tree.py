@@ -29,7 +29,7 @@ from research.base import Tree
 from research.base.formats import Json
 from research.errors import UserError
 from research.hosts.group.consistency import first_difference
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform, warn_of_failure
 from research.hosts.group.processes import count, to_host
 from research.parallel.library.trees import names_of
 from research.run_folder.own_constants import is_immutable, is_plain, is_same, watches
@@ -157,7 +157,7 @@ class OwnTree:
     def check_dtypes(
         self, step: int, stored: Mapping[str, np.dtype], may_round: bool = False
     ) -> None:
-        """Raises UserError if this state cannot hold the `stored` arrays. Warns of other casts."""
+        """Raises UserError if this state cannot hold the `stored` arrays. Names other casts."""
         casts = []
         for name, like in self.abstract.items():
             if stored[name] == like.dtype:
@@ -171,7 +171,7 @@ class OwnTree:
                 )
             casts.append(cast)
         if casts:
-            warn(f"{casts[0]}, so it is cast (arrays that are cast: {len(casts)})")
+            inform(f"{casts[0]}, so it is cast (arrays that are cast: {len(casts)})")
 
     def positions(self, names: Sequence[str]) -> list[int]:
         """Returns the numbers of these leaves in the flat state."""
@@ -190,7 +190,7 @@ class OwnTree:
         """Returns the user's tree. Empties `arrays`, so that no array exists twice."""
         if notes is None:  # format 10 has trained copies of all that was shared
             for place, first_place in list(self._nodes.first.shared.items())[:1]:
-                warn(f"{place} stays a copy of {first_place}, as in the steps of this checkpoint")
+                inform(f"{place} stays a copy of {first_place}, as in the steps of this checkpoint")
             notes = Notes(Identities(shared={}, in_place=[]), fields={}, values={}, dtypes={})
         leaves = dict(self._static)
         for name, leaf in self._stored.items():
@@ -391,7 +391,7 @@ def read_own_state(folder: RunFolder, step: Step, like: Tree = None) -> Tree:
         return tree.restored(arrays, notes=None)
     notes = Notes.from_json(beside["state"])
     identities = notes.identities._replace(in_place=[])  # `like` stays as it is
-    _warn_of_other_keys(notes, arrays)
+    _report_other_keys(notes, arrays)
     return tree.restored(arrays, notes._replace(identities=identities, dtypes={}, weak=(), keys={}))
 
 
@@ -404,11 +404,11 @@ def _read(folder: RunFolder, step: Step, tree: OwnTree | None) -> tuple[dict[str
         only = fetch_chosen(folder, step, folder.read("config")["run"].get("keep_best"))
     checkpoints = CheckpointReader(folder.checkpoints, folder.known_identity())
     if tree is None:
-        number, arrays = checkpoints.restore(None, warn, only, is_part=True)
+        number, arrays = checkpoints.restore(None, warn_of_failure, only, is_part=True)
     else:
         check_dtypes = partial(tree.check_dtypes, may_round=True)
         number, arrays = checkpoints.restore(
-            tree.abstract, warn, only, is_part=True, check_dtypes=check_dtypes
+            tree.abstract, warn_of_failure, only, is_part=True, check_dtypes=check_dtypes
         )
     return arrays, beside_arrays(checkpoints.saved_position(number))
 
@@ -422,7 +422,7 @@ def _in_outline(arrays: dict[str, np.ndarray], beside: Json) -> Tree:
     values = {name: outline.revived(name, array) for name, array in arrays.items()}
     if "state" in beside:
         notes = Notes.from_json(beside["state"])
-        _warn_of_other_keys(notes, arrays)
+        _report_other_keys(notes, arrays)
         values |= {name: arrays[name].astype(dtype) for name, dtype in notes.dtypes.items()}
         values |= jax.device_get(notes.values)
     return outline.filled(values)
@@ -445,9 +445,9 @@ def _outline_of(state: Tree, leaves: Mapping[str, Tree]) -> Outline:
     return Outline(nesting_of(state, iter(leaves)), constants, python_numbers, key_impls)
 
 
-def _warn_of_other_keys(notes: Notes, read: Container[str]) -> None:
+def _report_other_keys(notes: Notes, read: Container[str]) -> None:
     if names := [name for name in notes.keys if name in read]:
-        warn(f"each process has saved its own {', '.join(names)}: this is that of process 0")
+        inform(f"each process has saved its own {', '.join(names)}: this is that of process 0")
 
 
 def _by_name(state: Tree) -> dict[str, Tree]:

@@ -18,7 +18,7 @@ import jax
 
 from research.base import Tree
 from research.errors import RunError, UserError
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import log, warn_of_failure
 from research.hosts.group.processes import (
     count,
     gather_from_processes,
@@ -73,7 +73,9 @@ def from_snapshot(
         failure = f"process {index()}: {str(error) or 'it is incomplete'}"
     failures = [text for text in gather_from_processes("snapshot", failure) if text]
     if failures:
-        warn(f"the snapshot of step {step} cannot be read ({failures[0]}); using a checkpoint")
+        warn_of_failure(
+            f"the snapshot of step {step} cannot be read ({failures[0]}); using a checkpoint"
+        )
         return None
     log(f"restored step {step} from memory")
     send_report(restored=step, source="snapshot")

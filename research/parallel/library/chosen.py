@@ -12,7 +12,7 @@ import jax
 from research.base import Tree
 from research.base.run_plans import current_plans
 from research.errors import UserError
-from research.hosts.group.log import log, silenced, warn
+from research.hosts.group.log import inform, log, silenced
 from research.parallel.compiling.memory_budget import Limit
 from research.parallel.gradients.planned import ALONE
 from research.parallel.jaxprs.surroundings import Attempt
@@ -54,7 +54,7 @@ def with_chosen_plan(
         try:
             return _with_stored_plan(usual, plan, devices, machine)
         except UserError as error:
-            warn(f"this run had {plan}, but must choose again, so its rounding changes: {error}")
+            inform(f"this run had {plan}, but must choose again, so its rounding changes: {error}")
     choice = Choice(problem, machine)
     devices = devices[: choice.machine.size]
     estimates = {estimate.plan: estimate for estimate in choice.ranking}

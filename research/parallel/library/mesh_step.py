@@ -24,7 +24,7 @@ from research.base.scoped import Scoped
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import StepCall, announce_step
 from research.errors import RunError
-from research.hosts.group.log import warn, warn_of_cost
+from research.hosts.group.log import inform, warn_of_cost
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import (
     CheckedProgram,
@@ -462,7 +462,7 @@ def _constrained(array: jax.Array, sharding: NamedSharding | None) -> jax.Array:
 def agrees(pair: Pair, plan: StepPlan, hide: Hide) -> bool:
     """Returns whether a `pair` has the same results by this `plan` and on one device.
 
-    Raises RunError with the first array that differs. Warns if it cannot decide.
+    Raises RunError with the first array that differs. Says why if it cannot decide.
     """
 
     def jit(function: Function, has_limit: bool, **options: Tree) -> Function:
@@ -477,9 +477,9 @@ def agrees(pair: Pair, plan: StepPlan, hide: Hide) -> bool:
     if verdict.fault:
         raise RunError(f"on {describe(plan.mesh)}, the {verdict.fault}{mixing}")
     if verdict.doubt:
-        warn(f"`check` cannot decide on {describe(plan.mesh)}, because {verdict.doubt}{mixing}")
+        inform(f"`check` cannot decide on {describe(plan.mesh)}, because {verdict.doubt}{mixing}")
     elif verdict.unchanged:
-        warn(
+        inform(
             f"`check` has not seen the gradient of {listed(verdict.unchanged, 3)}, which the step "
             "leaves unchanged: unless you have frozen them, check a step with a learning rate"
         )

@@ -18,7 +18,7 @@ import jax
 from research.base import Tree
 from research.errors import RunError
 from research.hosts.group import processes
-from research.hosts.group.log import warn
+from research.hosts.group.log import warn_of_failure
 from research.hosts.group.processes import broadcast_from_process_0, is_first
 from research.run_folder.storage import disk_errors
 from research.run_folder.storage.checkpoint_reader import CheckpointReader, Skip
@@ -224,5 +224,5 @@ class Checkpoints(CheckpointReader):
         aside = self.folder / f"{cause.value}-{step}-{time.strftime('%Y%m%dT%H%M%S')}"
         processes.on_process_0(lambda: (self.folder / str(step)).rename(aside).name)
         condition = "cannot repair" if cause is Skip.UNREADABLE else "do not need"
-        warn(f"checkpoint {step} is now in {aside}: delete it if you {condition} it")
+        warn_of_failure(f"checkpoint {step} is now in {aside}: delete it if you {condition} it")
         self._writer.reload()

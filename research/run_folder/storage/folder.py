@@ -64,7 +64,7 @@ from research.base.outages import may_pass
 from research.base.paths import is_address
 from research.errors import HoldsRun, RunError, UserError
 from research.hosts.group.locks import is_locked, is_replaced, remove_lock, wait_for_lock
-from research.hosts.group.log import log, warn_once
+from research.hosts.group.log import inform_once, log
 from research.hosts.group.processes import is_first
 from research.migrations.config_of_format_1 import convert_config, is_of_format_1, without_secrets
 from research.migrations.retired_settings import RETIRED, Retired, retired_in, without_retired
@@ -630,7 +630,7 @@ class RunFolder:
             return {}
         content = self.read_as_stored(file)
         if number == 1 and name == "config":
-            content = convert_config(content, warn_once)
+            content = convert_config(content, inform_once)
         if number == 1 and name == "environment":
             content = without_secrets(content)
         if name in NUMBERED:

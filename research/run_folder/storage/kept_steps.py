@@ -11,7 +11,7 @@ from itertools import compress
 from typing import Literal, NamedTuple
 
 from research.errors import UserError
-from research.hosts.group.log import warn
+from research.hosts.group.log import inform
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RESTORE, RunFolder, complete_steps
 from research.run_folder.storage.ledger import Entry, Reason, Score, read_entries
@@ -186,7 +186,7 @@ def fetch_chosen(folder: RunFolder, step: int | str, keep_best: str | None) -> i
         if chosen is None or best is None:
             raise UserError(f"no checkpoint of {folder.path} has a {criterion.name}: {choices}")
         if chosen[criterion.name] != best[criterion.name]:
-            warn(
+            inform(
                 f"step {best['step']} had the best {criterion.name}, but has no checkpoint: using "
                 f"step {chosen['step']}, the best of those that are kept"
             )

@@ -31,7 +31,7 @@ import numpy as np
 from research.base.formats import Json
 from research.base.optional_packages import install_command
 from research.errors import UserError
-from research.hosts.group.log import errors_as_warnings, warn
+from research.hosts.group.log import errors_as_warnings, warn_of_failure
 from research.hosts.group.processes import is_first, on_process_0
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, read_json, read_lines, write_atomically
@@ -80,7 +80,9 @@ class LogFile:
             with errors_as_warnings(f"{self._path} may be incomplete"):
                 self._file.close()
         if self._waiting:
-            warn(f"{self._path} lacks its last {len(self._waiting):,} entries: check its disk")
+            warn_of_failure(
+                f"{self._path} lacks its last {len(self._waiting):,} entries: check its disk"
+            )
 
 
 class JsonLines(LogFile):

@@ -27,7 +27,7 @@ from typing import TypeVar, cast
 from research.base.object_store import in_parallel
 from research.errors import BudgetReached, Preempted, RunError, UserError
 from research.hosts.group import failures
-from research.hosts.group.log import errors_as_warnings, log, warn
+from research.hosts.group.log import errors_as_warnings, log, warn_of_failure
 from research.hosts.group.processes import Board, barrier, count, index, is_first, on_each_process
 from research.run_folder.storage import digests, disk_errors
 from research.run_folder.storage.first_ledger import promises_of
@@ -221,7 +221,9 @@ class _Upload:
         try:
             for damage in filter(None, on_each_process("copy", lambda: _link(local, files, links))):
                 if local.exists():
-                    warn(f"checkpoint {step} is not copied to {self._store.address}: {damage}")
+                    warn_of_failure(
+                        f"checkpoint {step} is not copied to {self._store.address}: {damage}"
+                    )
                 return False
             _on_first(lambda: self._remove_checkpoint(step))  # a damaged or an incomplete one
             on_each_process("copy", lambda: len(in_parallel(upload, files or {})))

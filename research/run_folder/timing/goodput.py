@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
 from research.errors import RunError, UserError, is_interactive
-from research.hosts.group.log import errors_as_warnings, warn
+from research.hosts.group.log import errors_as_warnings, warn_of_failure
 from research.hosts.launcher.supervision import is_elastic
 from research.run_folder.storage.folder import RunFolder, read_json
 
@@ -57,7 +57,7 @@ class Times:
         numbers = {each.name: stored.get(each.name, each.default) for each in fields(cls)}
         if all(type(x) in (int, float) and 0 <= x < math.inf for x in numbers.values()):
             return cls(**numbers)
-        warn(f"{path} cannot be read, so the goodput counts from this start")
+        warn_of_failure(f"{path} cannot be read, so the goodput counts from this start")
         return cls()
 
     @property
