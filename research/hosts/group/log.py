@@ -71,17 +71,6 @@ def forget_printed() -> None:
     _printed.clear()
 
 
-def warn(line: str) -> None:
-    """Prints a warning that is not sorted yet. New code calls one of the functions above."""
-    _print_aside("warning", line)
-
-
-def warn_once(line: str) -> None:
-    """Calls `warn`, unless this process has printed the same line."""
-    if _is_new(line):
-        warn(line)
-
-
 def _is_new(line: str) -> bool:
     if line in _printed or _is_silenced.get():
         return False
