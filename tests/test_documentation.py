@@ -258,10 +258,14 @@ def test_a_command_is_valid(
     stubs: Stubs,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
 ) -> None:
     """All options are known, the chosen names exist, and `Experiment.check` raises no error."""
     words = shlex.split(re.sub(r"CONFIG|RUN/config\.json", "configs/digits.py", line))[1:]
     replace_functions(words, stubs, monkeypatch)
+    if words[0] == "sweep" and "train.py" in words:  # a sweep reads the user's script
+        monkeypatch.chdir(tmp_path)
+        Path("train.py").write_text("research.open_run('runs/mine', steps=1)")
     store = "research.base.object_store.Store.__init__"
     monkeypatch.setattr(store, lambda _, place: pytest.fail(f"the test would connect to {place}"))
     folder = published / "timm" if "hf:timm/" in line else published

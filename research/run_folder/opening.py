@@ -31,8 +31,8 @@ from research.hosts.system.cpu import keep_threads, num_threads
 from research.hosts.system.jax_internals import has_backend
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.own_config import changes_of_training
-from research.run_folder.own_detours import Detours
 from research.run_folder.own_plans import read_plans
+from research.run_folder.resuming.detours import Detours
 from research.run_folder.resuming.same_training import refuse_other_training
 from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (

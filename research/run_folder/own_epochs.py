@@ -32,7 +32,6 @@ from research.base.formats import Json
 from research.base.positions import refuse_other_examples
 from research.errors import UserError
 from research.hosts.group.processes import index, on_process_0
-from research.run_folder.own_detours import Detours
 from research.run_folder.own_loaders import (
     PersistentLoaders,
     set_generators,
@@ -44,6 +43,7 @@ from research.run_folder.own_loop import OwnLoop
 from research.run_folder.own_position import of_all_processes
 from research.run_folder.recorder import Agenda
 from research.run_folder.resuming.claims import Source
+from research.run_folder.resuming.detours import Detours
 from research.run_folder.resuming.same_examples import Marks, are_other_examples, marks_of
 
 Batch = TypeVar("Batch")

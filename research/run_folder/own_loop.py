@@ -44,7 +44,6 @@ from research.run_folder.hooks import (
 )
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
-from research.run_folder.own_detours import Detours
 from research.run_folder.own_metrics import (
     COUNTERS,
     MetricNames,
@@ -58,6 +57,7 @@ from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
 from research.run_folder.recorder import Agenda, Dispatched, MetricsLogger
 from research.run_folder.resuming.claims import Claims, Source
+from research.run_folder.resuming.detours import Detours
 from research.run_folder.storage.checkpoint_reader import FirstState, NoFiniteCheckpoint, OtherState
 from research.run_folder.storage.folder import Outcome, complete_steps
 from research.run_folder.storage.metrics import Record

@@ -46,7 +46,7 @@ from research.run_folder.opening import (
     newest_folder,
     restore_threads,
 )
-from research.run_folder.own_detours import Detours
+from research.run_folder.resuming.detours import Detours
 from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (
     BRANCHING,

@@ -11,7 +11,7 @@ from research.base.durable_files import sync, write_atomically
 from research.errors import UserError
 from research.hosts.group.log import log
 from research.hosts.group.processes import count
-from research.run_folder.own_detours import Detours
+from research.run_folder.resuming.detours import Detours
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import LAUNCH_FINISHED, OUTCOME, complete_steps
 from research.run_folder.storage.kept_steps import Step

@@ -38,7 +38,7 @@ from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from research.base import formats
 from research.base.configuration import check_storable
@@ -240,12 +240,15 @@ class Script(NamedTuple):
         }
 
 
-class Job(NamedTuple):
+Trained = TypeVar("Trained", bound=Experiment | Script, covariant=True)
+
+
+class Job(NamedTuple, Generic[Trained]):
     """A run that is needed."""
 
     name: str
     """Name of its folder."""
-    experiment: Experiment | Script
+    experiment: Trained
     words: Sequence[str] = ()
     """Arguments of `research` that train it in a process of its own."""
     title: str = ""

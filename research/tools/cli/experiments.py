@@ -86,8 +86,8 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
     from research.runs.results.compare_runs import compare_runs, print_runs
 
     if options.worker is not None:
-        [experiment] = [each for name, each, _ in _experiments(configs) if name == options.worker]
-        sweeps.train_or_resume(override(experiment, fields, prog), options.directory)
+        [chosen] = [each for name, each, _ in _experiments(configs) if name == options.worker]
+        sweeps.train_or_resume(override(chosen, fields, prog), options.directory)
         return 0
     folder = options.directory or Path("runs", f"{Path(configs[0]).stem}-sweep")
     devices = [] if options.cpu_devices is None else [f"--cpu-devices={options.cpu_devices}"]
@@ -96,7 +96,7 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
     bases = [("", None, [SCRIPT, configs[0]])] if is_script else _experiments(configs)
     variants = [*map(_variant, options.variant)] or [("", [])]
     fixed, swept = _script_options(fields) if is_script else ([], split_options(fields))
-    jobs = []
+    jobs: list[sweeps.Job[Experiment | sweeps.Script]] = []
     runs = sweeps.combinations(swept, needs_several=not (options.variant or bases[0][0]))
     for run, (variant, own), (base, experiment, start) in itertools.product(runs, variants, bases):
         name = sweeps.folder_name(",".join(filter(None, (base, variant, run.name))))

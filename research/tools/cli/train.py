@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import astuple
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from research.base.configuration import NonNegativeInt
 from research.base.paths import find_config, is_address
@@ -61,8 +61,10 @@ def train(command: str, parser: Parser, rest: list[str]) -> int:
             print_next(runs.train(_on_all_devices(experiment), name=name, config=target))
 
     with contextlib.suppress(LateSignal):
-        if command == "branch" and RunFolder.existing(target).is_of_own_loop:
-            given = {flag: " ".join(values) for flag, *values in split_options(fields)}
+        if command == "branch" and _holds_run(target) and RunFolder.existing(target).is_of_own_loop:
+            given: dict[str, Any] = {
+                flag: " ".join(values) for flag, *values in split_options(fields)
+            }
             given["directory"] = given.pop("--run.directory", "")
             runs.branch(target, step=options.step, skip_batches=options.skip_batches, **given)
         elif command == "branch":
