@@ -138,6 +138,11 @@ class Tokens(Propagation):
             pairs = zip(equation.outvars, super().results(equation, operands), strict=True)
             return [split or by_shape.get(shape(result)) for result, split in pairs]
         number, split = next((n, split) for n, split in enumerate(operands) if split is not None)
+        if name == "shard_map":  # a kernel, such as a lookup, that returns something for each token
+            leading = shape(equation.invars[number])[: split.axis + 1]
+            return [
+                split if shape(y)[: len(leading)] == leading else None for y in equation.outvars
+            ]
         if split.stride == shape(equation.invars[number])[split.axis]:
             if name in KEEP_THE_AXIS:
                 return [whole_axis(result, split.axis) for result in equation.outvars]

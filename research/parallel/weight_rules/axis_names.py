@@ -140,8 +140,18 @@ def annotations_of(tree: Tree) -> list[Annotation | None]:
     """Returns the annotation of each leaf of `tree`, from the box of Linen or NNX around it."""
     annotations = []
     for node in jax.tree.leaves(tree, is_leaf=lambda node: bool(_metadata_of(node))):
-        annotations += [annotation_in(_metadata_of(node))] * len(jax.tree.leaves(node))
+        metadata = _metadata_of(node)
+        annotation = annotation_in(metadata) or _of_our_layers(metadata)
+        annotations += [annotation] * len(jax.tree.leaves(node))
     return annotations
+
+
+def _of_our_layers(metadata: Mapping[str, Any]) -> Annotation | None:
+    """Returns the `axes` that `research.layers` give the array of one layer, also in a stack."""
+    if "axes" not in metadata:
+        return None
+    of_layers = (None,) * metadata.get("stacked", 0)
+    return Annotation((*of_layers, *metadata["axes"]), rules={})
 
 
 def _metadata_of(node: Tree) -> Mapping[str, Any]:
