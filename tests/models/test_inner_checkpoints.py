@@ -7,17 +7,29 @@ import pytest
 from flax import nnx
 
 from research.layers import Blocks
+from research.learner.rewrites import rewritten
 from research.models import Specification, TransformerConfig
+from research.models.wrapping.any_module import Structure
 from research.parallel.spmd.mesh import MeshConfig
 
 WIDE = 37
 
 
-def saved(model, inputs, **sizes):
+def as_written(model, inputs):
+    return model(inputs)
+
+
+def compiled(model, inputs):
+    parts = nnx.split(model)
+    weights = nnx.state(model, nnx.Param)
+    return rewritten(lambda: nnx.merge(*parts, copy=True)(inputs), Structure(model), weights)
+
+
+def saved(model, inputs, call=as_written, **sizes):
     """Returns the abstract arrays that the forward pass keeps."""
     mesh = MeshConfig(data=1, **sizes)
     with jax.set_mesh(mesh.build(jax.devices()[: mesh.named_devices])):
-        backward = jax.eval_shape(lambda m: jax.vjp(lambda m: m(inputs).sum(), m)[1], model)
+        backward = jax.eval_shape(lambda m: jax.vjp(lambda m: call(m, inputs).sum(), m)[1], model)
     return jax.tree.leaves(backward)
 
 
@@ -33,7 +45,7 @@ def saved(model, inputs, **sizes):
 def test_attention_keeps_neither_scores_nor_masks(length, remat, mesh):
     config = TransformerConfig(2, 4, 2, remat=remat, context_parallelism="gather")
     model = nnx.eval_shape(lambda: config.build(Specification((length,), 2), nnx.Rngs(0)))
-    arrays = saved(model, np.zeros((2, length), int), **mesh)
+    arrays = saved(model, np.zeros((2, length), int), compiled, **mesh)
     assert max(array.size for array in arrays) < length**2
 
 

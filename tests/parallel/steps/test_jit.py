@@ -219,13 +219,13 @@ def test_our_transformer_is_sharded_like_any_module(capsys):
 @pytest.mark.parametrize("axis", ["expert", "context"])
 def test_our_mixture_of_experts_uses_every_axis_in_a_step(axis, capsys):
     config = research.TransformerConfig(layers=1, width=16, heads=2, experts=4)
-    model = config.build(Specification((4,), outputs=32), nnx.Rngs(0))
+    model = config.build(Specification((16,), outputs=32), nnx.Rngs(0))
 
     @research.jit(mesh={axis: 2})
     def step(model, tokens):
         return research.grad(lambda model: (model(tokens) ** 2).mean())(model)
 
-    step.trace(model, RANDOM.integers(32, size=(8, 4)))
+    step.trace(model, RANDOM.integers(32, size=(8, 16)))
     assert ("expert splits" in repr(step)) == (axis == "expert")
     assert not capsys.readouterr().err
 
