@@ -105,7 +105,7 @@ if TYPE_CHECKING:
     from research.runs.results.load import Run
     from research.runs.results.scaling_laws import scaling_laws
     from research.runs.rewind import rewind
-    from research.runs.stepper import Stepper
+    from research.runs.stepping.stepper import Stepper
     from research.runs.storage.table import run_table, step_table
     from research.runs.sweep import sweep
     from research.runs.train import branch, resume, train
@@ -223,7 +223,7 @@ _MODULES = {
     "Run": "research.runs.results.load",
     **dict.fromkeys(("run_table", "step_table"), "research.runs.storage.table"),
     **dict.fromkeys(("inspect", "plan"), "research.runs.planning.exploration"),
-    "Stepper": "research.runs.stepper",
+    "Stepper": "research.runs.stepping.stepper",
     "Tree": "research.base",
     "compare_runs": "research.runs.results.compare_runs",
     "scaling_laws": "research.runs.results.scaling_laws",

@@ -34,7 +34,7 @@ from research.optimizers.mup.activations import Layer, Layers, Output, shapes_in
 from research.optimizers.mup.graph import Graph, Node, Operand, as_vector, size_of
 from research.optimizers.optimizer import ScheduledOptimizer
 from research.runs.preparation.mup import result_of, without_kernels
-from research.runs.stepper import Stepper
+from research.runs.stepping.stepper import Stepper
 
 if TYPE_CHECKING:
     import pandas

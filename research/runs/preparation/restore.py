@@ -104,20 +104,27 @@ class LoadedRun:
         """The privacy budget, if there is one. It lacks the unit and the estimates of the data."""
         checkpoints = CheckpointReader(folder.checkpoints, folder.known_identity())
         with jax.set_mesh(self.mesh):
-            abstract, model = self.functions.abstract_state, self.functions.single
             needed = evaluated_arrays(self.functions) if self._only_weights else None
-            restored = checkpoints.restore(
-                abstract,
-                warn_of_failure,
-                only,
-                lambda: model.descriptions,
-                needed,
-                first_state=run.untrained_state,
-            )
-        self.step: int = restored[0]
-        self.state: Tree = restored[1]
-        run.read_base()
+        self.step, self.state = restore_state(run, checkpoints, only, needed)
         check_same_frozen(run, folder)
+
+
+def restore_state(
+    setup: RunSetup, checkpoints: CheckpointReader, step: int | None, needed: set[str] | None = None
+) -> tuple[int, Tree]:
+    """Returns a checkpoint's step and state (None: the newest), and reads the frozen weights."""
+    functions = setup.training.functions
+    with jax.set_mesh(setup.mesh):
+        restored = checkpoints.restore(
+            functions.abstract_state,
+            warn_of_failure,
+            step,
+            lambda: functions.single.descriptions,
+            needed,
+            first_state=setup.untrained_state,
+        )
+        setup.read_base()
+    return restored
 
 
 def setup_of_stored(folder: RunFolder, step: int | None) -> RunSetup:

@@ -1,0 +1,1 @@
+"""Training by hand: a `Stepper` takes the steps of an `UnsavedRun`, which `saving.py` writes."""
