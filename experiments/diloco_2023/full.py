@@ -14,8 +14,7 @@ from typing import Any
 import numpy as np
 import optax
 
-from research.algorithms import DiLoCo, GradientAveraging
-from research.algorithms.algorithm import Setup, Training
+from research.algorithms import DiLoCo, GradientAveraging, Setup, Training
 from research.data import Batches, Dataset
 from research.errors import UserError
 from research.experiment import (

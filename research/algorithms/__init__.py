@@ -10,15 +10,15 @@
 `ALGORITHMS` has all of them by name. To add an algorithm, write its file and add a line to that
 table.
 
-`algorithm.py` has the interface that all algorithms implement. The base classes and compiled
-functions of a family are in its `engine`. The files `own_*.py` apply them to your loss, and
-`around_step.py` applies them to your step, with an engine's `step.py`.
+`algorithm.py` has the interface that all algorithms implement, and `setup.py`, `functions.py` and
+`training.py` have its parts. The base classes and compiled functions of a family are in its
+`engine`. The files `own_*.py` apply them to your loss, and `around_step.py` to your step.
 
 An algorithm of your own is a `ReplicatedAlgorithm` that returns a `Rule`, or a `FederatedAlgorithm`
 with a `client_update`. This module exports both with their parts.
 """
 
-from research.algorithms.algorithm import Algorithm, Functions, Setup, Training
+from research.algorithms.algorithm import Algorithm
 from research.algorithms.asynchronous.async_easgd import AsyncEASGD
 from research.algorithms.asynchronous.async_sgd import AsyncSGD
 from research.algorithms.asynchronous.backup_workers import BackupWorkers
@@ -70,6 +70,7 @@ from research.algorithms.federated.pfedme import PFedMe
 from research.algorithms.federated.q_fedavg import QFedAvg
 from research.algorithms.federated.scaffold import Scaffold
 from research.algorithms.federated.secure_dp_sgd import SecureDPSGD
+from research.algorithms.functions import Functions
 from research.algorithms.private.dp_ftrl import DPFTRL
 from research.algorithms.private.dp_sgd import DPSGD, AdaptiveClip
 from research.algorithms.replicated.adasum import Adasum
@@ -95,7 +96,9 @@ from research.algorithms.replicated.slowmo import SlowMo
 from research.algorithms.replicated.sparseloco import SparseLoCo
 from research.algorithms.replicated.sparta import SPARTA
 from research.algorithms.replicated.streaming_diloco import StreamingDiLoCo
+from research.algorithms.setup import Setup
 from research.algorithms.synchronous.synchronous import Synchronous
+from research.algorithms.training import Training
 from research.base.configuration import choices
 from research.parallel.spmd.side_by_side import side_by_side
 

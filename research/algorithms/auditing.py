@@ -11,7 +11,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from research.algorithms.algorithm import Algorithm, State, Training
+from research.algorithms.algorithm import Algorithm
+from research.algorithms.functions import State
+from research.algorithms.training import Training
 from research.base.configuration import NonNegativeInt
 from research.base.meanings import STATE, declare
 from research.data import Canaries, Dataset, DistillationData, with_canaries

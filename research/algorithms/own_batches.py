@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import jax
 import numpy as np
 
-from research.algorithms.algorithm import Training
+from research.algorithms.training import Training
 from research.base import Tree
 from research.base.plain_text import listed
 from research.data import PoissonBatches

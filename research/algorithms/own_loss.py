@@ -30,7 +30,7 @@ from flax import nnx
 from flax.nnx.traversals import flatten_mapping
 from jax.tree_util import PyTreeDef
 
-from research.algorithms.algorithm import Functions
+from research.algorithms.functions import Functions
 from research.algorithms.integer_state import Seeds, find_seeds, with_offset
 from research.algorithms.own_state import Leaf, Role, is_float, leaves_of, with_folded_keys
 from research.algorithms.own_trees import free_paths, generator_of, restored, stored

@@ -18,7 +18,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from research.algorithms.algorithm import State, Training
+from research.algorithms.functions import State
+from research.algorithms.training import Training
 from research.base import Tree
 from research.learner import Batch
 from research.losses.function import random_like

@@ -154,7 +154,7 @@ def test_a_loss_without_a_count_is_evaluated_at_once_or_refused(monkeypatch):
 
     settings = {"batch": 3, "validation": (X, MASK)}
     close(stepper_of(root, **settings).evaluate()["loss"], root(W, (X, MASK)))
-    monkeypatch.setattr("research.algorithms.algorithm.EVALUATION_BYTES", 1)
+    monkeypatch.setattr("research.algorithms.training.EVALUATION_BYTES", 1)
     with pytest.raises(UserError, match="8 validation examples do not fit .* has_count=True"):
         stepper_of(root, **settings)
 

@@ -28,10 +28,11 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms.algorithm import Functions, Setup
 from research.algorithms.asynchronous.engine.base import AsynchronousAlgorithm
 from research.algorithms.asynchronous.engine.virtual_time import BLOCK, Durations
+from research.algorithms.functions import Functions
 from research.algorithms.sent_part import EVERYTHING, SentPart
+from research.algorithms.setup import Setup
 from research.base.configuration import NonNegativeInt, multiples_near
 from research.data.source import weighted
 from research.errors import UserError

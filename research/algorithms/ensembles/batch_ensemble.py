@@ -33,7 +33,6 @@ from flax import nnx
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.algorithm import Setup, Training
 from research.algorithms.ensembles.engine import (
     ACTIVE,
     BY_MEMBER,
@@ -42,6 +41,8 @@ from research.algorithms.ensembles.engine import (
     SideBySideEnsemble,
 )
 from research.algorithms.replicated.engine.rule import ScheduledMessages, always, expected_of
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training
 from research.base import Tree
 from research.communication.collective import DEVICE
 from research.communication.message import Expected, of_leaves, sent

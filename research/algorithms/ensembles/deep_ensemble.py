@@ -39,7 +39,7 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding
 
-from research.algorithms.algorithm import PrivacyNeeds, Setup, Training
+from research.algorithms.algorithm import PrivacyNeeds
 from research.algorithms.ensembles.engine import (
     ACTIVE,
     BY_MEMBER,
@@ -47,6 +47,8 @@ from research.algorithms.ensembles.engine import (
     Member,
     SideBySideEnsemble,
 )
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import NonNegativeFloat, PositiveInt, Range
 from research.base.meanings import STATE, declare

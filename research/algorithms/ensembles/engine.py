@@ -16,7 +16,10 @@ import numpy as np
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.algorithm import Algorithm, Functions, Setup, State, Training
+from research.algorithms.algorithm import Algorithm
+from research.algorithms.functions import Functions, State
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import PositiveInt
 from research.base.meanings import STATE, declare

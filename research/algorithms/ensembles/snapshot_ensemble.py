@@ -28,7 +28,6 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import NamedSharding
 
-from research.algorithms.algorithm import Setup, Training
 from research.algorithms.ensembles.engine import (
     ACTIVE,
     BY_MEMBER,
@@ -37,6 +36,8 @@ from research.algorithms.ensembles.engine import (
     EnsembleTraining,
     Member,
 )
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training
 from research.base import Tree
 from research.communication.message import Expected, expected_sum
 from research.data import Batches

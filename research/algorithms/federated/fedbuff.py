@@ -39,7 +39,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.asynchronous.engine.virtual_time import (
     Arrivals,
     Durations,
@@ -49,6 +48,7 @@ from research.algorithms.federated.engine.base import AggregationSettings, Local
 from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.method import Client, ClientUpdate, difference
 from research.algorithms.federated.engine.round import FederatedState
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import PositiveInt
 from research.base.meanings import STATE, declare

@@ -35,7 +35,6 @@ from research.aggregation.groups import average_secure_groups, check_groups
 from research.aggregation.secure import MIN_CLIENTS, FixedPoint
 from research.aggregation.secure.discrete_gaussian import MAX_DEVIATION
 from research.aggregation.stages import AggregationContext, StageFunctions, check_chain
-from research.algorithms.algorithm import Setup
 from research.algorithms.federated.engine.example_privacy import (
     ExamplePrivacy,
     PrivateClientFunctions,
@@ -43,6 +42,7 @@ from research.algorithms.federated.engine.example_privacy import (
 )
 from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.method import AVERAGING, Client, ClientUpdate, LocalResult
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import NonNegativeInt, PositiveFloat, PositiveInt
 from research.data import Cohorts

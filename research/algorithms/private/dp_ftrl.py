@@ -34,8 +34,8 @@ noise of earlier steps takes b - 1 times the memory of the parameters.
 from dataclasses import dataclass, field
 from typing import ClassVar
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.private.engine.base import Mechanism, PrivateAlgorithm
+from research.algorithms.setup import Setup
 from research.base.configuration import PositiveInt
 from research.base.meanings import STATE, declare
 from research.data import CyclicBatches, Dataset, PoissonBatches, Source

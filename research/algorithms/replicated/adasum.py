@@ -16,9 +16,9 @@ must be a power of two, and they exchange whole arrays instead of halves.
 from dataclasses import dataclass, field
 from typing import Literal
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import Rule, ScheduledMessages, always, unchanged
+from research.algorithms.setup import Setup
 from research.communication import Replicas, adasum
 
 

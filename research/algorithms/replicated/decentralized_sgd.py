@@ -17,9 +17,9 @@ from typing import Literal
 
 import jax
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import Rule, ScheduledMessages, always, unchanged
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.meanings import STATE, declare
 from research.communication import Replicas, StepContext, mix

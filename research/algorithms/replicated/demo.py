@@ -24,9 +24,9 @@ from dataclasses import dataclass, field
 import jax
 import jax.numpy as jnp
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import Rule, ScheduledMessages, always, unchanged
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, PositiveInt, PositiveShare
 from research.communication import Replicas, StepContext

@@ -28,7 +28,6 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import AveragingAlgorithm
 from research.algorithms.replicated.engine.rule import (
     Rule,
@@ -38,6 +37,7 @@ from research.algorithms.replicated.engine.rule import (
     every,
     unchanged,
 )
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeInt, PositiveFloat, PositiveInt
 from research.base.spelling import setting

@@ -20,9 +20,9 @@ from dataclasses import dataclass
 import jax
 import jax.numpy as jnp
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import Rule, ScheduledMessages, at, every, unchanged
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveInt
 from research.communication import Replicas, StepContext

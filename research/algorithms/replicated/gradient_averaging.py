@@ -28,7 +28,6 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from research.aggregation.robust import RobustRule
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import AveragingAlgorithm
 from research.algorithms.replicated.engine.rule import (
     Rule,
@@ -38,6 +37,7 @@ from research.algorithms.replicated.engine.rule import (
     at,
     unchanged,
 )
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeInt, option_name
 from research.communication import Collective, Replicas, StepContext, TopK

@@ -23,9 +23,9 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import Rule, ScheduledMessages, in_turn, unchanged
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.communication import Message, Replicas, StepContext
 from research.communication.gossip import shift_messages

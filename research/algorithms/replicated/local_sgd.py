@@ -16,10 +16,10 @@ after steps H, 2·H, ...
 
 from dataclasses import dataclass
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.diloco import outer_rule
 from research.algorithms.replicated.engine.base import AveragingAlgorithm
 from research.algorithms.replicated.engine.rule import Rule, ScheduledMessages, at, every, unchanged
+from research.algorithms.setup import Setup
 from research.base.configuration import PositiveInt
 from research.communication import Replicas
 

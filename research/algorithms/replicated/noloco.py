@@ -25,7 +25,6 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import (
     Apply,
@@ -35,6 +34,7 @@ from research.algorithms.replicated.engine.rule import (
     at,
     unchanged,
 )
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, PositiveFloat, PositiveInt
 from research.communication import Replicas, StepContext

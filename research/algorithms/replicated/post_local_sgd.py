@@ -17,9 +17,9 @@ middle of the run by default, and does not follow the schedule of the learning r
 from dataclasses import dataclass
 from typing import Any
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import Rule, ScheduledMessages, at, before, every
+from research.algorithms.setup import Setup
 from research.base.configuration import NonNegativeInt, PositiveInt
 from research.communication import Mean, Replicas
 

@@ -24,9 +24,9 @@ from typing import Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import AveragingAlgorithm
 from research.algorithms.replicated.engine.rule import Rule, ScheduledMessages, at, every, unchanged
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, PositiveFloat, PositiveInt
 from research.communication import Replicas, StepContext

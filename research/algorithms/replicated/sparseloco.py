@@ -26,10 +26,10 @@ mean instead of two magnitudes. templar packs a position into 12 bits instead of
 from dataclasses import dataclass, field
 from typing import Literal
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.diloco import outer_rule
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import Rule
+from research.algorithms.setup import Setup
 from research.base.configuration import Decay, PositiveFloat, PositiveInt, PositiveShare
 from research.communication import Replicas
 from research.communication.blocks import largest_of_blocks

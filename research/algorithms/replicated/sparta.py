@@ -25,7 +25,6 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import PartitionSpec
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import (
     Rule,
@@ -34,6 +33,7 @@ from research.algorithms.replicated.engine.rule import (
     in_turn,
     unchanged,
 )
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import PositiveInt
 from research.communication import Replicas, StepContext

@@ -39,7 +39,6 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.diloco import OuterState, outer_step
 from research.algorithms.replicated.engine.base import AveragingAlgorithm
 from research.algorithms.replicated.engine.rule import (
@@ -50,6 +49,7 @@ from research.algorithms.replicated.engine.rule import (
     unchanged,
     with_dtypes_of,
 )
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeInt, PositiveFloat, PositiveInt, Share
 from research.communication import Collective, Replicas, StepContext

@@ -9,8 +9,10 @@ Checked against SGD on a linear regression in NumPy. No departure is known.
 from dataclasses import dataclass
 from typing import ClassVar
 
-from research.algorithms.algorithm import Functions, Setup, Training, on_shared_batches
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
+from research.algorithms.functions import Functions
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training, on_shared_batches
 from research.learner import Learner
 
 

@@ -12,7 +12,10 @@ from dataclasses import fields, is_dataclass
 from functools import cache
 from typing import TypeVar, cast
 
-from research.algorithms.algorithm import Algorithm, Functions, Setup, Training
+from research.algorithms.algorithm import Algorithm
+from research.algorithms.functions import Functions
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training
 from research.base.configuration import is_in_package
 from research.hosts.group.log import silenced
 

@@ -342,7 +342,7 @@ class Stepper:
     @property
     def model(self) -> TrainedModel:
         """The model of this step, like `Run.model`."""
-        schema = self._setup.data.schema
+        schema: Any = self._setup.data.schema
         functions = self._training.functions
         return TrainedModel(
             functions, self._setup.mesh, self._run.state, self.steps, lambda: schema

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from research import SGD, ArraysConfig, train
-from research.algorithms.algorithm import Training
+from research.algorithms.training import Training
 from research.deployment.actors import run as launcher
 from research.deployment.actors.ray_engine import Options
 from research.errors import Preempted, RunError, UserError

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import research
-from research.algorithms.algorithm import Training
+from research.algorithms.training import Training
 from research.errors import Preempted
 from research.hosts.group.stopping import StopRequest
 from research.run_folder.storage.folder import Outcome, complete_steps

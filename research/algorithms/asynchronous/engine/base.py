@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import optax
 
-from research.algorithms.algorithm import Algorithm, Functions, Setup, Training, on_shared_batches
+from research.algorithms.algorithm import Algorithm
 from research.algorithms.asynchronous.engine.functions import GradientFunctions, LocalStepFunctions
 from research.algorithms.asynchronous.engine.parameter_server import GradientRule, UpdateRule
 from research.algorithms.asynchronous.engine.virtual_time import (
@@ -22,7 +22,10 @@ from research.algorithms.asynchronous.engine.virtual_time import (
     LocalStepTimeline,
     MergePolicy,
 )
+from research.algorithms.functions import Functions
 from research.algorithms.sent_part import SentPart
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training, on_shared_batches
 from research.base.configuration import (
     NonNegativeFloat,
     NonNegativeInt,

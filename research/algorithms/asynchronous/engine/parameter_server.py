@@ -31,8 +31,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from research.algorithms.algorithm import Functions, State
 from research.algorithms.asynchronous.engine.virtual_time import MergePolicy
+from research.algorithms.functions import Functions, State
 from research.algorithms.replicated.diloco import outer_step
 from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.base import Tree

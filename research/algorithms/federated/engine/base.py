@@ -33,7 +33,7 @@ from research.aggregation import Clip, Stage
 from research.aggregation.attacks import Mimic
 from research.aggregation.robust import RobustRule
 from research.aggregation.stages import Senders, StageFunctions, check_chain
-from research.algorithms.algorithm import Algorithm, PrivacyNeeds, Setup, Training
+from research.algorithms.algorithm import Algorithm, PrivacyNeeds
 from research.algorithms.federated.engine.aggregation import build_chain
 from research.algorithms.federated.engine.client_storage import HostStorageFunctions, fits_on_device
 from research.algorithms.federated.engine.functions import FederatedFunctions, FederatedTraining
@@ -45,6 +45,8 @@ from research.algorithms.federated.engine.method import (
     zeros_like,
 )
 from research.algorithms.federated.engine.step import FederatedStep
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import (
     Decay,

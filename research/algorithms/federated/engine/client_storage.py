@@ -19,10 +19,10 @@ from typing import Any
 import jax
 import numpy as np
 
-from research.algorithms.algorithm import Setup
 from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.engine.round import FederatedState
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.hosts.group import processes
 from research.hosts.system.device_memory import fullest_device

@@ -20,7 +20,7 @@ import numpy as np
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.algorithm import PrivacyNeeds, Setup, Training
+from research.algorithms.algorithm import PrivacyNeeds
 from research.algorithms.federated.engine.base import FederatedAlgorithm
 from research.algorithms.federated.engine.functions import FederatedFunctions, split_client_info
 from research.algorithms.federated.engine.method import Client, LocalBatches
@@ -28,6 +28,8 @@ from research.algorithms.federated.engine.round import ClientResults, FederatedS
 from research.algorithms.private.engine.base import budget_of_units, check_separable
 from research.algorithms.private.engine.clipping import ClippedSum, per_example
 from research.algorithms.sensitivity import Clipping
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, PositiveInt, PositiveShare
 from research.base.meanings import STATE, declare

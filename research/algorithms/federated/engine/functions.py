@@ -25,7 +25,6 @@ import numpy as np
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.algorithm import Functions, Setup, State, Training
 from research.algorithms.federated.engine.aggregation import Aggregation
 from research.algorithms.federated.engine.local_optimizer import local_optimizer
 from research.algorithms.federated.engine.method import FederatedMethod, LocalBatches
@@ -38,6 +37,9 @@ from research.algorithms.federated.engine.round import (
     joined,
     shardings,
 )
+from research.algorithms.functions import Functions, State
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import option_name
 from research.communication.collective import DEVICE

@@ -27,9 +27,10 @@ import optax
 
 from research.aggregation import Attack
 from research.aggregation.stages import StageFunctions
-from research.algorithms.algorithm import Algorithm, Setup
+from research.algorithms.algorithm import Algorithm
 from research.algorithms.federated.engine.aggregation import build_chain
 from research.algorithms.federated.engine.parts import fill, join, select_like
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeInt, PositiveInt, divisors
 from research.base.meanings import STATE, declare

@@ -33,8 +33,8 @@ import numpy as np
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.algorithm import Functions, Setup, Training
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
+from research.algorithms.functions import Functions
 from research.algorithms.own_loss import TreeModule
 from research.algorithms.private.engine.clipping import (
     ClipMicrobatch,
@@ -48,6 +48,8 @@ from research.algorithms.private.engine.clipping import (
     traced_layers,
 )
 from research.algorithms.sensitivity import Clipping
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, PositiveInt
 from research.base.meanings import STATE, declare

@@ -22,11 +22,13 @@ import optax
 
 from research.aggregation.attacks import UpdateAttack
 from research.aggregation.robust import PlainMean, RobustRule, combine_gathered
-from research.algorithms.algorithm import Algorithm, Setup, Training, on_shared_batches
+from research.algorithms.algorithm import Algorithm
 from research.algorithms.replicated.engine.functions import ReplicatedFunctions
 from research.algorithms.replicated.engine.rule import Rule, on_part
 from research.algorithms.replicated.engine.step import ReplicatedStep
 from research.algorithms.sent_part import SentPart
+from research.algorithms.setup import Setup
+from research.algorithms.training import Training, on_shared_batches
 from research.base import Tree
 from research.base.configuration import PositiveInt, option_name
 from research.base.meanings import STATE, declare

@@ -25,7 +25,7 @@ import optax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.algorithm import Functions
+from research.algorithms.functions import Functions
 from research.algorithms.integer_state import mean_of_rows
 from research.algorithms.replicated.engine.rule import (
     Rule,

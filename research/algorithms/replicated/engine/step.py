@@ -14,7 +14,7 @@ import optax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.algorithm import Algorithm, Setup
+from research.algorithms.algorithm import Algorithm
 from research.algorithms.around_step import (
     AlgorithmStep,
     Inputs,
@@ -33,6 +33,7 @@ from research.algorithms.replicated.engine.functions import (
     traffic,
 )
 from research.algorithms.replicated.engine.rule import Rule, unchanged, with_dtypes_of
+from research.algorithms.setup import Setup
 from research.base import Tree
 from research.communication import Replicas, StepContext
 from research.communication.collective import DEVICE, leaves_by_name

@@ -23,7 +23,6 @@ import numpy as np
 
 from research.aggregation.groups import assign_groups
 from research.aggregation.stages import AggregationContext
-from research.algorithms.algorithm import State
 from research.algorithms.federated.engine.aggregation import SeparateUpdates, num_client_stages
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.algorithms.federated.engine.functions import (
@@ -33,6 +32,7 @@ from research.algorithms.federated.engine.functions import (
 )
 from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.engine.round import ClientResults, FederatedState, UpdateSums
+from research.algorithms.functions import State
 from research.data import Source
 from research.data.federated.cohorts import EMPTY
 from research.deployment.federation.at_server.rounds import Journal, Rounds
