@@ -13,6 +13,7 @@ import pytest
 from PIL import Image
 
 import research
+from research.algorithms import DiLoCo
 from research.errors import UserError
 from research.hosts.system import hardware
 from research.run_folder.pages.html_page import content_of
@@ -114,6 +115,17 @@ def test_the_norms_of_layers_are_those_of_the_logged_step(jit, tmp_path):
     for kind, tree in {"parameter": before, "gradient": jax.grad(loss)(before, batch(2))}.items():
         expected = {layer: float(optax.tree.norm(tree[layer])) for layer in tree}
         assert norms[kind].to_dict() == pytest.approx(expected, rel=1e-4)  # sums in float32
+
+
+def test_replicas_on_one_device_log_the_mean_of_their_norms(tmp_path):
+    step = research.jit(descend, algorithm=DiLoCo(replicas=2, period=2), mesh={"data": 1})
+    with open_run(tmp_path, 1, log_layers=True) as run:
+        state = run.restore_or(lambda: step.init(create, batch(0)))
+        for _ in run:
+            run.record(step(state, batch(0))[0])
+    norms = [optax.tree.norm(jax.grad(loss)(create(), x)["up"]) for x in np.split(batch(0), 2)]
+    found = research.load(tmp_path).norms()["gradient"]["up"]
+    assert found == pytest.approx(np.mean(norms), rel=1e-4)  # sums in float32
 
 
 def test_two_losses_in_a_scan_have_their_own_layers(tmp_path):

@@ -404,7 +404,8 @@ class MeshStep:
         @wraps(self._function)
         def traced(*arguments: Tree, **named: Tree) -> Tree:
             call = arguments, named
-            rewrites = guards(may_map=plan.mesh.size > 1, is_finished=OUTERMOST.value.is_guarded)
+            # Replicas and clients run in a `shard_map`, even on one device.
+            rewrites = guards(may_map=True, is_finished=OUTERMOST.value.is_guarded)
             causes: list[str] = []
             with phase("tracing"), _FINDINGS.changed(slow_batches=causes):
                 result = call_rewritten(partial(constrained, call), *rewrites, finish=finished)

@@ -83,8 +83,10 @@ def _program_of(call: StepCall) -> Program:
     text = call.lower(*call.arguments, **call.named).compile().as_text() or ""
     if "jvp(" not in text:  # an evaluation
         return Program(text, call.mesh)
+    if call.rows is None:  # as in a round of clients, whose program has room for idle steps
+        return Program(text, call.mesh, flops=math.nan, examples=math.nan)
     # A step that scans over several batches gets no array with the rows of its loss.
     arrays = jax.tree.leaves((call.arguments, call.named))
     has_batch = any(getattr(array, "shape", ())[:1] == (call.rows,) for array in arrays)
-    examples = call.rows if call.rows and has_batch else math.nan
+    examples = call.rows if has_batch else math.nan
     return Program(text, call.mesh, flops_without_remat(parse(text)) * call.mesh.size, examples)
