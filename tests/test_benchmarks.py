@@ -212,9 +212,8 @@ FIGURES = {
         "takes {exact noise/seconds/median:.1ms} ms instead of {fast/seconds/median:.1ms} ms"
     ],
     "pretrained": [
-        "| {load/reigen:.1f} s | {step/reigen:.1f} s | {memory/reigen:.1f} GB | "
-        "{token/reigen:.3f} s |",
-        "| {load/peft:.1f} s | {step/peft:.1f} s | {memory/peft:.1f} GB | {token/peft:.3f} s |",
+        "| {load/reigen:.1f} s | {step/reigen:.1f} s | {memory/reigen:.1f} GB |",
+        "| {load/peft:.1f} s | {step/peft:.1f} s | {memory/peft:.1f} GB |",
     ],
 }
 """For each result file, texts of docs/benchmarks.md with the paths of their numbers."""

@@ -128,7 +128,7 @@ def test_dropout_batch_norm_adam_bfloat16_and_noisy_algorithms_are_not_blamed(la
     printed = capfd.readouterr().out
     assert "equal without stages (data 2)" in printed and "equal in mixed precision" in printed
     assert printed.count("equal with stages") == 2 and "not compared" not in printed
-    assert "2 microbatches change the loss" in printed
+    assert "microbatches change the loss" not in printed
 
 
 class Chaotic(nnx.Linear):
@@ -142,13 +142,14 @@ def test_updates_that_rounding_decides_are_not_called_equal(capfd):
     assert "cannot decide without stages" in capfd.readouterr().out
 
 
-def test_a_balance_loss_that_microbatches_change_is_found_unless_it_is_stated():
+def test_microbatches_change_a_balance_loss_only_if_that_is_stated(capfd):
     assert not list(MICROBATCHES(Trial(EXPERIMENT)))
     balanced = EXPERIMENT.replace(model=Model(layers=1, network=Balanced), loss=with_balance)
-    [problem] = MICROBATCHES(trial := Trial(balanced.replace(loss_by_microbatch=True)))
-    assert problem.startswith("2 microbatches change the loss from")
+    assert not list(MICROBATCHES(Trial(balanced)))
+    assert "change the loss" not in capfd.readouterr().out
+    assert not list(MICROBATCHES(trial := Trial(balanced.replace(loss_by_microbatch=True))))
+    assert "2 microbatches change the loss from" in capfd.readouterr().out
     assert not list(CHECKS["examples are independent in evaluation"](trial))
-    assert not list(MICROBATCHES(Trial(balanced.replace(independent_examples=False))))
 
 
 def spread(outputs, batch):
@@ -182,7 +183,7 @@ def test_the_reference_replaces_the_scales_of_float8_as_flax_does():
 
     with jax.set_mesh(reference.setup.mesh):
         first, batch = reference.model.init(), reference._batches[0]
-        found = reference.means(first.parameters, first.buffers, 1)[-1]
+        found = reference.means(first.parameters, first.buffers)[-1]
     variables = {"params": first.parameters, "_overwrite_with_gradient": first.buffers}
     state = TrainState.create(apply_fn=None, params=variables, tx=optax.sgd(0.1))
     state = state.apply_gradients(grads=jax.jit(jax.grad(total))(variables, batch))
