@@ -48,10 +48,12 @@ def run_on_gpus(count, words, folder, environment):
 
 
 def assert_step_is_for_gpus(programs, name, count):
-    [step] = [program for program in programs if program["name"] == name]
-    assert step["platforms"] == ["gpu"] * count
-    assert step["options"]["xla_gpu_enable_latency_hiding_scheduler"] is True
-    assert step["options"]["xla_gpu_enable_triton_gemm"] is False
+    steps = [program for program in programs if program["name"] == name]
+    assert len(steps) in (1, 2)  # a chosen plan has measured the memory of the same program
+    for step in steps:
+        assert step["platforms"] == ["gpu"] * count
+        assert step["options"]["xla_gpu_enable_latency_hiding_scheduler"] is True
+        assert step["options"]["xla_gpu_enable_triton_gemm"] is False
     # NCCL reads its mode at the first collective, which any program for several GPUs may have.
     modes = {program["launch_mode"] for program in programs if len(program["platforms"]) == count}
     assert modes == {"GROUP" if count > 1 else None}

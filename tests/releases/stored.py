@@ -45,6 +45,8 @@ def use_one_device(monkeypatch):
     import jax
 
     from research.parallel.spmd.mesh import MeshConfig
+    from research.runs import opening
 
     build = MeshConfig.build
     monkeypatch.setattr(MeshConfig, "build", lambda self, _=None: build(self, jax.devices()[:1]))
+    monkeypatch.setattr(opening, "as_new_run", lambda experiment: experiment)  # no plan for one
