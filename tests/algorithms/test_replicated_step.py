@@ -130,6 +130,27 @@ def test_map_changes_each_replica_between_two_steps():
         step.map(lambda own: own["weights"], state)
 
 
+def test_lookups_in_and_beside_the_loss_run_on_three_axes():
+    """XLA ends the process at some of these, unless they have their guards."""
+
+    def function(weights, batch):
+        states, actions = batch
+        target = network(weights["network"], weights["table"][actions]).max(axis=1)
+
+        def error(weights):
+            values = network(weights["network"], weights["table"][states])
+            return jnp.mean((values[jnp.arange(len(actions)), actions] - target) ** 2)
+
+        gradients = research.grad(error)(weights)
+        return jax.tree.map(lambda w, g: w - 0.1 * g, weights, gradients), None
+
+    first = {"network": WEIGHTS, "table": BATCHES[0]}
+    batch = np.arange(32), np.arange(32) % 8
+    mesh = {"replica": 2, "fsdp": 2, "tensor": 2}
+    step, state, _ = trained(function, lambda: first, LocalSGD(replicas=2, period=1), [batch], mesh)
+    assert_close(step.unreplicate(state), function(first, batch)[0])
+
+
 def gan_step(generator, critic, x, key):
     noise = jax.random.normal(key, x.shape)
 

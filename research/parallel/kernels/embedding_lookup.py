@@ -212,8 +212,8 @@ def _innermost_manual_mesh(nesting: Nesting) -> AbstractMesh | None:
 
 
 def _is_lookup(equation: JaxprEqn, is_of_user: bool) -> bool:
-    """Returns whether `equation` gathers or scatters several rows in a user's module, or entries
-    of each example anywhere, as `take_along_axis` does."""
+    """Returns whether `equation` gathers or scatters at several indexes in a user's code, or
+    entries of each example anywhere, as `take_along_axis` does."""
     numbers = equation.params["dimension_numbers"]
     _, indexes, *updates = equation.invars
     rows: Atom
@@ -225,10 +225,9 @@ def _is_lookup(equation: JaxprEqn, is_of_user: bool) -> bool:
         row_dimensions = numbers.update_window_dims
     # `vmap` leaves dimensions of size 1 in a lookup of single entries.
     are_entries = all(shape(rows)[dimension] == 1 for dimension in row_dimensions)
-    takes_rows = is_of_user and bool(row_dimensions)
     takes_entries_by_example = are_entries and bool(numbers.operand_batching_dims)
     has_several_indexes = math.prod(shape(indexes)[:-1]) > 1
-    return (takes_rows or takes_entries_by_example) and has_several_indexes
+    return (is_of_user or takes_entries_by_example) and has_several_indexes
 
 
 def _with_whole_table(equation: JaxprEqn) -> list[JaxprEqn]:

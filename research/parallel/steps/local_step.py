@@ -24,6 +24,7 @@ from research.base.configuration import multiples_near
 from research.errors import UserError, in_one_line, place_of_error
 from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.jaxprs.tracing import abstract_value
+from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.paths import Path, nested
 from research.parallel.library.comparison import Call
 from research.parallel.library.mesh_step import Flat, MeshStep, Signature, StepPlan
@@ -85,7 +86,8 @@ class LocalSteps:
         @wraps(step._function)
         def pure(*arguments: Tree, **named: Tree) -> Tree:
             merged = merge_modules(arguments[: len(state)])
-            result = step._plain(*merged, *arguments[len(state) :], **named)
+            with jax.named_scope(OWN_MODULE):  # lookups beside the loss need guards too
+                result = step._plain(*merged, *arguments[len(state) :], **named)
             return split_modules(merged), split_modules(result)
 
         self.state = state
