@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial, update_wrapper
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -90,6 +90,7 @@ class AlgorithmStep:
         """The algorithm computes so many `copies` of the model in a call (None: any number)."""
         update_wrapper(self, step._function, updated=())
         self._step = step
+        self._around = algorithm.around
         self._method = type(algorithm).__name__
         self._name = step._name
         live_steps.discard(step)  # only this object takes the user's state
@@ -191,6 +192,7 @@ class AlgorithmStep:
             self._placed = _named(local, self._shardings(local, self._shapes))
         self._expected = _outline(_named(local, self._shapes))
         self._steps = steps
+        self._init_call = (create, *arguments), named
         log(self._summary())
 
         def start() -> State:
@@ -363,6 +365,15 @@ class AlgorithmStep:
 
         call = Flat.of(((local.state_shapes, local.input_shapes), {}))
         return AsWritten(forward_program(like_state, call), static=[])
+
+    def _on_devices(self, devices: Sequence[jax.Device]) -> "AlgorithmStep":
+        """Returns the same step after its `init` for other `devices`, which may be absent."""
+        if self._steps is None:
+            raise self._not_from_init()
+        moved = cast(AlgorithmStep, self._around(self._step._on_devices(devices)))
+        arguments, named = self._init_call
+        jax.eval_shape(lambda: hide_settings(moved.init(*arguments, **named)))
+        return moved
 
     def _program(self, local: LocalStep) -> MeshStep:
         plan = StepPlan(

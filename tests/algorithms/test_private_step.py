@@ -45,6 +45,7 @@ def test_the_gradient_is_the_mean_of_clipped_ones_with_the_stated_noise():
         algorithm = DPSGD(noise_multiplier=noise, clip_norm=bound, microbatch=4, seed=0)
         step, state = started(algorithm, len(DATA), {"data": 2, "fsdp": 2, "tensor": 2})
         [batch] = step.batches(state, DATA, steps=1, accept="simulated-privacy")
+        assert noise > 1 or step.check(state, batch)
         state, value = step(state, batch)
         gradients.append(as_vector(WEIGHTS) - as_vector(step.unreplicate(state)[0]))
     assert_close(2 * gradients[0] - gradients[1], expected)

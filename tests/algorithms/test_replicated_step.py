@@ -311,6 +311,11 @@ def test_check_compares_with_one_device_and_sees_a_wrong_gradient(monkeypatch):
         checked()
 
 
+def test_inspect_reads_the_program_of_the_replicas():
+    step, state, _ = trained(*plain_step(), DiLoCo(replicas=2), BATCHES[:1], {"replica": 2})
+    assert research.inspect(step, state, BATCHES[0]).mesh["replica"] == 2
+
+
 def without_result(weights, x):
     return research.grad(loss)(weights, x)
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import jax
 
+from research.algorithms.around_step import AlgorithmStep
 from research.base import Tree
 from research.base.configuration import is_shipped, normalized
 from research.cost.plans import Plan, Planning
@@ -83,7 +84,7 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
     before = jax.config.values[LINES_IN_KEY]
     jax.config.update(LINES_IN_KEY, True)  # a cached program would have the lines of an older file
     try:
-        if isinstance(target, Jit):
+        if isinstance(target, Jit | AlgorithmStep):
             return inspect_whole_step(target, arguments, topology)
         if hasattr(target, "sharded"):
             return inspect_step(target, arguments, topology)

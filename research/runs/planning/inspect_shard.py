@@ -16,6 +16,7 @@ import numpy as np
 from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from jax.stages import Lowered, Wrapped
 
+from research.algorithms.around_step import AlgorithmStep
 from research.base import Tree
 from research.communication.message import Expected
 from research.cost.expected_communication import traffic
@@ -63,20 +64,26 @@ def inspect_step(step: Any, arguments: tuple[Tree, ...], topology: str | None) -
 
 
 def inspect_whole_step(
-    step: Jit, arguments: tuple[Tree, ...], topology: str | None
+    step: Jit | AlgorithmStep, arguments: tuple[Tree, ...], topology: str | None
 ) -> ShardInspection:
     """Is `inspect_step` for a step from `research.jit`."""
     if topology is None:
         return _inspect_planned(step, arguments)
-    stated = step._of_shard.mesh
-    if stated is not None and not step._of_shard.takes_all_devices:
+    options = (step if isinstance(step, Jit) else step._step)._of_shard
+    stated = options.mesh
+    if stated is not None and not options.takes_all_devices:
         sizes = stated.shape if isinstance(stated, Mesh) else stated
         topology = _topology_for(AbstractMesh(tuple(sizes.values()), tuple(sizes)), topology)
     with compiling_for(topology) as devices:
         return _inspect_planned(step._on_devices(devices), shapes_on_no_mesh(arguments))
 
 
-def _inspect_planned(step: Jit, arguments: tuple[Tree, ...]) -> ShardInspection:
+def _inspect_planned(step: Jit | AlgorithmStep, arguments: tuple[Tree, ...]) -> ShardInspection:
+    if isinstance(step, AlgorithmStep):
+        local, state, inputs = step._call(arguments, {})
+        program = step._programs(local)
+        shapes = program.placed_shapes(*shapes_on_no_mesh((state, inputs)))
+        return _inspect_on_mesh(program, shapes, local.mesh)
     with step._pure_call(arguments, {}) as call:
         planned = step._planned(call)
         if planned.main is None:

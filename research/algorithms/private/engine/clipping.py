@@ -160,7 +160,7 @@ def sum_over_microbatches(
     """
     mesh = jax.sharding.get_abstract_mesh() if learner is None else learner.mesh
     gathers = learner is not None and learner.zero < 3
-    manual = {"data"} if mesh.shape["data"] > 1 and not gathers else set()
+    manual = {"data"} if mesh.shape.get("data", 1) > 1 and not gathers else set()
     has_examples = jnp.any(into_microbatches(weights_of_examples(batch), microbatches) > 0, axis=1)
     count = jnp.max(jnp.where(has_examples, jnp.arange(1, microbatches + 1), 0))
 

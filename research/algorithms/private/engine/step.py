@@ -128,8 +128,7 @@ class PrivateStep(AlgorithmStep):
         keys = StepKeys.of(None, algorithm.seed)
         rows, microbatches = padded_batch(plan.most, algorithm.microbatch, local.mesh)
         sampler = algorithm.batches(source, plan.event, rows, microbatches, keys)
-        shards = local.weights.of(abstract(local.state_shapes, local.state_shardings))
-        gradient = PrivateGradient(algorithm.mechanism(plan, keys), microbatches, shards)
+        gradient = PrivateGradient(algorithm.mechanism(plan, keys), microbatches, _shards(local))
         self._gradient = gradient
         self._programs.cache_clear()  # they have the noise of earlier batches
 
@@ -173,8 +172,10 @@ class PrivateStep(AlgorithmStep):
 
     def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
         _prove_privacy(local)
-        gradient = self._gradient
-        assert gradient is not None
+        drawn = self._gradient
+        assert drawn is not None
+        # The reference of `check` has another mesh, and must draw the same noise.
+        gradient = PrivateGradient(drawn.mechanism, drawn.microbatches, _shards(local))
         own: Spending = state.algorithm
         plain = local.on_one_device()
         is_adaptive = gradient.mechanism.quantile is not None
@@ -213,6 +214,11 @@ class PrivateStep(AlgorithmStep):
             "clip_norm": np.linalg.norm(jax.device_get(own.bounds)),
             "examples_dropped": own.dropped,
         }
+
+
+def _shards(local: LocalStep) -> Tree:
+    shardings = [NamedSharding(local.mesh, sharding.spec) for sharding in local.state_shardings]
+    return local.weights.of(abstract(local.state_shapes, shardings))
 
 
 def _with_ledger(own: Spending, ledger: Ledger) -> Spending:
