@@ -24,9 +24,10 @@ class Detours(NamedTuple):
         stored = read_json(path := folder.path / "detours.json")
         try:
             skips = {int(step): int(count) for step, count in stored.get("skips", {}).items()}
-        except (AttributeError, TypeError, ValueError) as error:
+            branch_step = None if stored.get("branch_step") is None else int(stored["branch_step"])
+        except (AttributeError, OverflowError, TypeError, ValueError) as error:
             raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
-        return cls(skips, stored.get("branch_step"))
+        return cls(skips, branch_step)
 
     def write(self, folder: RunFolder) -> None:
         folder.write("detours", self._asdict())
