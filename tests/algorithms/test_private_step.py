@@ -92,6 +92,21 @@ def test_only_drawn_batches_train_and_only_within_the_budget():
         step(state, batch)
 
 
+def test_a_print_after_the_gradient_shows_no_single_example():
+    printed = []
+
+    @research.jit(algorithm=DPSGD(noise_multiplier=2.0), mesh={"data": 1})
+    def step(weights, x):
+        value, gradients = research.value_and_grad(loss)(weights, x)
+        jax.debug.callback(printed.append, value)
+        return jax.tree.map(jnp.subtract, weights, gradients)
+
+    state = step.init(lambda: WEIGHTS, DATA[:8])
+    step(state, next(step.batches(state, DATA, steps=1)))
+    jax.effects_barrier()
+    assert len(printed) == 1
+
+
 def test_a_seed_is_a_risk_that_must_be_accepted():
     step, state = started(DPSGD(seed=0), 8)
     with pytest.raises(UserError, match=r'ε does not hold.*accept="simulated-privacy"'):

@@ -12,7 +12,7 @@ Its other results, such as the loss, are not private.
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -242,6 +242,11 @@ def _prove_privacy(local: LocalStep) -> None:
             ).at(cut.place)
 
 
+class _ReachedLoss(BaseException):
+    """Ends the trace of a step at its loss, so that a `jax.debug.print` after it shows no single
+    example. A user's `except Exception` lets it pass."""
+
+
 def _loss_of_example(local: LocalStep, shifts: Tree, others: Tree, batch: Batch) -> Tree:
     """Is the objective of `per_example`: the step's loss with `shifts` added to its weights.
 
@@ -249,29 +254,24 @@ def _loss_of_example(local: LocalStep, shifts: Tree, others: Tree, batch: Batch)
     weights, or if the loss reads them a second time as constants.
     """
     arrays, shared = others
-    losses = []
 
-    def note_loss(objective: Objective, weights: Tree, usual: Differentiate) -> Tree:
+    def stop_at_loss(objective: Objective, weights: Tree, usual: Differentiate) -> NoReturn:
         zeros = jax.tree.map(jnp.zeros_like, weights)
         shifted = jax.tree.map(jnp.add, weights, local.to_cut(shifts, zeros, weights))
         with DIFFERENTIATE(None):
-            loss, aux = objective(shifted)
-        losses.append(loss.astype(jnp.float32))
-        return jax.tree.map(_as_constant, (loss, aux)), zeros
+            loss, _ = objective(shifted)
+        raise _ReachedLoss(loss.astype(jnp.float32))
 
     secret = jax.random.bits(batch["keys"][0], (2,))  # each example gets its own dropout
     example = {number: batch[str(number)] for number in local.batch_axes}
     try:
         inputs = local.inputs_with(shared, example, *secret)
-        local.run(local.state_with_keys(arrays, *secret), inputs, note_loss)
+        local.run(local.state_with_keys(arrays, *secret), inputs, stop_at_loss)
+    except _ReachedLoss as reached:
+        [loss] = reached.args
     except (TypeError, ValueError) as error:
         raise UserError(
             f"the step fails for a single example ({in_one_line(error)}): take the number of "
             "examples from the shape of the batch"
         ).at(place_of_error(error)) from error
-    [loss] = losses
     return loss, (Sums(Totals(loss=loss, metrics={}, targets=jnp.ones(())), Extras({}, {})), ())
-
-
-def _as_constant(leaf: Tree) -> Tree:
-    return jax.lax.stop_gradient(leaf) if isinstance(leaf, jax.Array) else leaf
