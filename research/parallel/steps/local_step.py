@@ -72,7 +72,9 @@ def size_of_replica_axis(step: Jit, copies: int | None) -> int:
     devices = step._devices or jax.devices()
     if copies is not None:
         return math.gcd(copies, len(devices))
-    islands = {getattr(device, "slice_index", device.process_index) for device in devices}
+    # For JAX, a host with GPUs is a slice too, but all CPUs are one slice.
+    island = "process_index" if devices[0].platform == "cpu" else "slice_index"
+    islands = {getattr(device, island, 0) for device in devices}
     return len(islands) if len(islands) > 1 else len(devices)
 
 
