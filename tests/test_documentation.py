@@ -33,11 +33,12 @@ from research.losses import LOSSES
 from research.models import TransformerConfig
 from research.models.huggingface.families import write_config
 from research.optimizers import OPTIMIZERS
+from research.parallel.library.options import Options
 from research.runs.results.compare_runs import RunGroups
 from research.tools.cli.main import main
 from research.tools.cli.options import change
 from research.tools.doctor.report import Report
-from tests.releases.listing import code_blocks, commands, released_examples
+from tests.releases.listing import code_blocks, commands, programs, released_examples
 
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
@@ -51,7 +52,7 @@ DIGITS = ROOT / "configs" / "digits.py"
 
 
 COMMANDS_OF_PAGES = sorted({(page.name, line) for page in PAGES for line in commands(page)})
-PROGRAMS = {page.stem: blocks for page in PAGES if (blocks := code_blocks(page, "python"))}
+PROGRAMS = programs(PAGES)
 
 # The examples of the last release must keep working, also after the manual has changed them.
 RELEASED = released_examples()
@@ -412,6 +413,15 @@ def test_every_page_is_in_the_index() -> None:
     index = (ROOT / "docs" / "index.md").read_text()
     for page in (ROOT / "docs").glob("*.md"):
         assert page.name == "index.md" or f"]({page.name})" in index
+
+
+def test_the_table_of_options_has_all_of_a_step_and_of_a_run() -> None:
+    text = (ROOT / "docs" / "options.md").read_text()
+    assert not [field.name for field in fields(Options) if f"`{field.name}=" not in text]
+    for part in ("compute", "sharding", "pipeline"):
+        names = {field.name for field in fields(getattr(Experiment(), part))} - {"chosen"}
+        listed = re.findall(rf"--{part}\.([\w-]+)", text)
+        assert {name.replace("-", "_") for name in listed} == names
 
 
 def test_every_name_of_an_option_is_in_a_table() -> None:

@@ -41,6 +41,14 @@ def code_blocks(page: Path, *languages: str) -> list[str]:
     return [text for language, text in blocks if language in languages]
 
 
+def programs(pages: list[Path]) -> dict[str, list[str]]:
+    """Returns the Python blocks of each page, followed by those of the pages that continue it."""
+    blocks = {page.stem: code for page in pages if (code := code_blocks(page, "python"))}
+    for later in ("own_loop_results", "shard"):
+        blocks["own_loop"] += blocks.pop(later, [])  # earlier releases had a single page
+    return blocks
+
+
 def commands(page: Path) -> list[str]:
     """Returns the `research` commands of a page with an argument, in blocks and sentences."""
     blocks = "\n".join(code_blocks(page, "", "bash")).replace("\\\n", " ")
@@ -56,7 +64,7 @@ def examples(root):
     pages = [page for page in pages if page.stem not in ("compiler", "add_rewrite", "upgrading")]
     return {
         "commands": sorted({line for page in pages for line in commands(page)}),
-        "programs": {page.stem: code for page in pages if (code := code_blocks(page, "python"))},
+        "programs": programs(pages),
         "configs": {file.name: file.read_text() for file in sorted(root.glob("configs/*.py"))},
     }
 
