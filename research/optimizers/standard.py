@@ -144,7 +144,9 @@ class Adagrad(ScheduledOptimizer):
     def transformation(self, rate: optax.Schedule) -> optax.GradientTransformation:
         def update(gradients: Any, state: Any, params: Any = None) -> tuple[Any, Any]:
             sums = jax.tree.map(lambda v, g: v + g**2, state.sum_of_squares, gradients)
-            scaled = jax.tree.map(lambda g, v: g / (jnp.sqrt(v) + self.epsilon), gradients, sums)
+            divisors = jax.tree.map(lambda v: jnp.sqrt(v) + self.epsilon, sums)
+            # The `where` lets the compiler prove that a row without a gradient stays as it is.
+            scaled = jax.tree.map(lambda g, d: g / jnp.where(d > 0, d, 1.0), gradients, divisors)
             return scaled, optax.ScaleByRssState(sums)
 
         init = optax.scale_by_rss(self.initial_accumulator).init

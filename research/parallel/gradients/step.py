@@ -68,6 +68,7 @@ from research.parallel.rewrites.operations.grouped_convolutions import (
     aligned_when_lowered,
 )
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for, rewrites_of_share
+from research.parallel.rewrites.sparse_update import with_sparse_updates
 from research.parallel.spmd.fsdp import (
     are_whole,
     gather_once,
@@ -392,11 +393,13 @@ def add_notes(kept: list[Note], notes: list[Note]) -> None:
 
 
 def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callable[..., Tree]:
-    """Returns `function` with the same results, in a form that XLA can partition."""
+    """Returns `function` with the same results, in a form that XLA can partition, and with sparse
+    updates of its tables."""
 
     @wraps(function)
     def guarded(*arguments: Tree) -> Tree:
-        return call_rewritten(partial(function, *arguments), *guards(may_map))
+        call = partial(function, *arguments)
+        return call_rewritten(call, *guards(may_map), finish=with_sparse_updates)
 
     return guarded
 

@@ -74,6 +74,7 @@ from research.parallel.library.trees import (
     with_contents,
 )
 from research.parallel.rewrites.locality.matrix_owners import with_owners
+from research.parallel.rewrites.sparse_update import with_sparse_updates
 from research.parallel.spmd.mesh import describe
 
 SLOW_CALLS = 4
@@ -399,7 +400,10 @@ class MeshStep:
             names = {equation.primitive.name for equation in equations_of(program)}
             self._calls_python |= not names.isdisjoint(CALLBACKS)
             constants = [_without_other_mesh(array, plan.mesh) for array in program.consts]
-            return with_owners(shards, ClosedJaxpr(program.jaxpr, constants))
+            program = ClosedJaxpr(program.jaxpr, constants)
+            if OUTERMOST.value.is_guarded:  # or a derivative may follow, which reads all rows
+                program = with_sparse_updates(program)
+            return with_owners(shards, program)
 
         @wraps(self._function)
         def traced(*arguments: Tree, **named: Tree) -> Tree:

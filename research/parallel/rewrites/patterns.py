@@ -99,7 +99,9 @@ class Graph:
     def __init__(self, program: Jaxpr, *outer_origins: MutableMapping[int, Origin]):
         self.shifts: set[int] = set()
         """The maxima that opened softmaxes subtract. JAX's own rule takes no derivative by them."""
-        self.opened = {id(equation): _opened(equation, self.shifts) for equation in program.eqns}
+        self.opened = {
+            id(equation): opened_call(equation, self.shifts) for equation in program.eqns
+        }
         """The equations that stand for each equation of the program."""
         self.equations = [equation for parts in self.opened.values() for equation in parts]
         self._positions = {id(equation): at for at, equation in enumerate(self.equations)}
@@ -407,7 +409,7 @@ def is_call_of(equation: JaxprEqn, *sources: str) -> bool:
     return any(text in source for text in sources)
 
 
-def _opened(call: JaxprEqn, shifts: set[int]) -> list[JaxprEqn]:
+def opened_call(call: JaxprEqn, shifts: set[int]) -> list[JaxprEqn]:
     """Returns the equations of one of JAX's own functions, or any other equation as it is.
 
     Adds the maximum of each softmax to `shifts`.
@@ -424,7 +426,7 @@ def _opened(call: JaxprEqn, shifts: set[int]) -> list[JaxprEqn]:
     if program.constvars or not computes_each_output:
         return [call]
     inlined = _inlined(program, call, call.invars, call.outvars)
-    parts = [part for equation in inlined for part in _opened(equation, shifts)]
+    parts = [part for equation in inlined for part in opened_call(equation, shifts)]
     if is_call_of(call, SOFTMAX):
         shifts.update(id(part) for part in parts if part.primitive.name == "reduce_max")
     return parts

@@ -1,0 +1,276 @@
+"""A step updates only the rows of a table that it has read, and has the results of plain JAX."""
+
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import research
+from research.optimizers import Adagrad
+from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
+from research.parallel.rewrites import sparse_update
+from research.parallel.rewrites.sparse_update import with_sparse_updates
+from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch
+
+ROWS, WIDTH = 1024, 4
+
+
+@pytest.fixture(autouse=True)
+def small_tables_count(monkeypatch):
+    monkeypatch.setattr(sparse_update, "FEWEST_ENTRIES", ROWS)
+
+
+def by_hand(update):
+    """Returns an optimizer with a sum of squares as its state."""
+
+    def updated(gradients, squares, weights):
+        squares = jax.tree.map(lambda total, g: total + g**2, squares, gradients)
+        return jax.tree.map(update, gradients, squares), squares
+
+    return optax.GradientTransformation(partial(jax.tree.map, jnp.zeros_like), updated)
+
+
+def normalized(gradients, weights):
+    return jax.tree.map(lambda g: g / jnp.sqrt(jnp.sum(g**2)), gradients)
+
+
+LOOKUPS = {
+    "index": lambda table, ids: table[ids],
+    "take": lambda table, ids: jnp.take(table, ids + 1, axis=0, fill_value=0),
+    "clip": lambda table, ids: jnp.take(table, 2 * ids, axis=0, mode="clip"),
+    "wrap": lambda table, ids: jnp.take(table, ids, axis=0, mode="wrap"),
+    "unsigned": lambda table, ids: table.at[ids.astype(jnp.uint32)].get(mode="clip"),
+    "mapped": lambda table, ids: jax.vmap(lambda row: table[row])(ids),
+    "single": lambda table, ids: table[ids[0, :1]],
+}
+DENSE_LOOKUPS = {
+    "part of a row": lambda table, ids: table[ids, :1],
+    "slice": lambda table, ids: table[ids[0, 0]],
+    "penalty": lambda table, ids: table[ids] + jnp.mean(table**2),
+    "many": lambda table, ids: table[ids[..., None] + jnp.arange(16)].mean(2),
+}
+CLIPPING = {
+    "none": optax.identity(),
+    "norm": optax.clip_by_global_norm(0.01),
+    "entries": optax.clip(0.01),
+    "blocks": optax.clip_by_block_rms(1e-4),
+    "integer": optax.clip(1),
+    "unit": optax.stateless(normalized),  # 0 / 0 if nothing has a gradient
+}
+OPTIMIZERS = {
+    "sgd": optax.sgd(0.1),
+    "schedule": optax.sgd(optax.linear_schedule(0.1, 0.0, 4)),
+    "infinite rate": optax.sgd(np.inf),
+    "adagrad": optax.adagrad(0.1),
+    "adagrad from 0": optax.adagrad(0.1, initial_accumulator_value=0.0),
+    "our adagrad": Adagrad().transformation(0.1),
+    "groups": optax.partition(
+        {"rows": optax.adagrad(0.1), "all": optax.adam(0.01, eps=1e-3)},
+        {"table": "rows", "bias": "rows", "layer": "all"},
+    ),
+}
+DENSE_OPTIMIZERS = {
+    "unknown operation": optax.chain(optax.zero_nans(), optax.sgd(0.1)),
+    "inverse": optax.stateless(lambda g, _: jax.tree.map(lambda g: jnp.minimum(1 / g, 0), g)),
+    "momentum": optax.sgd(0.1, momentum=0.9),
+    "adam": optax.adam(0.01, eps=1e-3),  # a smaller ε magnifies the rounding of a gradient
+    "decay": optax.chain(optax.add_decayed_weights(0.1), optax.adagrad(0.1)),
+    "0 / 0": by_hand(lambda g, squares: -g / jnp.sqrt(squares)),
+    "guarded by 0": by_hand(lambda g, s: -g / jnp.where(s > 0, s, 0.0)),
+    "any state": by_hand(lambda g, squares: -g / (jnp.sqrt(squares) + 0.1)),
+    "0 · ∞": by_hand(lambda g, s: -g * jnp.where(s > -1, jax.lax.rsqrt(s + 0.0), 0.0)),
+    "drift": optax.stateless(lambda g, _: jax.tree.map(lambda g: jnp.maximum(g, 1e-3), g)),
+    "shift": optax.stateless(lambda g, _: jax.tree.map(lambda g: g + 1e-3, g)),
+}
+
+
+def step_of(lookups, optimizer, grad=jax.grad):
+    def loss(weights, ids, scale):
+        features = weights["bias"][ids][..., None]
+        for lookup in lookups:
+            features = features + (LOOKUPS | DENSE_LOOKUPS)[lookup](weights["table"], ids)
+        return jnp.mean(scale[:, None, None] * jnp.sin(features @ weights["layer"]))
+
+    def step(weights, state, ids, scale):
+        updates, state = optimizer.update(grad(loss)(weights, ids, scale), state, weights)
+        return optax.apply_updates(weights, updates), state
+
+    return step
+
+
+def sparsely(step):
+    return lambda *arguments: call_rewritten(partial(step, *arguments), finish=with_sparse_updates)
+
+
+def new_weights():
+    random = np.random.default_rng(0)
+    shapes = {"table": (ROWS, WIDTH), "bias": (ROWS,), "layer": (WIDTH, WIDTH)}
+    return {name: random.normal(size=shape).astype(np.float32) for name, shape in shapes.items()}
+
+
+def batches():
+    """Yields ids with repetitions and outside of the table, and then gradients of 0 and NaN."""
+    random = np.random.default_rng(1)
+    edges = [0, 1, -1, -2, ROWS - 1, ROWS, -ROWS, -ROWS - 1, 5 * ROWS]
+    ones = np.ones(8, np.float32)
+    yield random.integers(ROWS, size=(8, 3)), ones
+    yield random.choice(edges, size=(8, 3)), ones
+    yield np.full((8, 3), 7), ones
+    yield random.integers(ROWS, size=(8, 3)), 0 * ones
+    yield random.integers(ROWS, size=(8, 3)), np.array([np.nan, *ones[1:]], np.float32)
+    yield random.integers(ROWS, size=(8, 3)), ones
+
+
+def is_sparse(program):
+    """Returns whether no equation builds the whole gradient of the table."""
+    scatters = [each for each in equations_of(program) if each.primitive.name == "scatter-add"]
+    return all(each.outvars[0].aval.shape != (ROWS, WIDTH) for each in scatters)
+
+
+def compare(step, plain, optimizer):
+    """Compares the results for all batches, and returns whether the step is sparse."""
+    weights = new_weights()
+    state = jax.device_get((weights, optimizer.init(weights)))
+    for batch in batches():
+        found, expected = jax.device_get((step(*state, *batch), plain(*state, *batch)))
+        # Only the order of sums differs. NaN must be in the same places.
+        jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-6), found, expected)
+        state = expected[:2]
+    return is_sparse(step.trace(*state, *batch).jaxpr)
+
+
+def check(lookups, clipping="none", name="sgd"):
+    optimizer = optax.chain(CLIPPING[clipping], (OPTIMIZERS | DENSE_OPTIMIZERS)[name])
+    step = step_of(lookups, optimizer)
+    is_proven = name in OPTIMIZERS and {*lookups} <= {*LOOKUPS}
+    assert compare(jax.jit(sparsely(step)), jax.jit(step), optimizer) == is_proven
+
+
+@pytest.mark.parametrize("clipping", CLIPPING)
+def test_adagrad_updates_only_the_read_rows(clipping):
+    check(["index", "take", "clip"], clipping, "adagrad")
+
+
+@pytest.mark.parametrize("name", DENSE_OPTIMIZERS)
+def test_an_optimizer_that_moves_unread_rows_runs_as_written(name):
+    check(["index"], name=name)
+
+
+@pytest.mark.parametrize("lookup", DENSE_LOOKUPS)
+def test_a_table_with_another_gradient_runs_as_written(lookup):
+    check(["index", lookup])
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(24))
+def test_random_steps_have_the_results_of_plain_jax(seed):
+    random = np.random.default_rng(seed)
+    lookups = random.choice([*LOOKUPS], size=random.integers(1, 4))
+    names = [*OPTIMIZERS] if seed % 4 else [*DENSE_OPTIMIZERS]
+    check(lookups, random.choice([*CLIPPING]), random.choice(names))
+
+
+def test_a_returned_gradient_is_whole():
+    def step(weights, state, ids, scale):
+        gradient = jax.grad(lambda table: jnp.sin(table[ids]).sum())(weights["table"])
+        return weights | {"table": weights["table"] - gradient}, state, gradient
+
+    assert not compare(jax.jit(sparsely(step)), jax.jit(step), optax.identity())
+
+
+def test_the_new_table_may_be_read_whole():
+    def step(weights, state, ids, scale):
+        table = weights["table"]
+        gradient = jax.grad(lambda table: scale @ jnp.sin(table[ids]).sum((1, 2)))(table)
+        table = table - gradient
+        return weights | {"table": table}, state, jnp.sum(table**2)
+
+    assert compare(jax.jit(sparsely(step)), jax.jit(step), optax.identity())
+
+
+@pytest.mark.parametrize("name", ["adagrad", "our adagrad"])
+def test_adagrad_keeps_any_state_of_an_unread_row(name):
+    odd = np.resize(np.float32([np.nan, np.inf, -np.inf, -1, 0, -1e-7]), ROWS * WIDTH)
+    init = partial(jax.tree.map, lambda array: odd[: array.size].reshape(array.shape))
+    usual = OPTIMIZERS[name]
+    optimizer = usual._replace(init=lambda weights: init(usual.init(weights)))
+    step = step_of(["index"], optimizer)
+    assert compare(jax.jit(sparsely(step)), jax.jit(step), optimizer)
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        {"mesh": {"data": 4}},
+        {"mesh": {"fsdp": 4}},
+        {"mesh": {"data": 2, "fsdp": 4}, "rules": {"table": jax.P("fsdp", None)}},
+        {"mesh": {"data": 2, "tensor": 2}, "rules": {"table": jax.P("tensor", None)}},
+    ],
+    ids=["data", "fsdp", "rows on fsdp", "rows on tensor"],
+)
+def test_a_sharded_table_is_updated_by_rows(plan):
+    optimizer = optax.chain(CLIPPING["norm"], OPTIMIZERS["adagrad"])
+    step = research.jit(step_of(["index", "take"], optimizer, research.grad), **plan)
+    assert compare(step, jax.jit(step_of(["index", "take"], optimizer)), optimizer)
+
+
+class Tagger(nnx.Module):
+    def __init__(self, rngs):
+        self.table = nnx.Embed(ROWS, WIDTH, rngs=rngs)
+        self.head = nnx.Linear(WIDTH, VOCABULARY, rngs=rngs)
+
+    def __call__(self, tokens):
+        return self.head(self.table(tokens))
+
+
+@pytest.mark.parametrize("mesh", [{"data": 1}, {"fsdp": 2}], ids=str)
+def test_a_run_updates_only_the_read_rows(mesh):
+    learner = learner_of(Built(Tagger), mesh)
+    with jax.set_mesh(learner.mesh):
+        arguments = learner.init(), token_batch(rows=8)
+        step = learner.jit(learner.update)
+        assert is_sparse(step.trace(*arguments).jaxpr)
+        found, expected = step(*arguments), jax.jit(learner.update)(*arguments)
+    jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7), found, expected)
+
+
+def test_a_module_with_a_weak_table_is_updated_by_rows():
+    model = Tagger(nnx.Rngs(0))
+    model.table.embedding.set_value(jnp.full((ROWS, WIDTH), 0.01))
+
+    def step(weights, state, tokens):
+        gradients = research.grad(lambda w: nnx.merge(graph, w)(tokens).var())(weights)
+        updates, state = optimizer.update(gradients, state)
+        return optax.apply_updates(weights, updates), state
+
+    graph, weights = nnx.split(model)
+    optimizer = OPTIMIZERS["adagrad"]
+    arguments = weights, optimizer.init(weights), token_batch(rows=8)["inputs"]
+    assert is_sparse(research.jit(step, mesh={"data": 1}).trace(*arguments).jaxpr)
+
+
+def compiled_step(optimizer, rows):
+    shapes = {"table": (rows, 32), "bias": (rows,), "layer": (32, 32)}
+    weights = {name: jax.ShapeDtypeStruct(shape, jnp.float32) for name, shape in shapes.items()}
+    step = step_of(["index", "take"], optimizer, research.grad)
+    step = research.jit(step, mesh={"data": 1}, donate_argnums=(0, 1))
+    return step.lower(weights, jax.eval_shape(optimizer.init, weights), *next(batches())).compile()
+
+
+@pytest.mark.parametrize("name", ["sgd", "adagrad"])
+def test_a_step_holds_no_copy_of_a_table(name, capsys):
+    compiled = compiled_step(optax.chain(CLIPPING["norm"], OPTIMIZERS[name]), rows=10**6)
+    assert compiled.memory_analysis().temp_size_in_bytes < 10**6  # a quarter of the bias
+    assert "few rows" not in capsys.readouterr().err
+
+
+def test_adam_warns_once_of_a_large_table(capsys):
+    for rows in (10**4, 10**6, 10**6):
+        compiled_step(optax.adam(0.1), rows)
+    printed = capsys.readouterr().err
+    assert printed.count("few rows") == 1
+    assert "a table [1000000, 32], but updates all 32 million entries" in printed
