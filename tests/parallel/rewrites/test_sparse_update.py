@@ -274,3 +274,26 @@ def test_adam_warns_once_of_a_large_table(capsys):
     printed = capsys.readouterr().err
     assert printed.count("few rows") == 1
     assert "a table [1000000, 32], but updates all 32 million entries" in printed
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float64"])
+def test_other_dtypes_and_strict_flags_work(dtype):
+    optimizer = OPTIMIZERS["adagrad"]
+
+    def step(table, state, ids, grad=research.grad):
+        gradient = grad(lambda table: jnp.sum(table[ids] ** 2))(table)
+        updates, state = optimizer.update(gradient, state)
+        return optax.apply_updates(table, updates)
+
+    with (
+        jax.enable_x64(dtype == "float64"),
+        jax.numpy_dtype_promotion("strict"),
+        jax.numpy_rank_promotion("raise"),
+    ):
+        table = jnp.ones((ROWS, WIDTH), dtype)
+        arguments = table, optimizer.init(table), np.array([[3, 5], [3, -1]])
+        sharded = research.jit(step, mesh={"data": 1})
+        assert is_sparse(sharded.trace(*arguments).jaxpr)
+        found, expected = sharded(*arguments), step(*arguments, grad=jax.grad)
+        rounding = 2 * float(jnp.finfo(dtype).eps)
+        np.testing.assert_allclose(*np.float64([found, expected]), rtol=rounding)
