@@ -227,7 +227,7 @@ class Tagger(nnx.Module):
         return self.head(self.table(tokens))
 
 
-@pytest.mark.parametrize("mesh", [{"data": 1}, {"fsdp": 2}], ids=str)
+@pytest.mark.parametrize("mesh", [{"data": 1}, {"data": 2}, {"fsdp": 2}], ids=str)
 def test_a_run_updates_only_the_read_rows(mesh):
     learner = learner_of(Built(Tagger), mesh)
     with jax.set_mesh(learner.mesh):
