@@ -119,7 +119,7 @@ def test_weights_with_nan_are_neither_saved_again_nor_called_good(monkeypatch, t
     weights = jax.tree.map(lambda x: x * np.nan, stepper.state.parameters)
     stepper.state = stepper.state._replace(parameters=weights)
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(research.Stepper, "_check_state", lambda stepper: None)
+        earlier_release.setattr("research.runs.stepping.saving._check_savable", lambda run: None)
         diverged = stepper.save("diverged")
     with pytest.raises(Diverged, match=r"parameters.\S* has NaN at step 0, and .* is unchanged"):
         branch(diverged, optimizer=SGD(), directory="new")
