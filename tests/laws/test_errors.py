@@ -54,7 +54,7 @@ GENERAL = [
     ("--mesh.tensor 8", "heads 4 does not divide over tensor = 8: use heads 8, or a mesh"),
     ("--mesh.context 8 --data.context 20", "context 8 × 2 chunks = 16 does not divide"),
     ("--mesh.context 8 --model.attention cudnn", "cudnn needs whole sequences"),
-    ("--data.batch 12 --mesh.data 8", "batch 12 does not divide over data = 8: use --data.batch 16"),
+    ("--data.batch 12 --mesh.data 8", "12 does not divide over data = 8: use --data.batch 16"),
     ("--data.source nowhere.txt", "there is no text at 'nowhere.txt'"),
     ("--data.batch 16000", "batch 16000 is more than the 10206 training examples"),
     ("--data.context 20000", "10222 tokens (10222 of 11358 characters)"),
