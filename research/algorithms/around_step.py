@@ -31,11 +31,11 @@ from research.errors import UserError, located
 from research.hosts.group.log import log
 from research.optimizers import SGD
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
-from research.parallel.library.comparison import Call
-from research.parallel.library.mesh_step import Flat, MeshStep, StepPlan
+from research.parallel.library.checking.comparison import Call
+from research.parallel.library.losses.trees import ARRAYS, shapes_of
 from research.parallel.library.meshes import as_mesh, create_on
-from research.parallel.library.step_shardings import StepShardings
-from research.parallel.library.trees import ARRAYS, shapes_of
+from research.parallel.library.placing.step_shardings import StepShardings
+from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, StepPlan
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.mesh import MeshConfig, describe
 from research.parallel.steps.initial_state import creation_of

@@ -25,7 +25,7 @@ from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import DRAWS
 from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.library.trees import ARRAYS
+from research.parallel.library.losses.trees import ARRAYS
 
 HALF = 2**16
 """The base of the two digits of an integer's change. A float32 has 8 bits to spare beside one."""

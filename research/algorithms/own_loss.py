@@ -49,8 +49,8 @@ from research.models.frozen import freeze
 from research.models.specification import Specification
 from research.models.wrapping.modes import FLAGS, is_key
 from research.parallel.layer_stacks.paths import Path, nested
-from research.parallel.library.trees import hide_static, named_leaves, restore_static
-from research.parallel.library.user_loss import KEY_NAMES, Arguments, Others, UserLoss
+from research.parallel.library.losses.trees import hide_static, named_leaves, restore_static
+from research.parallel.library.losses.user_loss import KEY_NAMES, Arguments, Others, UserLoss
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.axis_names import annotations_of
 

@@ -20,7 +20,7 @@ from research.algorithms.own_loss import TreeModule
 from research.base import Tree
 from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer
 from research.parallel.layer_stacks.paths import nested
-from research.parallel.library.trees import ARRAYS, restore_static
+from research.parallel.library.losses.trees import ARRAYS, restore_static
 
 
 class _Layouts(NamedTuple):

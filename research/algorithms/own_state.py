@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from research.base import Tree
-from research.parallel.library.trees import ARRAYS, names_of
+from research.parallel.library.losses.trees import ARRAYS, names_of
 from research.parallel.spmd.layout import path_text
 from research.parallel.steps.local_step import folded
 

@@ -21,7 +21,7 @@ from research.data.trees import form_of, structure_of
 from research.errors import UserError
 from research.hosts.group.processes import to_host
 from research.parallel.layer_stacks.paths import Path
-from research.parallel.library.trees import names_of
+from research.parallel.library.losses.trees import names_of
 
 
 def generator_of(array: Tree) -> str | None:

@@ -28,7 +28,7 @@ from research.data.privacy_units import Units, hashes_of_persons
 from research.data.source import Example
 from research.data.user_examples import ArrayExamples, specification_of
 from research.errors import UserError
-from research.parallel.library.trees import names_of
+from research.parallel.library.losses.trees import names_of
 from research.parallel.spmd.layout import path_text
 
 # Forms --------------------------------------------------------------------------------------------

@@ -30,7 +30,7 @@ from research.models.wrapping.sharding_annotations import check_collectives, mes
 from research.optimizers.groups import name_of
 from research.parallel.jaxprs.rewriting import warnings_of
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
-from research.parallel.library.undivided_work import warning_of_idle_context
+from research.parallel.library.losses.undivided_work import warning_of_idle_context
 from research.parallel.pipelines.work import Estimate, Staging
 from research.parallel.rewrites.precision import IN_FLOAT8, STAYS_WIDE
 from research.parallel.spmd.layout import path_text

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from research.parallel.library.objects import DEPTH, PLAIN, Parts, package_of, parts_of
+from research.parallel.library.losses.objects import DEPTH, PLAIN, Parts, package_of, parts_of
 
 
 def is_plain(value: object) -> bool:

@@ -16,7 +16,7 @@ import numpy as np
 from research.base import Tree
 from research.errors import place_of_caller
 from research.hosts.group.log import inform_once
-from research.parallel.library.trees import named_leaves
+from research.parallel.library.losses.trees import named_leaves
 from research.parallel.steps.gradient import OBSERVE
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.recorder import Agenda

@@ -25,7 +25,7 @@ import numpy as np
 from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.hosts.group.log import log
-from research.parallel.library.objects import attributes_of
+from research.parallel.library.losses.objects import attributes_of
 from research.run_folder.own_constants import is_immutable, is_same
 from research.run_folder.own_position import (
     accessors_of,

@@ -21,7 +21,7 @@ from research.base.outages import may_pass
 from research.base.positions import digest_of_example, has_shuffle_buffer, refuse_other_examples
 from research.errors import UserError, in_one_line
 from research.hosts.group.processes import count, gather_from_processes, index, on_process_0
-from research.parallel.library.objects import attributes_of
+from research.parallel.library.losses.objects import attributes_of
 from research.run_folder.own_values import decoded, encoded
 from research.run_folder.resuming.same_examples import Marks, are_other_examples, marks_of
 

@@ -31,7 +31,7 @@ from research.errors import UserError
 from research.hosts.group.consistency import first_difference
 from research.hosts.group.log import inform, warn_of_failure
 from research.hosts.group.processes import count, to_host
-from research.parallel.library.trees import names_of
+from research.parallel.library.losses.trees import names_of
 from research.run_folder.own_constants import is_immutable, is_plain, is_same, watches
 from research.run_folder.own_nodes import Fields, Identities, OwnNodes
 from research.run_folder.own_position import of_all_processes, of_this_process

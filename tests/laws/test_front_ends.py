@@ -173,7 +173,7 @@ def test_blocks_that_a_run_rearranges_cost_the_library_one_exchange(network, sch
 def test_the_law_catches_a_front_end_that_ignores_annotations(monkeypatch):
     case = ANNOTATED, {"data": 2, "tensor": 2}, {}
     monkeypatch.setattr(
-        "research.parallel.library.frozen_weights.annotations_of",
+        "research.parallel.library.placing.frozen_weights.annotations_of",
         lambda tree: [None] * len(jax.tree.leaves(tree)),
     )
     run, library = in_a_run(*case), in_the_library(*case)

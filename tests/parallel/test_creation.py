@@ -107,7 +107,7 @@ def test_a_large_array_that_several_weights_share_is_not_replicated(monkeypatch)
         return [2 * part for part in create(layers)]
 
     calls = []
-    monkeypatch.setattr(research.parallel.library.creation, "as_function", calls.append)
+    monkeypatch.setattr(research.parallel.library.whole_steps.creation, "as_function", calls.append)
     found = on_four_devices(doubled, 8)
     jax.tree.map(np.testing.assert_array_equal, found, jax.jit(lambda: doubled(8))())
     assert calls == []  # it stays one program

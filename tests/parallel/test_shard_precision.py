@@ -11,7 +11,7 @@ from research.errors import RunError
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.jaxprs.widening import Widening
-from research.parallel.library.sharded_loss import ShardedLoss
+from research.parallel.library.losses.sharded_loss import ShardedLoss
 
 
 def exhaustive(*values):

@@ -15,7 +15,7 @@ from research.hosts.group.log import forget_printed
 from research.parallel.compiling import excess_traffic
 from research.parallel.gradients import planned
 from research.parallel.gradients import step as passes
-from research.parallel.library import mesh_step
+from research.parallel.library.whole_steps import mesh_step
 from tests.laws.test_growth import BYTES, TOKENS, WEIGHTS, floats, language_model
 
 X = np.ones((512, 16), "float32")

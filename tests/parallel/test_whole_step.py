@@ -16,7 +16,7 @@ from research.errors import RunError, UserError
 from research.hosts.group.log import forget_printed
 from research.parallel.compiling.collectives import collectives
 from research.parallel.jaxprs.rewriting import equations_of
-from research.parallel.library.sharded_loss import ShardedLoss
+from research.parallel.library.losses.sharded_loss import ShardedLoss
 
 RANDOM = np.random.default_rng(0)
 

@@ -35,7 +35,7 @@ from research.models.wrapping.own_collectives import (
     unbound_axis,
     with_axes,
 )
-from research.parallel.library.explicit_axes import without_explicit_axes
+from research.parallel.library.losses.explicit_axes import without_explicit_axes
 from research.parallel.spmd.layout import LAYOUT, Axes, Name, path_text, rule_of
 from research.parallel.spmd.mesh import AXES
 from research.parallel.weight_rules.axis_names import (

@@ -28,9 +28,9 @@ from research.parallel.library.choice.timing import (
     remembered,
     time_plans,
 )
+from research.parallel.library.losses.trees import ARRAYS
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.sharded import Sharded
-from research.parallel.library.trees import ARRAYS
 from research.parallel.library.trial_step import TrialStep
 
 

@@ -17,10 +17,10 @@ from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.compiling.phases import phase
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.library.creation import created
-from research.parallel.library.explicit_axes import call_with_explicit_axes
-from research.parallel.library.trees import EVERYWHERE, hide_static, restore_static
-from research.parallel.library.user_loss import user_constraints
+from research.parallel.library.losses.explicit_axes import call_with_explicit_axes
+from research.parallel.library.losses.trees import EVERYWHERE, hide_static, restore_static
+from research.parallel.library.losses.user_loss import user_constraints
+from research.parallel.library.whole_steps.creation import created
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
 from research.parallel.weight_rules.axis_names import USUAL_NAMES
 from research.parallel.weight_rules.own_meshes import mesh_outside_of_traces

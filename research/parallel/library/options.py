@@ -20,10 +20,10 @@ from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.library.choice.choosing import ADAM_STATE, Optimizer, Problem
 from research.parallel.library.choice.plans import REMATS, Open
 from research.parallel.library.chosen import with_chosen_plan
+from research.parallel.library.losses.user_loss import UserLoss
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings, check_choice
 from research.parallel.library.sharded import Sharded
-from research.parallel.library.user_loss import UserLoss
 from research.parallel.pipelines.orders import Order
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.layout import Axes, zero_stage

@@ -13,10 +13,10 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.errors import UserError
 from research.parallel.library.choice.choosing import Optimizer
+from research.parallel.library.losses.trees import ARRAYS, shapes_of
+from research.parallel.library.losses.user_loss import KEY_NAMES
 from research.parallel.library.options import ANY_ZERO, Example, Options
 from research.parallel.library.sharded import Sharded
-from research.parallel.library.trees import ARRAYS, shapes_of
-from research.parallel.library.user_loss import KEY_NAMES
 from research.parallel.pipelines.orders import Order
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.layout import Axes

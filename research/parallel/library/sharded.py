@@ -24,44 +24,52 @@ from research.parallel.jaxprs.rewriting import Note, call_rewritten
 from research.parallel.jaxprs.strict_flags import has_lifted_flags, lifting_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt
 from research.parallel.layer_stacks.find import Repeated, in_words
-from research.parallel.library.around_loss import (
-    calls_of_loss,
-    entering_loss,
-    leaving_loss,
-)
-from research.parallel.library.blocks import FoundBlocks, find_blocks
+from research.parallel.library.checking.comparison import Pair, tolerance_of
 from research.parallel.library.choice.choosing import Problem
-from research.parallel.library.comparison import Pair, tolerance_of
-from research.parallel.library.frozen_layers import frozen_layers
-from research.parallel.library.frozen_weights import Leaf, Weights, find_weights, leaves_of
-from research.parallel.library.mesh_step import MeshStep, StepPlan, agrees, report_slow_batch
-from research.parallel.library.meshes import (
-    clash_with_context,
-    create_on,
-    mesh_of_step,
-    onto_devices,
-)
-from research.parallel.library.placement import Placement
-from research.parallel.library.settings import Settings
-from research.parallel.library.sharded_loss import (
+from research.parallel.library.losses.frozen_layers import frozen_layers
+from research.parallel.library.losses.sharded_loss import (
     Outcome,
     ShardedLoss,
 )
-from research.parallel.library.single_examples import on_devices_when_mapped, split_when_mapped
-from research.parallel.library.step_shardings import StepShardings
-from research.parallel.library.tree_shardings import TreeShardings
-from research.parallel.library.trees import (
+from research.parallel.library.losses.single_examples import (
+    on_devices_when_mapped,
+    split_when_mapped,
+)
+from research.parallel.library.losses.trees import (
     Nesting,
     hide_static,
     restore_static,
     shapes_of,
     with_contents,
 )
-from research.parallel.library.undivided_work import (
+from research.parallel.library.losses.undivided_work import (
     warning_of_idle_context,
     warning_of_undivided_work,
 )
-from research.parallel.library.user_loss import Arguments, Others, UserLoss
+from research.parallel.library.losses.user_loss import Arguments, Others, UserLoss
+from research.parallel.library.meshes import (
+    clash_with_context,
+    create_on,
+    mesh_of_step,
+    onto_devices,
+)
+from research.parallel.library.placing.blocks import FoundBlocks, find_blocks
+from research.parallel.library.placing.frozen_weights import Leaf, Weights, find_weights, leaves_of
+from research.parallel.library.placing.placement import Placement
+from research.parallel.library.placing.step_shardings import StepShardings
+from research.parallel.library.placing.tree_shardings import TreeShardings
+from research.parallel.library.settings import Settings
+from research.parallel.library.whole_steps.around_loss import (
+    calls_of_loss,
+    entering_loss,
+    leaving_loss,
+)
+from research.parallel.library.whole_steps.mesh_step import (
+    MeshStep,
+    StepPlan,
+    agrees,
+    report_slow_batch,
+)
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages

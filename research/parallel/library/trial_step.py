@@ -9,8 +9,8 @@ import jax.numpy as jnp
 
 from research.base import Tree
 from research.parallel.library.choice.choosing import Optimizer, Problem
+from research.parallel.library.losses.trees import restore_static
 from research.parallel.library.sharded import Sharded
-from research.parallel.library.trees import restore_static
 
 
 class _LikeAdam:

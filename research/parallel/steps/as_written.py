@@ -16,9 +16,9 @@ from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Shape, shape
 from research.parallel.jaxprs.rewriting import equations_of, with_rewrites
 from research.parallel.layer_stacks.paths import Path
-from research.parallel.library.mesh_step import Flat
+from research.parallel.library.losses.trees import EVERYWHERE, hide_static, names_of, restore_static
 from research.parallel.library.settings import Settings
-from research.parallel.library.trees import EVERYWHERE, hide_static, names_of, restore_static
+from research.parallel.library.whole_steps.mesh_step import Flat
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.layout import Annotated, array_shardings

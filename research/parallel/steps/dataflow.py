@@ -26,10 +26,10 @@ from research.base import Tree
 from research.errors import place_of_caller
 from research.parallel.jaxprs.bodies import Body, bodies_of, condition_of
 from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
-from research.parallel.library.comparison import Call
-from research.parallel.library.explicit_axes import call_with_explicit_axes
-from research.parallel.library.mesh_step import Flat
+from research.parallel.library.checking.comparison import Call
+from research.parallel.library.losses.explicit_axes import call_with_explicit_axes
 from research.parallel.library.meshes import as_mesh
+from research.parallel.library.whole_steps.mesh_step import Flat
 from research.parallel.steps.gradient import DIFFERENTIATE, Objective
 from research.parallel.steps.lifting import Origin
 from research.parallel.steps.survey import follow_origins

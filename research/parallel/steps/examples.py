@@ -22,7 +22,7 @@ from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.tokens import find_tokens
 from research.parallel.dimensions.work import work_of
-from research.parallel.library.undivided_work import LITTLE_WORK
+from research.parallel.library.losses.undivided_work import LITTLE_WORK
 
 NEARLY_ALL = 0.9
 """Share of the FLOPs at which the search ends."""

@@ -14,8 +14,8 @@ import jax.numpy as jnp
 from research.base import Tree
 from research.errors import UserError, located
 from research.parallel.jaxprs.strict_flags import lifting_flags, with_user_flags
-from research.parallel.library.comparison import Call, Function
-from research.parallel.library.trees import restore_static
+from research.parallel.library.checking.comparison import Call, Function
+from research.parallel.library.losses.trees import restore_static
 from research.parallel.steps.modules import (
     after_update,
     has_modules,

@@ -20,10 +20,10 @@ from research.parallel.dimensions import execution
 from research.parallel.dimensions.proof import as_steps
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.library.explicit_axes import ON_OUR_MESH
+from research.parallel.library.losses.explicit_axes import ON_OUR_MESH
+from research.parallel.library.losses.trees import restore_static
+from research.parallel.library.losses.user_loss import user_constraints
 from research.parallel.library.meshes import with_axes
-from research.parallel.library.trees import restore_static
-from research.parallel.library.user_loss import user_constraints
 from research.parallel.steps.modules import hide_settings, split_modules
 from research.parallel.weight_rules.own_meshes import NO_MESH, with_names
 

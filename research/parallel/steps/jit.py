@@ -21,14 +21,14 @@ from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import Returned, is_traced
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST
-from research.parallel.library.around_loss import static_positions
-from research.parallel.library.comparison import Call, Function
-from research.parallel.library.mesh_step import Flat, MeshStep, StepPlan
+from research.parallel.library.checking.comparison import Call, Function
+from research.parallel.library.losses.trees import ARRAYS, restore_static
+from research.parallel.library.losses.user_loss import user_constraints
 from research.parallel.library.meshes import as_mesh, create_on
 from research.parallel.library.options import Options
 from research.parallel.library.shard import options_of
-from research.parallel.library.trees import ARRAYS, restore_static
-from research.parallel.library.user_loss import user_constraints
+from research.parallel.library.whole_steps.around_loss import static_positions
+from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, StepPlan
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.mesh import AXES, describe
 from research.parallel.steps import replaced_jits

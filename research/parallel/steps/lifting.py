@@ -32,8 +32,8 @@ from research.parallel.jaxprs.rewriting import (
     without_closures,
 )
 from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
-from research.parallel.library.explicit_axes import ON_OUR_MESH, call_with_explicit_axes
-from research.parallel.library.trees import EVERYWHERE, hide_static, restore_static
+from research.parallel.library.losses.explicit_axes import ON_OUR_MESH, call_with_explicit_axes
+from research.parallel.library.losses.trees import EVERYWHERE, hide_static, restore_static
 from research.parallel.steps.examples import Examples, find_examples
 from research.parallel.steps.gradient import DIFFERENTIATE, Objective
 

@@ -26,10 +26,10 @@ from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.paths import Path, nested
-from research.parallel.library.comparison import Call
-from research.parallel.library.mesh_step import Flat, MeshStep, Signature, StepPlan
+from research.parallel.library.checking.comparison import Call
+from research.parallel.library.losses.trees import restore_static
 from research.parallel.library.meshes import as_mesh
-from research.parallel.library.trees import restore_static
+from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, Signature, StepPlan
 from research.parallel.spmd.mesh import AXES
 from research.parallel.steps.dataflow import Cut, Dataflow, as_sources, key_of_cut
 from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective, by_jax

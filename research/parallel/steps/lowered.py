@@ -9,7 +9,7 @@ from collections.abc import Container
 from jax.stages import Compiled, Lowered
 
 from research.base import Tree
-from research.parallel.library.comparison import Call, Function
+from research.parallel.library.checking.comparison import Call, Function
 
 
 class LoweredStep:

@@ -23,7 +23,7 @@ from jax.tree_util import DictKey, KeyPath
 
 from research.base import Tree
 from research.parallel.jaxprs.tracing import abstract_value
-from research.parallel.library.trees import ARRAYS, EVERYWHERE, hide_static
+from research.parallel.library.losses.trees import ARRAYS, EVERYWHERE, hide_static
 
 _TAG = "research"
 """The name under which Flax remembers the objects between their split and their update."""

@@ -26,15 +26,15 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import MATMULS
 from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.jaxprs.tracing import abstract_value
+from research.parallel.library.checking.comparison import Call, tolerance_of
 from research.parallel.library.choice.choosing import ADAM_STATE
 from research.parallel.library.choice.plans import MODEL_AXES
-from research.parallel.library.comparison import Call, tolerance_of
-from research.parallel.library.mesh_step import Flat, Signature, StepPlan
+from research.parallel.library.losses.trees import ARRAYS, names_of
 from research.parallel.library.meshes import as_mesh, with_axes
 from research.parallel.library.options import Example, Options
+from research.parallel.library.placing.step_shardings import Form, StepShardings
 from research.parallel.library.sharded import Sharded
-from research.parallel.library.step_shardings import Form, StepShardings
-from research.parallel.library.trees import ARRAYS, names_of
+from research.parallel.library.whole_steps.mesh_step import Flat, Signature, StepPlan
 from research.parallel.spmd.layout import constrain_only, path_text
 from research.parallel.spmd.mesh import AXES
 from research.parallel.steps.as_written import (

@@ -11,8 +11,8 @@ import jax
 
 from research.base import Tree
 from research.errors import UserError
-from research.parallel.library.around_loss import static_positions
-from research.parallel.library.comparison import Call, Function
+from research.parallel.library.checking.comparison import Call, Function
+from research.parallel.library.whole_steps.around_loss import static_positions
 from research.parallel.steps.modules import changes_in_place, equinox_modules
 
 OPTIONS_OF_JAX = [*inspect.signature(jax.jit).parameters][1:]

@@ -18,8 +18,8 @@ from jax.tree_util import KeyPath
 from research.base import Tree
 from research.errors import UserError
 from research.parallel.layer_stacks.paths import Path
-from research.parallel.library.mesh_step import Flat
-from research.parallel.library.trees import names_of
+from research.parallel.library.losses.trees import names_of
+from research.parallel.library.whole_steps.mesh_step import Flat
 from research.parallel.spmd.layout import path_text
 from research.parallel.steps.dataflow import Dataflow, as_sources
 from research.parallel.steps.examples import find_examples

@@ -30,11 +30,11 @@ from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.library.comparison import Call
-from research.parallel.library.explicit_axes import call_with_explicit_axes
-from research.parallel.library.mesh_step import Flat, MeshStep
+from research.parallel.library.checking.comparison import Call
+from research.parallel.library.losses.explicit_axes import call_with_explicit_axes
+from research.parallel.library.losses.trees import ARRAYS, EVERYWHERE, hide_static
 from research.parallel.library.meshes import as_mesh
-from research.parallel.library.trees import ARRAYS, EVERYWHERE, hide_static
+from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep
 from research.parallel.steps.gradient import DIFFERENTIATE, Objective
 from research.parallel.steps.modules import equinox_modules, hide_settings, with_flags_as_arrays
 from research.parallel.weight_rules.own_meshes import NO_MESH

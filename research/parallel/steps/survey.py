@@ -28,11 +28,11 @@ from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
-from research.parallel.library.comparison import Call
-from research.parallel.library.explicit_axes import call_with_explicit_axes
-from research.parallel.library.mesh_step import Flat
+from research.parallel.library.checking.comparison import Call
+from research.parallel.library.losses.explicit_axes import call_with_explicit_axes
 from research.parallel.library.meshes import as_mesh
-from research.parallel.library.step_shardings import Form
+from research.parallel.library.placing.step_shardings import Form
+from research.parallel.library.whole_steps.mesh_step import Flat
 from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective, by_jax
 from research.parallel.steps.lifting import Closure, Origin, TracedLoss
 from research.parallel.weight_rules.own_meshes import NO_MESH

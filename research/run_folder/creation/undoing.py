@@ -35,7 +35,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from research.parallel.library.objects import PLAIN, attributes_of, package_of
+from research.parallel.library.losses.objects import PLAIN, attributes_of, package_of
 from research.run_folder.own_position import accessors_of
 
 OPAQUE = {"jax", "jaxlib", "numpy", "ml_dtypes", "research", "logging", "typing", "re"}

@@ -28,10 +28,10 @@ from research.parallel.compiling.collectives import wire_share
 from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.jaxprs.rewriting import warnings_of
 from research.parallel.layer_stacks.find import in_words
-from research.parallel.library.mesh_step import MeshStep
+from research.parallel.library.losses.trees import ARRAYS, names_of, restore_static
 from research.parallel.library.meshes import with_axes
 from research.parallel.library.sharded import Sharded
-from research.parallel.library.trees import ARRAYS, names_of, restore_static
+from research.parallel.library.whole_steps.mesh_step import MeshStep
 from research.parallel.spmd.fsdp import without_fsdp
 from research.parallel.spmd.layout import (
     abstract,

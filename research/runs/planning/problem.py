@@ -37,9 +37,9 @@ from research.models.wrapping.tracing import Inputs, trace_of
 from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
 from research.parallel.library.choice.choosing import ADAM_STATE, Problem
 from research.parallel.library.choice.plans import REMATS, Open, Plan
+from research.parallel.library.losses.user_loss import UserLoss
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings
-from research.parallel.library.user_loss import UserLoss
 from research.parallel.spmd.mesh import AXES
 from research.runs.preparation.derived_settings import computing_model
 from research.runs.preparation.setup import objective_of

@@ -31,7 +31,7 @@ from research.data.user_examples import indexed, leaves
 from research.errors import Preempted, UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import log
-from research.parallel.library.differences import first_differing_array, undecided_arrays
+from research.parallel.library.checking.differences import first_differing_array, undecided_arrays
 from research.parallel.spmd.mesh import describe
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.runs.planning.inspect import inspect_experiment

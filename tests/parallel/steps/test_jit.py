@@ -21,7 +21,7 @@ from research.errors import RunError, UserError
 from research.hosts.group import processes
 from research.hosts.group.log import forget_printed
 from research.models import Specification
-from research.parallel.library.sharded_loss import ShardedLoss
+from research.parallel.library.losses.sharded_loss import ShardedLoss
 
 RANDOM = np.random.default_rng(0)
 KEY = jax.random.key(0)

@@ -11,9 +11,9 @@ from flax import nnx, struct
 
 import research
 from research.hosts.group.log import forget_printed
-from research.parallel.library import placed_copies
-from research.parallel.library.mesh_step import MeshStep
-from research.parallel.library.step_shardings import LARGE
+from research.parallel.library.placing import placed_copies
+from research.parallel.library.placing.step_shardings import LARGE
+from research.parallel.library.whole_steps.mesh_step import MeshStep
 
 X = np.ones((4, 2), np.float32)
 MESH = {"fsdp": 2}

@@ -14,7 +14,7 @@ import research
 from research.checks import CHECKS, Trial
 from research.learner import Learner
 from research.learner.module_loss import ModuleLoss
-from research.parallel.library.differences import first_differing_array
+from research.parallel.library.checking.differences import first_differing_array
 from research.tools.cli.options import override
 
 UPDATES = CHECKS["two updates equal those of plain Flax"]

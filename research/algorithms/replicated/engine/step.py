@@ -42,7 +42,7 @@ from research.learner import TrainState
 from research.learner.stack import Schedule, check_divides, stack_copies, stacked_sharding
 from research.parallel.layer_stacks.find import outer_layers
 from research.parallel.layer_stacks.stored_parameters import Parameter
-from research.parallel.library.trees import names_of
+from research.parallel.library.losses.trees import names_of
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.local_step import LocalStep

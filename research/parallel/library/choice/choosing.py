@@ -23,10 +23,10 @@ from research.parallel.library.choice.counts import MUCH, Counts, Untrained
 from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Open, Plan, plans_for
 from research.parallel.library.choice.ranking import Estimate, Formulas, doubted_seconds
-from research.parallel.library.frozen_weights import find_weights, leaves_of
+from research.parallel.library.losses.trees import hide_static, restore_static, shapes_of
+from research.parallel.library.losses.user_loss import UserLoss
+from research.parallel.library.placing.frozen_weights import find_weights, leaves_of
 from research.parallel.library.settings import Settings
-from research.parallel.library.trees import hide_static, restore_static, shapes_of
-from research.parallel.library.user_loss import UserLoss
 from research.parallel.microbatches import phases
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.pieces import ANYWHERE

@@ -18,7 +18,7 @@ from research.parallel.jaxprs.rewriting import equations_of, shape_of
 from research.parallel.kernels.attention_choice import suits_fused_kernel
 from research.parallel.layer_stacks.find import Repeated, outer_layers
 from research.parallel.library.choice.matmuls import Matmul, matmuls_of
-from research.parallel.library.frozen_weights import Leaf, Weights
+from research.parallel.library.placing.frozen_weights import Leaf, Weights
 from research.parallel.spmd.tables import Lookups, lookups_in
 from research.parallel.weight_rules.derived_rules import (
     TensorSplit,

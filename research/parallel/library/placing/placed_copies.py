@@ -16,7 +16,7 @@ from jax.sharding import NamedSharding
 
 from research.base import Tree
 from research.hosts.group.log import warn_of_cost
-from research.parallel.library.tree_shardings import on_devices
+from research.parallel.library.placing.tree_shardings import on_devices
 
 LARGE_TRANSFER = 10**8
 """Bytes of NumPy arrays from which it is worth a warning that each call sends them again."""

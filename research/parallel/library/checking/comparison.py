@@ -24,12 +24,16 @@ from research.hosts.group.processes import to_host
 from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, equations_of
 from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
 from research.parallel.jaxprs.widening import Widening, is_narrow, wide_array
-from research.parallel.library.differences import distance, first_differing_array, undecided_arrays
+from research.parallel.library.checking.differences import (
+    distance,
+    first_differing_array,
+    undecided_arrays,
+)
+from research.parallel.library.checking.zero_gradients import unjudged_weights, with_zeros_filled
+from research.parallel.library.losses.trees import ARRAYS, names_of, restore_static
 from research.parallel.library.meshes import as_mesh
+from research.parallel.library.placing.step_shardings import StepShardings
 from research.parallel.library.settings import Settings
-from research.parallel.library.step_shardings import StepShardings
-from research.parallel.library.trees import ARRAYS, names_of, restore_static
-from research.parallel.library.zero_gradients import unjudged_weights, with_zeros_filled
 
 Function = Callable[..., Tree]
 Call = tuple[tuple[Tree, ...], dict[str, Tree]]

@@ -18,8 +18,8 @@ from jax.sharding import Mesh, NamedSharding, Sharding
 from jax.tree_util import KeyPath
 
 from research.base import Tree
-from research.parallel.library.tree_shardings import TreeShardings
-from research.parallel.library.trees import names_of, shapes_of
+from research.parallel.library.losses.trees import names_of, shapes_of
+from research.parallel.library.placing.tree_shardings import TreeShardings
 from research.parallel.spmd.layout import partition_spec
 
 LARGE = 8

@@ -16,7 +16,7 @@ from jax.sharding import use_abstract_mesh
 
 from research.base import Tree
 from research.parallel.jaxprs.strict_flags import no_strict_flags
-from research.parallel.library.user_loss import Arguments
+from research.parallel.library.losses.user_loss import Arguments
 from research.parallel.pipelines.pipeline import on_current_mesh
 from research.parallel.spmd.layout import axes_of_spec, constrain, num_parts, partition_spec
 from research.parallel.spmd.side_by_side import side_by_side

@@ -21,9 +21,9 @@ from jax.tree_util import PyTreeDef
 
 from research.base import Tree
 from research.parallel.compiling.checked_programs import Dispatch
-from research.parallel.library.comparison import Call
-from research.parallel.library.placed_copies import PlacedCopies
-from research.parallel.library.step_shardings import LARGE
+from research.parallel.library.checking.comparison import Call
+from research.parallel.library.placing.placed_copies import PlacedCopies
+from research.parallel.library.placing.step_shardings import LARGE
 
 Plan = TypeVar("Plan")
 Place = int | str

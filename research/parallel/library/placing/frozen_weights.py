@@ -11,9 +11,9 @@ from jax.extend.core import Jaxpr, Var
 
 from research.base import Tree
 from research.parallel.layer_stacks.paths import Path, ends_of
+from research.parallel.library.losses.trees import names_of
+from research.parallel.library.losses.user_loss import Arguments, UserLoss
 from research.parallel.library.settings import Rules, Settings
-from research.parallel.library.trees import names_of
-from research.parallel.library.user_loss import Arguments, UserLoss
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.axis_names import Annotation, annotations_of
 from research.parallel.weight_rules.sharding_rules import matches

@@ -43,13 +43,7 @@ from research.parallel.jaxprs.rewriting import Note, call_rewritten, equations_o
 from research.parallel.jaxprs.side_effects import CALLBACKS
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost
-from research.parallel.library.around_loss import (
-    LARGE_COPY,
-    Variables,
-    advice_to_donate,
-    static_positions,
-)
-from research.parallel.library.comparison import (
+from research.parallel.library.checking.comparison import (
     Call,
     Function,
     Model,
@@ -57,22 +51,28 @@ from research.parallel.library.comparison import (
     Tolerance,
     compare_with_one_device,
 )
-from research.parallel.library.meshes import (
-    LocalArguments,
-    clash_with_context,
-    mesh_context,
-    onto_devices,
-)
-from research.parallel.library.placed_copies import PlacedCopies
-from research.parallel.library.shortcuts import Shortcuts
-from research.parallel.library.step_shardings import PINNED_HOST, Form, StepShardings
-from research.parallel.library.trees import (
+from research.parallel.library.losses.trees import (
     ARRAYS,
     as_static,
     has_static,
     restore_static,
     with_contents,
 )
+from research.parallel.library.meshes import (
+    LocalArguments,
+    clash_with_context,
+    mesh_context,
+    onto_devices,
+)
+from research.parallel.library.placing.placed_copies import PlacedCopies
+from research.parallel.library.placing.step_shardings import PINNED_HOST, Form, StepShardings
+from research.parallel.library.whole_steps.around_loss import (
+    LARGE_COPY,
+    Variables,
+    advice_to_donate,
+    static_positions,
+)
+from research.parallel.library.whole_steps.shortcuts import Shortcuts
 from research.parallel.rewrites.locality.matrix_owners import with_owners
 from research.parallel.rewrites.sparse_update import with_sparse_updates
 from research.parallel.spmd.mesh import describe

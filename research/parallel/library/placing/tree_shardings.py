@@ -13,9 +13,9 @@ from research.base import Tree
 from research.hosts.group.log import warn_of_cost
 from research.parallel.jaxprs.rewriting import connected
 from research.parallel.layer_stacks.paths import Path, ends_of
-from research.parallel.library.frozen_weights import Leaf, Shape, Weights, known_end
-from research.parallel.library.trees import ARRAYS, names_of, shapes_of
-from research.parallel.library.user_loss import Others, UserLoss
+from research.parallel.library.losses.trees import ARRAYS, names_of, shapes_of
+from research.parallel.library.losses.user_loss import Others, UserLoss
+from research.parallel.library.placing.frozen_weights import Leaf, Shape, Weights, known_end
 from research.parallel.spmd.fsdp import placed_like, without_fsdp
 from research.parallel.spmd.layout import abstract, path_text
 from research.parallel.weight_rules.optimizer_sharding import state_shardings

@@ -22,8 +22,8 @@ from research.hosts.group.log import warn_of_cost
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.counters import with_scanned_stacks
-from research.parallel.library.explicit_axes import call_with_explicit_axes
-from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
+from research.parallel.library.losses.explicit_axes import call_with_explicit_axes
+from research.parallel.library.losses.trees import ARRAYS, hide_static, names_of, restore_static
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.axis_names import (
     STAGE_NAMES,

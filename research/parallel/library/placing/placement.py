@@ -17,10 +17,10 @@ from research.hosts.group.log import warn_of_cost
 from research.parallel.dimensions.rules import shape as shape_of
 from research.parallel.layer_stacks.find import find_layers
 from research.parallel.layer_stacks.paths import Path
-from research.parallel.library.blocks import FoundBlocks
-from research.parallel.library.frozen_weights import Leaf, Weights
+from research.parallel.library.losses.user_loss import warn_of_unknown_name
+from research.parallel.library.placing.blocks import FoundBlocks
+from research.parallel.library.placing.frozen_weights import Leaf, Weights
 from research.parallel.library.settings import Settings
-from research.parallel.library.user_loss import warn_of_unknown_name
 from research.parallel.spmd.layout import (
     Annotated,
     Axes,

@@ -27,9 +27,9 @@ from research.parallel.layer_stacks.stacks import (
     unstack_arrays,
     unstack_by_index,
 )
-from research.parallel.library.frozen_layers import FrozenLayers
-from research.parallel.library.trees import LAYERS, Nesting
-from research.parallel.library.user_loss import Arguments, Others, UserLoss
+from research.parallel.library.losses.frozen_layers import FrozenLayers
+from research.parallel.library.losses.trees import LAYERS, Nesting
+from research.parallel.library.losses.user_loss import Arguments, Others, UserLoss
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch

@@ -19,8 +19,8 @@ import numpy as np
 
 from research.base import Tree
 from research.hosts.group.processes import to_host
-from research.parallel.library.tree_shardings import TreeShardings, on_devices
-from research.parallel.library.trees import ARRAYS, names_of
+from research.parallel.library.losses.trees import ARRAYS, names_of
+from research.parallel.library.placing.tree_shardings import TreeShardings, on_devices
 
 FILLING = 0.2
 """Largest value in the place of a zero, for a layer with one input. It shrinks with their root."""

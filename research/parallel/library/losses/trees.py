@@ -13,7 +13,7 @@ from research.base import Tree
 from research.parallel.layer_stacks.find import Repeated
 from research.parallel.layer_stacks.paths import Path, ends_of, nested
 from research.parallel.layer_stacks.stacks import Stack, is_below
-from research.parallel.library.objects import contents_of
+from research.parallel.library.losses.objects import contents_of
 
 ARRAYS = jax.Array | jax.ShapeDtypeStruct | np.ndarray | np.generic
 EVERYWHERE: frozenset[Path] = frozenset({()})

@@ -10,9 +10,9 @@ from research.errors import UserError
 from research.parallel.layer_stacks.find import Repeated
 from research.parallel.layer_stacks.paths import Path, nested
 from research.parallel.layer_stacks.stacks import join_at, split_at
-from research.parallel.library.frozen_weights import Shape, Weights, known_end
-from research.parallel.library.trees import LAYERS, Nesting, names_of
-from research.parallel.library.user_loss import Others
+from research.parallel.library.losses.trees import LAYERS, Nesting, names_of
+from research.parallel.library.losses.user_loss import Others
+from research.parallel.library.placing.frozen_weights import Shape, Weights, known_end
 
 
 class FrozenLayers(NamedTuple):

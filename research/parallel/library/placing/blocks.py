@@ -29,7 +29,7 @@ from research.parallel.layer_stacks.remat import (
     check_two_policies,
     first_policy,
 )
-from research.parallel.library.frozen_weights import Weights
+from research.parallel.library.placing.frozen_weights import Weights
 from research.parallel.library.settings import Settings
 from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.pipelines.stages import Stages

@@ -1,0 +1,1 @@
+"""`check`, which compares a sharded step with plain JAX on one device."""
