@@ -16,8 +16,9 @@ from research.data import shapes_only
 from research.errors import UserError
 from research.experiment import Experiment, ImagesConfig, TextConfig, TransformerConfig
 from research.hosts.group.log import forget_printed
+from research.learner.rewrites import rewritten
 from research.models.decoder.attention import Attention
-from research.models.wrapping.any_module import predicted
+from research.models.wrapping.any_module import Structure, predicted
 from research.parallel.kernels import blockwise_attention, grouped_matmul
 from research.parallel.rewrites.attention import replacement as attention_rewrite
 from research.parallel.spmd.compilation import compile_on_all_processes
@@ -215,8 +216,13 @@ def test_a_changed_copy_of_our_attention_keeps_a_kernel():
             return jax.numpy.einsum("bhqk,bkhd->bqhd", weights.astype(value.dtype), value)
 
     layer = WithSinks(MODEL, nnx.Rngs(0))
+    weights = nnx.state(layer, nnx.Param)
+
+    def as_in_a_run(inputs):
+        return rewritten(lambda: layer(inputs), Structure(layer), weights)
+
     with on_absent_gpu("h100"):
-        program = str(jax.make_jaxpr(layer)(np.zeros((1, 256, MODEL.width), np.float32)))
+        program = str(jax.make_jaxpr(as_in_a_run)(np.zeros((1, 256, MODEL.width), np.float32)))
     assert "attention_fwd" in program and "256,256]" not in program
 
 
