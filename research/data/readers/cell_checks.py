@@ -136,8 +136,9 @@ def _check_known(known: dict[ColumnReader, Any], shows: Evidence, reading: Readi
             reading.problem(
                 "decimal",
                 seen.line,
-                f"{describe(column, seen)} has two meanings, because this file has other "
-                "separators than the training data: add --data.decimal with , or .",
+                f"{describe(column, seen)} has two meanings, because a file with "
+                f"`{reading.separator}` between columns seldom has the training data's decimal "
+                f"separator `{decimal}`: add --data.decimal with , or .",
             )
         for seen in column.doubts().values() if contrary else ():
             reading.problem(

@@ -82,8 +82,15 @@ def test_numbers_are_right_or_refused(tmp_path, seed):
         path.write_text("x;y\n" + "".join(f"{cell};a\n" for cell in cells), "utf-8")
         stated = read_table(path, ReadOptions(decimal=decimal)).columns["x"]
         assert stated.values.tolist() == numbers
-        [again] = read_chunks(path, ReadOptions(numbers={"x": stated.format}))
+        known = {"x": stated.format}
+        [again] = read_chunks(path, ReadOptions(decimal=decimal, numbers=known))  # as in `predict`
         assert again.columns["x"].values.tolist() == numbers
+        try:
+            [again] = read_chunks(path, ReadOptions(numbers=known))
+        except UserError as error:
+            assert decimal == "." and digits in (0, 3) and "two meanings" in str(error)
+        else:
+            assert again.columns["x"].values.tolist() == numbers
         with contextlib.suppress(UserError):
             assert read_table(path).columns["x"].values.tolist() == numbers
             understood += 1
