@@ -1,4 +1,4 @@
-"""What `train` and `open_run` share to verify the position of a resume in its data."""
+"""Verifies the position of a resume in its data, for both `train` and `open_run`."""
 
 import hashlib
 from collections.abc import Iterator, Mapping

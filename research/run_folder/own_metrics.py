@@ -30,7 +30,7 @@ MAX_ENTRIES = 64
 """Size of the largest array whose entries are all logged. Each one is a curve."""
 
 Metric = ArrayLike | str | None | Mapping[str, "Metric"]
-"""What `record` takes: a number, an array or a text, None without one, or a dict of these."""
+"""A value for `record`: a number, an array or a text, None without one, or a dict of these."""
 
 
 def flat_metrics(metrics: Mapping[str, Metric], prefix: str = "") -> dict[str, ArrayLike]:

@@ -97,7 +97,7 @@ class OwnPosition:
         self._has_moved = False  # whether the anchor of a resume has another batch
         is_shuffled = has_shuffle_buffer(getattr(data, "dataset", data))
         self.anchor: Json = {"lacks_buffer": is_shuffled}
-        """What a checkpoint has to verify its position. That of process 0 counts."""
+        """The facts by which a checkpoint verifies its position. Only process 0's count."""
 
     def check_start(self) -> None:
         """Raises UserError if the data of a new run refuse their own position."""

@@ -1,4 +1,4 @@
-"""What a record says about the steps since the last one, so that no spike is lost between them.
+"""Summarizes the steps since the last record, so that no spike is lost between two records.
 
     step 10   loss 2.1
     step 20   loss 1.9   loss_mean 6.0   loss_min 1.9   loss_max 42.0      of steps 11 to 20

@@ -35,7 +35,7 @@ class Mixing(Enum):
     ACCEPTED = auto()
     """The user has stated `independent_examples`."""
     UNSTATED = auto()
-    """That statement would allow it."""
+    """The user has not stated `independent_examples`, which would allow it."""
     NEVER = auto()
     """Reigen has chosen the microbatches, or the loss has fixed sizes."""
 
@@ -52,7 +52,7 @@ class Obstacle(NamedTuple):
     """The reason why a batch that should be divided runs at once."""
 
     cause: str | None
-    """What microbatches cannot divide (None: the loss has no network)."""
+    """The part that microbatches cannot divide (None: the loss has no network)."""
     fix: str
 
 

@@ -59,7 +59,7 @@ class _Unread(Enum):
 
 
 class _Fact(NamedTuple):
-    """What is known of a scalar, or of an array with the shape of a table."""
+    """The proven facts about a scalar, or about an array with the shape of a table."""
 
     unread: _Unread
     lookups: frozenset[Var] = frozenset()  # the results of the scatters whose rows count as read

@@ -85,7 +85,7 @@ class Dataflow:
         self.sources = _walk(self.program, inputs, self._of_equation)
         """The sources of each output."""
         self.direct_sources = _walk(self.program, inputs, self._outside_of_losses)
-        """Those that do not only reach it through the value of a loss."""
+        """The sources that reach each output by another way than the value of a loss."""
 
         marks: dict[str, list[Origin]] = defaultdict(list)
         origins = follow_origins(self.program, [Origin(0, n) for n in range(count)], marks)

@@ -31,7 +31,7 @@ class Array(NamedTuple):
 
     argument: int
     path: Path
-    """Its names within that argument."""
+    """The names that lead to the leaf within its argument."""
     shape: tuple[int, ...]
     dtype: jnp.dtype
 

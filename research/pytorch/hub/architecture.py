@@ -22,7 +22,7 @@ from research.pytorch.weights import computed_buffers
 
 
 class Task(NamedTuple):
-    """What `transformers` has for one kind of data."""
+    """The parts of `transformers` for one kind of data."""
 
     name: str
     auto_class: Tree

@@ -37,7 +37,7 @@ FIX_FOR_DATA = "give `open_run` the data with which the run began, without a pre
 
 
 class Source(Enum):
-    """What tells a loop its position in the data."""
+    """The source from which a loop learns its position in the data."""
 
     DATA = auto()
     EPOCHS = auto()

@@ -51,12 +51,12 @@ class Circumstances(NamedTuple):
 
 
 class Fingerprint(NamedTuple):
-    """What a step computes. Each dict says how often something occurs."""
+    """A summary of a step's computation. Each dict says how often something occurs."""
 
     operations: dict[str, int]
     numbers: dict[str, int]
     durations: dict[str, int]
-    """Those occurrences of the numbers that meet a counter, such as the length of a schedule."""
+    """The occurrences of numbers that meet a counter, such as the length of a schedule."""
     wiring: str
     """A digest of each operation's shape, dtype and options, and of the operations before it."""
     sizes: dict[str, int]

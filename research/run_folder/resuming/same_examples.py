@@ -118,7 +118,7 @@ def _sample(array: np.ndarray) -> np.ndarray:
 
 @dataclass
 class _Argument:
-    """What a run has seen in one place among the arguments of its steps."""
+    """A run's record of one place among the arguments of its steps."""
 
     first_step: int
     steps: dict[str, int] = field(default_factory=dict)

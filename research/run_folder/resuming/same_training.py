@@ -53,7 +53,7 @@ class _Program(NamedTuple):
 
 
 class SameTraining:
-    """What a start of the script trains, beside what its checkpoint was trained with."""
+    """Compares the training of this start with the training that made its checkpoint."""
 
     def __init__(self, script: str, length: int, saved: Json):
         """`script` is the file that has opened the run. `saved` is a result of `to_json`."""
