@@ -327,7 +327,8 @@ def on_shared_batches(
     """Returns a training whose steps have one batch of the whole data set, split over the mesh.
     `kind` is its class."""
     layout = shared_batch(setup.mesh, setup.batch_size, setup.optimizer.microbatches, per_device)
-    layouts, microbatches = Piecewise.of(layout), setup.optimizer.microbatches
+    layouts = Piecewise.of(layout)
+    microbatches = setup.optimizer.microbatches
     for step, size in setup.later_batches if functions.takes_any_batch else ():
         devices = layout.count // layout.sharding.shard_shape((layout.count,))[0]
         if size % (parts := devices * per_device * microbatches):

@@ -138,7 +138,8 @@ class SiteModel:
         self._training = FederatedTraining(algorithm, training.setup, functions)
         self._functions = functions
         # The server has no say in the weight, with which it could single out one update of a sum.
-        agreed, size = federated(experiment), self._training.batches.clients.sizes[number]
+        agreed = federated(experiment)
+        size = self._training.batches.clients.sizes[number]
         self._weight = float(size) if agreed.weighting == "examples" else 1.0
         self._per_round = agreed.clients_per_round
         setup.training = self._training
