@@ -31,7 +31,7 @@ from research.models.sampling.generation import DEFAULT, _Reader
 from research.parallel.layer_stacks.rows import layer_at, with_layer
 from research.parallel.spmd.compilation import compile_program
 from research.parallel.spmd.layout import bytes_per_device
-from research.run_folder.storage.translation import Move, abstract_layer
+from research.run_folder.storage.arrays.translation import Move, abstract_layer
 from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 

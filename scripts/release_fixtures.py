@@ -47,8 +47,8 @@ from research.deployment.federation.folders import FILES, FederationFolder, prep
 from research.deployment.federation.members import issue
 from research.deployment.federation.receipt import verify
 from research.experiment import Experiment
-from research.run_folder.storage.metrics import read
-from research.run_folder.storage.snapshots import Snapshots
+from research.run_folder.storage.logs.metrics import read
+from research.run_folder.storage.memory.snapshots import Snapshots
 from research.runs.results.evaluate import evaluate
 from research.runs.results.export import export
 from research.runs.results.sample import sample

@@ -8,7 +8,7 @@ from typing import Any
 from research.data.schema import Schema
 from research.errors import UserError
 from research.experiment import Experiment
-from research.run_folder.storage.kept_steps import Step
+from research.run_folder.storage.logs.kept_steps import Step
 from research.runs.results.load import ChosenMesh, Run
 from research.runs.results.trained_model import TrainedModel
 

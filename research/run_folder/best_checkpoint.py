@@ -4,17 +4,17 @@ import math
 
 from research.base.configuration import nearest
 from research.hosts.group.processes import on_process_0
-from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.kept_steps import (
+from research.run_folder.storage.logs.kept_steps import (
     PREFIX,
     Criterion,
     Evaluated,
     examples_at,
     with_scores,
 )
-from research.run_folder.storage.metrics import Record
+from research.run_folder.storage.logs.metrics import Record
 from research.run_folder.storage.remote_runs import steps_at_address
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 
 
 class BestCheckpoint:

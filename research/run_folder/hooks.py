@@ -17,7 +17,7 @@ from research.hosts.launcher.supervision import GROWTH
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.recorder import Agenda
 from research.run_folder.restoring import shared_segments
-from research.run_folder.storage.metrics import (
+from research.run_folder.storage.logs.metrics import (
     JsonLines,
     MediaFiles,
     Record,
@@ -25,7 +25,7 @@ from research.run_folder.storage.metrics import (
     WeightsAndBiases,
     remove_records_after,
 )
-from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
+from research.run_folder.storage.memory.snapshots import Snapshots, TimedSnapshots
 from research.run_folder.tally import TALLIES, Tally
 from research.run_folder.timing.pace import LoopPace
 from research.run_folder.timing.utilization import CalledSteps, utilization

@@ -75,10 +75,14 @@ from research.run_folder.restoring import (
     remove_abandoned,
     shared_segments,
 )
-from research.run_folder.storage.checkpoint_reader import FirstState, NoFiniteCheckpoint
-from research.run_folder.storage.checkpoint_writer import Attachments
-from research.run_folder.storage.checkpoints import Checkpoints
-from research.run_folder.storage.first_ledger import promises_of
+from research.run_folder.storage.arrays.state_checks import (
+    Arrays,
+    NotFinite,
+    StateGuard,
+    Worst,
+    examine,
+)
+from research.run_folder.storage.arrays.translation import Descriptions, by_path
 from research.run_folder.storage.folder import (
     OUTCOME,
     Outcome,
@@ -87,21 +91,17 @@ from research.run_folder.storage.folder import (
     complete_steps,
     write_atomically,
 )
-from research.run_folder.storage.kept_steps import Criterion
 from research.run_folder.storage.ledger import LEDGER, Entry, Ledger, Reason
-from research.run_folder.storage.metrics import Medium, Record, Tracker
-from research.run_folder.storage.remote_checkpoints import copied
+from research.run_folder.storage.logs.kept_steps import Criterion
+from research.run_folder.storage.logs.metrics import Medium, Record, Tracker
+from research.run_folder.storage.memory.snapshots import stream_position
 from research.run_folder.storage.remote_runs import address_in, share, steps_at_address
 from research.run_folder.storage.risk_records import record_risks
-from research.run_folder.storage.snapshots import stream_position
-from research.run_folder.storage.state_checks import (
-    Arrays,
-    NotFinite,
-    StateGuard,
-    Worst,
-    examine,
-)
-from research.run_folder.storage.translation import Descriptions, by_path
+from research.run_folder.storage.saving.checkpoint_reader import FirstState, NoFiniteCheckpoint
+from research.run_folder.storage.saving.checkpoint_writer import Attachments
+from research.run_folder.storage.saving.checkpoints import Checkpoints
+from research.run_folder.storage.saving.first_ledger import promises_of
+from research.run_folder.storage.saving.remote_checkpoints import copied
 from research.run_folder.timing.goodput import Goodput
 
 NOT_FINITE = "not_finite.json"

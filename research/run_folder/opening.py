@@ -34,6 +34,7 @@ from research.run_folder.own_config import changes_of_training
 from research.run_folder.own_plans import read_plans
 from research.run_folder.resuming.detours import Detours
 from research.run_folder.resuming.same_training import refuse_other_training
+from research.run_folder.storage.arrays.orbax_folders import check_name
 from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (
     BRANCHING,
@@ -42,8 +43,7 @@ from research.run_folder.storage.folder import (
     Segment,
     complete_steps,
 )
-from research.run_folder.storage.orbax_folders import check_name
-from research.run_folder.storage.remote_checkpoints import gather_checkpoints
+from research.run_folder.storage.memory.snapshot_files import remove_dead_snapshots
 from research.run_folder.storage.remote_runs import (
     address_in,
     check_new,
@@ -55,7 +55,7 @@ from research.run_folder.storage.remote_runs import (
     share,
     working_folder,
 )
-from research.run_folder.storage.snapshot_files import remove_dead_snapshots
+from research.run_folder.storage.saving.remote_checkpoints import gather_checkpoints
 
 
 class LoopOpening(NamedTuple):

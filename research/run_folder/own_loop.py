@@ -58,11 +58,15 @@ from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside
 from research.run_folder.recorder import Agenda, Dispatched, MetricsLogger
 from research.run_folder.resuming.claims import Claims, Source
 from research.run_folder.resuming.detours import Detours
-from research.run_folder.storage.checkpoint_reader import FirstState, NoFiniteCheckpoint, OtherState
+from research.run_folder.storage.arrays.state_checks import Arrays, NotFinite, Worst, examine
+from research.run_folder.storage.arrays.translation import Descriptions
 from research.run_folder.storage.folder import Outcome, complete_steps
-from research.run_folder.storage.metrics import Record
-from research.run_folder.storage.state_checks import Arrays, NotFinite, Worst, examine
-from research.run_folder.storage.translation import Descriptions
+from research.run_folder.storage.logs.metrics import Record
+from research.run_folder.storage.saving.checkpoint_reader import (
+    FirstState,
+    NoFiniteCheckpoint,
+    OtherState,
+)
 
 WORKERS_FIRST_SECONDS = 0.5
 """Time for which a loop that has failed waits for a signal, if it has a loader with workers."""

@@ -17,8 +17,8 @@ from research.hosts.group.log import inform_once
 from research.hosts.group.processes import count, to_host
 from research.run_folder.own_tree import NUMBERS, Array
 from research.run_folder.recorder import as_floats
-from research.run_folder.storage.kept_steps import AUTO, EVALUATIONS, Criterion, words_of
-from research.run_folder.storage.metrics import Medium, as_result
+from research.run_folder.storage.logs.kept_steps import AUTO, EVALUATIONS, Criterion, words_of
+from research.run_folder.storage.logs.metrics import Medium, as_result
 
 RENAMED = {name: f"loop_{name}" for name in ("step", "seconds", "steps_per_second")}
 """The run logs these metrics itself, so those of a loop get other names."""

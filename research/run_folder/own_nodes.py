@@ -23,7 +23,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.parallel.library.losses.objects import attributes_of
 from research.run_folder.own_constants import Watch, is_plain, is_same, watches
-from research.run_folder.storage.outline import one_level
+from research.run_folder.storage.arrays.outline import one_level
 
 ROOT = "state"
 

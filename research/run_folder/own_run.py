@@ -34,7 +34,7 @@ from research.run_folder.own_loop import OwnLoop, running
 from research.run_folder.own_metrics import Metric, flat_metrics
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition, accessors_of, is_library_loader
-from research.run_folder.storage.kept_steps import Criterion
+from research.run_folder.storage.logs.kept_steps import Criterion
 from research.run_folder.storage.risk_records import accepting_in
 
 State = TypeVar("State")

@@ -36,12 +36,12 @@ from research.run_folder.own_constants import is_immutable, is_plain, is_same, w
 from research.run_folder.own_nodes import Fields, Identities, OwnNodes
 from research.run_folder.own_position import of_all_processes, of_this_process
 from research.run_folder.own_values import decoded, encoded
-from research.run_folder.storage.checkpoint_reader import CheckpointReader, OtherState
+from research.run_folder.storage.arrays.outline import Outline, nesting_of
+from research.run_folder.storage.arrays.translation import as_host_template, is_key
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.kept_steps import Step, fetch_chosen
-from research.run_folder.storage.outline import Outline, nesting_of
+from research.run_folder.storage.logs.kept_steps import Step, fetch_chosen
 from research.run_folder.storage.remote_runs import fetch_checkpoint
-from research.run_folder.storage.translation import as_host_template, is_key
+from research.run_folder.storage.saving.checkpoint_reader import CheckpointReader, OtherState
 
 Array = jax.Array | np.ndarray
 NUMBERS = jax.Array | np.ndarray | np.generic | int | float | complex

@@ -10,7 +10,7 @@ from rich.table import Column
 
 from research.base.plain_text import clock, printable
 from research.hosts.group.log import is_terminal
-from research.run_folder.storage.metrics import Record
+from research.run_folder.storage.logs.metrics import Record
 
 DRAW_EVERY = 1.0
 """Seconds between two updates of the live bar."""

@@ -26,7 +26,7 @@ from research.hosts.group.processes import count
 from research.hosts.launcher.supervision import report_step
 from research.hosts.system.network import widen_send_buffers
 from research.run_folder.progress import ProgressReport
-from research.run_folder.storage.metrics import Record
+from research.run_folder.storage.logs.metrics import Record
 from research.run_folder.tally import Tally
 
 IN_FLIGHT = 2

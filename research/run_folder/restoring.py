@@ -28,11 +28,11 @@ from research.hosts.group.processes import (
 from research.hosts.launcher.supervision import send_report
 from research.hosts.system.network import host_name
 from research.parallel.layer_stacks.rows import LayerOrder
-from research.run_folder.storage import snapshots as host_memory
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import Line, RunFolder, Segment
+from research.run_folder.storage.memory import snapshots as host_memory
+from research.run_folder.storage.memory.snapshot_files import snapshot_folder
 from research.run_folder.storage.remote_runs import address_in
-from research.run_folder.storage.snapshot_files import snapshot_folder
 
 
 def from_snapshot(

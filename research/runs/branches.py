@@ -32,22 +32,22 @@ from research.models.wrapping.any_module import buffers_of
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.privacy.origins import without_ledger
 from research.run_folder.storage import digests
-from research.run_folder.storage.checkpoint_writer import Attachments
-from research.run_folder.storage.checkpoints import Checkpoints
-from research.run_folder.storage.folder import OUTCOME, RunFolder, complete_steps, write_atomically
-from research.run_folder.storage.kept_steps import Step
-from research.run_folder.storage.ledger import write_entries
-from research.run_folder.storage.metrics import read, remove_records_after
-from research.run_folder.storage.remote_checkpoints import gather_checkpoints
-from research.run_folder.storage.remote_runs import fetch_files
-from research.run_folder.storage.state_checks import StateGuard
-from research.run_folder.storage.translation import (
+from research.run_folder.storage.arrays.state_checks import StateGuard
+from research.run_folder.storage.arrays.translation import (
     Translation,
     Weights,
     by_path,
     leaf_name,
     shapes_of,
 )
+from research.run_folder.storage.folder import OUTCOME, RunFolder, complete_steps, write_atomically
+from research.run_folder.storage.ledger import write_entries
+from research.run_folder.storage.logs.kept_steps import Step
+from research.run_folder.storage.logs.metrics import read, remove_records_after
+from research.run_folder.storage.remote_runs import fetch_files
+from research.run_folder.storage.saving.checkpoint_writer import Attachments
+from research.run_folder.storage.saving.checkpoints import Checkpoints
+from research.run_folder.storage.saving.remote_checkpoints import gather_checkpoints
 from research.run_folder.timing.goodput import GOODPUT
 from research.runs.migrations.data_digest import read_with_digest
 from research.runs.origins.gathering import origins_of_branch

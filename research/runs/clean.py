@@ -8,7 +8,11 @@ from pathlib import Path
 from research.base.cache import cache_folder
 from research.base.private_folders import check_private
 from research.run_folder.storage.disk_errors import files_below, matching
-from research.run_folder.storage.snapshot_files import RECENT_SECONDS, Leftover, snapshot_leftovers
+from research.run_folder.storage.memory.snapshot_files import (
+    RECENT_SECONDS,
+    Leftover,
+    snapshot_leftovers,
+)
 
 TEMPORARY_PREFIX = "reigen-reproduce-"
 """Start of the names of the temporary folders in which `research reproduce --quick` trains."""

@@ -55,9 +55,8 @@ from research.run_folder.storage.folder import (
     complete_steps,
     create_default_folder,
 )
-from research.run_folder.storage.kept_steps import Criterion, Evaluated
+from research.run_folder.storage.logs.kept_steps import Criterion, Evaluated
 from research.run_folder.storage.private_runs import close, close_run, has_private_data
-from research.run_folder.storage.remote_checkpoints import gather_checkpoints
 from research.run_folder.storage.remote_runs import (
     address_in,
     check_new,
@@ -69,6 +68,7 @@ from research.run_folder.storage.remote_runs import (
     working_folder,
 )
 from research.run_folder.storage.risk_records import accepting_in
+from research.run_folder.storage.saving.remote_checkpoints import gather_checkpoints
 from research.runs.branches import (
     Fork,
     adopt,

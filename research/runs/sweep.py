@@ -75,7 +75,7 @@ from research.run_folder.storage.folder import (
     read_json,
     write_atomically,
 )
-from research.run_folder.storage.logged_run import is_run
+from research.run_folder.storage.logs.logged_run import is_run
 from research.run_folder.storage.private_runs import close
 from research.runs.preparation.prepare import without_small_files
 from research.runs.preparation.saved_experiment import (

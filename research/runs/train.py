@@ -22,7 +22,7 @@ from research.hosts.group.stopping import StopRequest
 from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.run_folder.lifecycle import pass_on_signal
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.kept_steps import Step
+from research.run_folder.storage.logs.kept_steps import Step
 from research.run_folder.storage.remote_runs import has_begun
 from research.runs.branches import Fork
 from research.runs.if_exists import as_repeated, set_aside

@@ -30,9 +30,9 @@ from research.base.run_config import RunConfig
 from research.hosts.group.stopping import StopRequest
 from research.run_folder.hooks import plan_snapshot
 from research.run_folder.recorder import MetricsLogger
-from research.run_folder.storage import snapshots
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.snapshot_files import memory_folder
+from research.run_folder.storage.memory import snapshots
+from research.run_folder.storage.memory.snapshot_files import memory_folder
 from research.runs.loop.loop import Loop
 
 GOAL, STEP_SECONDS, ARRAYS = 0.02, 0.02, 50

@@ -26,8 +26,8 @@ import numpy as np
 
 import research
 from research.hosts.system.cpu import cores
-from research.run_folder.storage.checkpoints import Checkpoints
-from research.run_folder.storage.state_checks import examine
+from research.run_folder.storage.arrays.state_checks import examine
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 
 ARRAYS = 60
 DEVICES = 4

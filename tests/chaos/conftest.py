@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.snapshot_files import snapshot_folder
+from research.run_folder.storage.memory.snapshot_files import snapshot_folder
 
 ROOT = Path(__file__).parents[2]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from research.run_folder.storage.snapshot_files import complete_snapshots, list_files
+from research.run_folder.storage.memory.snapshot_files import complete_snapshots, list_files
 
 pytestmark = pytest.mark.distributed
 

@@ -14,7 +14,7 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent))
 from hosts import Hosts, why_not
 
-from research.run_folder.storage.snapshot_files import snapshot_folder
+from research.run_folder.storage.memory.snapshot_files import snapshot_folder
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

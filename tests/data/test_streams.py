@@ -17,8 +17,8 @@ from research.data import load_data, own_dataset, streams
 from research.data.source import reading
 from research.data.streams import StreamBatches
 from research.errors import RunError, UserError
-from research.run_folder.storage import snapshot_files
-from research.run_folder.storage.snapshots import stream_position
+from research.run_folder.storage.memory import snapshot_files
+from research.run_folder.storage.memory.snapshots import stream_position
 
 HELD_OUT = np.full((8, 2), -1.0), np.arange(8) % 2
 

@@ -172,7 +172,7 @@ def _serve(library: str, watched: str, output: str, journal: str) -> int:
             importlib.import_module(name)
     _search_for_hooks()
     # Snapshots are on the failing disk too.
-    snapshot_files = importlib.import_module("research.run_folder.storage.snapshot_files")
+    snapshot_files = importlib.import_module("research.run_folder.storage.memory.snapshot_files")
     snapshot_files.memory_folder = lambda: Path(watched)
     gc.freeze()
     # JAX has no thread yet, and those of OpenBLAS and jemalloc are prepared for a fork.

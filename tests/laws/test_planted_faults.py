@@ -20,7 +20,7 @@ from research.learner import learner, stack
 from research.models.parameters import without_model
 from research.parallel.gradients import step as passes
 from research.parallel.kernels import embedding_lookup
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from tests.laws import (
     test_communication,
     test_entry,

@@ -16,8 +16,8 @@ from flax import nnx
 import research
 from research.errors import UserError
 from research.optimizers import LAMB, SOAP, Adagrad, Lion, Muon, Shampoo, Yogi
-from research.run_folder.storage import snapshots
-from research.run_folder.storage.translation import by_path
+from research.run_folder.storage.arrays.translation import by_path
+from research.run_folder.storage.memory import snapshots
 from tests.laws.run import RELATIVE
 
 WIDTH = 16

@@ -14,7 +14,7 @@ from research.cost.step import Step
 from research.experiment import MeshConfig, PipelineConfig
 from research.optimizers import SOAP, Muon, ScheduledOptimizer, Shampoo
 from research.parallel.compiling.collectives import collectives
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from tests.laws.models import SMALL
 from tests.laws.run import Run
 from tests.laws.test_communication_of_models import assert_as_stated

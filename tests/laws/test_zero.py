@@ -18,7 +18,7 @@ from research.errors import UserError
 from research.experiment import MeshConfig, ShardingConfig
 from research.parallel.compiling.collectives import collectives
 from research.parallel.spmd.layout import bytes_per_device
-from research.run_folder.storage.metrics import read
+from research.run_folder.storage.logs.metrics import read
 from research.runs.planning.inspect import data_for_shapes, inspect_experiment
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import describe_zero

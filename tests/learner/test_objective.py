@@ -20,7 +20,7 @@ from research.errors import UserError
 from research.layers import Blocks, MixtureOfExperts
 from research.learner.findings import findings
 from research.run_folder.pages.html_page import content_of
-from research.run_folder.storage.metrics import as_result
+from research.run_folder.storage.logs.metrics import as_result
 from research.runs.preparation.setup import check_trainable
 from research.runs.preparation.summary import print_inferred
 from tests.learner.conftest import Fit

@@ -17,7 +17,7 @@ from research.parallel.kernels.grouped_matmul import MOSAIC_GPU, multiply
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.pipelines.cutting import cut
 from research.parallel.pipelines.graph import LayerGraph, layer_scope
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from tests.own_models.axes import VOCABULARY, Built, assert_same, learner_of, step_of, token_batch
 
 WIDTH = 8

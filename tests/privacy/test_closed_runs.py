@@ -13,7 +13,7 @@ import research
 from research.base.risks import Risk
 from research.errors import UserError
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.metrics import WeightsAndBiases
+from research.run_folder.storage.logs.metrics import WeightsAndBiases
 from research.run_folder.storage.risk_records import record_risks
 from research.runs.pages.index_page import write_index
 from research.tools.cli.main import main

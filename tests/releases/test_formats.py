@@ -16,9 +16,10 @@ from research.data.tokenizers.tokenizer import ByteTokenizer
 from research.deployment.federation.folders import FederationFolder, prepare
 from research.deployment.federation.receipt import make_receipt, verify, write_receipt
 from research.errors import UserError
-from research.run_folder.storage import digests, snapshots
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage import digests
 from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.memory import snapshots
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.runs.preparation.saved_experiment import saved_experiment, stored_schema
 from research.runs.sweep import record_settings
 from research.secure_aggregation import FileRecord

@@ -14,9 +14,9 @@ from research.data import Dirichlet, read_rows
 from research.errors import UserError
 from research.hosts.group.log import forget_printed
 from research.migrations.retired_settings import may_change_layout, retired_in, without_retired
+from research.run_folder.storage.arrays.translation import by_path
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.metrics import read
-from research.run_folder.storage.translation import by_path
+from research.run_folder.storage.logs.metrics import read
 from research.runs.preparation.pretrained import orbax_weights
 from research.runs.preparation.restore import LoadedRun
 from tests.releases.stored import contents, edit, unpack, use_one_device

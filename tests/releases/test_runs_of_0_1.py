@@ -14,7 +14,7 @@ from research.base.configuration import default_of
 from research.errors import UserError
 from research.models.sampling.generation import Sampling
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.metrics import read
+from research.run_folder.storage.logs.metrics import read
 from research.runs.migrations import upgrade
 from research.runs.preparation.restore import LoadedRun
 from research.runs.results.sample import sample

@@ -20,7 +20,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import forget_printed
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.metrics import read
+from research.run_folder.storage.logs.metrics import read
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.evaluate import evaluate
 from research.runs.results.sample import read_tokenizer, sample

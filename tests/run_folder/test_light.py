@@ -17,7 +17,7 @@ PROGRAM = f"""
 import json, signal, sys
 sys.modules.update(dict.fromkeys({ABSENT.split()}))
 import jax.numpy as jnp, research
-from research.run_folder.storage import metrics
+from research.run_folder.storage.logs import metrics
 
 metrics.LARGE_BYTES = 0  # Arrow would read such a log
 for _ in range(2):

@@ -22,9 +22,9 @@ from research.errors import Diverged, Preempted, UserError
 from research.run_folder import recorder
 from research.run_folder.own_loop import OwnLoop
 from research.run_folder.own_position import OwnPosition
+from research.run_folder.storage.arrays.stored_arrays import StoredArrays
 from research.run_folder.storage.folder import LAUNCH_FINISHED, complete_steps
-from research.run_folder.storage.kept_steps import Criterion
-from research.run_folder.storage.stored_arrays import StoredArrays
+from research.run_folder.storage.logs.kept_steps import Criterion
 from research.tools.cli.main import main
 
 open_run = partial(research.open_run, tensorboard=False)

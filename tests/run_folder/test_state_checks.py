@@ -17,11 +17,11 @@ import research
 from research.base.paths import PACKAGE
 from research.errors import Diverged, RunError
 from research.run_folder.lifecycle import OpenRun
-from research.run_folder.storage import state_checks
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.arrays import state_checks
+from research.run_folder.storage.arrays.state_checks import Worst, examine
 from research.run_folder.storage.ledger import Ledger
-from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
-from research.run_folder.storage.state_checks import Worst, examine
+from research.run_folder.storage.memory.snapshots import Snapshots, TimedSnapshots
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from tests.run_folder.test_own_run import open_run, saved
 
 

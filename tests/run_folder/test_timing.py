@@ -18,7 +18,7 @@ from research.base.paths import PACKAGE
 from research.errors import UserError
 from research.hosts.system import hardware
 from research.run_folder.storage import folder
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.run_folder.timing import goodput
 from tests.run_folder.test_own_run import open_run, train
 from tests.runs.test_branches import EXPERIMENT

@@ -14,9 +14,9 @@ from research.data import IID, ByteTokenizer
 from research.data.tokenizers.tokenizer import write_tokenizer
 from research.errors import UserError
 from research.run_folder.storage.folder import RunFolder, complete_steps
-from research.run_folder.storage.kept_steps import fetch_chosen
 from research.run_folder.storage.ledger import LEDGER, read_entries
-from research.run_folder.storage.snapshot_files import memory_folder, snapshot_folder
+from research.run_folder.storage.logs.kept_steps import fetch_chosen
+from research.run_folder.storage.memory.snapshot_files import memory_folder, snapshot_folder
 from research.runs.preparation.consumed import Consumed
 from research.tools.cli.main import main
 from tests.laws.run_folders import arrays

@@ -14,7 +14,7 @@ import research
 from research.base.garbage import collecting_rarely
 from research.base.user_code.modules import is_installed
 from research.parallel.spmd.compilation import enable_compilation_cache
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 
 PACKAGE = """
 import importlib.resources, pkgutil
@@ -49,7 +49,7 @@ def test_the_callers_garbage_collection_returns(given, inside, request):
 
 EVENTS = """
 import sys
-from research.run_folder.storage.metrics import TensorBoard
+from research.run_folder.storage.logs.metrics import TensorBoard
 board = TensorBoard(sys.argv[1], 0)
 board.log({"step": 1, "loss": 2.0})
 board.close()

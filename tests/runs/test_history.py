@@ -13,8 +13,9 @@ import research
 from research import ArraysConfig, Experiment, MLPConfig, RunConfig, evaluate, load, resume, train
 from research.algorithms import DPFTRL, DPSGD
 from research.errors import RunError, UserError
-from research.run_folder.storage import digests, snapshot_files
+from research.run_folder.storage import digests
 from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.memory import snapshot_files
 from research.tools.cli.main import main
 from tests.releases.stored import with_run
 

@@ -9,7 +9,7 @@ from research import MeshConfig, evaluate, resume, train
 from research.algorithms import Algorithm, DiLoCo, FedAvg, Synchronous
 from research.data.federated.partition import IID
 from research.experiment import Experiment
-from research.run_folder.storage.metrics import read
+from research.run_folder.storage.logs.metrics import read
 from research.runs.planning.inspect import inspect_experiment
 
 EXAMPLES = Path(__file__).parents[1] / "own_models"

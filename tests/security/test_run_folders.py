@@ -14,9 +14,9 @@ from research.base.paths import with_absolute_paths
 from research.data.distillation import SoftLabels
 from research.errors import UserError
 from research.experiment import Experiment, RunConfig, TextConfig
-from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder, create_default_folder
 from research.run_folder.storage.ledger import Ledger
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 
 
 def new_run(path: Path, *steps: int, value: float = 1.0) -> RunFolder:

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from research.deployment.elastic import host_snapshots
-from research.run_folder.storage import snapshot_files, snapshots
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.snapshots import Snapshots
+from research.run_folder.storage.memory import snapshot_files, snapshots
+from research.run_folder.storage.memory.snapshots import Snapshots
 from research.tools.cli.main import main
 
 STRANGER = 4321

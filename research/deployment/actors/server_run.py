@@ -33,7 +33,7 @@ from research.hosts.group.log import print_summary
 from research.hosts.group.stopping import StopRequest
 from research.run_folder.progress import ProgressReport
 from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
-from research.run_folder.storage.metrics import (
+from research.run_folder.storage.logs.metrics import (
     JsonLines,
     Record,
     remove_records_after,

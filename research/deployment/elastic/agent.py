@@ -56,7 +56,7 @@ from research.deployment.elastic.slots import Slots, Worker, final_report
 from research.errors import INTERRUPTED, Preempted, UserError
 from research.hosts.launcher.watchdog import heartbeat_seconds
 from research.hosts.system.network import listening_address
-from research.run_folder.storage.snapshot_files import remove_dead_snapshots
+from research.run_folder.storage.memory.snapshot_files import remove_dead_snapshots
 
 CONNECT_SECONDS = 2.0
 """Maximum time for an answer of the controller."""

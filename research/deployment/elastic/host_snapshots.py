@@ -29,9 +29,9 @@ from research.deployment.elastic.messages import (
 from research.deployment.elastic.options import Options
 from research.errors import UserError
 from research.hosts.launcher.launch import resumed_folder
-from research.run_folder.storage import snapshot_files
+from research.run_folder.storage.memory import snapshot_files
+from research.run_folder.storage.memory.snapshot_files import claim
 from research.run_folder.storage.remote_runs import working_folder
-from research.run_folder.storage.snapshot_files import claim
 
 CHUNK_BYTES = 2**20
 MAX_REQUEST_BYTES = 4096

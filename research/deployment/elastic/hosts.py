@@ -26,7 +26,11 @@ from research.deployment.elastic.messages import (
 from research.hosts.group.consistency import versions
 from research.hosts.launcher.watchdog import heartbeat_seconds
 from research.hosts.system.network import is_loopback
-from research.run_folder.storage.snapshot_files import SnapshotFile, complete_snapshots, file_name
+from research.run_folder.storage.memory.snapshot_files import (
+    SnapshotFile,
+    complete_snapshots,
+    file_name,
+)
 
 Fingerprint = dict[str, str]
 

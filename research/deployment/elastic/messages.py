@@ -38,7 +38,7 @@ class Address:
 
 @dataclass(frozen=True)
 class SnapshotPart:
-    """A snapshot file in the memory of a host (see `run_folder.storage.snapshot_files`)."""
+    """A snapshot file in the memory of a host (see `run_folder.storage.memory.snapshot_files`)."""
 
     generation: NonNegativeInt
     step: NonNegativeInt

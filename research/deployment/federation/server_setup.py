@@ -27,7 +27,7 @@ from research.learner import Learner
 from research.models.huggingface import find_model
 from research.models.huggingface.transformer_weights import TransformerWeights
 from research.privacy.keys import KEY_BYTES
-from research.run_folder.storage.kept_steps import AUTO, PREFIX, Criterion
+from research.run_folder.storage.logs.kept_steps import AUTO, PREFIX, Criterion
 from research.runs.preparation.initial_weights import check_form, without_adapters
 from research.runs.preparation.pretrained_inputs import check_tokenizer
 from research.runs.preparation.setup import (

@@ -28,7 +28,7 @@ from research.hosts.group.processes import gather_from_processes, to_host
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.run_folder.creation.placement import Unstated, places_of_results
 from research.run_folder.creation.undoing import Reach, Unknown
-from research.run_folder.storage.state_checks import Worst
+from research.run_folder.storage.arrays.state_checks import Worst
 
 MAX_CONSTANT_BYTES = 2**24
 """Size of the arrays that a trace may hold. It stays in memory for the whole run."""

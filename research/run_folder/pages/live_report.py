@@ -15,7 +15,7 @@ import numpy as np
 
 from research.errors import Diverged, worded
 from research.run_folder.progress import ProgressReport
-from research.run_folder.storage.metrics import Record, outline
+from research.run_folder.storage.logs.metrics import Record, outline
 
 if TYPE_CHECKING:
     from IPython.display import DisplayHandle

@@ -21,8 +21,8 @@ from research.run_folder.storage.folder import (
     state_of,
     write_atomically,
 )
-from research.run_folder.storage.logged_run import evaluation_at
-from research.run_folder.storage.metrics import Curves, Record, newest_media, page_columns
+from research.run_folder.storage.logs.logged_run import evaluation_at
+from research.run_folder.storage.logs.metrics import Curves, Record, newest_media, page_columns
 
 EVERY_SECONDS = 10.0
 """Minimum time between two versions of a page."""

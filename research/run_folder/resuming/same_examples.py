@@ -21,7 +21,7 @@ from research.base import Tree
 from research.base.formats import Json
 from research.base.positions import digest_of_example, refuse_other_examples
 from research.run_folder.own_values import is_tensor
-from research.run_folder.storage.translation import is_key
+from research.run_folder.storage.arrays.translation import is_key
 
 STRIDE = 64
 

@@ -1,6 +1,4 @@
-"""The storage of a run: its folder, metrics, checkpoints, and snapshots in host memory.
+"""The storage of a run. The files here describe its folder, on a disk or at an address.
 
-`checkpoints` saves, restores and deletes checkpoints on the disk. For a run at an address such as
-s3://bucket/runs/first, each host has only its own `shards`. `remote_checkpoints` uploads them, and
-`remote_runs` fetches them.
+`logs` and `arrays` build on them, and `saving` and `memory` on those.
 """

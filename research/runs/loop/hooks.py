@@ -38,14 +38,14 @@ from research.parallel.spmd.mesh import platform
 from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.hooks import add_metric, attach_folder_features, take_snapshots
 from research.run_folder.recorder import Agenda, Hooks, first_not_finite
-from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder, read_json
-from research.run_folder.storage.kept_steps import AUTO, PREFIX, Criterion
-from research.run_folder.storage.metrics import (
+from research.run_folder.storage.logs.kept_steps import AUTO, PREFIX, Criterion
+from research.run_folder.storage.logs.metrics import (
     Medium,
     Record,
     as_result,
 )
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.run_folder.timing.pace import NOTABLE
 from research.run_folder.timing.profiler import Tracer
 from research.run_folder.timing.utilization import Program, utilization

@@ -31,10 +31,10 @@ from research.hosts.group.stopping import PhaseStopped, StopRequest, stop_point
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.run_folder.lifecycle import NOT_FINITE, OpenRun
 from research.run_folder.recorder import Agenda, Hooks, MetricsLogger, Recorder, State, as_floats
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.arrays.state_checks import NotFinite
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.metrics import Record, kept, remove_records_after
-from research.run_folder.storage.state_checks import NotFinite
+from research.run_folder.storage.logs.metrics import Record, kept, remove_records_after
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.run_folder.timing.pace import Pace
 from research.runs.loop.probe import LayerLog, Probe, Sample
 

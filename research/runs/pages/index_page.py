@@ -11,7 +11,7 @@ from research.run_folder.pages.index_page import (
     read_entries,
     write_entries,
 )
-from research.run_folder.storage.metrics import page_columns
+from research.run_folder.storage.logs.metrics import page_columns
 from research.runs.storage.table import StoredRun
 
 

@@ -40,7 +40,7 @@ from research.run_folder.storage.folder import (
     read_lines,
     read_text,
 )
-from research.run_folder.storage.metrics import Curves, Record, read
+from research.run_folder.storage.logs.metrics import Curves, Record, read
 from research.runs.pages.index_page import write_index
 from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clients
 from research.runs.plots.placement import model_placement

@@ -10,7 +10,7 @@ import numpy as np
 
 from research.base.plain_text import figure_text
 from research.hosts.group.log import inform
-from research.run_folder.storage.seeds import interval_factor
+from research.run_folder.storage.logs.seeds import interval_factor
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -10,7 +10,7 @@ from research.algorithms.own_loss import has_count_of_kind
 from research.base.configuration import Json, to_json
 from research.experiment import Experiment
 from research.losses.means import Count
-from research.run_folder.storage.kept_steps import SPLIT
+from research.run_folder.storage.logs.kept_steps import SPLIT
 from research.runs.preparation.setup import RunSetup
 
 

@@ -37,7 +37,7 @@ from research.models.huggingface.transformer_weights import TransformerWeights
 from research.models.wrapping.lora import ADAPTER_MATRICES
 from research.parallel.layer_stacks.rows import PADDING, LayerOrder
 from research.parallel.layer_stacks.stored_parameters import possible_stacks
-from research.run_folder.storage.translation import (
+from research.run_folder.storage.arrays.translation import (
     Shape,
     Translation,
     Weights,

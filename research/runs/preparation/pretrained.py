@@ -34,11 +34,11 @@ from research.models.huggingface.tensors import WeightFiles, digest_of_files, in
 from research.models.specification import Specification
 from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage import digests, disk_errors
+from research.run_folder.storage.arrays.stored_arrays import StoredArrays
+from research.run_folder.storage.arrays.translation import Weights
 from research.run_folder.storage.folder import RunFolder, complete_steps
-from research.run_folder.storage.kept_steps import Step, fetch_chosen
+from research.run_folder.storage.logs.kept_steps import Step, fetch_chosen
 from research.run_folder.storage.remote_runs import fetch_checkpoint, fetch_files
-from research.run_folder.storage.stored_arrays import StoredArrays
-from research.run_folder.storage.translation import Weights
 
 # What a name means --------------------------------------------------------------------------------
 

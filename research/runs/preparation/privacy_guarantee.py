@@ -44,8 +44,8 @@ from research.privacy.accounting import (
 )
 from research.privacy.origins import Origin
 from research.run_folder.storage.folder import RunFolder, complete_steps, read_json, state_at_end
-from research.run_folder.storage.kept_steps import AUTO, Criterion, Step
-from research.run_folder.storage.metrics import Curves, read
+from research.run_folder.storage.logs.kept_steps import AUTO, Criterion, Step
+from research.run_folder.storage.logs.metrics import Curves, read
 from research.runs.pages.run_page import write_run_page
 from research.runs.preparation.privacy_releases import lost_releases
 from research.runs.preparation.private_schema import has_private_preparation

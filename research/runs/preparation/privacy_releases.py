@@ -28,10 +28,10 @@ from research.hosts.group.processes import broadcast_from_process_0, is_first, o
 from research.privacy import Event
 from research.privacy.accounting import COARSE, Account, Spent, epsilon_of
 from research.privacy.keys import RunSecret, continued
-from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.disk_errors import names_in
 from research.run_folder.storage.folder import RunFolder, complete_steps
-from research.run_folder.storage.metrics import Record, read
+from research.run_folder.storage.logs.metrics import Record, read
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.privacy_records import SECRET
 

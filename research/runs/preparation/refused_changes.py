@@ -21,8 +21,8 @@ from research.data import DataConfig, Dataset, TokensConfig
 from research.data.files.file_digests import PARTIAL
 from research.errors import UserError
 from research.experiment import Experiment
-from research.run_folder.storage.checkpoint_reader import OtherState
 from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.saving.checkpoint_reader import OtherState
 from research.runs.migrations.data_digest import read_with_digest
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.saved_experiment import lost_fields

@@ -22,17 +22,17 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.rows import Layers, positions
 from research.parallel.spmd.mesh import AXES, MeshConfig, default_devices
 from research.privacy.keys import KEY_BYTES, RunSecret
-from research.run_folder.storage.checkpoint_reader import CheckpointReader
-from research.run_folder.storage.folder import RunFolder, complete_steps
-from research.run_folder.storage.kept_steps import Step, fetch_chosen
-from research.run_folder.storage.remote_runs import fetch_checkpoint
-from research.run_folder.storage.translation import (
+from research.run_folder.storage.arrays.translation import (
     Translation,
     Weights,
     by_path,
     leaf_name,
     shapes_of,
 )
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.logs.kept_steps import Step, fetch_chosen
+from research.run_folder.storage.remote_runs import fetch_checkpoint
+from research.run_folder.storage.saving.checkpoint_reader import CheckpointReader
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.pretrained import find_start, weights_in_files, with_known_base
 from research.runs.preparation.refused_changes import check_same_frozen

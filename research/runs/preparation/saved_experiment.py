@@ -66,7 +66,7 @@ from research.run_folder.storage.folder import (
     read_json,
     write_atomically,
 )
-from research.run_folder.storage.metrics import keep_name_as_id
+from research.run_folder.storage.logs.metrics import keep_name_as_id
 from research.run_folder.storage.remote_runs import working_folder
 from research.runs.migrations.data_digest import read_with_digest
 from research.runs.preparation.private_schema import without_private_preparation

@@ -72,7 +72,7 @@ from research.parallel.spmd.compilation import (
 )
 from research.privacy.keys import RunSecret, StepKeys
 from research.pytorch.hub.configs import ConvertedConfig
-from research.run_folder.storage.translation import Weights
+from research.run_folder.storage.arrays.translation import Weights
 from research.runs.loop.tasks import LoadedTask, load_tasks
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
 from research.runs.preparation.initial_weights import frozen_weights

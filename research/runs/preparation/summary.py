@@ -29,8 +29,8 @@ from research.parallel.spmd.layout import (
     warning_of_fsdp,
 )
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.logged_run import evaluation_at
-from research.run_folder.storage.metrics import Curves, read
+from research.run_folder.storage.logs.logged_run import evaluation_at
+from research.run_folder.storage.logs.metrics import Curves, read
 from research.runs.preparation.mup import describe_mup
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.guarantee import as_clause, privacy_warning

@@ -31,9 +31,9 @@ from research.base.paths import expand_home, shown_path
 from research.base.plain_text import clock, csv_cell, markdown_table, printable
 from research.errors import UserError
 from research.hosts.group.log import inform
-from research.run_folder.storage.kept_steps import TRAINING_LOSS, VALIDATION_LOSS, Criterion
-from research.run_folder.storage.logged_run import is_run
-from research.run_folder.storage.seeds import INTERVAL, groups_of
+from research.run_folder.storage.logs.kept_steps import TRAINING_LOSS, VALIDATION_LOSS, Criterion
+from research.run_folder.storage.logs.logged_run import is_run
+from research.run_folder.storage.logs.seeds import INTERVAL, groups_of
 from research.runs.pages.index_page import page_entry, read_runs
 from research.runs.plots.console import report_console
 from research.runs.plots.curves import half_interval

@@ -28,8 +28,8 @@ from research.learner.evaluation.scores import (
 from research.learner.evaluation.totals import is_by_client, joined, means, text_metrics
 from research.losses import Loss
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.kept_steps import Step
-from research.run_folder.storage.metrics import MEDIA, MediaFiles
+from research.run_folder.storage.logs.kept_steps import Step
+from research.run_folder.storage.logs.metrics import MEDIA, MediaFiles
 from research.run_folder.storage.risk_records import accepting_in, report_risks, risks_of_model
 from research.runs.loop.hooks import results_of
 from research.runs.migrations.data_digest import read_with_digest

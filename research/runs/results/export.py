@@ -68,9 +68,10 @@ from research.privacy.origins import (
     without_digests,
 )
 from research.pytorch.hub.configs import ConvertedConfig
+from research.run_folder.storage.arrays.translation import as_key, is_key
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
-from research.run_folder.storage.kept_steps import Step
+from research.run_folder.storage.logs.kept_steps import Step
 from research.run_folder.storage.risk_records import (
     RISKS,
     RiskRecord,
@@ -78,7 +79,6 @@ from research.run_folder.storage.risk_records import (
     report_risks,
     risks_of_model,
 )
-from research.run_folder.storage.translation import as_key, is_key
 from research.runs.origins.arrays import Program, origins_in_programs
 from research.runs.origins.gathering import examined_if_private
 from research.runs.origins.inheritance import origins_of_model

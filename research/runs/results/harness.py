@@ -38,7 +38,7 @@ from research.models.sampling.generation import Sampling, on_all_processes
 from research.models.specification import Specification
 from research.parallel.spmd.layout import constrain, is_split, num_parts
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.kept_steps import Step
+from research.run_folder.storage.logs.kept_steps import Step
 from research.runs.loop.tasks import explaining_task, is_own, load_members, task_manager
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source, with_own_source

@@ -26,8 +26,8 @@ from research.hosts.group.log import inform
 from research.parallel.spmd.mesh import MeshConfig
 from research.run_folder.own_tree import read_own_state
 from research.run_folder.storage.folder import RunFolder, read_json
-from research.run_folder.storage.kept_steps import Step, fetch_chosen
-from research.run_folder.storage.metrics import Record, read
+from research.run_folder.storage.logs.kept_steps import Step, fetch_chosen
+from research.run_folder.storage.logs.metrics import Record, read
 from research.runs.loop.probe import Arrays, Probe, has_norms, norms_in
 from research.runs.pages.notebook import run_card
 from research.runs.preparation.restore import LoadedRun

@@ -23,7 +23,7 @@ from research.models.optional_methods import context_limits
 from research.models.sampling.generation import DEFAULT, Sampling, generate
 from research.models.specification import Specification
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.kept_steps import Step
+from research.run_folder.storage.logs.kept_steps import Step
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import with_own_source
 

@@ -15,7 +15,7 @@ from research.hosts.group.log import inform_once
 from research.learner import Learner
 from research.optimizers.groups import name_of
 from research.parallel.layer_stacks.rows import LayerOrder
-from research.run_folder.storage.translation import Translation, Weights, by_path
+from research.run_folder.storage.arrays.translation import Translation, Weights, by_path
 from research.runs.loop.probe import by_name
 
 _HANDED_OUT: dict[tuple[tuple[str, LayerOrder], ...], WeakValueDictionary[int, jax.Array]] = {}

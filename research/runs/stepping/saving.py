@@ -10,14 +10,14 @@ from research.errors import Diverged, UserError
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import is_first, on_process_0
 from research.run_folder.lifecycle import open_checkpoints
-from research.run_folder.storage.checkpoint_writer import Attachments
+from research.run_folder.storage.arrays.translation import by_path
 from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
 from research.run_folder.storage.ledger import Entry, Reason
-from research.run_folder.storage.metrics import JsonLines, Record
-from research.run_folder.storage.remote_checkpoints import copied
+from research.run_folder.storage.logs.metrics import JsonLines, Record
 from research.run_folder.storage.remote_runs import working_folder
 from research.run_folder.storage.risk_records import record_risks
-from research.run_folder.storage.translation import by_path
+from research.run_folder.storage.saving.checkpoint_writer import Attachments
+from research.run_folder.storage.saving.remote_checkpoints import copied
 from research.run_folder.timing.goodput import GOODPUT, Times
 from research.runs.opening import New, in_directory, opened
 from research.runs.pages.run_page import RunPage, record_step

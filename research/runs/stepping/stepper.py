@@ -28,9 +28,9 @@ from research.learner import Batch
 from research.optimizers import Parametrization
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.run_folder.recorder import MetricsLogger, first_not_finite
-from research.run_folder.storage.metrics import Record
-from research.run_folder.storage.state_checks import Worst, examine
-from research.run_folder.storage.translation import by_path
+from research.run_folder.storage.arrays.state_checks import Worst, examine
+from research.run_folder.storage.arrays.translation import by_path
+from research.run_folder.storage.logs.metrics import Record
 from research.runs.loop.loop import StepFunction, Steps, is_recorded, log_layers
 from research.runs.loop.probe import Arrays, LayerLog, Probe, by_name, norms_in
 from research.runs.plots.placement import with_places

@@ -18,12 +18,12 @@ from research.hosts.group.log import inform
 from research.hosts.group.processes import is_first
 from research.privacy.keys import RunSecret
 from research.privacy.origins import Origin
-from research.run_folder.storage.checkpoint_reader import CheckpointReader
+from research.run_folder.storage.arrays.state_checks import StateGuard
+from research.run_folder.storage.arrays.translation import by_path
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.metrics import Record, read
+from research.run_folder.storage.logs.metrics import Record, read
 from research.run_folder.storage.risk_records import read_risks
-from research.run_folder.storage.state_checks import StateGuard
-from research.run_folder.storage.translation import by_path
+from research.run_folder.storage.saving.checkpoint_reader import CheckpointReader
 from research.runs.branches import Fork, parent_of_branch, parent_of_weights
 from research.runs.opening import Continued, check_same_experiment, new_setup, opened
 from research.runs.origins.gathering import gather_origins, origins_of_branch, with_next_steps

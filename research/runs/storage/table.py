@@ -25,9 +25,9 @@ from research.run_folder.storage.folder import (
     RunFolder,
     read_json,
 )
-from research.run_folder.storage.logged_run import LoggedRun, is_run, run_folders
-from research.run_folder.storage.metrics import read_columns
-from research.run_folder.storage.seeds import groups_of
+from research.run_folder.storage.logs.logged_run import LoggedRun, is_run, run_folders
+from research.run_folder.storage.logs.metrics import read_columns
+from research.run_folder.storage.logs.seeds import groups_of
 from research.runs.storage.parent import Parent
 from research.runs.storage.provenance import SEED, Identity, identity_of_run
 

@@ -8,8 +8,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from research.run_folder.storage.checkpoint_writer import Attachments
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.saving.checkpoint_writer import Attachments
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.runs.preparation.setup import RunSetup
 from research.tools.checks.trial import Steps, first_steps
 

@@ -80,7 +80,7 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
 
         processes.initialize(options.cpu_devices)
     from research.run_folder.pages.html_page import index_folder
-    from research.run_folder.storage.logged_run import run_folders
+    from research.run_folder.storage.logs.logged_run import run_folders
     from research.runs import sweep as sweeps
     from research.runs.pages.server import write_pages
     from research.runs.results.compare_runs import compare_runs, print_runs

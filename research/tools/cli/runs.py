@@ -64,7 +64,7 @@ def runs(command: str, parser: Parser, rest: list[str]) -> int:
         raise UserError("--columns is for LaTeX: add --to FILE.tex, or choose --metrics")
     if options.fit and form:
         raise UserError("--fit prints its laws, and writes no table: leave out --to and --format")
-    from research.run_folder.storage.logged_run import is_run
+    from research.run_folder.storage.logs.logged_run import is_run
     from research.runs.pages.server import write_pages
     from research.runs.results.compare_runs import compare_runs, print_runs
 

@@ -24,7 +24,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.models.wrapping.building import abstract_module
 from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
-from research.run_folder.storage.metrics import read_columns
+from research.run_folder.storage.logs.metrics import read_columns
 from research.runs.plots.communication import turns_of
 from research.runs.storage.table import StoredRun
 from research.runs.sweep import Job, claim_missing, finish

@@ -26,7 +26,7 @@ from research.parallel.compiling.hlo import parse
 from research.parallel.compiling.step_time import step_time
 from research.parallel.layer_stacks.rows import LayerOrder, rows_of
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
-from research.run_folder.storage.translation import leaf_name
+from research.run_folder.storage.arrays.translation import leaf_name
 from research.runs.preparation.autotune import time_steps
 from research.runs.preparation.setup import RunSetup
 from research.tools.checks.laws import compare, compare_resumed

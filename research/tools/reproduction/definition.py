@@ -19,7 +19,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.run_folder.storage.environment import environment
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.metrics import Record, read
+from research.run_folder.storage.logs.metrics import Record, read
 from research.runs.plots.curves import draw_curves
 from research.runs.results.evaluate import evaluate
 from research.runs.storage.table import StoredRun

@@ -19,8 +19,8 @@ from research.algorithms.federated.engine.client_storage import (
 from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.data import shapes_only
 from research.errors import UserError
-from research.run_folder.storage.checkpoints import Checkpoints
-from research.run_folder.storage.snapshots import Snapshots, restore
+from research.run_folder.storage.memory.snapshots import Snapshots, restore
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from tests.algorithms.federated.test_personalization import (
     DITTO,
     FEDPER,

@@ -15,7 +15,7 @@ from research.data.federated.clients import NOBODY
 from research.errors import UserError
 from research.models import MLPConfig
 from research.parallel.spmd.mesh import MeshConfig
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from tests.algorithms.federated.tiny import (
     BASE,
     CLASSES,

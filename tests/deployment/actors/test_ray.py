@@ -16,8 +16,8 @@ import pytest
 from research.deployment.actors.server import Lease, ServerModel
 from research.deployment.actors.worker import Worker
 from research.parallel.spmd.mesh import MeshConfig
-from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.evaluate import evaluate

@@ -18,10 +18,10 @@ import pytest
 from research import evaluate, resume, train
 from research.errors import Preempted, RunError, UserError
 from research.hosts.group import locks
-from research.run_folder.storage import metrics
-from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import RunFolder, complete_steps
-from research.run_folder.storage.metrics import JsonLines, TensorBoard, read
+from research.run_folder.storage.logs import metrics
+from research.run_folder.storage.logs.metrics import JsonLines, TensorBoard, read
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.tools.cli.main import main
 from tests.runs.test_history import experiment_in, files_of
 

@@ -21,10 +21,12 @@ from jax.sharding import NamedSharding, PartitionSpec
 from research.errors import RunError, UserError
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.spmd.mesh import MeshConfig
-from research.run_folder.storage import checkpoint_writer, digests, stored_arrays
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage import digests
+from research.run_folder.storage.arrays import stored_arrays
 from research.run_folder.storage.digests import Damaged, check
 from research.run_folder.storage.ledger import Entry, Ledger, Reason, Score
+from research.run_folder.storage.saving import checkpoint_writer
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.runs.preparation.pretrained import orbax_weights
 
 VALUES = np.arange(64, dtype=np.float32).reshape(8, 8)

@@ -23,7 +23,7 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 from research.parallel.spmd.mesh import MeshConfig
 from research.run_folder.storage import digests
-from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.saving.checkpoints import Checkpoints
 
 read, digests_of = [], digests._digests_of
 digests._digests_of = lambda folder, names: read.extend(names) or digests_of(folder, names)

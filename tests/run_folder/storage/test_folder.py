@@ -6,7 +6,7 @@ import pytest
 
 from research.errors import UserError
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.metrics import JsonLines, read, remove_records_after
+from research.run_folder.storage.logs.metrics import JsonLines, read, remove_records_after
 
 
 def test_an_incomplete_last_line_is_ignored_and_replaced(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ import pytest
 
 import research
 from research.errors import RunError, UserError
-from research.run_folder.storage import checkpoint_writer
 from research.run_folder.storage.folder import complete_steps
 from research.run_folder.storage.ledger import LEDGER, Entry, Ledger, Reason, Score
+from research.run_folder.storage.saving import checkpoint_writer
 
 
 class Crash(Exception):

@@ -20,7 +20,8 @@ from jaxlib import xla_client
 
 import research
 from research.hosts.group import processes
-from research.run_folder.storage import digests, snapshots
+from research.run_folder.storage import digests
+from research.run_folder.storage.memory import snapshots
 from research.run_folder.storage.folder import RunFolder
 
 make_client = xla_client.make_cpu_client

@@ -23,9 +23,8 @@ from research.data.files.download import local_data
 from research.deployment.elastic.run import has_finished
 from research.errors import Preempted, RunError, UserError
 from research.run_folder.own_run import open_run
-from research.run_folder.storage import digests, remote_checkpoints, remote_runs
+from research.run_folder.storage import digests, remote_runs
 from research.run_folder.storage.folder import RunFolder, complete_steps
-from research.run_folder.storage.remote_checkpoints import copied
 from research.run_folder.storage.remote_runs import (
     begun_steps,
     check_new,
@@ -36,6 +35,8 @@ from research.run_folder.storage.remote_runs import (
     remember_address,
     working_folder,
 )
+from research.run_folder.storage.saving import remote_checkpoints
+from research.run_folder.storage.saving.remote_checkpoints import copied
 from research.runs.loop import run_to_end
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import saved_experiment

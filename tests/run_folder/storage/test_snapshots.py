@@ -13,8 +13,8 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
 from research.parallel.spmd.mesh import MeshConfig
-from research.run_folder.storage import snapshot_files, snapshots
-from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
+from research.run_folder.storage.memory import snapshot_files, snapshots
+from research.run_folder.storage.memory.snapshots import Snapshots, TimedSnapshots
 
 IDENTITY = "of-this-run"
 

@@ -15,8 +15,8 @@ from research.algorithms import DiLoCo
 from research.models.huggingface.tensors import write_files
 from research.parallel.layer_stacks.rows import Layers
 from research.parallel.layer_stacks.stored_parameters import Parameter
+from research.run_folder.storage.arrays.translation import Translation, Weights, by_path
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.translation import Translation, Weights, by_path
 from research.runs.preparation.restore import LoadedRun
 from research.tools.cli.main import main
 from tests.laws.test_structure import BASE, INTERLEAVED, STAGED, WIDTH, X

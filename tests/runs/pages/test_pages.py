@@ -18,7 +18,7 @@ from research.errors import UserError
 from research.experiment import Experiment, RunConfig
 from research.run_folder.pages.html_page import content_of
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.metrics import Curves
+from research.run_folder.storage.logs.metrics import Curves
 from research.runs.pages.index_page import write_index
 from research.runs.pages.run_page import RunPage, write_run_page
 from research.runs.pages.server import open_server, write_pages

@@ -15,8 +15,8 @@ from research import ArraysConfig, Experiment, LoRA, RunConfig, TextConfig, Tran
 from research.algorithms import DPSGD, DiLoCo
 from research.errors import UserError
 from research.privacy.accounting import SEEN_BY_PARENT
+from research.run_folder.storage.arrays.translation import by_path
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.translation import by_path
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.pretrained_inputs import with_encoding_of, with_fixed_start
 from research.runs.storage.guarantee import judge

@@ -25,7 +25,7 @@ from research.experiment import (
     TransformerConfig,
 )
 from research.models import Specification
-from research.run_folder.storage.metrics import Record
+from research.run_folder.storage.logs.metrics import Record
 from research.runs.loop.tasks import load_tasks
 from research.runs.results.export import export
 from research.runs.train import resume, train

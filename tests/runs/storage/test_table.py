@@ -12,7 +12,7 @@ from research import Experiment, ImagesConfig, LinearConfig, RunConfig, run_tabl
 from research.base import formats
 from research.errors import UserError
 from research.run_folder.pages.html_page import content_of
-from research.run_folder.storage import metrics
+from research.run_folder.storage.logs import metrics
 from research.runs.pages.index_page import write_index
 from research.runs.sweep import check_same
 

@@ -17,7 +17,7 @@ from research.algorithms.replicated import diloco
 from research.data import load_data
 from research.errors import RunError, UserError
 from research.run_folder.storage.environment import versions
-from research.run_folder.storage.metrics import read
+from research.run_folder.storage.logs.metrics import read
 from research.tools.cli.main import main
 from research.tools.reproduction.catalog import DEFAULT, FULL, names, summary
 from research.tools.reproduction.confirm import compare_with_curve, compare_with_seeds

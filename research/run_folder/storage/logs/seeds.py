@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from research.run_folder.storage.logged_run import LoggedRun
+from research.run_folder.storage.logs.logged_run import LoggedRun
 
 
 class Member(NamedTuple):

@@ -33,14 +33,14 @@ from research.hosts.group import failures, processes
 from research.hosts.group.processes import is_first
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.run_folder.storage import digests, disk_errors
-from research.run_folder.storage.folder import RunFolder, Segment, complete_steps
-from research.run_folder.storage.orbax_folders import for_orbax, holds_arrays
-from research.run_folder.storage.remote_runs import address_in
-from research.run_folder.storage.shards import ShardManager, tree_handler
-from research.run_folder.storage.state_checks import Refused, Verdict
-from research.run_folder.storage.translation import (
+from research.run_folder.storage.arrays.orbax_folders import for_orbax, holds_arrays
+from research.run_folder.storage.arrays.shards import ShardManager, tree_handler
+from research.run_folder.storage.arrays.state_checks import Refused, Verdict
+from research.run_folder.storage.arrays.translation import (
     without_empty,
 )
+from research.run_folder.storage.folder import RunFolder, Segment, complete_steps
+from research.run_folder.storage.remote_runs import address_in
 
 FILES_ARE_WRITTEN = "async_write_complete"
 """Part of the name of Orbax's barrier after all processes have written their files."""

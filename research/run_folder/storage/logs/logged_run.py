@@ -21,14 +21,14 @@ from research.run_folder.storage.folder import (
     RunFolder,
     state_of,
 )
-from research.run_folder.storage.kept_steps import (
+from research.run_folder.storage.logs.kept_steps import (
     AUTO,
     TRAINING_LOSS,
     VALIDATION_LOSS,
     Criterion,
     have_same_examples,
 )
-from research.run_folder.storage.metrics import read_columns
+from research.run_folder.storage.logs.metrics import read_columns
 from research.run_folder.storage.remote_runs import read_file
 from research.run_folder.storage.risk_records import read_risks
 

@@ -15,7 +15,7 @@ from research.hosts.group.log import inform
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RESTORE, RunFolder, complete_steps
 from research.run_folder.storage.ledger import Entry, Reason, Score, read_entries
-from research.run_folder.storage.metrics import Record, read
+from research.run_folder.storage.logs.metrics import Record, read
 from research.run_folder.storage.remote_runs import fetch_step, steps_at_address
 
 AUTO = "auto"

@@ -19,13 +19,11 @@ from research.hosts.group import processes
 from research.migrations.retired_settings import may_change_layout
 from research.migrations.state_of_format_1 import as_stored, as_wanted
 from research.run_folder.storage import digests, disk_errors
-from research.run_folder.storage.folder import Line, RunFolder, complete_steps
-from research.run_folder.storage.orbax_folders import check_name
-from research.run_folder.storage.remote_runs import address_in, steps_to_try
-from research.run_folder.storage.shards import fetch_shards
-from research.run_folder.storage.state_checks import NotFinite
-from research.run_folder.storage.stored_arrays import StoredArrays
-from research.run_folder.storage.translation import (
+from research.run_folder.storage.arrays.orbax_folders import check_name
+from research.run_folder.storage.arrays.shards import fetch_shards
+from research.run_folder.storage.arrays.state_checks import NotFinite
+from research.run_folder.storage.arrays.stored_arrays import StoredArrays
+from research.run_folder.storage.arrays.translation import (
     Abstract,
     Descriptions,
     Shape,
@@ -37,6 +35,8 @@ from research.run_folder.storage.translation import (
     by_path,
     shapes_of,
 )
+from research.run_folder.storage.folder import Line, RunFolder, complete_steps
+from research.run_folder.storage.remote_runs import address_in, steps_to_try
 
 DtypeCheck = Callable[[int, Mapping[str, jnp.dtype]], None]
 FirstState = Callable[[], Tree] | None

@@ -21,15 +21,15 @@ from research.hosts.group import processes
 from research.hosts.group.log import warn_of_failure
 from research.hosts.group.processes import broadcast_from_process_0, is_first
 from research.run_folder.storage import disk_errors
-from research.run_folder.storage.checkpoint_reader import CheckpointReader, Skip
-from research.run_folder.storage.checkpoint_writer import (
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.ledger import Entry, Ledger, write_entries
+from research.run_folder.storage.saving.checkpoint_reader import CheckpointReader, Skip
+from research.run_folder.storage.saving.checkpoint_writer import (
     Attachments,
     CheckpointWriter,
     explain_failure,
     explain_full_disk,
 )
-from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.ledger import Entry, Ledger, write_entries
 
 NO_ATTACHMENTS = Attachments()
 

@@ -30,9 +30,10 @@ from research.hosts.group import processes
 from research.hosts.launcher.supervision import report_slow_work, send_report
 from research.hosts.system.cpu import cores
 from research.parallel.layer_stacks.rows import LayerOrder
-from research.run_folder.storage import disk_errors, snapshot_files
+from research.run_folder.storage import disk_errors
 from research.run_folder.storage.folder import Line, Segment
-from research.run_folder.storage.snapshot_files import SnapshotFile
+from research.run_folder.storage.memory import snapshot_files
+from research.run_folder.storage.memory.snapshot_files import SnapshotFile
 
 Box = tuple[tuple[int, int], ...]
 """Part of an array: (first, last + 1) along each dimension."""

@@ -35,12 +35,12 @@ from research.hosts.group.processes import (
     on_each_process,
 )
 from research.run_folder.storage import digests
+from research.run_folder.storage.arrays.orbax_folders import for_orbax
+from research.run_folder.storage.arrays.state_checks import Refused
+from research.run_folder.storage.arrays.translation import Abstract
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import complete_steps
-from research.run_folder.storage.orbax_folders import for_orbax
 from research.run_folder.storage.remote_runs import fetch_files, is_chosen_for
-from research.run_folder.storage.state_checks import Refused
-from research.run_folder.storage.translation import Abstract
 
 ZARR = ".zarray"
 """File of an array with its shape and the shape of its shards."""

@@ -9,9 +9,9 @@ import jax
 from research.hosts.group import processes
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.run_folder.storage import digests, disk_errors
-from research.run_folder.storage.orbax_folders import readable
-from research.run_folder.storage.shards import tree_handler
-from research.run_folder.storage.translation import (
+from research.run_folder.storage.arrays.orbax_folders import readable
+from research.run_folder.storage.arrays.shards import tree_handler
+from research.run_folder.storage.arrays.translation import (
     Abstract,
     as_host_template,
     by_path,

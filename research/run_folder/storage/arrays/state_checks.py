@@ -27,8 +27,8 @@ from jax.typing import ArrayLike
 from research.errors import RunError
 from research.hosts.group.processes import gather_from_processes, index
 from research.hosts.system.cpu import cores
+from research.run_folder.storage.arrays.translation import is_key
 from research.run_folder.storage.environment import processor
-from research.run_folder.storage.translation import is_key
 
 Arrays = Mapping[str, ArrayLike]
 """The leaves of a state by their names."""

@@ -1,0 +1,1 @@
+"""Snapshots of the state in the memory of the hosts, from which restarted processes continue."""

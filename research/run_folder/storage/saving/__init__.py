@@ -1,0 +1,1 @@
+"""The checkpoints of a run: it saves, restores, uploads and deletes them."""
