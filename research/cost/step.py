@@ -13,7 +13,7 @@ from research.algorithms import Functions
 from research.learner import Learner
 from research.models.model import LAYERS
 from research.models.stacks.blocks import Settings, find_blocks, settings_of
-from research.models.wrapping.pipeline_stages import staged_layers
+from research.models.wrapping.pipeline_stages import StagedLayers
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.ticks import Ticks
 from research.parallel.spmd.layout import LAYOUT, axes_of_spec, path_text
@@ -128,11 +128,11 @@ class Step:
         found = find_blocks(structure.merge(*map(nnx.to_pure_dict, states)))
         return next((each for each in map(settings_of, found.values()) if each.is_staged), None)
 
-    @cached_property
-    def staged(self) -> tuple[tuple[Any, ...], int]:
-        """The path and the number of the stacked layers."""
-        layers = getattr(self.model, "layers", self.mesh["stage"])
-        return staged_layers(self.single.shapes) or ((LAYERS,), layers)
+    @property
+    def staged(self) -> StagedLayers:
+        """The stacked layers. A model without any counts as one layer on each stage."""
+        staged = self.single.staged
+        return staged if staged.length else StagedLayers((LAYERS,), self.mesh["stage"])
 
     @cached_property
     def weights(self) -> dict[str, Any]:
@@ -143,7 +143,7 @@ class Step:
 
     def is_of_layers(self, path: tuple[Any, ...]) -> bool:
         """Returns whether the parameter at `path` belongs to the stacked layers."""
-        return path_text(path).startswith(f"{path_text(self.staged[0])}.")
+        return path_text(path).startswith(f"{path_text(self.staged.path)}.")
 
     def is_split(self, name: str, axis: str = "tensor") -> bool:
         """Returns whether the layers' parameter `name`, such as `attention/query`, is split over
@@ -174,7 +174,7 @@ class Passes:
 def passes_of(step: Step) -> Passes:
     """Returns how often each part runs, from the loops over microbatches and pipeline ticks."""
     stages, count = step.mesh["stage"], step.microbatches
-    layers = step.staged[1]
+    layers = step.staged.length
     if stages == 1:
         times = count * layers
         return Passes(times, times, 2 * times, layers, count, count, 1, 1)  # outside of loops

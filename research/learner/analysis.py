@@ -31,12 +31,11 @@ from research.models.wrapping.effects import layers_of
 from research.models.wrapping.pipeline_stages import user_class
 from research.models.wrapping.tracing import Trace, outputs_of, trace_of
 from research.optimizers.matrix_parameters import scanned_dimensions
-from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.conversions import types_in_use
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.microbatches.mixing import Mixing, find_mixing
 from research.parallel.spmd.fsdp import whole_parameters
-from research.parallel.spmd.tables import Lookups, batch_shares, lookups_in, sends_rows
+from research.parallel.weight_rules.derived_rules import Use, uses_of_inputs
 
 OUR_LAYERS = (os.path.dirname(models.__file__) + os.sep,)
 """The folder of the layers that the laws have shown to keep examples apart."""
@@ -126,24 +125,15 @@ class Analysis:
         counts = scanned_dimensions(trace.program.jaxpr, trace.inputs.parameters)
         return {paths[name]: count for name, count in counts.items()}
 
-    def tables_that_stay(self, examples: float) -> set[Path]:
-        """Returns the weights whose looked-up rows travel, for a microbatch of so many `examples`.
-        It needs no trace if no matrix would stay even for a single row."""
-        mesh = self._mesh
-        weights = jax.tree.leaves((self.structure.parameters, self.structure.frozen))
-        matrices = [weight for weight in weights if weight.ndim == 2]
-        if not any(sends_rows(w.shape, Lookups(1, w.dtype.itemsize), mesh) for w in matrices):
-            return set()
+    def uses_of_weights(self, zero: int, examples: float) -> dict[Path, Use]:
+        """Returns how a microbatch of so many `examples` uses each weight."""
         trace = self.trace(True)
-        found = lookups_in(trace.program.jaxpr, batch_shares(mesh) * self._rows / examples)
-        inputs = trace.as_inputs(trace.program.jaxpr.invars)
+        jaxpr = trace.program.jaxpr
+        uses = uses_of_inputs(jaxpr, self._mesh, zero, self._rows / examples)
+        inputs = trace.as_inputs(jaxpr.invars)
         variables = nnx.traversals.flatten_mapping(inputs.parameters)
         variables |= nnx.traversals.flatten_mapping(inputs.frozen)
-        return {
-            path
-            for path, table in variables.items()
-            if table in found and sends_rows(shape(table), found[table], mesh)
-        }
+        return {path: uses[variable] for path, variable in variables.items()}
 
     def types_in_use(self) -> Tree:
         """Returns the type in which a step of ZeRO-1 or ZeRO-2 computes with each parameter."""

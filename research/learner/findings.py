@@ -25,12 +25,12 @@ from research.models.wrapping import any_module, modes
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.compute import types_of
 from research.models.wrapping.effects import place_of_noise
-from research.models.wrapping.pipeline_stages import large_lists, staged_layers, staged_list
+from research.models.wrapping.pipeline_stages import has_pieces, large_lists, staged_list
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
 from research.optimizers.groups import name_of
 from research.parallel.jaxprs.rewriting import warnings_of
-from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.library.losses.undivided_work import warning_of_idle_context
+from research.parallel.library.placing.blocks import FoundBlocks
 from research.parallel.pipelines.work import Estimate, Staging
 from research.parallel.rewrites.precision import IN_FLOAT8, STAYS_WIDE
 from research.parallel.spmd.layout import path_text
@@ -93,6 +93,8 @@ def check_module(learner: Learner) -> None:
 
 def unreached(learner: Learner) -> Iterator[str]:
     """Yields a sentence for each part of a user's model that the options or the mesh leave out."""
+    if learner.compute.scan and has_pieces(learner.shapes):
+        yield "--compute.scan has no effect without equal blocks: name some with --pipeline.blocks"
     yield from _missed_rewrites(learner)
     yield from _unexpected_dtypes(learner)
     yield from _unused_mesh_axes(learner)
@@ -101,25 +103,18 @@ def unreached(learner: Learner) -> Iterator[str]:
 
 def _estimates(learner: Learner) -> dict[str, Estimate]:
     """Returns the estimates for stages and remat of a user's model, by the names of their lines."""
-    estimates: dict[str, Estimate] = {}
     pipeline = learner.pipeline
-    has_remat = first_policy(learner.compute.remat) in REMAT_POLICIES
-    if learner.structure.is_model or not (pipeline or has_remat):
-        return estimates
-    trace = learner.analysis.trace(True)
-    work = trace.work()
-    layers = staged_list(learner.shapes, work.paths) if staged_layers(learner.shapes) else None
-    if pipeline and pipeline.has_pieces:
-        estimates |= work.in_pieces(pipeline.schedule)
-    elif pipeline and layers:
+    remat = learner.compute.remat
+    if learner.structure.is_model or not (pipeline or remat):
+        return {}
+    work = learner.analysis.trace(True).work()
+    layers = staged_list(learner.shapes, work.paths)
+    staging = None
+    if pipeline:
         rows = learner.batch_size or learner.mesh.size * learner.microbatches
         staging = Staging.of(pipeline.config, learner.mesh, learner.microbatches, rows)
-        staging = staging._replace(schedule=pipeline.schedule)
-        others = large_lists(learner.shapes, work.paths)
-        estimates["work"] = work.on_stages(layers, others, staging)
-    if has_remat:
-        estimates["memory"] = work.with_remat(layers)
-    return estimates
+    others = large_lists(learner.shapes, work.paths)
+    return FoundBlocks(layers, (), others, work, staging).estimates(pipeline, remat)
 
 
 def _missed_rewrites(learner: Learner) -> Iterator[str]:
@@ -195,7 +190,7 @@ def _rewritten(learner: Learner) -> str:
 
 
 def _blocks(learner: Learner) -> str:
-    path, count = staged_layers(learner.shapes) or ((), 0)
+    path, count = learner.staged
     group_size = len(learner.stack.group)
     groups = f"groups of {group_size} " if group_size > 1 else ""
     blocks = f"{count} {groups}blocks of {learner.stack.name or path_text(path)}"

@@ -55,12 +55,10 @@ from research.models.wrapping.any_module import (
     with_overwritten,
 )
 from research.models.wrapping.lora import merged
-from research.models.wrapping.pipeline_stages import staged_layers, user_class
+from research.models.wrapping.pipeline_stages import user_class
 from research.optimizers import trained_parameters, with_parameter_layout
 from research.optimizers.mup.running import NO_MUP, RunningMuP, following
-from research.parallel.gradients.step import (
-    Division,
-)
+from research.parallel.gradients.step import Division
 from research.parallel.jaxprs.rewriting import Note
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_parameters import Parameter
@@ -69,6 +67,7 @@ from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.stages import Stages
 from research.parallel.spmd.fsdp import gather_once, placed_like
 from research.parallel.spmd.layout import constrain, fsdp_axes, num_parts
+from research.parallel.weight_rules.derived_rules import Use
 from research.parallel.weight_rules.optimizer_sharding import placed_state
 
 
@@ -157,12 +156,11 @@ class Learner(PlacedModel):
 
         self.pipeline: Stages | None = None
         if stages > 1:
-            _, num_layers = staged_layers(self.shapes) or ((), None)
             self.pipeline = Stages(
                 pipeline,
                 mesh,
                 microbatches,
-                num_layers,
+                self.staged.length or None,
                 has_full_remat(self.structure),
                 is_arranged=bool(self.order),
                 stores_rounds=True,
@@ -191,13 +189,14 @@ class Learner(PlacedModel):
         """Facts about the model and its loss."""
         return Analysis(self.structure, self.loss, self.specification, self.mesh)
 
-    def _tables_that_stay(self) -> set[Path]:
-        # Stages 1 and 2 of ZeRO gather all weights, and a `Model` names the axes of its own.
-        if self.zero < 3 or self.structure.is_model:
-            return set()
+    def _uses_of_weights(self) -> dict[Path, Use]:
+        # A `Model` names the axes of its own weights.
+        is_sharded = self.mesh.shape["fsdp"] > 1 or self.shard_over_context
+        if self.structure.is_model or not is_sharded:
+            return {}
         examples = self.batch_size / self.microbatches if self.batch_size else self.mesh.size
         with located(user_class(self.shapes)):
-            return self.analysis.tables_that_stay(examples)
+            return self.analysis.uses_of_weights(self.zero, examples)
 
     def _state_of(self, parameters: Tree, buffers: Tree) -> TrainState:
         zero = jnp.zeros((), jnp.int32)

@@ -30,7 +30,7 @@ from research.models.wrapping.any_module import (
     check_same_buffers,
     with_overwritten,
 )
-from research.models.wrapping.pipeline_stages import has_pieces, stack_of, staged_layers, user_class
+from research.models.wrapping.pipeline_stages import has_pieces, staged_layers, user_class
 from research.parallel.gradients.engine import Engine, LossCall
 from research.parallel.gradients.step import Division, Weights
 from research.parallel.gradients.ways import Mixing, Obstacle, Way, warn_of_whole_batch, way_of
@@ -194,11 +194,11 @@ class ModuleLoss:
         module = placed.shapes
         if has_pieces(module) or not (self.stages or placed.scans_blocks):
             return None
-        path, count = staged_layers(module) or ((), 0)
+        path, count = placed.staged
         remat = placed.compute.remat
         our_blocks = find_blocks(module).get(path)
         return ModelLayers(
-            stack=replace(stack_of(module), path=path),
+            stack=replace(placed.stack, path=path),
             name=path_text(path),
             count=count,
             scan=layer_scan_of(our_blocks) if our_blocks else LayerScan(remat or "auto"),
@@ -263,8 +263,7 @@ def _in_dtype_of(array: jax.Array, like: jax.Array | jax.ShapeDtypeStruct) -> ja
 def has_full_remat(structure: Structure) -> bool:
     """Returns whether the blocks of a pipeline save only their inputs."""
     module = structure.shapes()
-    path, _ = staged_layers(module) or ((), 0)
-    blocks = find_blocks(module).get(path)
+    blocks = find_blocks(module).get(staged_layers(module).path)
     return (structure.compute.remat or (blocks and settings_of(blocks).remat)) == "full"
 
 
@@ -272,8 +271,7 @@ def check_remat(structure: Structure, stages: int) -> None:
     """Raises UserError if a module has two policies of remat, but one of them has no effect."""
     module = structure.shapes()
     all_blocks = find_blocks(module).values()
-    layers = None if has_pieces(module) else staged_layers(module)
-    _, num_staged = layers or ((), 0)
+    num_staged = 0 if has_pieces(module) else staged_layers(module).length
     longest = max([num_staged, *map(len, all_blocks)])
     for remat in (structure.compute.remat, *(settings_of(blocks).remat for blocks in all_blocks)):
         check_two_policies(remat, longest, stages)

@@ -42,7 +42,6 @@ from research.models.wrapping.pipeline_stages import (
     stack_blocks,
     stack_of,
     staged_layers,
-    staged_path,
 )
 from research.optimizers.mup.running import NO_MUP, RunningMuP
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation
@@ -50,6 +49,7 @@ from research.parallel.compiling.program_inputs import ProgramInputs
 from research.parallel.gradients.step import partitionable
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order_for
+from research.parallel.layer_stacks.stacks import is_below
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.rewrites.operations.cpu_convolutions import with_fast_convolutions
 from research.parallel.rewrites.operations.cpu_matmuls import FEWEST_WEIGHTS, with_fast_matmuls
@@ -63,6 +63,7 @@ from research.parallel.spmd.layout import (
     zero_stage,
 )
 from research.parallel.spmd.mesh import describe
+from research.parallel.weight_rules.derived_rules import Use
 
 
 class Compiler(Compilation):
@@ -202,7 +203,8 @@ class PlacedModel:
         module = abstract_module(model, specification, self._initial_key)
         self.shapes = module
         check_stages(module, mesh.shape["stage"], rounds)
-        _, num_layers = staged_layers(module) or ((), 0)
+        self.staged = staged_layers(module)
+        num_layers = self.staged.length
         self.order: LayerOrder = order_for(chunks(), num_layers) if chunks and num_layers else ()
         """The layers in the rows of the staged stacks."""
         self.is_uneven = not self.order and num_layers % (mesh.shape["stage"] * rounds) > 0
@@ -211,7 +213,6 @@ class PlacedModel:
         """Whether the stages run unequal pieces. Each then stores a part of every weight."""
         self._rounds = 1 if self.is_uneven or self.has_pieces else rounds
         self.compute = compute_of(module)
-        self._blocks = staged_path(module) or ()
         self.stack = stack_of(module)
         self.structure = Structure(module)
         self.frozen = self.structure.weights
@@ -271,18 +272,18 @@ class PlacedModel:
             lambda states: tuple(map(self.to_pipeline_layout, states)),
             (self.structure.parameters, self.structure.frozen),
         )
-        tables = self._tables_that_stay()
+        uses = {self.stack.stored_path(path): use for path, use in self._uses_of_weights().items()}
         for state in states:
             for path, variable in nnx.to_flat_state(state):
-                if path in tables:
-                    variable.set_metadata(sends_rows=True)
-                if self._rounds > 1 and path[: len(self._blocks)] == self._blocks:
+                if path in uses:
+                    variable.set_metadata(**uses[path]._asdict())
+                if self._rounds > 1 and is_below(path, self.staged.path):
                     variable.set_metadata(rounds=1)  # a dimension before those of the layers
         return states
 
-    def _tables_that_stay(self) -> set[Path]:
-        """Returns the weights whose looked-up rows travel. That depends on a loss and a batch."""
-        return set()
+    def _uses_of_weights(self) -> dict[Path, Use]:
+        """Returns what `fsdp` must know of the weights. That depends on a loss and a batch."""
+        return {}
 
     def start(
         self, weights: Tree = None, number: int | jax.Array = 0, count: int = 1
@@ -366,7 +367,8 @@ class PlacedModel:
         """Returns `parameters` of the state in the layout of the model. If it `spreads` them, every
         pipeline stage gets a part of each layer."""
         parameters = self._spread(parameters) if spreads else parameters
-        return self.stack.listed(out_of_rounds(parameters, self._rounds, self._blocks, self.order))
+        stacked = out_of_rounds(parameters, self._rounds, self.staged.path, self.order)
+        return self.stack.listed(stacked)
 
     def _spread(self, parameters: Tree) -> Tree:
         mesh = jax.sharding.get_abstract_mesh()
@@ -403,7 +405,7 @@ class PlacedModel:
     def to_pipeline_layout(self, parameters: Tree) -> Tree:
         """Returns the model's `parameters` in the layout of the state. Inverts `in_order`."""
         stacked = stack_blocks(self.stack, parameters)
-        return into_rounds(stacked, self._rounds, self._blocks, self.order)
+        return into_rounds(stacked, self._rounds, self.staged.path, self.order)
 
     @property
     def own_shapes(self) -> Tree:

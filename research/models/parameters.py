@@ -26,7 +26,7 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.models.model import LAYERS
 from research.models.stacks.blocks import Path, find_blocks
-from research.models.wrapping.pipeline_stages import stack_of, staged_path
+from research.models.wrapping.pipeline_stages import find_scanned, stack_of
 from research.parallel.layer_stacks.find import lists_in
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.parallel.layer_stacks.stored_parameters import Parameter
@@ -58,7 +58,9 @@ def describe_parameters(
     dimensions that scans run over.
     """
     own, stored, stack = flatten_mapping(own), flatten_mapping(stored), stack_of(module)
-    stacks = {*find_blocks(module), None if stack.members else staged_path(module)}
+    stacks = {*find_blocks(module)}
+    if scanned := find_scanned(module):
+        stacks.add(scanned.path)
     order = {} if uses is None else {path: n for n, path in enumerate({**uses, **own})}
     depths = {} if uses is None else depths_in_lists(own)
     sources = {stack.stored_path(path): path for path in own}

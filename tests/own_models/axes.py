@@ -85,7 +85,7 @@ def step_of(learner, batch, evaluates=False):
             )
             totals = learner.totals(state.parameters, state.buffers, batch) if evaluates else None
             trees = [
-                out_of_rounds(tree, learner._rounds, learner._blocks)
+                out_of_rounds(tree, learner._rounds, learner.staged.path)
                 for tree in (state.parameters, gradients)
             ]
             metrics = learner.metrics(state.step, sums, 0, 0)

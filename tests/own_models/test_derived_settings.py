@@ -11,9 +11,8 @@ from flax import linen, nnx
 
 import research
 from research.errors import UserError
-from research.hosts.group.log import forget_printed
 from research.learner.findings import unreached
-from research.models.wrapping.pipeline_stages import repeated_blocks
+from research.models.wrapping.pipeline_stages import large_lists
 from research.parallel.weight_rules.derived_rules import as_rules, split_dimensions
 from research.parallel.weight_rules.sharding_rules import ShardingConfig, Weight, match_rules
 from research.runs.planning.inspect import data_for_shapes
@@ -136,7 +135,7 @@ def test_derived_rules_reach_parameters_with_any_name(name):
     axes = {f"layers.{n}.{name}.kernel": (None, "tensor") for n in (0, 1)}
     axes["layers.0.another.kernel"] = ("tensor", None)
     rules = research.ShardingConfig(rules=as_rules(axes)).parsed_rules()
-    found = match_rules(rules, [Weight([path], (4, 4)) for path in axes], {}).rules
+    found = match_rules(rules, [Weight([path], (4, 4)) for path in axes], {})
     assert [rule and rule.names for rule in found] == [*axes.values()]
 
 
@@ -153,6 +152,12 @@ def test_sizes_are_not_blamed_where_no_size_would_help(width):
         research.shard(lambda p, x: (x @ p["w"] @ p["w"]).sum(), weights, x, mesh={"tensor": 2})
 
 
+def names_of_lists(make):
+    module = nnx.eval_shape(make)
+    paths = nnx.to_flat_state(nnx.state(module, nnx.Param)).paths
+    return [layers.name for layers in large_lists(module, [*paths])]
+
+
 @pytest.mark.parametrize(
     ("sizes", "expected"),
     [((2, 2), ["a"]), ((2, 3, 2, 3), ["a"]), ((5, 2, 2, 2, 7), ["a[1:4]"]), ((2, 3, 4), [])],
@@ -161,7 +166,7 @@ def test_repeated_blocks_are_found(sizes, expected):
     def make():
         return nnx.Dict(a=nnx.List(nnx.Linear(8, size, rngs=nnx.Rngs(0)) for size in sizes))
 
-    assert [*repeated_blocks(nnx.eval_shape(make))] == expected
+    assert names_of_lists(make) == expected
 
 
 def test_a_block_with_another_dtype_is_left_out():
@@ -170,17 +175,17 @@ def test_a_block_with_another_dtype_is_left_out():
         layers = (nnx.Linear(8, 8, param_dtype=dtype, rngs=nnx.Rngs(0)) for dtype in dtypes)
         return nnx.Dict(a=nnx.List(layers))
 
-    assert [*repeated_blocks(nnx.eval_shape(make))] == ["a[1:3]"]
+    assert names_of_lists(make) == ["a[1:3]"]
 
 
-def test_several_lists_of_blocks_are_listed():
+def test_a_scan_takes_the_largest_of_several_lists():
     def make(rngs):
         model = gpt.GPT(config := gpt.GPTConfig(), VOCABULARY, 8, rngs)
         model.others = nnx.List(gpt.Block(config, rngs) for _ in range(2))
         return model
 
-    with pytest.raises(UserError, match=r"blocks \(66% of the weights\), others \(33%"):
-        setup_of(Built(make), {}, compute=research.ComputeConfig(scan=True))
+    scanned = setup_of(Built(make), {}, compute=research.ComputeConfig(scan=True))
+    assert scanned.derived == "--pipeline.blocks blocks"
     # The model never calls the others.
     assert setup_of(Built(make), {"stage": 2}).derived == "--pipeline.blocks blocks"
 
@@ -292,18 +297,24 @@ def test_a_while_that_ties_all_dimensions_leaves_the_layers_around_it_split():
     assert sharded.shardings(weights)["up"].shard_shape((3, 32)) == (3, 16)
 
 
-@pytest.mark.parametrize(("names", "is_short"), [(("tensor",), True), ((None, "tensor"), False)])
-def test_both_front_ends_warn_of_a_rule_that_they_read_differently(names, is_short, capsys):
+def test_a_short_rule_names_the_first_dimensions_of_a_layer_in_both_front_ends():
     def loss(weights, x):
         return jax.lax.scan(lambda x, w: (x @ w, None), x, weights["up"]["kernel"])[0].sum()
 
-    forget_printed()
-    rules = {"up.kernel": names}
+    rules = {"up.kernel": ("tensor",)}
     stacks = {"up": {"kernel": np.ones((2, 4, 4))}}
-    research.shard(loss, stacks, np.ones((8, 4)), mesh={"tensor": 2}, rules=rules)
-    assert capsys.readouterr().err.count("(None, 'tensor') to keep") == is_short
-    split(setup_of(gpt.GPTConfig(), {"tensor": 2}, sharding=ShardingConfig(rules)))
-    assert capsys.readouterr().err.count("tensor,None to keep") == is_short
+    sharded = research.shard(loss, stacks, np.ones((8, 4)), mesh={"tensor": 2}, rules=rules)
+    assert sharded.shardings(stacks)["up"]["kernel"].shard_shape((2, 4, 4)) == (2, 2, 4)
+    setup = setup_of(gpt.GPTConfig(), {"tensor": 2}, sharding=ShardingConfig(rules))
+    kernel = setup.training.functions.single.shards["blocks"][0]["up"]["kernel"]
+    assert kernel.sharding.shard_shape(kernel.shape) == (kernel.shape[0] // 2, kernel.shape[1])
+
+
+def test_a_rule_for_another_axis_leaves_tensor_to_be_derived():
+    rules = ShardingConfig({"up.kernel": ("fsdp", None)})
+    setup = setup_of(gpt.GPTConfig(), {"fsdp": 2, "tensor": 2}, sharding=rules)
+    kernel = setup.training.functions.single.shards["blocks"][0]["up"]["kernel"]
+    assert tuple(kernel.sharding.spec) == ("fsdp", "tensor")
 
 
 @pytest.mark.parametrize("hidden", [32, 33])

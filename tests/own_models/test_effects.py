@@ -254,7 +254,7 @@ def test_an_evaluation_mixes_the_same_examples_on_every_mesh(settings):
 class Pooled(nnx.Module):
     def __init__(self, rngs):
         self.embed = nnx.Embed(3, 8, rngs=rngs)
-        self.blocks = Blocks([nnx.Linear(8, 8, rngs=rngs) for _ in range(2)], split_loss="tokens")
+        self.blocks = Blocks([nnx.Linear(8, 8, rngs=rngs) for _ in range(2)])
 
     def __call__(self, tokens):
         x = self.blocks(self.embed(tokens))

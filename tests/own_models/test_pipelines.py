@@ -353,7 +353,7 @@ MISTAKES = {
     "shared": ({"make": shared}, r"several blocks share blocks.0.linear"),
     "count": (
         {"container": lambda blocks: nnx.List(blocks[:1])},
-        r"encoder.layers has too few blocks, 1, for stage 2: use 2 or more",
+        r"encoder.layers has 1 blocks, too few for 2 stages: use 2 blocks or more",
     ),
     "unused": ({"run": lambda model, x, *_: x}, "does not depend on block 0 of encoder.layers"),
     "order": ({"run": lambda m, x, *_: m.encoder.layers[-1](x)}, "does not depend on block 0"),

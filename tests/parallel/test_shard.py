@@ -520,9 +520,9 @@ def mean_of(weights, x):
         ({"blocks": "layers"}, "layers is no list of equal blocks"),
         (
             {"mesh": {"stage": 4}, "blocks": ""},
-            "2 blocks, too few for 4 chunks .*: use fewer stages$",
+            r'2 blocks, too few for 4 stages: use 4 blocks or more, or a smaller mesh\["stage"\]$',
         ),
-        ({"schedule": "interleaved", "blocks": ""}, "use fewer stages or rounds"),
+        ({"schedule": "interleaved", "blocks": ""}, "too few for 2 stages × 2 rounds.* or rounds$"),
         ({"mesh": (2, 2)}, "does not name its axes"),
         ({"mesh": {"fsdp": 8, "stage": 2}}, "use sizes that fit them, or simulate 16"),
         ({"loss": lambda w, x: (mean_of(w, x), x, x), "has_aux": True}, "return a pair"),

@@ -103,11 +103,10 @@ def test_a_rule_need_not_fit_the_weights_of_an_earlier_rule():
     assert specs(sharded.shardings(weights)) == [(None,), (None, "tensor"), (None, "tensor")]
 
 
-def test_a_rule_that_an_earlier_one_shadows_gets_a_warning(capsys):
+def test_a_rule_that_an_earlier_one_shadows_is_refused():
     rules = {"*": (None, "tensor"), "down": ("tensor", None)}
-    sharded = research.shard(mlp_loss, MLP, X, mesh={"tensor": 2}, rules=rules)
-    assert specs(sharded.shardings(MLP)) == [(None, "tensor")] * 2
-    assert "the rule down has no effect, because an earlier rule" in capsys.readouterr().err
+    with pytest.raises(UserError, match="the rule down has no effect, because an earlier"):
+        research.shard(mlp_loss, MLP, X, mesh={"tensor": 2}, rules=rules)
 
 
 def test_a_rule_replaces_an_annotation():

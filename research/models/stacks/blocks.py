@@ -259,7 +259,6 @@ class Blocks(nnx.Module):
             With `auto`, a CPU may run up to 8 blocks with large inputs without a loop.
         unroll: blocks in each iteration of the loop. More may be faster, but compile longer.
         dtype: type in which `fsdp` sends the matrices (None: their own type).
-        split_loss: has no effect. Pipeline stages find out how they can share the loss.
         name: what error messages call the blocks.
 
     Raises:
@@ -286,12 +285,11 @@ class Blocks(nnx.Module):
         remat: Level | LevelByLayer | Literal["auto", "attention"] = "auto",
         unroll: int = 1,
         dtype: Any = None,
-        split_loss: Literal["examples", "tokens"] = "examples",
         name: str = "blocks",
     ):
-        if ByLayer.of(remat) is None:
-            _check_choice("remat", remat, ("auto", "none", *REMAT_POLICIES, "attention"))
-        _check_choice("split_loss", split_loss, ("examples", "tokens"))
+        choices = "auto", "none", *REMAT_POLICIES, "attention"
+        if ByLayer.of(remat) is None and remat not in choices:
+            raise UserError(f"Blocks(remat={remat!r}) is unknown: use one of {', '.join(choices)}")
         if isinstance(blocks, nnx.Sequential):
             blocks = blocks.layers
         with located():
@@ -489,11 +487,6 @@ def _check_result(name: str, x: Tree, y: Tree) -> None:
             f"a block of {name} receives {received} but returns {returned}, and the next block "
             f"needs the same: return only the new first argument, or {AS_LIST}"
         )
-
-
-def _check_choice(option: str, value: str, choices: tuple[str, ...]) -> None:
-    if value not in choices:
-        raise UserError(f"Blocks({option}={value!r}) is unknown: use one of {', '.join(choices)}")
 
 
 def _num_layers(stacked: nnx.Module, name: str) -> int:

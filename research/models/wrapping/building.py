@@ -60,7 +60,7 @@ from research.models.wrapping.own_collectives import build_with_axes, unbound_ax
 from research.models.wrapping.pipeline_stages import (
     choose_blocks,
     stack_of,
-    staged_path,
+    staged_layers,
 )
 from research.models.wrapping.sharding_annotations import (
     annotate,
@@ -129,7 +129,7 @@ def build_annotated(
     with nnx.use_eager_sharding(False), use_abstract_mesh(NO_MESH):
         module = build()
     choose_blocks(module, blocks)
-    containers = [*find_blocks(module), staged_path(module) or ()]
+    containers = [*find_blocks(module), staged_layers(module).path]
     stored_path = stack_of(module).stored_path
     annotate(module, sharding or ShardingConfig(), containers, constrained, stored_path)
     return module

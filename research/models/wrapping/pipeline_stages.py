@@ -38,14 +38,22 @@ from research.parallel.layer_stacks.find import (
     large_layers,
     lists_in,
     repeated_members,
-    size_of,
     stacks_by_shape,
 )
 from research.parallel.layer_stacks.rows import LayerOrder, arranged, rows_of
 from research.parallel.layer_stacks.stacks import Stack, is_below
 from research.parallel.pipelines.graph import layer_scope
 from research.parallel.pipelines.pieces import ANYWHERE
+from research.parallel.pipelines.stages import check_enough_layers
 from research.parallel.spmd.layout import path_text
+
+
+class StagedLayers(NamedTuple):
+    """The blocks that a pipeline splits. The defaults describe a model without any."""
+
+    path: Path = ()
+    """Their path in the state."""
+    length: int = 0
 
 
 def stack_blocks(stack: Stack, tree: Tree) -> Tree:
@@ -155,11 +163,11 @@ def mark_scanned(node: Any, path: Path) -> None:
         variable.set_metadata(stacked=variable.get_metadata("stacked", 0) + 1, scanned_at=path)
 
 
-def find_scanned(module: nnx.Module) -> tuple[Path, int] | None:
-    """Returns the path and the number of the layers that `mark_scanned` has marked."""
+def find_scanned(module: nnx.Module) -> StagedLayers | None:
+    """Returns the layers that `mark_scanned` has marked."""
     for variable in _parameters(module):
         if path := variable.get_metadata("scanned_at", None):
-            return path, variable.shape[0]
+            return StagedLayers(path, variable.shape[0])
     return None
 
 
@@ -200,41 +208,29 @@ def has_pieces(module: nnx.Module) -> bool:
     return "to_nnx__pieces" in vars(module)
 
 
-def staged_layers(module: nnx.Module) -> tuple[Path, int] | None:
-    """Returns the path in the state and the number of the blocks that a pipeline splits."""
+def staged_layers(module: nnx.Module) -> StagedLayers:
+    """Returns the blocks of `module` that a pipeline splits."""
     for path, blocks in find_blocks(module).items():
         if settings_of(blocks).is_staged:
-            return path, len(blocks)
+            return StagedLayers(path, len(blocks))
     if (stack := stack_of(module)).members:
-        return stack.path, len(stack.members) // len(stack.group)
-    return find_scanned(module)
-
-
-def staged_path(module: nnx.Module) -> Path | None:
-    """Returns the path of the blocks that a pipeline splits, or None if there are none."""
-    return (staged_layers(module) or [None])[0]
+        return StagedLayers(stack.path, len(stack.members) // len(stack.group))
+    return find_scanned(module) or StagedLayers()
 
 
 def check_stages(module: nnx.Module, stages: int, rounds: int) -> None:
     """Raises UserError if the blocks of `module` cannot be split into `stages`."""
-    staged, found = staged_layers(module), find_blocks(module)
     if stages == 1 or has_pieces(module):
         return
+    path, count = staged_layers(module)
     with located(user_class(module)):
-        if staged is None and found:
+        if not count and (found := find_blocks(module)):
             raise UserError(
                 f"--mesh.stage {stages} splits one group of blocks, but this model has "
                 f"{' and '.join(map(path_text, found))}: choose one with --pipeline.blocks"
             )
-        if staged is not None and (layers := staged[1]) < (parts := stages * rounds):
-            product = f"stage {stages}" + (f" × {rounds} rounds = {parts}" if rounds > 1 else "")
-            kind = "groups" if stack_of(module).group[1:] else "blocks"
-            name = stack_of(module).name or path_text(staged[0])
-            other = "--mesh.stage" + (" or --pipeline.rounds" if rounds > 1 else "")
-            raise UserError(
-                f"{name} has too few {kind}, {layers}, for {product}: use "
-                f"{parts} or more, or a smaller {other}"
-            )
+        if count:
+            check_enough_layers(stack_of(module).name or path_text(path), count, stages, rounds)
 
 
 def into_rounds(
@@ -298,16 +294,11 @@ def _nodes(module: nnx.Module) -> dict[str, tuple[Path, Any]]:
     return {path_text(path): (path, node) for path, node in nnx.iter_graph(module) if path}
 
 
-def repeated_blocks(module: nnx.Module) -> dict[str, float]:
-    """Returns the names of the `large_lists` of a module, with their shares of the weights."""
-    paths, shapes = _Weights.of(module)
-    total = sum(shape.size for shape in shapes)
-    return {layers.name: size_of(shapes, layers) / total for layers in large_lists(module, paths)}
-
-
-def staged_list(module: nnx.Module, paths: list[Path]) -> Repeated:
-    """Returns the `staged_layers` of a module whose weights have these `paths`."""
-    parent, count = staged_layers(module) or ((), 0)
+def staged_list(module: nnx.Module, paths: list[Path]) -> Repeated | None:
+    """Returns any `staged_layers` of a module whose weights have these `paths`."""
+    parent, count = staged_layers(module)
+    if not count:
+        return None
     stack = stack_of(module)
     columns: dict[Path, list[int]] = {}
     for member in stack.members or [parent]:

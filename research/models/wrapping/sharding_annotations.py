@@ -53,12 +53,10 @@ from research.parallel.weight_rules.axis_names import (
 )
 from research.parallel.weight_rules.own_meshes import names_in, needs_mesh
 from research.parallel.weight_rules.sharding_rules import (
-    Reading,
     ShardingConfig,
     Weight,
     match_rules,
     too_many_names,
-    warn_of_short_rules,
 )
 
 FLAX_METADATA = ("out_sharding", "sharding_rules", "mesh", "linen_meta_type", "rules")
@@ -91,17 +89,13 @@ def annotate(
         for path, variable, _ in variables
         if isinstance(variable, nnx.Param)
     }
-    rules, shadowed = match_rules(sharding.parsed_rules(), [*weights.values()], table)
-    if shadowed:
-        raise UserError(shadowed[0])
+    rules = match_rules(sharding.parsed_rules(), [*weights.values()], table)
     rule_at = dict(zip(weights, rules, strict=True))
     used_names: set[str] = set()
-    readings = []
     for path, variable, parent in variables:
         names, own_rules = _take_annotation(path, variable, parent)
         if rule := rule_at.get(path):
             names = _fit(rule.names, path, variable, parent, rule.source)
-            readings.append(Reading(rule, path_text(path), names))
         if names is None and any(
             part in table for part in name_parts(variable.get_metadata("axes", ()))
         ):
@@ -110,7 +104,6 @@ def annotate(
             used_names.update(name_parts(names))
             axes, unknown = resolve_axes(names, own_rules | table)
             variable.set_metadata(axes=axes, stated=True, unknown_axes=unknown)
-    warn_of_short_rules(readings, is_run=True)
     if table:  # a wrapper of Linen takes attributes with other names for variables
         module.to_nnx__axes = tuple(table.items())
     if not used_names.issuperset(table):

@@ -72,7 +72,7 @@ from research.parallel.library.whole_steps.mesh_step import (
 )
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
-from research.parallel.pipelines.stages import Stages
+from research.parallel.pipelines.stages import Stages, check_enough_layers
 from research.parallel.pipelines.work import Estimate, PieceShare
 from research.parallel.rewrites.order import agree_on_kernels, types_of_weights
 from research.parallel.rewrites.precision import with_wide_sums
@@ -620,14 +620,9 @@ def _stages(blocks: FoundBlocks, settings: Settings) -> Stages | None:
     layers = blocks.layers or blocks.fallback
     if settings.stages == 1:
         return None
-    if layers is not None and layers.length < settings.chunks:
-        fix = "use fewer stages"
-        if settings.stages <= layers.length:
-            fix += ' or rounds, or schedule="1f1b"'
-        raise UserError(
-            f"{layers.name or 'the model'} has {layers.length} blocks, too few for "
-            f"{settings.chunks} chunks on the stages: {fix}"
-        )
+    if layers is not None:
+        rounds = settings.chunks // settings.stages
+        check_enough_layers(layers.name, layers.length, settings.stages, rounds)
     return Stages(
         settings.pipeline,
         settings.mesh,

@@ -14,6 +14,7 @@ from jax.sharding import Mesh
 
 from research.base import Tree
 from research.base.spelling import setting
+from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.pipelines import executor
@@ -210,3 +211,14 @@ def _as_stored(rounds: jax.Array, stored: jax.ShapeDtypeStruct) -> jax.Array:
         entry if "stage" in axes_of_dimension(entry) else free for entry in stored.sharding.spec
     )
     return jax.lax.with_sharding_constraint(rounds, jax.P(free, *entries))
+
+
+def check_enough_layers(name: str, count: int, stages: int, rounds: int) -> None:
+    """Raises UserError unless each stage gets one of the `count` layers in each round."""
+    if count < stages * rounds:
+        of_rounds = f" × {rounds} rounds" if rounds > 1 else ""
+        fewer = setting("mesh.stage") + (f" or {setting('pipeline.rounds')}" if rounds > 1 else "")
+        raise UserError(
+            f"{name or 'the model'} has {count} blocks, too few for {stages} stages{of_rounds}: "
+            f"use {stages * rounds} blocks or more, or a smaller {fewer}"
+        )

@@ -36,6 +36,7 @@ from research.parallel.jaxprs.rewriting import (
 )
 from research.parallel.layer_stacks.find import Repeated, in_words, rows_taken_by, size_of
 from research.parallel.layer_stacks.paths import Path
+from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.pipelines.flat import FlatProgram, bytes_of, flattened
 from research.parallel.pipelines.pieces import ANYWHERE, Piece, cut_into, num_passes
 from research.parallel.pipelines.recomputation import saved_bytes, segments_of
@@ -153,6 +154,17 @@ class Work:
     def flops(self) -> float:
         """The FLOPs of the forward and the backward pass."""
         return 2 * sum(self._passes(self._equations))
+
+    def prefers_pieces(
+        self, layers: Repeated, staging: Staging | None, remat: str | None, is_costly: bool = False
+    ) -> bool:
+        """Returns whether stages or `remat` should cut anywhere, rather than at these `layers`.
+        A scan over them `is_costly` if each step must copy them into a stack for little work."""
+        if staging:
+            return not self.suits_stages(layers, staging)
+        if remat == "none" or ByLayer.of(remat):  # these settings ask for a scan
+            return False
+        return is_costly or not self.suits_remat(layers)
 
     # Stages -------------------------------------------------------------------------------------
 

@@ -36,6 +36,7 @@ from research.parallel.jaxprs.primitives import WITH_BODIES
 from research.parallel.jaxprs.rewriting import Atom
 from research.parallel.spmd import layout
 from research.parallel.spmd.layout import Axes, Name
+from research.parallel.spmd.tables import batch_shares, lookups_in, sends_rows
 from research.parallel.weight_rules.axis_names import name_parts
 from research.parallel.weight_rules.sharding_rules import matches
 
@@ -112,6 +113,24 @@ def _tensor_dimensions(
             if {*split} != {None}:
                 return split
     return split
+
+
+class Use(NamedTuple):
+    """What the program says about the dimension in which `fsdp` may split a weight."""
+
+    window: tuple[int, ...]
+    """The dimensions that must stay whole, counted from the end."""
+    sends_rows: bool
+    """Whether it is a table whose looked-up rows travel, so that no device gathers it."""
+
+
+def uses_of_inputs(jaxpr: Jaxpr, mesh: Mesh, zero: int, microbatches: float) -> dict[Var, Use]:
+    """Returns the use of each input, if so many `microbatches` divide the program's examples."""
+    whole = whole_dimensions(jaxpr, mesh.size)
+    # Stages 1 and 2 of ZeRO gather all weights.
+    lookups = lookups_in(jaxpr, batch_shares(mesh) * microbatches) if zero == 3 else {}
+    tables = {table for table in lookups if sends_rows(shape(table), lookups[table], mesh)}
+    return {each: Use(tuple(sorted(whole[each])), each in tables) for each in jaxpr.invars}
 
 
 def whole_dimensions(jaxpr: Jaxpr, devices: int) -> dict[Var, set[int]]:

@@ -13,7 +13,6 @@ from research.base.configuration import Range
 from research.base.meanings import COUNTER, PLACEMENT, declare
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
-from research.hosts.group.log import warn_of_cost
 from research.parallel.spmd.layout import Axes, Name
 from research.parallel.weight_rules.axis_names import check_names
 
@@ -102,24 +101,14 @@ class MatchedRule(NamedTuple):
     """The axes as the user has written them."""
 
 
-class Matches(NamedTuple):
-    """The result of `match_rules`."""
-
-    rules: list[MatchedRule | None]
-    """The rule of each weight."""
-    shadowed: list[str]
-    """A message for each rule whose weights have all taken earlier rules."""
-
-
 def match_rules(
     rules: Sequence[tuple[str, Axes]], weights: Sequence[Weight], table: Mapping[str, Name]
-) -> Matches:
+) -> list[MatchedRule | None]:
     """Gives each weight the first of the `rules` that matches. `table` has further names of axes.
 
-    Raises UserError for a rule that matches no weight, has an unknown name, or has too many names.
+    Raises UserError for a rule that no weight gets, or that has an unknown name or too many names.
     """
     found: list[MatchedRule | None] = [None] * len(weights)
-    shadowed = []
     used_patterns = set()
     for pattern, names in rules:
         source = f"the rule {pattern}" if has_arguments() else f"--sharding.rules {pattern}"
@@ -141,35 +130,11 @@ def match_rules(
                 found[number] = MatchedRule(source, names)
                 used_patterns.add(pattern)
         if pattern not in used_patterns:
-            shadowed.append(
+            raise UserError(
                 f"{source} has no effect, because an earlier rule takes "
                 f"{weights[matched[0]].paths[0]}: move it before that rule, or remove it"
             )
-    return Matches(found, shadowed)
-
-
-class Reading(NamedTuple):
-    """The axes that a run gives to the dimensions of one layer's weight, by a `rule`."""
-
-    rule: MatchedRule
-    path: str
-    axes: Axes
-
-
-def warn_of_short_rules(readings: Sequence[Reading], is_run: bool) -> None:
-    """Warns once of each rule that means other dimensions in a run than in `research.shard`."""
-    warned = set()
-    for rule, path, in_run in readings:
-        missing = len(in_run) - len(rule.names)
-        in_shard = (*[None] * missing, *rule.names)
-        if missing <= 0 or in_run == in_shard or rule in warned:
-            continue
-        warned.add(rule)
-        warn_of_cost(
-            f"{rule.source} names {len(rule.names)} of the {len(in_run)} dimensions of {path}, and "
-            "a run takes the first ones where `research.shard` takes the last: write "
-            f"{_axes_text(in_run) if is_run else in_shard} to keep this sharding in both"
-        )
+    return found
 
 
 def too_many_names(path: str, shape: Sequence[int], names: Axes, source: str) -> UserError:

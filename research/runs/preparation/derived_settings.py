@@ -13,9 +13,8 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.base.configuration import is_shipped
-from research.errors import UserError, located
+from research.errors import located
 from research.experiment import ComputeConfig, Experiment
-from research.hosts.group.log import warn_of_cost
 from research.learner.objectives import totals_of
 from research.learner.state import Batch
 from research.losses import Objective
@@ -25,9 +24,8 @@ from research.models.specification import Specification
 from research.models.stacks.blocks import find_blocks
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, with_sharding
-from research.models.wrapping.pipeline_stages import large_lists, repeated_blocks, user_class
+from research.models.wrapping.pipeline_stages import large_lists, user_class
 from research.models.wrapping.tracing import Trace, trace_of
-from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.pipelines.work import Staging
 from research.parallel.spmd.layout import Axes, path_text
@@ -51,75 +49,55 @@ def with_derived_settings(
 ) -> tuple[Experiment, str]:
     """Returns `experiment` with all that its `computing_model` lacks, and the added options.
 
-    Raises UserError if the model has not just one list for a scan, or no useful split.
+    Raises UserError if the model has no useful split.
     """
-    sharding, pipeline, options = experiment.sharding, experiment.pipeline, list[str]()
-    has_rules = sharding.rules or sharding.axes
-    may_derive_rules = not has_rules and unnamed_axes([], mesh)
-    is_staged = mesh.shape["stage"] > 1
-    if pipeline.blocks == ANYWHERE and experiment.compute.scan:
-        warn_of_cost(
-            "--compute.scan has no effect with --pipeline.blocks '*', which a run may have derived "
-            "and stored: name a list of blocks there"
-        )
-    lacks_blocks = pipeline.blocks is None and (is_staged or experiment.compute.runs_blocks)
-    if is_shipped(type(experiment.model)) or not (may_derive_rules or lacks_blocks):
+    sharding = experiment.sharding
+    pipeline = experiment.pipeline
+    needs_blocks = mesh.shape["stage"] > 1 or experiment.compute.runs_blocks
+    lacks_blocks = needs_blocks and pipeline.blocks is None
+    if is_shipped(type(experiment.model)) or not (unnamed_axes([], mesh) or lacks_blocks):
         return experiment, ""
     module = abstract_module(model, specification)
     if isinstance(module, Model) and not lacks_blocks:
         return experiment, ""
-    variables = [each for _, each in nnx.to_flat_state(nnx.state(module, nnx.Param))]
-    has_unknown_names = any(variable.get_metadata("unknown_axes", ()) for variable in variables)
-    stated = (variable.get_metadata("axes", ()) for variable in variables)
-    derives_rules = may_derive_rules and not has_unknown_names and unnamed_axes(stated, mesh)
     rows = experiment.data.batch if loss.compares_examples else ROWS
     trace = cache(partial(_trace, module, loss, specification.batch(rows), mesh))
+    options = []
     with located(user_class(module)):
         if lacks_blocks and not find_blocks(module):
-            if is_staged:
-                blocks = _for_stages(experiment, module, trace(), mesh)
-            elif experiment.compute.remat:
-                blocks = _for_remat(module, trace(), experiment.compute)
-            else:
-                blocks = _for_scan(module)
+            blocks = _blocks(experiment, module, trace(), mesh)
             pipeline = replace(pipeline, blocks=blocks)
             options += ["--pipeline.blocks", blocks]
-        if derives_rules and (rules := _rules(module, trace(), mesh)):
+        if sharding.rules or sharding.axes:  # they change the variables, and not the trace
+            model = with_sharding(experiment.model, sharding, pipeline.blocks, experiment.compute)
+            module = abstract_module(model, specification)
+        if _lacks_axes(module, mesh) and (rules := _rules(module, trace(), mesh)):
             sharding = replace(sharding, rules=rules)  # type: ignore[arg-type]
             options += ["--sharding.rules", *sharding.rules]
     return replace(experiment, sharding=sharding, pipeline=pipeline), shlex.join(options)
 
 
-def _for_scan(module: nnx.Module) -> str:
-    found = repeated_blocks(module)
-    if not found:
-        raise UserError(
-            "--compute.scan needs repeated blocks with equal parameters, and this model has no "
-            "such list: name the blocks with --pipeline.blocks, or leave out --compute.scan"
-        )
-    if len(found) > 1:
-        shares = ", ".join(f"{name} ({share:.0%} of the weights)" for name, share in found.items())
-        raise UserError(
-            f"--compute.scan takes one list of repeated blocks, but this model has {shares}: "
-            "choose one with --pipeline.blocks"
-        )
-    return next(iter(found))
-
-
-def _for_remat(module: nnx.Module, trace: Trace, compute: ComputeConfig) -> str:
+def _blocks(experiment: Experiment, module: nnx.Module, trace: Trace, mesh: Mesh) -> str:
+    """Returns the setting `--pipeline.blocks`, by the rule of a step."""
     work = trace.work()
     lists = large_lists(module, work.paths)
-    wants_scan = compute.scan or compute.remat == "none" or ByLayer.of(compute.remat) is not None
-    return lists[0].name if lists and (wants_scan or work.suits_remat(lists[0])) else ANYWHERE
+    if not lists:
+        return ANYWHERE
+    staging = None
+    if mesh.shape["stage"] > 1:
+        microbatches = experiment.optimizer.microbatches
+        staging = Staging.of(experiment.pipeline, mesh, microbatches, experiment.data.batch)
+    layers = work.best_for_stages(lists, staging) if staging else lists[0]
+    remat = "none" if experiment.compute.scan else experiment.compute.remat
+    return ANYWHERE if work.prefers_pieces(layers, staging, remat) else layers.name
 
 
-def _for_stages(experiment: Experiment, module: nnx.Module, trace: Trace, mesh: Mesh) -> str:
-    microbatches = experiment.optimizer.microbatches
-    staging = Staging.of(experiment.pipeline, mesh, microbatches, experiment.data.batch)
-    work = trace.work()
-    lists = large_lists(module, work.paths)
-    best = work.best_for_stages(lists, staging) if lists else None
-    return best.name if best and work.suits_stages(best, staging) else ANYWHERE
+def _lacks_axes(module: nnx.Module, mesh: Mesh) -> bool:
+    """Returns whether no name leads to `tensor` or `expert`. An unknown one may be meant to."""
+    variables = [each for _, each in nnx.to_flat_state(nnx.state(module, nnx.Param))]
+    if any(variable.get_metadata("unknown_axes", ()) for variable in variables):
+        return False
+    return bool(unnamed_axes((variable.get_metadata("axes", ()) for variable in variables), mesh))
 
 
 def _trace(module: nnx.Module, loss: Objective, shapes: Batch, mesh: Mesh) -> Trace:

@@ -112,7 +112,8 @@ class RunSetup:
         self.keys = StepKeys(secret or RunSecret.random())
         specification = data.specification
         specification = replace(specification, example=specification.example_of(data.unit))
-        loss = objective_of(experiment, model := computing_model(experiment), specification)
+        model = computing_model(experiment)
+        loss = objective_of(experiment, model, specification)
         experiment, self.derived = with_derived_settings(
             experiment, model, loss, specification, mesh
         )

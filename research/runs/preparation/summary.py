@@ -132,11 +132,9 @@ def unsplit_weights(run_setup: RunSetup) -> Iterator[str]:
             "divide the number of layers or their width, or add --mesh.fsdp"
         )
     if run_setup.experiment.sharding.rules and split and split.share < SMALL_SHARE:
-        is_derived = "--sharding.rules" in run_setup.derived
-        other = "use --mesh.fsdp" if is_derived else "state no rule, so that all are derived"
         yield (
             f"--mesh.tensor splits only {split.share:.0%} of the weights, and replicates the "
-            f"others: add --sharding.rules, first for {split.largest_unsplit}, or {other}"
+            f"others: add --sharding.rules, first for {split.largest_unsplit}, or use --mesh.fsdp"
         )
 
 

@@ -25,7 +25,6 @@ from research.parallel.layer_stacks.find import (
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.remat import (
     REMAT_POLICIES,
-    ByLayer,
     check_two_policies,
     first_policy,
 )
@@ -123,12 +122,10 @@ def _layers_or_pieces(
                 if _in_order(weights.jaxpr, joined, candidate.leaves):
                     layers = joined
                     break
-    is_suited = work.suits_stages(layers, staging) if staging else work.suits_remat(layers)
     devices = settings.mesh.size
-    if devices == settings.mesh.shape["data"] and work.is_costly_to_stack(layers, devices):
-        is_suited = False  # on other meshes, a device copies only its shards
-    needs_scan = settings.remat == "none" or ByLayer.of(settings.remat) is not None
-    if name is None and not is_suited and (staging or not needs_scan):
+    # On other meshes, a device copies only its shards.
+    is_costly = devices == settings.mesh.shape["data"] and work.is_costly_to_stack(layers, devices)
+    if name is None and work.prefers_pieces(layers, staging, settings.remat, is_costly):
         if staging and work.fit_on_stages(layers, staging):
             return in_pieces._replace(staging=staging._replace(may_differ=False), fallback=layers)
         return in_pieces

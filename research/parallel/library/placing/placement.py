@@ -5,7 +5,6 @@ are derived for each tree in which neither names them. `fsdp` then takes a free 
 """
 
 import math
-from contextlib import suppress
 from functools import cached_property
 
 import jax
@@ -14,8 +13,7 @@ from jax.sharding import NamedSharding
 
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
-from research.parallel.dimensions.rules import shape as shape_of
-from research.parallel.layer_stacks.find import find_layers
+from research.parallel.layer_stacks.find import outer_layers
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.library.losses.user_loss import warn_of_unknown_name
 from research.parallel.library.placing.blocks import FoundBlocks
@@ -31,21 +29,16 @@ from research.parallel.spmd.layout import (
     rule_of,
     sharding_over_context,
 )
-from research.parallel.spmd.tables import batch_shares, lookups_in, sends_rows
 from research.parallel.weight_rules.axis_names import STAGE_NAMES, for_all_dimensions, resolve_axes
 from research.parallel.weight_rules.derived_rules import (
     Unplaced,
+    Use,
     as_rules,
     unnamed_axes,
-    whole_dimensions,
+    uses_of_inputs,
     with_derived_axes,
 )
-from research.parallel.weight_rules.sharding_rules import (
-    Reading,
-    Weight,
-    match_rules,
-    warn_of_short_rules,
-)
+from research.parallel.weight_rules.sharding_rules import Weight, match_rules
 
 
 class Placement:
@@ -107,17 +100,17 @@ class Placement:
             Weight([leaf.name], leaf.shape, may_skip=number >= len(self.trained))
             for number, leaf in enumerate(self._weights)
         ]
-        rules, shadowed = match_rules(self.rules, weights, STAGE_NAMES)
-        for message in shadowed:  # a run refuses them, but released loops have to keep working
-            warn_of_cost(message)
-        readings = []
-        for number, (rule, leaf) in enumerate(zip(rules, self._weights, strict=True)):
-            if rule and 0 < len(rule.names) < len(leaf.shape):
-                of_layer = leaf.shape[1:] if number in self._stacks else leaf.shape
-                in_run = for_all_dimensions(rule.names, len(of_layer))
-                readings.append(Reading(rule, leaf.name, in_run))
-        warn_of_short_rules(readings, is_run=False)
-        return [rule and resolve_axes(rule.names, STAGE_NAMES).axes for rule in rules]
+        rules = match_rules(self.rules, weights, STAGE_NAMES)
+        return [rule and self._ruled_axes(number, rule.names) for number, rule in enumerate(rules)]
+
+    def _ruled_axes(self, number: int, names: Axes) -> Axes:
+        """Returns the layout's names for a rule, which describes the array of a single layer."""
+        leaf = self._weights[number]
+        ndim = len(leaf.shape)
+        if len(names) < ndim and number in self._stacks:
+            ndim -= 1
+        names = for_all_dimensions(names, ndim, linear_array=leaf.name.rpartition(".")[2])
+        return resolve_axes((None,) * (len(leaf.shape) - ndim) + names, STAGE_NAMES).axes
 
     def _annotated_axes(self, number: int) -> Axes | None:
         """Returns the layout's names for the annotation of a weight, if it has one."""
@@ -142,20 +135,13 @@ class Placement:
     @cached_property
     def _stacks(self) -> set[int]:
         """The weights whose first dimension counts layers."""
-        lists = self.blocks.stacked
-        if not lists:
-            paths = [leaf.path for leaf in self._weights]
-            with suppress(UserError):  # the model has no layers
-                lists = find_layers(paths, self.jaxpr, None)[:1]
+        paths = [leaf.path for leaf in self._weights]
+        lists = [*self.blocks.stacked, *outer_layers(paths, self.jaxpr, has_flat_names=False)]
         return {number for layers in lists if layers.is_stacked for number in layers.leaves}
 
     @cached_property
-    def _tables_that_stay(self) -> set[Var]:
-        """The inputs whose looked-up rows travel. Stages 1 and 2 of ZeRO gather all weights."""
-        if self.zero < 3:
-            return set()
-        found = lookups_in(self.jaxpr, batch_shares(self.mesh) * self.microbatches)
-        return {table for table in found if sends_rows(shape_of(table), found[table], self.mesh)}
+    def _uses(self) -> dict[Var, Use]:
+        return uses_of_inputs(self.jaxpr, self.mesh, self.zero, self.microbatches)
 
     def _with_derived_axes(self, axes: list[Axes | None]) -> list[Axes | None]:
         weights = [
@@ -204,7 +190,6 @@ class Placement:
         columns = [column for layers in lists for column in layers.columns]
         in_first_layer = {number: column[0] for column in columns for number in column}
         listed = {number for layers in lists if not layers.is_stacked for number in layers.leaves}
-        windows = whole_dimensions(self.jaxpr, self.mesh.size)
         arrays: dict[Path, Annotated] = {}
         as_one_layer: dict[Path, Annotated] = {}
         for number in numbers:
@@ -219,9 +204,8 @@ class Placement:
                 metadata = {"staged": False}
             path = leaf.path or ("parameters",)
             stated = {"axes": names, "stated": names is not None}
-            window = windows[self.jaxpr.invars[number]]
-            metadata["sends_rows"] = self.jaxpr.invars[number] in self._tables_that_stay
-            arrays[path] = shape, {**stated, "window": window, **metadata}
+            use = self._uses[self.jaxpr.invars[number]]
+            arrays[path] = shape, {**stated, **use._asdict(), **metadata}
             as_one_layer[path] = arrays[path]
             if number in in_first_layer:
                 as_one_layer[path] = (1, *shape[1:]), arrays[path][1]
