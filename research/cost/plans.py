@@ -178,12 +178,12 @@ class Planning:
     devices: int
     parameters: float
     plans: tuple[Plan, ...]  # the chosen one, and then the others by their time
-    configured: Plan | None  # as in the config; None if its mesh has other devices
-    replicated: tuple[ReplicatedPlan, ...]
-    goodput: Mapping[str, float]  # share of the time that remains with failures, by method
-    length: Length | None  # None for a loss, which has no number of steps
     seconds: float  # of the search
     is_compiled: bool  # whether compiled programs have corrected `plans`
+    configured: Plan | None = None  # as in the config; None if its mesh has other devices
+    replicated: tuple[ReplicatedPlan, ...] = ()
+    goodput: Mapping[str, float] = field(default_factory=dict)  # the time left by failures
+    length: Length | None = None  # None for a loss, which has no number of steps
     assumptions: tuple[str, ...] = ()  # about what is not known of the hardware or the weights
     schedules: Mapping[str, Plan] = field(default_factory=dict)  # by their options, fastest first
     left_out: Mapping[str, str] = field(default_factory=dict)  # reasons by options

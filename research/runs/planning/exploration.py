@@ -22,7 +22,7 @@ from research.parallel.spmd.mesh import AXES
 from research.parallel.steps.jit import Jit
 from research.runs.planning.inspect import inspect_experiment, setting_texts, traced_run
 from research.runs.planning.inspect_shard import inspect_jit, inspect_step, inspect_whole_step
-from research.runs.planning.plan import hardware_named, name_of, plan_experiment, with_options
+from research.runs.planning.plan import hardware_named, plan_experiment, with_options
 from research.runs.planning.plan_of_loss import plan_loss, problem_of_loss, problem_of_step
 from research.runs.plots.console import ProgressBar, as_html
 from research.runs.plots.inspection import InspectionView
@@ -283,7 +283,7 @@ def _plan_of_loss(
     problem_on = partial(
         problem_of_step if isinstance(loss, Jit) else problem_of_loss, loss, arguments
     )
-    found = plan_loss(problem_on, settings, rates, name_of(rates), devices, compile)
+    found = plan_loss(problem_on, settings, rates, devices, compile)
     return Ranking(**vars(found))
 
 

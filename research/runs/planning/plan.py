@@ -8,7 +8,7 @@ import math
 import os
 import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from itertools import product
@@ -20,7 +20,6 @@ from research.algorithms import Synchronous
 from research.base.configuration import divisors, is_shipped
 from research.cost.inspect_program import Inspection
 from research.cost.plans import Budget, Plan, Planning, ReplicatedPlan, length_of, remaining
-from research.cost.topology import devices_of
 from research.data import Dataset
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
@@ -34,7 +33,7 @@ from research.parallel.library.choice.plans import Plan as ChosenPlan
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import IN_LOCKSTEP
 from research.runs.planning.inspect import data_for_shapes, inspect_on, largest_batch
-from research.runs.planning.plan_by_compiling import Shortlist, absent_devices, how_to_compile
+from research.runs.planning.plan_by_compiling import Shortlist, absent_devices
 from research.runs.planning.problem import (
     Values,
     defaults_of,
@@ -87,12 +86,15 @@ def plan_experiment(
         )
 
     data = data_for_shapes(experiment)
-    shortlist = _shortlist(experiment, data, hardware, devices, num_compiled, bar or ProgressBar())
+    machine = Machine.absent(hardware, devices)
+    with absent_devices(machine, is_needed=bool(num_compiled)) as gpus:
+        shortlist, inspect = _shortlist(experiment, data, machine, gpus)
+        planning = shortlist.planning(inspect if gpus else None, num_compiled, bar or ProgressBar())
     choice = shortlist.choice
     best = shortlist.fitting[0]
     configured = _configured(experiment, choice)
     staged = [plan for plan in (configured, best.plan) if plan and plan.stage > 1]
-    warnings = shortlist.warnings
+    warnings = planning.warnings
     if "bfloat16" in best.options:
         warnings += (ROUNDING,)
 
@@ -101,24 +103,17 @@ def plan_experiment(
     step = shortlist.units
     tokens = experiment.batch_sizes.before(experiment.run.steps) * step // batch
     length = length_of(best, step, goodput["synchronous"], budget or Budget(tokens=tokens))
-    return Planning(
-        hardware=name_of(hardware),
-        devices=devices,
-        parameters=sum(weight.size for weight in choice.counts.weights),
-        plans=tuple(shortlist.fitting),
+    return replace(
+        planning,
         configured=configured and shortlist.figures_of(choice.formulas.estimate(configured)),
         replicated=_replicated(shortlist) if with_replicas else (),
         goodput=goodput,
         length=length if budget else replace(length, steps=experiment.run.steps),
         seconds=time.perf_counter() - began,
-        is_compiled=bool(shortlist.inspections),
         assumptions=(*hardware.assumptions, *_assumptions(experiment, choice, best)),
         schedules=_schedules(experiment, shortlist, staged[0]) if staged else {},
-        left_out=shortlist.left_out,
         warnings=warnings,
         unit=data.unit,
-        too_large=shortlist.too_large,
-        usable_memory=hardware.usable_memory,
     )
 
 
@@ -140,50 +135,33 @@ def _assumptions(experiment: Experiment, choice: Choice, best: Plan) -> Iterator
 
 
 def _shortlist(
-    experiment: Experiment,
-    data: Dataset,
-    hardware: Hardware,
-    count: int,
-    num_compiled: int | None,
-    bar: ProgressBar,
-) -> Shortlist:
-    """Returns the best plans on `count` devices."""
-    machine = Machine.absent(hardware, count)
+    experiment: Experiment, data: Dataset, machine: Machine, devices: list[jax.Device] | None
+) -> tuple[Shortlist, Callable[[ChosenPlan], Inspection]]:
+    """Returns the plans for a `machine`, and a function that compiles one for its `devices`."""
+    hardware = machine.hardware
+    first = (devices or jax.devices())[0]
+    stated, problem, precision = _in_bfloat16(_opened(experiment), data, first, hardware)
+    choice = Choice(problem, machine)
+    microbatches = experiment.optimizer.microbatches
+    if microbatches > 1 and not choice.has_exact_microbatches:  # the results depend on them
+        values = problem.values._replace(microbatches=microbatches)
+        choice = Choice(problem._replace(values=values), machine)
+    _check_kernels(experiment, choice)
+
+    def options(plan: ChosenPlan) -> str:
+        # They follow the config, and so replace all that it names.
+        values = {path: value_of(stated, path) for path in defaults_of(stated)}
+        values |= settings_of(stated, plan._replace(replica=1))
+        changed = {path: new for path, new in values.items() if new != value_of(experiment, path)}
+        return options_of({"mesh.data": plan.data} | changed | precision)
+
+    def inspect(plan: ChosenPlan) -> Inspection:
+        planned = stated.replace(settings_of(stated, plan))
+        planned.check()
+        return inspect_on(planned, devices, data, hardware)
+
     tokens = data.specification.shape[0] if data.unit == "tokens" else 1
-    with absent_devices(name_of(hardware), count) as devices:
-        if num_compiled and devices is None:
-            devices_of(name_of(hardware))  # raises the reason
-        first = (devices or jax.devices())[0]
-        stated, problem, precision = _in_bfloat16(_opened(experiment), data, first, hardware)
-        choice = Choice(problem, machine)
-        microbatches = experiment.optimizer.microbatches
-        if microbatches > 1 and not choice.has_exact_microbatches:  # the results depend on them
-            values = problem.values._replace(microbatches=microbatches)
-            choice = Choice(problem._replace(values=values), machine)
-        _check_kernels(experiment, choice)
-
-        def planned(plan: ChosenPlan) -> Experiment:
-            return stated.replace(settings_of(stated, plan))
-
-        def options(plan: ChosenPlan) -> str:
-            # They follow the config, and so replace all that it names.
-            values = {path: value_of(stated, path) for path in defaults_of(stated)}
-            values |= settings_of(stated, plan._replace(replica=1))
-            changed = {
-                path: new for path, new in values.items() if new != value_of(experiment, path)
-            }
-            return options_of({"mesh.data": plan.data} | changed | precision)
-
-        def inspect(plan: ChosenPlan) -> Inspection:
-            planned(plan).check()
-            return inspect_on(planned(plan), devices, data, hardware)
-
-        shortlist = Shortlist(choice, options, largest_batch(experiment)[1] * tokens)
-        if devices is None or num_compiled == 0:
-            shortlist.estimate(how_to_compile(name_of(hardware), devices is not None))
-        else:
-            shortlist.compile(inspect, num_compiled, bar)
-    return shortlist
+    return Shortlist(choice, options, largest_batch(experiment)[1] * tokens), inspect
 
 
 def _opened(experiment: Experiment) -> Experiment:
@@ -318,12 +296,6 @@ def check_hosts(devices: int, hardware: Hardware) -> None:
             f"--devices {devices:,} leaves a host partly empty, because each has {per_host}: use "
             f"{below:,} or {below + per_host:,}"
         )
-
-
-def name_of(hardware: Hardware) -> str:
-    """Returns the name in `--hardware`, or else that in JAX."""
-    names = (key for key, each in HARDWARE.items() if each.name == hardware.name)
-    return next(names, hardware.name)
 
 
 def hardware_named(

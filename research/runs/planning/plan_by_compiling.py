@@ -5,8 +5,9 @@ from their compiled steps. If none of those fits, plans with ever less memory fo
 """
 
 import math
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, filterfalse, takewhile
@@ -15,12 +16,19 @@ import jax
 
 from research.cost.inspect_program import Inspection
 from research.cost.plans import Plan as Figures
-from research.cost.plans import PlannedMemory, PlannedTime, compiled_figures, simplest_of_fastest
+from research.cost.plans import (
+    PlannedMemory,
+    PlannedTime,
+    Planning,
+    compiled_figures,
+    simplest_of_fastest,
+)
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
-from research.hosts.system.hardware import GPUS
+from research.hosts.system.hardware import GPUS, HARDWARE, Hardware
 from research.parallel.compiling.memory_budget import Need, Refusal, fits_no_plan, unless_refused
 from research.parallel.library.choice.choosing import Choice
+from research.parallel.library.choice.machine import Machine
 from research.parallel.library.choice.plans import Plan
 from research.parallel.library.choice.ranking import Estimate, Work
 from research.runs.plots.console import ProgressBar
@@ -32,27 +40,21 @@ MAX_TOO_LARGE = 3
 NOT_COMPILED = "these figures come from formulas alone, and may be a fifth off"
 
 
+def name_of(hardware: Hardware) -> str:
+    """Returns the name in `--hardware`, or else that in JAX."""
+    names = (key for key, each in HARDWARE.items() if each.name == hardware.name)
+    return next(names, hardware.name)
+
+
 @contextmanager
-def absent_devices(name: str, count: int) -> Iterator[list[jax.Device] | None]:
-    """Yields the GPUs with this `name`, or None if there is no compiler for such hardware."""
-    try:
-        has_compiler = name in GPUS and bool(devices_of(name))
-    except UserError:
-        has_compiler = False
-    if not has_compiler:
-        yield None
-        return
-    with compiling_for(f"{name}:{count}") as devices:
+def absent_devices(machine: Machine, is_needed: bool) -> Iterator[list[jax.Device] | None]:
+    """Yields the GPUs of a `machine`, or None if there is no compiler, and none `is_needed`."""
+    name = name_of(machine.hardware)
+    has_compiler = is_needed  # or `compiling_for` raises the reason
+    with suppress(UserError):
+        has_compiler |= name in GPUS and bool(devices_of(name))
+    with compiling_for(f"{name}:{machine.size}") if has_compiler else nullcontext() as devices:
         yield devices
-
-
-def how_to_compile(name: str, has_compiler: bool) -> str:
-    """Returns what a user must do to get compiled plans for the hardware with this `name`."""
-    if has_compiler:
-        return "to compile the best plans, leave out --compile 0, or pass compile=None in Python"
-    if name in GPUS:
-        return "to compile the best plans, install the extra gpu-compiler"
-    return f"plans can be compiled only for {', '.join(GPUS)}"
 
 
 @dataclass
@@ -64,16 +66,44 @@ class Shortlist:
     """Returns the text with which a user states a plan."""
     units: int
     """Number of the tokens or examples in a step."""
+    began: float = field(default_factory=time.perf_counter)
     plans: list[Figures] = field(default_factory=list)
     inspections: dict[Figures, Inspection] = field(default_factory=dict)
     refusals: dict[Plan, Refusal] = field(default_factory=dict)
     """The plans that are too large for the compiler, and so have no figures."""
-    advice: str = ""
-    """How to get compiled figures, if the plans have none."""
 
-    def estimate(self, advice: str) -> None:
+    def planning(
+        self, inspect: Callable[[Plan], Inspection] | None, count: int | None, bar: ProgressBar
+    ) -> Planning:
+        """Returns the plans that fit. If it can `inspect` them, it compiles `count` (None: a few).
+
+        Raises UserError if none fits.
+        """
+        name = name_of(self.choice.machine.hardware)
+        if inspect is not None and count != 0:
+            self.compile(inspect, count, bar)
+            warnings = self.inspections[self.fitting[0]].warnings
+        else:
+            self._estimate()
+            warnings = (f"{NOT_COMPILED}: {_how_to_compile(name, inspect is not None)}",)
+        if doubt := self.choice.counts.doubt:
+            warnings += (f"the formulas may have missed a better plan, because {doubt}",)
+        return Planning(
+            hardware=name,
+            devices=self.choice.machine.size,
+            parameters=sum(weight.size for weight in self.choice.counts.weights),
+            plans=tuple(self.fitting),
+            seconds=time.perf_counter() - self.began,
+            is_compiled=bool(self.inspections),
+            assumptions=self.choice.machine.hardware.assumptions,
+            left_out=self.left_out,
+            warnings=warnings,
+            too_large=self.too_large,
+            usable_memory=self._usable,
+        )
+
+    def _estimate(self) -> None:
         """Lists the best plan of each mesh with the figures of the formulas."""
-        self.advice = advice
         best: dict[tuple[tuple[str, int], ...], Estimate] = {}
         for estimate in self.choice.candidates():
             best.setdefault(tuple(estimate.plan.mesh.items()), estimate)
@@ -84,9 +114,9 @@ class Shortlist:
         """Returns a plan with the figures of the formulas."""
         state = estimate.weight_bytes, estimate.gradient_bytes, estimate.optimizer_bytes
         memory = PlannedMemory(*state, estimate.activation_bytes)
-        time = PlannedTime(*estimate.parts)
+        seconds = PlannedTime(*estimate.parts)
         bound = self.choice.formulas.lower_bound(estimate)
-        return self._figures(estimate.plan, memory, time, bound, estimate.work)
+        return self._figures(estimate.plan, memory, seconds, bound, estimate.work)
 
     def compile(
         self, inspect: Callable[[Plan], Inspection], count: int | None, bar: ProgressBar
@@ -194,14 +224,14 @@ class Shortlist:
             reasons[f"{others:,} further plans"] = "the formulas rank them lower"
         return reasons
 
-    @property
-    def warnings(self) -> tuple[str, ...]:
-        """The warnings about the fastest plan."""
-        inspection = self.inspections.get(self.fitting[0])
-        warnings = inspection.warnings if inspection else (f"{NOT_COMPILED}: {self.advice}",)
-        if doubt := self.choice.counts.doubt:
-            warnings += (f"the formulas may have missed a better plan, because {doubt}",)
-        return warnings
+
+def _how_to_compile(name: str, has_compiler: bool) -> str:
+    """Returns what a user must do to get compiled plans for the hardware with this `name`."""
+    if has_compiler:
+        return "to compile the best plans, leave out --compile 0, or pass compile=None in Python"
+    if name in GPUS:
+        return "to compile the best plans, install the extra gpu-compiler"
+    return f"plans can be compiled only for {', '.join(GPUS)}"
 
 
 def work_of(inspection: Inspection, units: int) -> Work:

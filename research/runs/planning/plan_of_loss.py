@@ -22,7 +22,7 @@ from research.parallel.library.trial_step import TrialStep
 from research.parallel.steps.modules import shapes_on_no_mesh
 from research.runs.planning.inspect_shard import inspect_sharded
 from research.runs.planning.plan import check_hosts
-from research.runs.planning.plan_by_compiling import Shortlist, absent_devices, how_to_compile
+from research.runs.planning.plan_by_compiling import Shortlist, absent_devices
 from research.runs.plots.console import ProgressBar
 
 
@@ -73,7 +73,6 @@ def plan_loss(
     problem_on: Callable[[dict[str, Tree], jax.Device], Problem],
     settings: dict[str, Tree],
     hardware: Hardware,
-    name: str,
     count: int,
     num_compiled: int | None,
 ) -> Planning:
@@ -81,17 +80,18 @@ def plan_loss(
 
     Raises UserError if none fits.
     """
-    began = time.perf_counter()
     check_hosts(count, hardware)
+    began = time.perf_counter()
     if fixed := settings.keys() & {"mesh", "timed"}:
         raise UserError(
             f"`plan` ranks the meshes of absent devices, but {min(fixed)}= is given: leave it out, "
             "or give a step of `shard` to `research.inspect`"
         )
-    with absent_devices(name, count) as devices, spelled_as_arguments():
+    machine = Machine.absent(hardware, count)
+    with absent_devices(machine, bool(num_compiled)) as devices, spelled_as_arguments():
         first = (devices or jax.local_devices())[0]
         problem = problem_on(settings, first)
-        choice = Choice(problem, Machine.absent(hardware, count))
+        choice = Choice(problem, machine)
 
         def inspect(plan: Plan) -> Inspection:
             assert devices is not None
@@ -99,28 +99,9 @@ def plan_loss(
             trial = TrialStep(problem, sharded)
             return inspect_sharded(trial.step, sharded, trial.shapes(), hardware=hardware)
 
-        shortlist = Shortlist(choice, options=str, units=choice.counts.rows)
-        if devices is None or num_compiled == 0:
-            shortlist.estimate(how_to_compile(name, devices is not None))
-        else:
-            shortlist.compile(inspect, num_compiled, ProgressBar())
+        shortlist = Shortlist(choice, options=str, units=choice.counts.rows, began=began)
+        planning = shortlist.planning(inspect if devices else None, num_compiled, ProgressBar())
         hint = choice.gain_of_bfloat16(next(choice.candidates()))
-    plans = (LossCandidate(**vars(each)) for each in shortlist.fitting)
-    return Planning(
-        hardware=name,
-        devices=count,
-        parameters=sum(weight.size for weight in choice.counts.weights),
-        plans=tuple(plans),
-        configured=None,
-        replicated=(),
-        goodput={},
-        length=None,
-        seconds=time.perf_counter() - began,
-        is_compiled=bool(shortlist.inspections),
-        assumptions=hardware.assumptions,
-        left_out=shortlist.left_out,
-        warnings=(*shortlist.warnings, *filter(None, [hint])),
-        unit="examples",
-        too_large=shortlist.too_large,
-        usable_memory=1e9 * (choice.machine.memory_gb or 0),
-    )
+    plans = tuple(LossCandidate(**vars(each)) for each in planning.plans)
+    warnings = (*planning.warnings, *filter(None, [hint]))
+    return replace(planning, plans=plans, warnings=warnings, unit="examples")
