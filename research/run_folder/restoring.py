@@ -104,7 +104,7 @@ def remove_abandoned(folder: RunFolder) -> None:
             if time.time() - path.stat().st_mtime > 60:  # others may write a page of the run
                 path.unlink()
     if abandoned:
-        steps = ", ".join(path.name.partition(".")[0] for path in abandoned)
+        steps = ", ".join(sorted({path.name.partition(".")[0] for path in abandoned}))
         log(f"removed the incomplete checkpoint of step {steps}")
 
 

@@ -78,12 +78,10 @@ def test_the_disk_meets_the_shards_of_the_second_host(trials_of):
         ("branch", "kill", "create branch/.consumed.json.*.part", 1),  # has the parent's settings
         ("export", "full", "write export/weights.safetensors.part", 1),  # is no user's mistake
         ("resume", "full", "write run/metrics.jsonl", 2),  # the last evaluation
-        ("resume", "error", f"stat run/{UNNAMED}", 3),  # has no errno
-        ("branch", "full", f"write branch/{UNNAMED}/_CHECKPOINT_METADATA", 1),  # fails at `close`
-        ("resume", "error", f"list run/{UNNAMED}/default.orbax-checkpoint-tmp", 1),  # no merge
+        ("branch", "full", f"write branch/{UNNAMED}/digests.json", 1),  # fails at `close`
+        ("resume", "error", f"list run/{UNNAMED}/default", 1),  # no merge
         ("sweep", "error", "stat sweep/run,seed-1/.claim", 1),  # is no lock of another process
         ("branch", "error", "read branch/checkpoints/2/default/_sharding", 1),  # is no damage
-        ("resume", "error", "stat run/checkpoints/3", 4),  # has no errno, as Orbax opens the run
         ("bucket", "kill", "rename cache/runs/run-*/.writer", 2),  # only the bucket has its name
     ],
 )

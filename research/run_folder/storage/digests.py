@@ -13,7 +13,6 @@ with hardware instructions). Several files are read in parallel. If a run has se
 each one reads a part of the files, both after writing and before restoring.
 """
 
-import contextlib
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
@@ -23,12 +22,11 @@ from typing import NamedTuple
 
 from research.base import formats
 from research.errors import UserError
-from research.hosts.group import processes
-from research.run_folder.storage.disk_errors import files_below, matching, repeated
+from research.run_folder.storage.disk_errors import files_below, repeated
 
 NAME = "digests.json"
 COVERED = "default"
-"""Orbax's name of the folder with the arrays. Orbax still writes other files next to it."""
+"""Orbax's name of the folder with the arrays."""
 
 POSITION = "stream.json"
 """File of a checkpoint with the position in a stream of examples. It is covered too."""
@@ -52,84 +50,17 @@ class Origin(NamedTuple):
     """Names of the segments that the run had begun."""
 
 
-class WrittenFile(NamedTuple):
-    """A file of a checkpoint, as the process that wrote it has read it."""
-
-    size: int  # bytes
-    modified: int  # time of the last change, ns
-    sha256: str
-
-
-def written_by(process: int, checkpoint: Path) -> dict[str, WrittenFile]:
-    """Returns the files that a process has written into a checkpoint, by their final names.
-
-    `process` is its `jax.process_index()`. Until all processes have written, the folder of the
-    arrays has a longer name.
-    """
-    written = {}
-    for folder in matching(checkpoint, f"{COVERED}*"):
-        names = _files_in(folder / f"ocdbt.process_{process}", folder)
-        states = [_state(folder / name) for name in names]
-        digests = _digests_of(folder, names)
-        for name, state, digest in zip(names, states, digests, strict=True):
-            written[f"{COVERED}/{name}"] = WrittenFile(*state, digest)
-    return written
-
-
-def send(checkpoint: Path, step: int | None) -> None:
-    """Sends the digests of the files that this process has written to process 0. If they cannot be
-    read here, process 0 reads them."""
-    with contextlib.suppress(OSError):
-        import jax  # launchers and the doctor import this module, and must not load JAX
-
-        written = json.dumps(written_by(jax.process_index(), checkpoint))
-        name = f"{_name_of_messages(step)}{processes.index()}"
-        processes.rendezvous().client.key_value_set(name, written)
-
-
-def receive(step: int | None) -> dict[str, WrittenFile]:
-    """Returns the files of all processes that have called `send` for this step."""
-    connection = processes.rendezvous()
-    written: dict[str, WrittenFile] = {}
-    if connection is not None:
-        for _, text in connection.client.key_value_dir_get(_name_of_messages(step)):
-            written |= {name: WrittenFile(*file) for name, file in json.loads(text).items()}
-        connection.client.key_value_delete(_name_of_messages(step))
-    return written
-
-
 def write(
     checkpoint: Path,
     run: str,
     step: int | None,
-    written: Mapping[str, WrittenFile] | None = None,
+    known: Mapping[str, str] = {},
     segments: Sequence[str] | None = None,
 ) -> None:
-    """Writes the digests of a checkpoint whose other files are complete, with its origin.
-
-    Reads only the files that are not among those `written`, or have changed since.
-    """
-    names = _files_in(checkpoint / COVERED, checkpoint)
-    digests = {
-        name: file.sha256
-        for name, file in (written or {}).items()
-        if name in names and _state(checkpoint / name) == (file.size, file.modified)
-    }
-    others = [name for name in names if name not in digests]
-    digests |= dict(zip(others, _digests_of(checkpoint, others), strict=True))
-    record(checkpoint, run, step, digests, segments)
-
-
-def record(
-    checkpoint: Path,
-    run: str,
-    step: int | None,
-    digests: dict[str, str],
-    segments: Sequence[str] | None = None,
-) -> None:
-    """Writes the given `digests` of a checkpoint's arrays, with its origin."""
+    """Writes the digests of a checkpoint whose other files are complete, with its origin. It reads
+    only the files whose digests are not `known`."""
     beside = (name for name in (POSITION, ORDERS) if (checkpoint / name).exists())
-    digests = digests | {name: of_file(checkpoint / name) for name in beside}
+    digests = of_arrays(checkpoint, known) | {name: of_file(checkpoint / name) for name in beside}
     content = Origin(run, step, segments)._asdict() | {"sha256": dict(sorted(digests.items()))}
     (checkpoint / NAME).write_text(
         json.dumps(formats.CHECKPOINT.numbered(content), indent=2) + "\n"
@@ -212,35 +143,18 @@ def listed(checkpoint: Path) -> dict[str, str]:
     return digests
 
 
-def of_arrays(checkpoint: Path) -> dict[str, str]:
-    """Computes the digests of the files with a checkpoint's arrays and their metadata."""
-    names = _files_in(checkpoint / COVERED, checkpoint)
-    return dict(zip(names, _digests_of(checkpoint, names), strict=True))
+def of_arrays(checkpoint: Path, known: Mapping[str, str] = {}) -> dict[str, str]:
+    """Returns the `known` digests, and those of all other files with arrays and their metadata."""
+    files = (str(path.relative_to(checkpoint)) for path in files_below(checkpoint / COVERED))
+    names = [name for name in files if name not in known]
+    with ThreadPoolExecutor(THREADS) as pool:
+        digests = pool.map(lambda name: of_file(checkpoint / name), names)
+        return {**known, **dict(zip(names, digests, strict=True))}
 
 
 def _read(checkpoint: Path) -> formats.Json:
     """Returns the content of `digests.json`. A newer format raises UserError: it is no damage."""
     return formats.CHECKPOINT.read(json.loads(repeated((checkpoint / NAME).read_text)), checkpoint)
-
-
-def _name_of_messages(step: int | None) -> str:
-    return f"research/digests/{step}/"
-
-
-def _files_in(folder: Path, checkpoint: Path) -> list[str]:
-    """Returns the names of all files in a folder of a checkpoint, sorted."""
-    return sorted(str(path.relative_to(checkpoint)) for path in files_below(folder))
-
-
-def _state(path: Path) -> tuple[int, int]:
-    """Returns size and time of the last change of a file."""
-    status = path.stat()
-    return status.st_size, status.st_mtime_ns
-
-
-def _digests_of(checkpoint: Path, names: list[str]) -> list[str]:
-    with ThreadPoolExecutor(THREADS) as pool:
-        return list(pool.map(lambda name: of_file(checkpoint / name), names))
 
 
 def of_file(path: Path) -> str:

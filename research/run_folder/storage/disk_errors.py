@@ -8,7 +8,7 @@ import os
 import re
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -60,22 +60,6 @@ def is_disk_error(error: BaseException) -> bool:
     """Returns whether `error` comes from the operating system and not from the program."""
     # Orbax raises these without a number if a `stat` has failed.
     return _number(error) is not None or isinstance(error, FileNotFoundError | NotADirectoryError)
-
-
-def failure_at(path: Path) -> OSError:
-    """Returns the error of a disk that a library has hidden."""
-    return OSError(errno.EIO, os.strerror(errno.EIO), str(path))
-
-
-@contextlib.contextmanager
-def failed_stats(folder: Path) -> Iterator[None]:
-    """Raises the errors of Orbax after a failed `stat` in `folder` as those of the disk."""
-    try:
-        yield
-    except (FileNotFoundError, NotADirectoryError) as error:
-        if error.errno is not None:
-            raise
-        raise failure_at(folder) from error
 
 
 def is_disk_full(error: BaseException) -> bool:

@@ -103,7 +103,7 @@ def test_a_new_run_is_refused_beside_the_checkpoints_of_another(run):
     assert logged(run) == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_save_that_orbax_declines_is_an_error(tmp_path):
+def test_a_save_before_the_newest_checkpoint_is_an_error(tmp_path):
     with contextlib.closing(Checkpoints(tmp_path)) as checkpoints:
         checkpoints.save(5, {"weights": np.ones(2)})
         with pytest.raises(RunError, match="step 3 was not saved"):
@@ -259,7 +259,6 @@ def test_what_a_crash_has_left_blocks_no_resume(run, monkeypatch):
     (incomplete := run / "checkpoints/7.orbax-checkpoint-tmp/default").mkdir(parents=True)
     (run / "filling").rename(incomplete / "array")
     shutil.rmtree(run / "checkpoints/2/default")  # a kill has interrupted its deletion
-    (run / "checkpoints/6/_CHECKPOINT_METADATA").write_text("")  # a power cut: Orbax writes it last
     resume(run, steps=7)
     assert logged(run) == [1, 2, 3, 4, 5, 6, 7] and not incomplete.parent.exists()
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from research.hosts.launcher.launch import launch
-from research.run_folder.storage import digests
 
 ROOT = Path(__file__).parents[3]
 
@@ -25,8 +24,8 @@ from research.parallel.spmd.mesh import MeshConfig
 from research.run_folder.storage import digests
 from research.run_folder.storage.saving.checkpoints import Checkpoints
 
-read, digests_of = [], digests._digests_of
-digests._digests_of = lambda folder, names: read.extend(names) or digests_of(folder, names)
+read, of_file = [], digests.of_file
+digests.of_file = lambda path: read.append(str(path)) or of_file(path)
 folder = pathlib.Path(sys.argv[1])
 sharding = jax.NamedSharding(MeshConfig(data=1, fsdp=2).build(jax.devices()), PartitionSpec("fsdp"))
 checkpoints = Checkpoints(folder / "checkpoints")
@@ -55,20 +54,3 @@ def test_each_process_reads_the_files_that_it_has_written(
     for process in (0, 1):
         own = {Path(name).name for name in saved if f"ocdbt.process_{process}/d/" in name}
         assert own and own <= {Path(name).name for name in read[process]}
-
-
-def test_a_file_that_has_changed_since_it_was_written_is_read_again(tmp_path: Path) -> None:
-    for name in ("same", "changed"):
-        path = tmp_path / "default" / "ocdbt.process_1" / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(name)
-    written = {
-        name: file._replace(sha256="as sent")
-        for name, file in digests.written_by(1, tmp_path).items()
-    }
-    path.write_text("changed again")
-    digests.write(tmp_path, "run", 5, written)
-    assert json.loads((tmp_path / "digests.json").read_text())["sha256"] == {
-        "default/ocdbt.process_1/changed": sha256(b"changed again").hexdigest(),
-        "default/ocdbt.process_1/same": "as sent",
-    }

@@ -8,9 +8,9 @@ import pytest
 
 import research
 from research.errors import RunError, UserError
+from research.run_folder.storage import digests
 from research.run_folder.storage.folder import complete_steps
 from research.run_folder.storage.ledger import LEDGER, Entry, Ledger, Reason, Score
-from research.run_folder.storage.saving import checkpoint_writer
 
 
 class Crash(Exception):
@@ -116,13 +116,12 @@ def test_a_name_with_a_backslash_is_refused_before_the_first_step(tmp_path):
 
 
 def test_a_checkpoint_without_its_arrays_is_not_complete(tmp_path, monkeypatch):
-    def lose_arrays(step, receive=checkpoint_writer.digests.receive):
-        [unnamed] = tmp_path.glob(f"checkpoints/{step}.*")
-        for path in (unnamed / "default").glob("*ocdbt*"):
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
-        return receive(step)
+    def lose_arrays(own, of_arrays=digests.of_arrays):
+        for path in (own / "default").glob("*ocdbt*"):
+            shutil.rmtree(path)
+        return of_arrays(own)
 
-    monkeypatch.setattr(checkpoint_writer.digests, "receive", lose_arrays)
+    monkeypatch.setattr(digests, "of_arrays", lose_arrays)
     with pytest.raises(RunError, match="step 1 could not be written"):
         train(tmp_path, 1)
     assert saved(tmp_path) == []

@@ -37,16 +37,10 @@ def recording(folder, step):
     record_checkpoint(folder, step)
 
 def writing(checkpoint, run, step, written, segments):
-    seen["sent by"] = sorted({name.split("/")[1] for name in written})
+    seen["sent by"] = sorted({name.split("/")[1] for name in written if "ocdbt" in name})
     write(checkpoint, run, step, written, segments)
 
 RunFolder.record_checkpoint, digests.write = recording, writing
-
-def own_files(process, checkpoint, written_by=digests.written_by):
-    seen["own files"] = process == jax.process_index()
-    return written_by(process, checkpoint)
-
-digests.written_by = own_files
 
 folder = Path(sys.argv[1])
 rows = jax.NamedSharding(research.MeshConfig().build(), jax.P("data"))
@@ -94,4 +88,3 @@ def test_checkpoints_and_snapshots_work_if_jax_reverses_the_processes(tmp_path):
     assert first["sent by"] == ["ocdbt.process_0", "ocdbt.process_1"]
     for seen in (first, second):
         assert seen["resumed"] == seen["snapshot"] == [2, 3, 4, 5]
-        assert seen["own files"]

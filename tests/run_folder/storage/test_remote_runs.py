@@ -645,7 +645,7 @@ def test_the_doctor_names_a_host_that_cannot_use_the_bucket_and_leaves_nothing()
 
 
 def test_digests_cannot_name_a_file_outside_of_their_checkpoint(tmp_path):
-    digests.record(tmp_path, "identity", 1, {"default/../../../source/model.py": "0"})
+    digests.write(tmp_path, "identity", 1, {"default/../../../source/model.py": "0"})
     with pytest.raises(digests.Damaged, match="outside"):
         digests.listed(tmp_path)
 

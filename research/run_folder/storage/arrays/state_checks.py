@@ -13,7 +13,7 @@ import math
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from enum import IntEnum
 from functools import partial
 from typing import NamedTuple
@@ -160,27 +160,6 @@ class StateGuard:
     def _violations(self, worst: Mapping[str, Worst]) -> list[NotFinite]:
         flaws = (NotFinite(name, value) for name, value in worst.items())
         return [flaw for flaw in flaws if flaw.worst > self._allowed.get(flaw.name, Worst.FINITE)]
-
-
-class Refused(Exception):
-    """The end of a save whose state has not passed its check."""
-
-
-class Verdict:
-    """The result of a check, for which the threads of a save wait before they complete it."""
-
-    def __init__(self) -> None:
-        self._is_accepted: Future[bool] = Future()
-
-    def decide(self, is_accepted: bool) -> None:
-        """Sets the result. Only the first call counts."""
-        if not self._is_accepted.done():
-            self._is_accepted.set_result(is_accepted)
-
-    def wait(self) -> None:
-        """Waits for the result. Raises Refused unless the state is accepted."""
-        if not self._is_accepted.result():
-            raise Refused
 
 
 def examine(arrays: Arrays) -> Findings:

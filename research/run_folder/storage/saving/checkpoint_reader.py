@@ -89,7 +89,6 @@ class CheckpointReader:
 
     def complete(self) -> Sequence[int]:
         """Returns the steps of the checkpoints on the disk that are complete."""
-        # Orbax's own listing fails if its thread deletes an old checkpoint at the same time.
         return complete_steps(self.folder)
 
     def saved_position(self, step: int) -> str | None:

@@ -5,8 +5,6 @@ joins them. It clears the way before each save, and writes the ledger before any
 """
 
 import contextlib
-import json
-import os
 import shutil
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -17,9 +15,9 @@ import jax
 
 from research.base import Tree
 from research.errors import RunError
-from research.hosts.group import processes
+from research.hosts.group import failures, processes
 from research.hosts.group.log import warn_of_failure
-from research.hosts.group.processes import broadcast_from_process_0, is_first
+from research.hosts.group.processes import is_first
 from research.run_folder.storage import disk_errors
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.ledger import Entry, Ledger, write_entries
@@ -27,8 +25,6 @@ from research.run_folder.storage.saving.checkpoint_reader import CheckpointReade
 from research.run_folder.storage.saving.checkpoint_writer import (
     Attachments,
     CheckpointWriter,
-    explain_failure,
-    explain_full_disk,
 )
 
 NO_ATTACHMENTS = Attachments()
@@ -59,8 +55,7 @@ class Checkpoints(CheckpointReader):
         self._stores_ledger = run is not None
         self._stored_entries: list[Entry] | None = None
         self._run = run or RunFolder(folder.parent)
-        self._links: list[int] = []  # steps that the user has moved away and replaced by links
-        self._writer = CheckpointWriter(folder, self._run, identity, compress, self._kept)
+        self._writer = CheckpointWriter(folder, self._run, identity, compress)
 
     # Steps ----------------------------------------------------------------------------------------
 
@@ -70,17 +65,17 @@ class Checkpoints(CheckpointReader):
 
     def oldest(self) -> int | None:
         """Returns the step of the oldest checkpoint."""
-        return min(self._writer.steps(), default=None)
+        return min(self._writer.steps, default=None)
 
     def regular(self) -> set[int]:
         """Returns the steps of the complete checkpoints that were not only saved as the best."""
         return {*self.complete()} - self._ledger.extra
 
     def _usable(self) -> set[int]:
-        return {*self._writer.steps()} - self._skipped.keys()
+        return self._writer.steps - self._skipped.keys()
 
     def _list_steps(self) -> Sequence[int]:
-        return self._writer.steps()
+        return sorted(self._writer.steps)
 
     def _note_fetched(self) -> None:
         self._writer.reload()
@@ -99,10 +94,6 @@ class Checkpoints(CheckpointReader):
         if is_extra:
             self._ledger.extra.add(entry.step)
         self._try_to_store_ledger()
-
-    def _kept(self, steps: Iterable[int]) -> set[int]:
-        present = {*steps}
-        return self._ledger.kept(present) | present.intersection(self._links)
 
     def _try_to_store_ledger(self) -> None:
         with contextlib.suppress(OSError, RunError):  # the next save tries again, and explains it
@@ -134,15 +125,20 @@ class Checkpoints(CheckpointReader):
         self.wait()
         processes.fail_together("folder", self._run.loss())
         with self._writer.explained(step):
-            self._find_links()
-            # These are of this step or later, and Orbax would keep them instead of the new one.
+            # These are of this step or later, and would be restored instead of the new one.
             while self._skipped:
                 self._remove_skipped(*self._skipped.popitem())
-            if step in self._writer.steps():
+            if step in self._writer.steps:
                 return
+            if (latest := max(self._writer.steps, default=step)) > step:
+                raise RunError(
+                    f"step {step} was not saved, because {self.folder} has the later step "
+                    f"{latest}: {self._run.how_to_continue()}"
+                )
             self._ledger.update({*self._usable(), step}, has_others=bool(self._address))
             self._prepare_disks(step, state)
-        self._writer.save(step, state, attachments, check)
+        kept = self._ledger.kept({*self._writer.steps, step})
+        self._writer.save(step, state, attachments, check, kept)
 
     def wait(self) -> None:
         """Waits until the last save is complete. Raises RunError on all processes if one of them
@@ -151,11 +147,13 @@ class Checkpoints(CheckpointReader):
 
     def check(self) -> None:
         """Raises RunError if the last save has failed. Does not wait for one that continues."""
-        self._writer.check()
+        if not self._writer.is_saving:
+            self.wait()
 
     def close(self) -> None:
         """Waits for the last save, unless a process has failed."""
-        self._writer.close()
+        if not failures.has_failed():
+            self.wait()
 
     def _prepare_disks(self, step: int, state: Tree) -> None:
         """Makes room for a checkpoint, and stores the ledger with it.
@@ -176,14 +174,16 @@ class Checkpoints(CheckpointReader):
                 self._delete(replaced)
         problem = ""
         try:
+            self.folder.mkdir(parents=True, exist_ok=True)
             if (free := shutil.disk_usage(self.folder).free) < needed:
                 numbers = f" ({needed / 1e6:.1f} MB needed, {free / 1e6:.1f} MB free)"
-                problem = explain_full_disk(self.folder, self._run, step, numbers)
+                problem = self._writer.explain_full_disk(step, numbers)
             else:
                 disk_errors.check_writing(self.folder)
                 self._store_ledger({*self._usable(), step})
+                self._writer.make_folder(step)
         except OSError as error:
-            problem = explain_failure(error, self.folder, self._run, step)
+            problem = self._writer.explain(error, step)
         processes.fail_together("disks", problem)
 
     # Deleting -------------------------------------------------------------------------------------
@@ -193,16 +193,15 @@ class Checkpoints(CheckpointReader):
         them anyway, and they are neither the newest one nor promised."""
         steps = self._usable()
         needed_meanwhile = replace(self._ledger, newest=1).kept(steps) | {self.latest()}
-        return steps - self._kept({*steps, step}) - needed_meanwhile
+        return steps - self._ledger.kept({*steps, step}) - needed_meanwhile
 
     def remove_old(self) -> None:
         """Deletes the checkpoint that was the best one until after the last save."""
         self.wait()
         self._run.check_owned()
-        self._find_links()
         steps = self._usable()
-        with self._writer.explained():
-            self._delete(steps - self._kept(steps))
+        with self._writer.explained(max(steps, default=0)):
+            self._delete(steps - self._ledger.kept(steps))
         self._ledger.update(self._usable(), has_others=bool(self._address))
         self._try_to_store_ledger()
 
@@ -210,15 +209,10 @@ class Checkpoints(CheckpointReader):
         for step in sorted(steps):
             self._writer.delete(step)
 
-    def _find_links(self) -> None:
-        """Finds the checkpoints that are links, at which Orbax's deletion fails."""
-        steps = self._writer.steps() if is_first() else ()
-        links = [step for step in steps if os.path.islink(self.folder / str(step))]
-        self._links = json.loads(broadcast_from_process_0("links", json.dumps(links)))
-
     def _remove_skipped(self, step: int, cause: Skip) -> None:
         """Deletes a checkpoint that fails its digests. A link or any other one is only renamed."""
-        if cause is Skip.DAMAGED and step not in self._links:
+        is_link = processes.on_process_0((self.folder / str(step)).is_symlink)
+        if cause is Skip.DAMAGED and not is_link:
             self._writer.delete(step)
             return
         aside = self.folder / f"{cause.value}-{step}-{time.strftime('%Y%m%dT%H%M%S')}"
