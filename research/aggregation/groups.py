@@ -32,7 +32,6 @@ import jax
 import jax.numpy as jnp
 
 from research.aggregation.secure import MIN_CLIENTS, FixedPoint
-from research.aggregation.secure.fixed_point_spmd import decode, encode
 from research.aggregation.senders import Clip
 from research.aggregation.stages import (
     AggregationContext,
@@ -144,7 +143,9 @@ def average_secure_groups(groups: int, codec: FixedPoint) -> StageFunctions:
         group = assign_groups(context, groups)
         count = _sum_groups(x.alive.astype(jnp.float32), group, groups)
         sums = ring_sums(x.updates, group, groups, codec)
-        totals = jax.tree.map(lambda leaf: decode(codec, leaf), sums)
+        totals = jax.tree.map(
+            lambda leaf: leaf.view(jnp.int32) * jnp.float32(1 / codec.scale), sums
+        )
         return _means(totals, jnp.where(count >= MIN_CLIENTS, count, 0)), state
 
     return StageFunctions(
@@ -181,11 +182,10 @@ def ring_sums(updates: Tree, group: jax.Array, groups: int, codec: FixedPoint) -
     """
 
     def sum_leaf(leaf: jax.Array) -> jax.Array:
-        if leaf.dtype == jnp.uint32:
-            return _sum_groups(leaf, group, groups)
-        bounded = jnp.clip(leaf, -codec.bound, codec.bound)
-        integers, _ = encode(codec, bounded)
-        return _sum_groups(integers, group, groups)
+        if leaf.dtype != jnp.uint32:  # the bits of `FixedPoint.encode`, but 0 for NaN
+            bounded = jnp.clip(jnp.nan_to_num(leaf), -codec.bound, codec.bound)
+            leaf = jnp.rint(bounded * jnp.float32(codec.scale)).astype(jnp.int32).view(jnp.uint32)
+        return _sum_groups(leaf, group, groups)
 
     return jax.tree.map(sum_leaf, updates)
 

@@ -4,8 +4,7 @@ The protocol is that of Bonawitz et al. 2017, with the communication graph of Be
 `RoundContext` has the settings that all participants share. `Client` and `Server` answer signed
 messages with signed messages, and use no sockets or files. Only a `FileRecord` writes a file, so
 that a client answers no round twice. `simulate` runs them in one process. `FixedPoint` encodes
-numbers as integers modulo 2^32. `fixed_point_spmd` does the same in a compiled program.
-docs/threat_model.md lists the guarantees.
+numbers as integers modulo 2^32. docs/threat_model.md lists the guarantees.
 """
 
 from research.aggregation.secure.client import Client

@@ -26,11 +26,11 @@ All other bytes are rejected.
 """
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import cache
-from itertools import pairwise
-from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
+from functools import cache, partial
+from itertools import pairwise, repeat
+from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 from research.aggregation.secure.errors import (
     ForgedKeys,
@@ -46,9 +46,19 @@ from research.aggregation.secure.settings import RoundContext
 
 def write(kind: Any, value: Any) -> list[bytes]:
     """Returns the encoding of a `value` of type `kind`, in parts."""
-    parts: list[bytes] = []
-    _coding(kind).write(value, parts)
-    return parts
+    if kind is int:
+        return [value.to_bytes(4, "little")]
+    if kind is bytes:
+        return [*write(int, len(value)), value]
+    if get_origin(kind) is Annotated:
+        if len(value) != get_args(kind)[1]:
+            raise ValueError(f"expected {get_args(kind)[1]} bytes, but got {len(value)}")
+        return [value]
+    if get_origin(kind) is tuple:
+        items = [(int, len(value)), *((get_args(kind)[0], item) for item in value)]
+    else:
+        items = [(field, getattr(value, name)) for name, field in _fields(kind).items()]
+    return [part for item in items for part in write(*item)]
 
 
 def read(kind: Any, text: bytes, position: int = 0) -> tuple[Any, int]:
@@ -56,30 +66,29 @@ def read(kind: Any, text: bytes, position: int = 0) -> tuple[Any, int]:
 
     Raises MalformedMessage if the text ends too early.
     """
-    return _coding(kind).read(text, position)
-
-
-class _Coding(NamedTuple):
-    """Functions that write and read values of one type."""
-
-    write: Callable[[Any, list[bytes]], None]
-    """`write(value, parts)` appends the bytes of `value` to `parts`."""
-    read: Callable[[bytes, int], tuple[Any, int]]
-    """`read(text, position)` returns the value at `position`, and the position after it."""
-
-
-@cache
-def _coding(kind: Any) -> _Coding:
     if kind is int:
-        return _INTEGER
+        data, position = _take(text, position, 4)
+        return int.from_bytes(data, "little"), position
     if kind is bytes:
-        return _BYTES
+        count, position = read(int, text, position)
+        return _take(text, position, count)
     if get_origin(kind) is Annotated:
-        return _fixed_bytes(get_args(kind)[1])
+        return _take(text, position, get_args(kind)[1])
     if get_origin(kind) is tuple:
-        return _sequence(_coding(get_args(kind)[0]))
-    hints = get_type_hints(kind, include_extras=True)
-    return _record(kind, {name: _coding(field) for name, field in hints.items()})
+        count, position = read(int, text, position)
+        if count > len(text) - position:  # every item has at least one byte
+            raise MalformedMessage(f"a message ends before its {count} items")
+        return _read_each(repeat(get_args(kind)[0], count), text, position)
+    values, position = _read_each(_fields(kind).values(), text, position)
+    return kind(*values), position
+
+
+def _read_each(kinds: Iterable[type], text: bytes, position: int) -> tuple[tuple[object, ...], int]:
+    values = []
+    for kind in kinds:
+        value, position = read(kind, text, position)
+        values.append(value)
+    return tuple(values), position
 
 
 def _take(text: bytes, position: int, count: int) -> tuple[bytes, int]:
@@ -90,71 +99,7 @@ def _take(text: bytes, position: int, count: int) -> tuple[bytes, int]:
     return text[position:end], end
 
 
-def _write_integer(value: int, parts: list[bytes]) -> None:
-    parts.append(value.to_bytes(4, "little"))
-
-
-def _read_integer(text: bytes, position: int) -> tuple[int, int]:
-    data, position = _take(text, position, 4)
-    return int.from_bytes(data, "little"), position
-
-
-def _write_bytes(value: bytes, parts: list[bytes]) -> None:
-    _write_integer(len(value), parts)
-    parts.append(value)
-
-
-def _read_bytes(text: bytes, position: int) -> tuple[bytes, int]:
-    count, position = _read_integer(text, position)
-    return _take(text, position, count)
-
-
-_INTEGER = _Coding(_write_integer, _read_integer)
-_BYTES = _Coding(_write_bytes, _read_bytes)
-
-
-def _fixed_bytes(count: int) -> _Coding:
-    def write(value: bytes, parts: list[bytes]) -> None:
-        if len(value) != count:
-            raise ValueError(f"expected {count} bytes, but got {len(value)}")
-        parts.append(value)
-
-    return _Coding(write, lambda text, position: _take(text, position, count))
-
-
-def _sequence(item: _Coding) -> _Coding:
-    def write(value: tuple, parts: list[bytes]) -> None:
-        _write_integer(len(value), parts)
-        for element in value:
-            item.write(element, parts)
-
-    def read(text: bytes, position: int) -> tuple[tuple, int]:
-        count, position = _read_integer(text, position)
-        if count > len(text) - position:  # every item has at least one byte
-            raise MalformedMessage(f"a message ends before its {count} items")
-        items = []
-        for _ in range(count):
-            element, position = item.read(text, position)
-            items.append(element)
-        return tuple(items), position
-
-    return _Coding(write, read)
-
-
-def _record(kind: Any, fields: dict[str, _Coding]) -> _Coding:
-    def write(value: Any, parts: list[bytes]) -> None:
-        for name, field in fields.items():
-            field.write(getattr(value, name), parts)
-
-    def read(text: bytes, position: int) -> tuple[Any, int]:
-        values = []
-        for field in fields.values():
-            value, position = field.read(text, position)
-            values.append(value)
-        return kind(*values), position
-
-    return _Coding(write, read)
-
+_fields = cache(partial(get_type_hints, include_extras=True))
 
 Digest = Annotated[bytes, 32]
 Key = Annotated[bytes, 32]

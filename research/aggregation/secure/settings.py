@@ -176,13 +176,16 @@ def degree(
     `corrupt` and `dropout` are γ and δ, `security` and `correctness` are σ and η. Raises UserError
     if only the complete graph may satisfy them.
     """
+    from scipy.stats import hypergeom  # would slow down the start of every command
+
     num_corrupt, num_dropped = (math.ceil(share * clients) for share in (corrupt, dropout))
     for k in range(2, clients - 1, 2):
         log_disconnected = math.log2(clients) + k / 2 * math.log2(max(corrupt + dropout, 1e-300))
         if log_disconnected > -security:
             continue
-        corrupt_tails = _tails(clients - 1, num_corrupt, k)
-        dropout_tails = _tails(clients - 1, num_dropped, k)
+        # The probabilities of at least i such neighbors, for i = 0, ..., k.
+        corrupt_tails = hypergeom.sf(range(-1, k), clients - 1, num_corrupt, k)
+        dropout_tails = hypergeom.sf(range(-1, k), clients - 1, num_dropped, k)
         for t in range(k // 2 + 1, k + 1):
             if dropout_tails[k - t + 1] * clients > 2.0**-correctness:
                 break  # larger t fail too
@@ -193,19 +196,3 @@ def degree(
         f"which {corrupt:.0%} are corrupt and {dropout:.0%} drop out: use the complete graph "
         "(neighbors=None)"
     )
-
-
-def _tails(population: int, marked: int, drawn: int) -> list[float]:
-    """Returns the probabilities that a sample has at least i marked clients, for i = 0 ...
-    drawn."""
-
-    def log_binomial(n: int, k: int) -> float:
-        return math.lgamma(n + 1) - math.lgamma(k + 1) - math.lgamma(n - k + 1)
-
-    tail, tails = 0.0, []
-    for hits in range(drawn, -1, -1):
-        if hits <= marked and drawn - hits <= population - marked:
-            ways = log_binomial(marked, hits) + log_binomial(population - marked, drawn - hits)
-            tail += math.exp(ways - log_binomial(population, drawn))
-        tails.append(tail)
-    return tails[::-1]

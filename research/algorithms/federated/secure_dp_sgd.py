@@ -11,7 +11,7 @@ round is one step. Each client k rounds its clipped gradients to a grid (see `ex
 No sum has fewer than m clients, of which at most c tell the server their noise. So each sum has
 unknown noise of z·Δ or more, whoever drops out. With m - c clients, that is the noise of DP-SGD on
 pooled examples. A sum of discrete Gaussians is not exactly one, but for σ ≥ 64 their distance τ
-(see `distributed_noise`) is below the smallest float.
+(thm. 1 of Kairouz et al.) is below the smallest float.
 
 Communication: a client receives w, and sends x_k through the secure sum.
 

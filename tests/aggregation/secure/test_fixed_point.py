@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from research.aggregation.secure import fixed_point_spmd as spmd
-from research.communication import Replicas
+from research.aggregation.groups import ring_sums
 from research.errors import UserError
 from research.secure_aggregation import FixedPoint, NotFinite, OutOfRange, RingOverflow
 
@@ -101,36 +100,10 @@ def test_impossible_codecs_are_rejected(arguments: Any, words: str) -> None:
         FixedPoint(*arguments)
 
 
-LAYOUTS = [Replicas(8), Replicas(4, 2), Replicas(1, 8)]
-
-
-@pytest.mark.parametrize("replicas", LAYOUTS, ids=str)
-def test_a_compiled_sum_equals_that_of_the_protocol(
-    replicas: Replicas, run_on_replicas: Any
-) -> None:
+def test_a_compiled_sum_equals_that_of_the_protocol() -> None:
     codec = FixedPoint(3.0, 29)
     values = np.random.default_rng(0).uniform(-3, 3, (8, 1000)).astype(np.float32)
-    alive = np.array([1, 1, 0, 1, 1, 0, 1, 1], bool)
-
-    def sums(number: jax.Array, x: jax.Array, alive: jax.Array) -> Any:
-        integers, faults = spmd.encode(codec, x)
-        total = replicas.sum(integers, None)
-        total_alive = replicas.sum(jnp.where(alive, integers, 0), None)
-        return total, total_alive, spmd.decode(codec, total), faults
-
-    total, total_alive, decoded, faults = run_on_replicas(sums, replicas, values, alive)
-    expected = codec.encode(values).sum(0, dtype=np.uint32)
-    assert total.dtype == np.uint32
-    np.testing.assert_array_equal(total, np.broadcast_to(expected, total.shape))
-    expected_alive = codec.encode(values[alive]).sum(0, dtype=np.uint32)
-    np.testing.assert_array_equal(total_alive, np.broadcast_to(expected_alive, total.shape))
-    np.testing.assert_array_equal(decoded[0], codec.decode(expected).astype(np.float32))
-    assert not faults.any()
-
-
-def test_a_compiled_program_counts_omitted_values() -> None:
-    codec = FixedPoint(1.0)
-    values = jnp.array([0.5, 2, np.nan, -np.inf, -1])
-    integers, faults = jax.jit(lambda x: spmd.encode(codec, x))(values)
-    assert faults == 3
-    np.testing.assert_array_equal(integers, codec.encode([0.5, 0, 0, 0, -1]))
+    add_up = jax.jit(lambda rows: ring_sums(rows, jnp.zeros(len(rows), int), 1, codec)[0])
+    np.testing.assert_array_equal(add_up(values), codec.encode(values).sum(0, dtype=np.uint32))
+    beyond = jnp.array([[0.5, 4, np.nan, -np.inf]])
+    np.testing.assert_array_equal(add_up(beyond), codec.encode([0.5, 3, 0, -3]))

@@ -1,12 +1,11 @@
 """The graph of Bell et al.: a ring in an order that depends on the keys."""
 
-import itertools
 import math
 
 import numpy as np
 import pytest
 
-from research.aggregation.secure.settings import _tails, neighbors_of
+from research.aggregation.secure.settings import neighbors_of
 from research.errors import UserError
 from research.secure_aggregation import degree
 
@@ -82,15 +81,6 @@ def test_a_ring_is_disconnected_by_half_a_neighborhood_that_drops_out() -> None:
     assert degree(1000, 0.0, 0.1, security=60, correctness=1)[0] == 2 * math.ceil(
         (60 + math.log2(1000)) / math.log2(10)
     )
-
-
-@pytest.mark.parametrize("population, marked, drawn", [(12, 5, 6), (9, 2, 8), (7, 7, 3), (8, 0, 2)])
-def test_tail_probabilities_equal_counts(population: int, marked: int, drawn: int) -> None:
-    """The reference counts all subsets."""
-    subsets = list(itertools.combinations(range(population), drawn))
-    hits = [sum(one < marked for one in subset) for subset in subsets]
-    counted = [sum(h >= least for h in hits) / len(hits) for least in range(drawn + 1)]
-    np.testing.assert_allclose(_tails(population, marked, drawn), counted, rtol=1e-9)
 
 
 def test_stronger_security_needs_more_neighbors_and_small_rounds_need_all() -> None:

@@ -13,7 +13,6 @@ pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=fede
 from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent
 from dp_accounting.pld import PLDAccountant
 
-from research.aggregation.secure.distributed_noise import distance_from_gaussian
 from research.algorithms import FedAvgDPSGD, SecureDPSGD
 from research.algorithms.federated.secure_dp_sgd import STEPS
 from research.data import Natural, read_rows
@@ -187,7 +186,6 @@ def test_the_fewest_sites_of_a_sum_have_all_the_noise(tables, tmp_path):
         assert training._secure.add_up(step, [0, 1, 2], size, 3, 1)[1] == []
     of_one_site = np.var(sums[0] - sums[1]) / 2 / 3
     assert math.sqrt(2 * of_one_site) == pytest.approx(z * STEPS, rel=0.07)  # without the third
-    assert distance_from_gaussian(64, 1000) == 0
 
     site = others._sites[3]
     site.answer(question_of(training, mesh))
