@@ -1,30 +1,38 @@
 """The model families of Hugging Face that our transformer covers, and the choice among them."""
 
+from collections.abc import Callable, Iterator
 from dataclasses import fields, replace
 from pathlib import Path
-from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from research.errors import UserError
 from research.models.decoder.transformer import TransformerConfig
-from research.models.huggingface import gemma3, gpt2, llama, mistral, mixtral, qwen2, qwen3
+from research.models.huggingface import gemma3, gpt2, llama, mixtral
 from research.models.huggingface.config_json import Settings
+from research.models.huggingface.tensors import Tensor
 
-FAMILIES: dict[str, ModuleType] = {
-    "gpt2": gpt2,
-    "llama": llama,
-    "mistral": mistral,
-    "qwen2": qwen2,
-    "qwen3": qwen3,
-    "gemma3_text": gemma3,
-    "mixtral": mixtral,
+
+class Family(NamedTuple):
+    """The format of a family's folders."""
+
+    architecture: str
+    """The class of `transformers` that reads them."""
+    read: Callable[[Settings], TransformerConfig]
+    write: Callable[[TransformerConfig], dict[str, Any]] = llama.write_like_llama
+    """Returns the entries of `config.json`."""
+    tensors: Callable[[TransformerConfig, Settings], Iterator[Tensor]] = llama.tensors
+
+
+FAMILIES = {
+    "gpt2": Family("GPT2LMHeadModel", gpt2.read, gpt2.write, gpt2.tensors),
+    "llama": Family("LlamaForCausalLM", llama.read, llama.write),
+    "mistral": Family("MistralForCausalLM", llama.read_mistral, llama.write_mistral),
+    "qwen2": Family("Qwen2ForCausalLM", llama.read_qwen2),
+    "qwen3": Family("Qwen3ForCausalLM", llama.read_qwen3),
+    "gemma3_text": Family("Gemma3ForCausalLM", gemma3.read, gemma3.write, gemma3.tensors),
+    "mixtral": Family("MixtralForCausalLM", mixtral.read, mixtral.write, mixtral.tensors),
 }
-"""Families by the `model_type` of their `config.json`. Each module has three functions:
-
-    read(settings) -> TransformerConfig      our config
-    write(config) -> dict                    the entries of `config.json`
-    tensors(config, settings)                the tensors of the files
-"""
+"""Families by the `model_type` of their `config.json`."""
 
 ONLY_FOR_TRAINING = {
     *("dropout", "initial_deviation", "dtype", "products", "remat", "unroll", "attention"),
@@ -34,7 +42,7 @@ ONLY_FOR_TRAINING = {
 """Settings that do not change what a trained model computes."""
 
 
-def read_config(description: dict[str, Any], path: Path) -> tuple[ModuleType, TransformerConfig]:
+def read_config(description: dict[str, Any], path: Path) -> tuple[Family, TransformerConfig]:
     """Returns the family and our config of the model that `config.json` describes.
 
     Errors contain `path`. Raises UserError for other families, missing sizes, and unsupported
@@ -49,7 +57,7 @@ def read_config(description: dict[str, Any], path: Path) -> tuple[ModuleType, Tr
     return FAMILIES[name], FAMILIES[name].read(Settings(description, path))
 
 
-def write_config(config: TransformerConfig) -> tuple[ModuleType, dict[str, Any]]:
+def write_config(config: TransformerConfig) -> tuple[Family, dict[str, Any]]:
     """Returns the first family that supports `config`, and its `config.json`.
 
     A family supports a config if it reads the same config from what it writes. Raises UserError if
@@ -57,7 +65,8 @@ def write_config(config: TransformerConfig) -> tuple[ModuleType, dict[str, Any]]
     """
     wanted, lacks = _form(config), {}
     for name, family in FAMILIES.items():
-        description = {"model_type": name, **family.write(config), **_common(config)}
+        description = {"model_type": name, "architectures": [family.architecture]}
+        description |= family.write(config) | _common(config)
         try:
             written = _form(family.read(Settings(description, Path(name))))
         except UserError:

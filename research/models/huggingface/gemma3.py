@@ -91,7 +91,6 @@ def write(config: TransformerConfig) -> dict[str, Any]:
         common.pop(name, None)
     local = {"rope_type": "default", "rope_theta": config.local_rope_theta or config.rope_theta}
     return {
-        "architectures": ["Gemma3ForCausalLM"],
         **common,
         "hidden_activation": "gelu_pytorch_tanh",
         "query_pre_attn_scalar": config.size_of_head,

@@ -45,7 +45,6 @@ def write(config: TransformerConfig) -> dict[str, Any]:
     """Returns the entries of `config.json` for this family."""
     names = [name for name, ours in GELUS.items() if ours == config.activation]
     return {
-        "architectures": ["GPT2LMHeadModel"],
         "n_embd": config.width,
         "n_inner": config.hidden_units,
         "n_layer": config.layers,

@@ -1,7 +1,11 @@
 """Llama 2 and 3 (Touvron et al. 2023, arXiv:2307.09288; Grattafiori et al. 2024, arXiv:2407.21783).
 
 Rotary positions, RMSNorm, swiglu and grouped queries. The functions of this file also serve the
-families that changed only a part of Llama.
+families that changed only a part of Llama. Three of these change only a setting:
+
+    Mistral   attention to a window of tokens        Jiang et al. 2023, arXiv:2310.06825
+    Qwen 2    biases of queries, keys and values     Yang et al. 2024, arXiv:2407.10671
+    Qwen 3    normalized queries and keys            Yang et al. 2025, arXiv:2505.09388
 """
 
 from collections.abc import Iterator
@@ -16,6 +20,29 @@ def read(settings: Settings) -> TransformerConfig:
     """Returns our config of a Llama."""
     biases = settings.get("attention_bias"), settings.get("mlp_bias")
     return read_like_llama(settings, bias=any(biases))
+
+
+def read_mistral(settings: Settings) -> TransformerConfig:
+    """Returns our config of a Mistral."""
+    # Without the entry, `transformers` uses a window of 4096 tokens.
+    window = settings.positive_int("sliding_window") if settings.get("sliding_window") else None
+    if "sliding_window" not in settings.values:
+        window = 4096
+    return read_like_llama(settings, window=window)
+
+
+def read_qwen2(settings: Settings) -> TransformerConfig:
+    """Returns our config of a Qwen 2."""
+    settings.require("use_sliding_window", False)
+    return read_like_llama(settings, query_key_value_bias=True)
+
+
+def read_qwen3(settings: Settings) -> TransformerConfig:
+    """Returns our config of a Qwen 3."""
+    settings.require("use_sliding_window", False)
+    settings.require("attention_bias", False)
+    head_dim = settings.positive_int("head_dim", 128)
+    return read_like_llama(settings, query_key_norm=True, head_dim=head_dim)
 
 
 def read_like_llama(settings: Settings, **others: Any) -> TransformerConfig:
@@ -47,8 +74,12 @@ def read_like_llama(settings: Settings, **others: Any) -> TransformerConfig:
 
 def write(config: TransformerConfig) -> dict[str, Any]:
     """Returns the entries of `config.json` for this family."""
-    biases = {"attention_bias": config.bias, "mlp_bias": config.bias}
-    return {"architectures": ["LlamaForCausalLM"], **write_like_llama(config), **biases}
+    return write_like_llama(config) | {"attention_bias": config.bias, "mlp_bias": config.bias}
+
+
+def write_mistral(config: TransformerConfig) -> dict[str, Any]:
+    """Returns the entries of `config.json` for a Mistral."""
+    return write_like_llama(config) | {"sliding_window": config.window}
 
 
 def write_like_llama(config: TransformerConfig) -> dict[str, Any]:
@@ -68,20 +99,10 @@ def write_like_llama(config: TransformerConfig) -> dict[str, Any]:
 
 
 def tensors(config: TransformerConfig, settings: Settings) -> Iterator[Tensor]:
-    """Yields all tensors. `settings` say which layers have biases."""
-    attention, mlp = bool(settings.get("attention_bias")), bool(settings.get("mlp_bias"))
-    return tensors_like_llama(config, bias=attention, output_bias=attention, mlp_bias=mlp)
-
-
-def tensors_like_llama(
-    config: TransformerConfig,
-    *,
-    bias: bool = False,
-    output_bias: bool = False,
-    mlp_bias: bool = False,
-) -> Iterator[Tensor]:
-    """Yields all tensors of a model with the names of Llama. `bias` is that of queries, keys and
-    values."""
+    """Yields all tensors. Only the `settings` of a Llama say which layers have biases."""
+    output_bias = config.bias and bool(settings.get("attention_bias"))
+    mlp_bias = config.bias and bool(settings.get("mlp_bias"))
+    bias = output_bias or config.query_key_value_bias
     yield from outer_tensors(config)
     for layer in range(config.layers):
         yield from attention_tensors(config, layer, bias=bias, output_bias=output_bias)

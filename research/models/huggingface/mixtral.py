@@ -37,7 +37,6 @@ def read(settings: Settings) -> TransformerConfig:
 def write(config: TransformerConfig) -> dict[str, Any]:
     """Returns the entries of `config.json` for this family."""
     return {
-        "architectures": ["MixtralForCausalLM"],
         **write_like_llama(config),
         "num_local_experts": max(config.experts, 1),
         "num_experts_per_tok": config.experts_per_token,

@@ -10,7 +10,7 @@ and `transformers` read.
 
 import json
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from typing import Any
 import jax
 import numpy as np
 from flax import nnx
+from flax.nnx.traversals import flatten_mapping
 
 from research.errors import UserError
 from research.hosts.group.processes import on_process_0
@@ -184,7 +185,7 @@ def export(
     config.check(specification)
     family, description = write_config(config)
     description |= special_tokens or {}
-    _check_parameters(parameters, config)
+    _check_parameters(parameters, config, specification)
     tensors = list(family.tensors(config, Settings(description, folder / "config.json")))
     leaves = [getattr(leaf, "kernel", leaf) for leaf in jax.tree.leaves(parameters)]
     leaves = [Layers.of(leaf).stack for leaf in leaves]
@@ -196,54 +197,21 @@ def export(
     once(lambda: (folder / "config.json").write_text(json.dumps(description, indent=2) + "\n"))
 
 
-def load(folder: Path) -> tuple[TransformerConfig, dict[str, Any]]:
-    """Returns the config and the parameters of the model in `folder`.
-
-    The parameters are a nested dict of float32 NumPy arrays, with blocks stacked over layers.
-
-    Raises UserError for folders without safetensors, for unsupported families or settings, and for
-    tensors that are missing, unknown, quantized, not finite, or of the wrong shape.
-    """
-    weights = TransformerWeights(folder)
-
-    def read(path: Any, like: Any) -> np.ndarray:
-        parameter, name = np.zeros(like.shape, np.float32), tuple(key.key for key in path)
-        if name in weights.shapes:
-            weights.read_into(parameter, name, tuple(map(range, like.shape)))
-        return parameter
-
-    return weights.config, jax.tree.map_with_path(read, _shapes(weights.config))
-
-
-def _check_parameters(parameters: dict[str, Any], config: TransformerConfig) -> None:
+def _check_parameters(
+    parameters: dict[str, Any], config: TransformerConfig, specification: Specification
+) -> None:
     """Raises UserError if `parameters` do not have the names and shapes of `config`."""
-    expected, given = dict(_leaves(_shapes(config))), dict(_leaves(parameters))
+    module = nnx.eval_shape(lambda: config.build(specification, nnx.Rngs(0)))
+    expected, given = (
+        {path: tuple(leaf.shape) for path, leaf in flatten_mapping(tree, sep=".").items()}
+        for tree in (nnx.to_pure_dict(nnx.state(module, nnx.Param)), parameters)
+    )
     for path in sorted(expected.keys() | given.keys()):
         if expected.get(path) != given.get(path):
             raise UserError(
                 f"parameter {path} has shape {given.get(path, 'none')}, but the config requires "
                 f"{expected.get(path, 'none')}: export with the config of the training run"
             )
-
-
-def _leaves(tree: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, tuple[int, ...]]]:
-    """Yields the name and shape of every parameter."""
-    for key, value in tree.items():
-        if isinstance(value, dict):
-            yield from _leaves(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", tuple(value.shape)
-
-
-def _shapes(config: TransformerConfig) -> dict[str, Any]:
-    """Returns the parameters of the model, without values."""
-    module = nnx.eval_shape(lambda: config.build(_specification(config), nnx.Rngs(0)))
-    return nnx.to_pure_dict(nnx.state(module, nnx.Param))
-
-
-def _specification(config: TransformerConfig) -> Specification:
-    assert config.max_context and config.vocabulary_size
-    return Specification((config.max_context,), config.vocabulary_size)
 
 
 CONFIG = "adapter_config.json"

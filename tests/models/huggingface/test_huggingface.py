@@ -16,7 +16,8 @@ from safetensors.numpy import load_file, save_file
 
 from research.errors import UserError
 from research.models.decoder.transformer import TransformerConfig
-from research.models.huggingface import export, load
+from research.models.huggingface import export
+from research.models.huggingface.transformer_weights import TransformerWeights
 from research.models.specification import Specification
 
 TEXT = Specification(shape=(16,), outputs=61)
@@ -66,6 +67,21 @@ CONFIGS = {
     "gemma3-scaled": replace(GEMMA, rope_factor=8.0, full_attention_every=3),
     "mixtral": replace(LLAMA, experts=4, experts_per_token=2),
 }
+
+
+def load(folder: Path) -> tuple[TransformerConfig, dict[str, Any]]:
+    """Returns the config and all parameters in `folder`, as a run's shards get them."""
+    weights = TransformerWeights(folder)
+    module = nnx.eval_shape(lambda: weights.config.build(weights.specification, nnx.Rngs(0)))
+
+    def read(path: Any, like: Any) -> np.ndarray:
+        parameter, name = np.zeros(like.shape, np.float32), tuple(key.key for key in path)
+        if name in weights.shapes:
+            weights.read_into(parameter, name, tuple(map(range, like.shape)))
+        return parameter
+
+    shapes = nnx.to_pure_dict(nnx.state(module, nnx.Param))
+    return weights.config, jax.tree.map_with_path(read, shapes)
 
 
 def parameters_of(config: TransformerConfig) -> dict[str, Any]:
