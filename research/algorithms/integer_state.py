@@ -20,8 +20,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.algorithms.own_state import Leaf, Role, leaves_of, may_be_legacy_key
 from research.base import Tree
-from research.optimizers.mup.dependencies import ALL_CALLS, follow
-from research.parallel.jaxprs.bodies import bodies_of
+from research.optimizers.mup.dependencies import Sources, follow_sources
 from research.parallel.jaxprs.primitives import DRAWS
 from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -80,15 +79,6 @@ def from_mean(old: jax.Array, mean: jax.Array) -> jax.Array:
 # Seeds --------------------------------------------------------------------------------------------
 
 
-class _Origin(NamedTuple):
-    """What an integer or a key of the traced loss is computed from."""
-
-    integers: frozenset[str] = frozenset()
-    """The names of arrays in the user's trees."""
-    varies: bool = False
-    """Whether it also depends on the batch or on a key, which differ between replicas."""
-
-
 class Seeds(NamedTuple):
     """The names of the integers from which a loss draws random numbers, without any key."""
 
@@ -119,30 +109,19 @@ def find_seeds(loss: Callable[[Tree], jax.Array], trees: Tree) -> Seeds:
 def _sources_of_draws(jaxpr: Jaxpr, names: Sequence[str], varying: Collection[Var]) -> set[str]:
     """Returns the `names` of those inputs on which some random numbers depend, and on nothing else
     that is `varying`."""
-    sources: set[str] = set()
+    seeds: set[str] = set()
+    varies = frozenset({None})  # the source of all that differs between replicas
 
-    def of_constant(atom: Var | Literal) -> _Origin:
-        return _Origin(varies=isinstance(atom, Var) and atom in varying)
+    def of_constant(atom: Var | Literal) -> Sources:
+        return varies if isinstance(atom, Var) and atom in varying else frozenset()
 
-    def of_equation(equation: JaxprEqn, operands: list[_Origin]) -> list[_Origin]:
-        if bodies := bodies_of(equation, ALL_CALLS):
-            branches = [
-                follow(x.jaxpr, x.inputs(operands), of_equation, of_constant) for x in bodies
-            ]
-            return [_joined(results) for results in zip(*branches, strict=True)]
-        origin = _joined(operands)
-        if equation.primitive.name in DRAWS and not origin.varies:
-            sources.update(origin.integers)
-        of_floats = _Origin(varies=origin.varies)
-        return [of_floats if is_float(result) else origin for result in equation.outvars]
+    def of_result(equation: JaxprEqn, result: Var, read: Sources) -> Sources:
+        if equation.primitive.name in DRAWS and not read & varies:
+            seeds.update(name for name in names if name in read)
+        return read & varies if is_float(result) else read
 
-    follow(jaxpr, [_Origin(frozenset({name})) for name in names], of_equation, of_constant)
-    return sources
-
-
-def _joined(origins: Sequence[_Origin]) -> _Origin:
-    integers = frozenset().union(*(origin.integers for origin in origins))
-    return _Origin(integers, varies=any(origin.varies for origin in origins))
+    follow_sources(jaxpr, [frozenset({name}) for name in names], of_constant, of_result)
+    return seeds
 
 
 def with_offset(trees: Tree, seeds: Collection[str], offset: jax.Array) -> Tree:

@@ -6,6 +6,7 @@ A pattern that matches no such name can leave out the numbers of stacked blocks:
 """
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
 from fnmatch import fnmatchcase
 from functools import lru_cache, partial
 from typing import Any
@@ -33,6 +34,22 @@ def names_in(parameters: Tree) -> list[str]:
     """Returns the names of `parameters`, and of all others that the running optimizer knows."""
     paths = [*(path for path, _ in jax.tree.leaves_with_path(parameters)), *parameter_paths()]
     return [*dict.fromkeys(name for path in paths for name in lists_in_use().names(path))]
+
+
+def within(
+    optimizer: optax.GradientTransformation, context: Callable[[], AbstractContextManager[object]]
+) -> optax.GradientTransformationExtraArgs:
+    """Returns `optimizer`, whose `init` and `update` each run in a new `context()`."""
+
+    def informed(function: Callable[..., Tree]) -> Callable[..., Tree]:
+        def call(*arguments: Tree, **extra: Tree) -> Tree:
+            with context():
+                return function(*arguments, **extra)
+
+        return call
+
+    accepting = optax.with_extra_args_support(optimizer)
+    return optax.GradientTransformationExtraArgs(*map(informed, accepting))
 
 
 def groups_by_name(groups: Mapping[str, str]) -> Callable[[Tree], Tree]:

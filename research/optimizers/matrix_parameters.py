@@ -30,9 +30,7 @@ which has no owners there, it sends 83.5 MB.
 import itertools
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Self
 
@@ -44,11 +42,13 @@ from optax.contrib import MuonDimensionNumbers
 
 from research.base import Tree
 from research.base.configuration import option_name
+from research.base.scoped import Scoped
 from research.errors import UserError
 from research.models.parameters import Describe, without_model
-from research.optimizers.groups import check_patterns, first_match, name_of
+from research.optimizers.groups import check_patterns, first_match, name_of, within
+from research.optimizers.mup.dependencies import ALL_CALLS, follow
 from research.parallel.jaxprs.bodies import Body, bodies_of
-from research.parallel.jaxprs.primitives import MATMULS, OTHER_CALLS, WITH_BODIES
+from research.parallel.jaxprs.primitives import MATMULS
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.spmd.layout import path_text
@@ -61,9 +61,18 @@ from research.parallel.weight_rules.optimizer_sharding import (
 ADAM = "adam"
 """The form of a parameter that is no matrix of a hidden layer."""
 
-_forms: ContextVar[Mapping[str, str] | None] = ContextVar("forms", default=None)
-_stored: ContextVar[tuple[Mapping[tuple[Any, ...], int], Describe]] = ContextVar("stored")
-_questions: ContextVar[list[str] | None] = ContextVar("questions", default=None)
+
+class _Known(NamedTuple):
+    """What the optimizer that is running knows about its parameters."""
+
+    forms: Mapping[str, str] = {}
+    ranks: Mapping[tuple[Any, ...], int] = {}
+    describe: Describe = without_model
+    questions: list[str] | None = None
+    """Collects the names for whose forms it asks."""
+
+
+_KNOWN = Scoped(_Known())
 
 
 @dataclass(frozen=True)
@@ -95,9 +104,11 @@ class MatrixChoice:
             if lists.stacks and not fits:  # a released program has a letter for the layers
                 given[pattern] = form.removeprefix("s")
             _check_form(pattern, given[pattern], ranks)
-        with parameter_layout({}, lists):
-            asks = _asks_for_forms(self.build(steps), parameters)  # type: ignore[attr-defined]
-        if not asks:
+        questions: list[str] = []
+        optimizer = self.build(steps)  # type: ignore[attr-defined]
+        with parameter_layout({}, lists), _KNOWN.changed(questions=questions):
+            jax.eval_shape(lambda tree: optimizer.init(tree), parameters)
+        if not questions:
             if self.matrices:
                 raise UserError(
                     f"--optimizer.matrices has no effect on --optimizer {option_name(self)}, which "
@@ -115,39 +126,27 @@ class MatrixChoice:
 
 def form_of(name: str, rank: int) -> str:
     """Returns the form of a parameter with `rank` dimensions, for the optimizer that is running."""
-    if (questions := _questions.get()) is not None:
+    if (questions := _KNOWN.now.questions) is not None:
         questions.append(name)
-    return _chosen(_forms.get() or {}, name, rank) or _by_name(name, rank)
+    return _chosen(_KNOWN.now.forms, name, rank) or _by_name(name, rank)
 
 
 def own_rank(path: tuple[Any, ...], leaf: jax.Array) -> int:
     """Returns the number of dimensions of a parameter in its module. The state of a pipeline adds
     dimensions of layers."""
-    return _stored.get(({}, without_model))[0].get(tuple(key.key for key in path), leaf.ndim)
+    return _KNOWN.now.ranks.get(tuple(key.key for key in path), leaf.ndim)
 
 
 def described(path: tuple[Any, ...]) -> Parameter:
     """Returns how the state stores a parameter, for the optimizer that is running."""
-    return _stored.get(({}, without_model))[1](path_text(path))
+    return _KNOWN.now.describe(path_text(path))
 
 
 def with_forms(
     optimizer: optax.GradientTransformation, forms: Mapping[str, str]
 ) -> optax.GradientTransformation:
     """Returns `optimizer`, in which `form_of` answers with these `forms`."""
-    if not forms:
-        return optimizer
-    accepting = optax.with_extra_args_support(optimizer)
-
-    def init(parameters: Tree) -> Tree:
-        with _set(_forms, forms):
-            return accepting.init(parameters)
-
-    def update(updates: Tree, state: Tree, params: Tree = None, **extra: Any) -> Any:
-        with _set(_forms, forms):
-            return accepting.update(updates, state, params, **extra)
-
-    return optax.GradientTransformationExtraArgs(init, update)
+    return within(optimizer, lambda: _KNOWN.changed(forms=forms))
 
 
 def describe_groups(optimizer: Any) -> str:
@@ -229,22 +228,6 @@ def _check_form(pattern: str, form: str, ranks: Mapping[str, int]) -> None:
         )
 
 
-def _asks_for_forms(optimizer: optax.GradientTransformation, parameters: Tree) -> bool:
-    questions: list[str] = []
-    with _set(_questions, questions):
-        jax.eval_shape(lambda tree: optimizer.init(tree), parameters)
-    return bool(questions)
-
-
-@contextmanager
-def _set(variable: ContextVar[Any], value: Any) -> Iterator[None]:
-    token = variable.set(value)
-    try:
-        yield
-    finally:
-        variable.reset(token)
-
-
 Axes = tuple[frozenset[int], ...]
 NONE: frozenset[Any] = frozenset()
 
@@ -317,20 +300,11 @@ class Uses:
 
     def follow(self, program: Any, arguments: Sequence[_Value]) -> list[_Value]:
         """Returns the results of a jaxpr, and records the uses in it."""
-        known = dict(zip(program.invars, arguments, strict=True))
-
-        def read(variable: Any) -> _Value:
-            is_literal = isinstance(variable, core.Literal)
-            return _Value() if is_literal else known.get(variable, _Value())
-
-        for equation in program.eqns:
-            results = self._results(equation, [read(each) for each in equation.invars])
-            known.update(zip(equation.outvars, results, strict=True))
-        return [read(each) for each in program.outvars]
+        return follow(program, arguments, self._results, lambda _: _Value())
 
     def _results(self, equation: Any, operands: list[_Value]) -> list[_Value]:
         name = equation.primitive.name
-        bodies = bodies_of(equation, (*WITH_BODIES, *OTHER_CALLS, "shard_map"))
+        bodies = bodies_of(equation, ALL_CALLS)
         if not bodies and any(operand.is_data for operand in operands):
             self.order |= {parameter: None for each in operands for parameter, _ in each.views}
         if name in MATMULS:
@@ -569,16 +543,8 @@ def with_parameter_layout(
 
     `ranks` are the results of `own_rank`, by path, and `describe` gives those of `described`.
     """
-    accepting = optax.with_extra_args_support(optimizer)
-
-    def informed(function: Callable[..., Any]) -> Any:
-        def call(*arguments: Any, **extra: Any) -> Any:
-            with parameter_layout(parameters, lists), _set(_stored, (ranks or {}, describe)):
-                return function(*arguments, **extra)
-
-        return call
-
-    return optax.GradientTransformationExtraArgs(*map(informed, accepting))
+    described = within(optimizer, lambda: _KNOWN.changed(ranks=ranks or {}, describe=describe))
+    return within(described, lambda: parameter_layout(parameters, lists))
 
 
 def with_adam_for_others(

@@ -8,31 +8,20 @@ def init(key):
     }
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
-from enum import IntEnum
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray
-from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Literal, Var
 
 from research.base import Tree
 from research.optimizers.groups import name_of
-from research.optimizers.mup.dependencies import ALL_CALLS, follow
+from research.optimizers.mup.dependencies import Sources, follow_sources
 from research.optimizers.mup.parametrization import Parametrization
-from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.tracing import make_jaxpr
-
-
-class _Reads(IntEnum):
-    """The constant arrays of floats on which a value depends."""
-
-    NONE = 0
-    UNIFORM = 1
-    """Only arrays with a single value, such as `np.ones(width)`."""
-    VARIED = 2
 
 
 def brought_weights(init: Callable[[jax.Array], Tree]) -> set[str]:
@@ -41,27 +30,18 @@ def brought_weights(init: Callable[[jax.Array], Tree]) -> set[str]:
     program, shapes = make_jaxpr(init, return_shape=True)(jax.random.key(0))
     values = dict(zip(program.jaxpr.constvars, program.consts, strict=True))
 
-    def of_constant(atom: Var | Literal) -> _Reads:
+    def of_constant(atom: Var | Literal) -> Sources:
         if not _is_array_of_floats(atom):
-            return _Reads.NONE
+            return frozenset()
         value = atom.val if isinstance(atom, Literal) else values.get(atom)
-        return _Reads.UNIFORM if _is_uniform(value) else _Reads.VARIED
+        return frozenset({"uniform" if _is_uniform(value) else "varied"})
 
-    def of_program(jaxpr: Jaxpr, arguments: Sequence[_Reads]) -> list[_Reads]:
-        return follow(jaxpr, arguments, of_equation, of_constant)
-
-    def of_equation(equation: JaxprEqn, operands: list[_Reads]) -> list[_Reads]:
-        if bodies := bodies_of(equation, ALL_CALLS):
-            branches = [of_program(body.jaxpr, body.inputs(operands)) for body in bodies]
-            return [max(results) for results in zip(*branches, strict=True)]
-        return [max(operands, default=_Reads.NONE)] * len(equation.outvars)
-
-    reads = of_program(program.jaxpr, [_Reads.NONE])
+    reads = follow_sources(program.jaxpr, [frozenset()], of_constant)
     # Alone, an array of ones is an initializer. Beside trained weights, it is one of them.
-    if _Reads.VARIED not in reads:
+    if not any("varied" in read for read in reads):
         return set()
     names = [name_of(path) for path, _ in jax.tree.leaves_with_path(shapes)]
-    return {name for name, read in zip(names, reads, strict=True) if read != _Reads.NONE}
+    return {name for name, read in zip(names, reads, strict=True) if read}
 
 
 def keeping(parametrization: Parametrization, names: Iterable[str]) -> Parametrization:

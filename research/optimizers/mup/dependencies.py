@@ -4,8 +4,8 @@
 A norm over a weight or over all weights grows with the width in its own way, so it has neither.
 """
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeVar
+from collections.abc import Callable, Hashable, Sequence
+from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -45,12 +45,26 @@ def follow(
     return [read(atom) for atom in jaxpr.outvars]
 
 
-class _Origin(NamedTuple):
-    """How an array of the optimizer's program was computed."""
+Sources = frozenset[Hashable]
 
-    gradients: frozenset[Path] = frozenset()
-    has_matmul: bool = False
-    has_reduction: bool = False
+
+def follow_sources(
+    jaxpr: Jaxpr,
+    arguments: Sequence[Sources],
+    of_constant: Callable[[Var | Literal], Sources] = lambda atom: frozenset(),
+    of_result: Callable[[JaxprEqn, Var, Sources], Sources] = lambda equation, result, read: read,
+) -> list[Sources]:
+    """Returns what each result of a program is computed from, also inside of calls and branches.
+    `of_result` may change the sources that an equation without a body has `read`."""
+
+    def rule(equation: JaxprEqn, operands: list[Sources]) -> list[Sources]:
+        if bodies := bodies_of(equation, ALL_CALLS):
+            branches = [follow(x.jaxpr, x.inputs(operands), rule, of_constant) for x in bodies]
+            return [frozenset().union(*results) for results in zip(*branches, strict=True)]
+        read = frozenset().union(*operands)
+        return [of_result(equation, result, read) for result in equation.outvars]
+
+    return follow(jaxpr, arguments, rule, of_constant)
 
 
 def orthogonalized_weights(
@@ -70,51 +84,36 @@ def orthogonalized_weights(
         return optimizer.update(gradients, state, zeros, value=jnp.zeros(()))[0]
 
     jaxpr = make_jaxpr(first_update)(shapes).jaxpr
-    origins = _origins(jaxpr, [_Origin(frozenset({path})) for path in paths])
+    origins = follow_sources(jaxpr, [frozenset({path}) for path in paths], of_result=_marked)
     for path, origin in zip(paths, origins, strict=True):
         _check_covered(path, origin, is_muon)
-    return {path for path, origin in zip(paths, origins, strict=True) if origin.has_matmul}
+    return {path for path, origin in zip(paths, origins, strict=True) if "matmul" in origin}
 
 
-def _check_covered(path: Path, origin: _Origin, is_muon: bool) -> None:
-    if origin.gradients - {path}:
+def _marked(equation: JaxprEqn, result: Var, gradients: Sources) -> Sources:
+    """Adds to the paths of some `gradients` whether they pass through a matmul or a reduction."""
+    if gradients and equation.primitive.name in MATMULS:
+        return gradients | {"matmul"}
+    if gradients and equation.primitive.name in REDUCTIONS:
+        return gradients | {"reduction"}
+    return gradients
+
+
+def _check_covered(path: Path, origin: Sources, is_muon: bool) -> None:
+    if origin - {path, "matmul", "reduction"}:
         raise UserError(
             f"the optimizer's update of {name_of(path)} depends on other gradients, as with "
             "clip_by_global_norm, whose norm grows with the width: remove that part, and clip by "
             "`mup.optimizer(..., clip=)`, or in a run by --optimizer.clip of a built-in optimizer"
         )
-    if origin.has_matmul and not is_muon:
+    if "matmul" in origin and not is_muon:
         raise UserError(
             f"the optimizer multiplies the gradient of {name_of(path)} by matrices, for which μP "
             "has only Muon's rule: use AdamW, SGD or Muon, and for optax's Muon set `muon` "
             "(--mup.muon) to `shape`, or with consistent_rms to `rms`"
         )
-    if origin.has_reduction and not origin.has_matmul:
+    if "reduction" in origin and "matmul" not in origin:
         raise UserError(
             f"the optimizer's update of {name_of(path)} depends on a norm or a mean of its "
             "entries, as in LAMB or Adafactor, for which μP has no rule: use AdamW, SGD or Muon"
         )
-
-
-def _origins(jaxpr: Jaxpr, arguments: Sequence[_Origin]) -> list[_Origin]:
-    return follow(jaxpr, arguments, _results, lambda _: _Origin())
-
-
-def _results(equation: JaxprEqn, operands: list[_Origin]) -> list[_Origin]:
-    if bodies := bodies_of(equation, ALL_CALLS):
-        branches = [_origins(body.jaxpr, body.inputs(operands)) for body in bodies]
-        return [_joined(results) for results in zip(*branches, strict=True)]
-    origin = _joined(operands)
-    if origin.gradients and equation.primitive.name in MATMULS:
-        origin = origin._replace(has_matmul=True)
-    if origin.gradients and equation.primitive.name in REDUCTIONS:
-        origin = origin._replace(has_reduction=True)
-    return [origin] * len(equation.outvars)
-
-
-def _joined(origins: Sequence[_Origin]) -> _Origin:
-    return _Origin(
-        frozenset().union(*(origin.gradients for origin in origins)),
-        any(origin.has_matmul for origin in origins),
-        any(origin.has_reduction for origin in origins),
-    )

@@ -11,6 +11,7 @@ import optax
 
 from research.base import Tree
 from research.base.scoped import Scoped
+from research.optimizers.groups import within
 from research.optimizers.mup.parametrization import MuonScale, Parametrization
 
 Transformation: TypeAlias = optax.GradientTransformation
@@ -34,16 +35,7 @@ def following(mup: RunningMuP, optimizer: Transformation) -> Transformation:
     """Returns `optimizer`, whose marked parts follow `mup`."""
     if mup.parametrization is None:
         return optimizer
-
-    def informed(function: Callable[..., Tree]) -> Callable[..., Tree]:
-        def call(*arguments: Tree, **extra: Tree) -> Tree:
-            with _RUNNING.changed(**mup._asdict()):
-                return function(*arguments, **extra)
-
-        return call
-
-    accepting = optax.with_extra_args_support(optimizer)
-    return optax.GradientTransformationExtraArgs(*map(informed, accepting))
+    return within(optimizer, lambda: _RUNNING.changed(**mup._asdict()))
 
 
 def scaled_by_mup(optimizer: Transformation, muon: MuonScale | None = None) -> Transformation:
