@@ -11,6 +11,7 @@ from types import MappingProxyType
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 from jax.sharding import NamedSharding, PartitionSpec
@@ -273,3 +274,25 @@ class Functions:
     def state_on_devices(self) -> State:
         """The part of the abstract state that is on the devices during a step."""
         return self.abstract_state
+
+
+def model_at(stacked: Tree, number: jax.Array, shardings: Tree) -> Tree:
+    """Returns one of the `stacked` models [models, ...], with the `shardings` of a single one."""
+    # XLA turns a `take` over the sharded axis into an all-reduce of one model.
+    model = jax.tree.map(lambda rows: rows.take(number, axis=0, mode="clip"), stacked)
+    return jax.lax.with_sharding_constraint(model, shardings)
+
+
+def with_model_at(stacked: Tree, number: jax.Array, model: Tree) -> Tree:
+    """Returns the `stacked` models with a new `model` at this `number`, or with several."""
+    return jax.tree.map(lambda rows, new: rows.at[number].set(new), stacked, model)
+
+
+def zeros_of(function: Callable[..., Tree], *arguments: Tree) -> Tree:
+    """Returns zeros like the result of a call, which is only traced. They begin a sum."""
+    return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(function, *arguments))
+
+
+def with_leading_axis(sharding: NamedSharding) -> NamedSharding:
+    """Returns the sharding of arrays with another axis in front, which is not split."""
+    return NamedSharding(sharding.mesh, PartitionSpec(None, *sharding.spec))

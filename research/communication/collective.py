@@ -36,6 +36,8 @@ from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.spmd.mesh import summable
 
 DEVICE, LOCAL_REPLICA = "replica", "local_replica"
+SPLIT = P(DEVICE)
+"""Sharding of arrays [replicas, ...], and of those of members or clients."""
 
 
 @dataclass(frozen=True)
@@ -162,6 +164,17 @@ class Replicas:
             return x
         pairs = [(d, (d + by) % self.devices) for d in range(self.devices)]
         return _on_shards(lambda x: jax.lax.ppermute(x, DEVICE, pairs), x, spec)
+
+
+def on_devices(
+    function: Callable[..., Tree], shared: tuple[Tree, ...], *split: Tree, out_specs: Tree = SPLIT
+) -> Tree:
+    """Returns `function(*shared, *split)`, which each device along `replica` computes for its own
+    rows of the `split` arrays. The other mesh axes are left to the partitioner."""
+    in_specs = (P(),) * len(shared) + (SPLIT,) * len(split)
+    return jax.shard_map(
+        function, in_specs=in_specs, out_specs=out_specs, axis_names={DEVICE}, check_vma=False
+    )(*shared, *split)
 
 
 def _gather_rows(x: jax.Array) -> jax.Array:

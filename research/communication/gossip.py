@@ -26,7 +26,7 @@ from jax.sharding import PartitionSpec
 
 from research.base import Tree
 from research.communication.collective import Collective, Replicas, StepContext
-from research.communication.message import Message, shard_shape
+from research.communication.message import Message, of_leaves
 from research.errors import UserError
 
 
@@ -58,13 +58,9 @@ def shift_messages(shapes: Tree, replicas: Replicas, offset: int) -> list[Messag
     devices, whose distances differ by one."""
     near, remainder = divmod(offset % replicas.count, replicas.per_device)
     messages = []
-    for leaf in jax.tree.leaves(shapes):
-        size = math.prod(shard_shape(leaf))
-        for distance, count in ((near, replicas.per_device - remainder), (near + 1, remainder)):
-            if count and distance % replicas.devices:
-                messages.append(
-                    Message("collective-permute", str(leaf.dtype), size * count, replicas.devices)
-                )
+    for distance, count in ((near, replicas.per_device - remainder), (near + 1, remainder)):
+        if count and distance % replicas.devices:
+            messages += of_leaves("collective-permute", shapes, replicas.devices, count)
     return messages
 
 
@@ -87,18 +83,7 @@ def pair_messages(shapes: Tree, replicas: Replicas, distance: int) -> list[Messa
     """Returns the messages of a device when every replica r sends `shapes` to r XOR `distance`."""
     if distance < replicas.per_device:
         return []
-    return [
-        Message(
-            "collective-permute",
-            str(leaf.dtype),
-            math.prod(shard_shape(leaf)) * replicas.per_device,
-            replicas.devices,
-        )
-        for leaf in jax.tree.leaves(shapes)
-    ]
-
-
-GRAPHS = ("ring", "torus", "exponential", "complete")
+    return of_leaves("collective-permute", shapes, replicas.devices, replicas.per_device)
 
 
 def offsets(graph: str, count: int) -> list[int]:
@@ -115,23 +100,12 @@ def offsets(graph: str, count: int) -> list[int]:
     return sorted({offset % count for offset in neighbors} - {0})
 
 
-def mixing_matrix(offsets: list[int], count: int) -> np.ndarray:
-    """Returns the mixing matrix W [receiver, sender], float64."""
-    column = np.zeros(count)
-    column[0] = 1
-    for offset in offsets:
-        column[offset] += 1
-    column /= column.sum()
-    return np.stack(
-        [[column[(to - sender) % count] for sender in range(count)] for to in range(count)]
-    )
-
-
 def spectral_gap(offsets: list[int], count: int) -> float:
     """Returns 1 minus the second largest absolute eigenvalue of the mixing matrix."""
     if count == 1:
         return 1.0
-    moduli = np.abs(np.fft.fft(mixing_matrix(offsets, count)[:, 0]))
+    column = np.bincount([0, *offsets], minlength=count) / (len(offsets) + 1)
+    moduli = np.abs(np.fft.fft(column))
     return float(1 - np.max(moduli[1:]))
 
 

@@ -78,13 +78,13 @@ def itemsize(dtype: Any) -> int:
     return jax.numpy.dtype(dtype).itemsize
 
 
-def of_leaves(kind: Kind, shapes: Tree, parties: int, dtype: str | None = None) -> list[Message]:
-    """Returns one message for every array of `shapes`, sent as `dtype` (None: the array's type).
+def of_leaves(kind: Kind, shapes: Tree, parties: int, copies: int = 1) -> list[Message]:
+    """Returns one message for every array of `shapes`, with so many `copies` of it.
     With a single device there are no messages."""
     if parties == 1:
         return []
     return [
-        Message(kind, dtype or str(leaf.dtype), math.prod(shard_shape(leaf)), parties)
+        Message(kind, str(leaf.dtype), copies * math.prod(shard_shape(leaf)), parties)
         for leaf in jax.tree.leaves(shapes)
     ]
 

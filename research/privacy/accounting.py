@@ -401,7 +401,7 @@ class Account:
 
     def epsilon_after(self, state: Any, steps: int) -> float:
         """Returns the ε that will be spent after some more `steps`."""
-        future = [(self.event, steps)] if steps else []
+        future = [(self.event, self.steps_per_round * steps)] if steps else []
         return epsilon_of(
             [*self.budget.before, *self.releases(state), *future], self.budget.delta, COARSE
         )
@@ -473,7 +473,7 @@ class Account:
         total = dict(spent(self._ledger_of(state)))
         for event, count in self.lost:
             total[event] = total.get(event, 0) + count
-        return list(total.items())
+        return [(event, self.steps_per_round * count) for event, count in total.items()]
 
 
 # Reasons why ε does not hold for a model. `research.data.privacy_units` has those of the data.

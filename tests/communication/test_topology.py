@@ -9,8 +9,22 @@ import numpy as np
 import pytest
 
 from research.communication import Replicas, StepContext, mix, sent
-from research.communication.gossip import GRAPHS, mixing_matrix, offsets, spectral_gap
+from research.communication.gossip import offsets, spectral_gap
 from research.errors import UserError
+
+GRAPHS = ("ring", "torus", "exponential", "complete")
+
+
+def mixing_matrix(offsets: list[int], count: int) -> np.ndarray:
+    """Returns the mixing matrix W [receiver, sender], float64."""
+    column = np.zeros(count)
+    column[0] = 1
+    for offset in offsets:
+        column[offset] += 1
+    column /= column.sum()
+    return np.stack(
+        [[column[(to - sender) % count] for sender in range(count)] for to in range(count)]
+    )
 
 
 def test_neighbors_of_the_graphs() -> None:

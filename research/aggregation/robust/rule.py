@@ -205,11 +205,7 @@ def combine_gathered(
         if replicas.devices == 1:
             return []
         alive = Message("all-gather", "bool", replicas.per_device, replicas.devices)
-        updates = [
-            message._replace(elements=message.elements * replicas.per_device)
-            for message in of_leaves("all-gather", shapes, replicas.devices)
-        ]
-        return [alive, *updates]
+        return [alive, *of_leaves("all-gather", shapes, replicas.devices, replicas.per_device)]
 
     return Collective(init, apply, messages)
 

@@ -29,9 +29,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from research.algorithms.asynchronous.engine.base import AsynchronousAlgorithm
-from research.algorithms.asynchronous.engine.virtual_time import BLOCK, Durations
+from research.algorithms.asynchronous.engine.virtual_time import Durations, durations_of
 from research.algorithms.functions import Functions
-from research.algorithms.sent_part import EVERYTHING, SentPart
+from research.algorithms.sent_part import SentPart
 from research.algorithms.setup import Setup
 from research.base.configuration import NonNegativeInt, multiples_near
 from research.data.source import weighted
@@ -83,7 +83,7 @@ class BackupWorkersFunctions(Functions):
 
     takes_turns = True
 
-    def __init__(self, single: Learner, timeline: "BackupTimeline", sent: SentPart = EVERYTHING):
+    def __init__(self, single: Learner, timeline: "BackupTimeline", sent: SentPart):
         super().__init__(single)
         self.timeline = timeline
         self._message_bytes = sent.size(single.shards)
@@ -124,10 +124,11 @@ class BackupTimeline:
     ):
         """Each step waits for the first `needed` of `workers` workers."""
         self.workers, self.needed = workers, needed
-        self._durations, self._seed = durations, seed
+        of_workers = (durations_of(worker, durations, workers, seed) for worker in range(workers))
+        self._durations = zip(*of_workers, strict=True)
         self._round_trip_seconds = round_trip_seconds
-        self._in_time = np.zeros((0, workers), bool)
-        self._ends = np.zeros(0)
+        self._in_time: list[np.ndarray] = []
+        self._ends = [0.0]
 
     def in_time(self, step: int) -> np.ndarray:
         """Returns which workers are in time in step `step` (from 0), bool [workers]."""
@@ -137,24 +138,11 @@ class BackupTimeline:
     def seconds(self, steps: int) -> float:
         """Returns the time at which `steps` steps are finished (virtual seconds)."""
         self._extend(steps)
-        return float(self._ends[steps - 1]) if steps else 0.0
+        return self._ends[steps]
 
     def _extend(self, steps: int) -> None:
-        blocks = len(self._ends) // BLOCK
-        if steps <= blocks * BLOCK:
-            return
-        in_time, ends = [self._in_time], [self._ends]
-        last = self._ends[-1] if blocks else 0.0
-        for block in range(blocks, max(-(-steps // BLOCK), 2 * blocks)):
-            durations = np.stack(  # [workers, BLOCK]
-                [
-                    self._durations.draw(self._seed, self.workers, worker, block)
-                    for worker in range(self.workers)
-                ]
-            )
-            rank = np.argsort(np.argsort(durations, axis=0, kind="stable"), axis=0)
-            in_time.append((rank < self.needed).T)
-            slowest = np.sort(durations, axis=0)[self.needed - 1]
-            ends.append(last + np.cumsum(slowest + self._round_trip_seconds))
-            last = ends[-1][-1]
-        self._in_time, self._ends = np.concatenate(in_time), np.concatenate(ends)
+        while len(self._in_time) < steps:
+            durations = next(self._durations)  # [workers]
+            self._in_time.append(np.argsort(np.argsort(durations, kind="stable")) < self.needed)
+            slowest = sorted(durations)[self.needed - 1]
+            self._ends.append(self._ends[-1] + slowest + self._round_trip_seconds)

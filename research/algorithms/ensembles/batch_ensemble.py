@@ -35,7 +35,6 @@ from jax.sharding import PartitionSpec as P
 
 from research.algorithms.ensembles.engine import (
     ACTIVE,
-    BY_MEMBER,
     EnsembleFunctions,
     Member,
     SideBySideEnsemble,
@@ -44,7 +43,7 @@ from research.algorithms.replicated.engine.rule import ScheduledMessages, always
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
-from research.communication.collective import DEVICE
+from research.communication.collective import DEVICE, SPLIT, on_devices
 from research.communication.message import Expected, of_leaves, sent
 from research.data.sampling.members import MemberData
 from research.errors import UserError
@@ -157,7 +156,7 @@ class BatchEnsembleFunctions(EnsembleFunctions):
             "/".join(path): shard.sharding
             for path, shard in nnx.traversals.flatten_mapping(single.shards).items()
         }
-        by_member = NamedSharding(single.mesh, BY_MEMBER)
+        by_member = NamedSharding(single.mesh, SPLIT)
         parameters = {
             part: {
                 name: of_model.get(name, whole)
@@ -202,13 +201,10 @@ class BatchEnsembleFunctions(EnsembleFunctions):
             of_shared, of_members, buffers, sums = map_models(self._schedule, gradients, *members)
             return jax.tree.map(self._sum_over_members, (of_shared, sums)), (of_members, buffers)
 
-        (of_shared, sums), (of_members, buffers) = jax.shard_map(
-            on_device,
-            in_specs=(P(), P(), *3 * (BY_MEMBER,)),
-            out_specs=(P(), BY_MEMBER),
-            axis_names={DEVICE},
-            check_vma=False,
-        )(state.step, shared, self._member_indexes(), members, batch)
+        split = self._member_indexes(), members, batch
+        (of_shared, sums), (of_members, buffers) = on_devices(
+            on_device, (state.step, shared), *split, out_specs=(P(), SPLIT)
+        )
         gradients = jax.tree.map(lambda leaf: leaf / self.count, {SHARED: of_shared, **of_members})
         loss = mean_loss(sums.totals)
         parameters, optimizer, norms = self.single.apply(gradients, state, loss)

@@ -42,7 +42,6 @@ from jax.sharding import NamedSharding
 from research.algorithms.algorithm import PrivacyNeeds
 from research.algorithms.ensembles.engine import (
     ACTIVE,
-    BY_MEMBER,
     EnsembleFunctions,
     Member,
     SideBySideEnsemble,
@@ -52,6 +51,7 @@ from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import NonNegativeFloat, PositiveInt, Range
 from research.base.meanings import STATE, declare
+from research.communication.collective import SPLIT, on_devices
 from research.data.sampling.members import MemberData
 from research.errors import UserError
 from research.learner import Batch, Learner, StepMetrics, TrainState, key_of_model
@@ -276,7 +276,7 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         first = self._optimizer(replica_at(hyperparameters.values, 0))
         of_one = placed_state(first.init, single.shards, single.mesh)
         self.copies, whole = count, self.replicated
-        by_member = NamedSharding(single.mesh, BY_MEMBER)
+        by_member = NamedSharding(single.mesh, SPLIT)
         with jax.set_mesh(single.mesh):
             shapes = jax.eval_shape(self._initial)
         parameters = jax.tree.map(stacked_sharding, single.shardings.parameters)
@@ -309,9 +309,8 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         def on_device(weights: Tree, *members: Tree) -> Member:
             return map_models(self._schedule, partial(initialize, weights), *members)
 
-        members = self._on_devices(on_device, weights)(
-            self._member_indexes(), self.hyperparameters.values
-        )
+        values = self.hyperparameters.values
+        members = on_devices(on_device, (weights,), self._member_indexes(), values)
         return DeepEnsembleState(jnp.zeros((), jnp.int32), members)
 
     def _step(
@@ -326,7 +325,7 @@ class DeepEnsembleFunctions(EnsembleFunctions):
             return jax.vmap(partial(self._update, step))(values, members, gradients)
 
         arguments = (self._member_indexes(), self.hyperparameters.values, state.members, batch)
-        members, metrics = self._on_devices(on_device, state.step)(*arguments)
+        members, metrics = on_devices(on_device, (state.step,), *arguments)
         return DeepEnsembleState(state.step + 1, members), metrics
 
     def _gradients(

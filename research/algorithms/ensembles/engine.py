@@ -23,7 +23,7 @@ from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import PositiveInt
 from research.base.meanings import STATE, declare
-from research.communication.collective import DEVICE, Replicas
+from research.communication.collective import DEVICE, Replicas, on_devices
 from research.data import MemberBatches, Source, evaluated_examples, ood_examples
 from research.data.images.out_of_distribution import OODData
 from research.data.privacy_units import Units
@@ -57,8 +57,6 @@ from research.parallel.spmd.layout import (
 
 ACTIVE = -1
 """Value of `frozen_at` for a member that is not frozen."""
-BY_MEMBER = P(DEVICE)
-"""Sharding of arrays [members, ...]."""
 
 
 class Member(NamedTuple):
@@ -177,7 +175,7 @@ class EnsembleFunctions(Functions):
 
             return map_models(self._schedule, totals, members)
 
-        of_members = self._on_devices(on_device, batch, shared)(members)
+        of_members = on_devices(on_device, (batch, shared), members)
         return jax.tree.map(partial(jnp.mean, where=members.frozen_at == ACTIVE), of_members)
 
     def _combine(self, state: Any, batch: Batch) -> Tree:
@@ -206,7 +204,7 @@ class EnsembleFunctions(Functions):
             totals = Replicas(self.replicas.devices).gather(total, self._spec(total))
             return combination.finish(reduce(combination.add, totals))
 
-        return self._on_devices(on_device, batch, shared, out_specs=P())(members)
+        return on_devices(on_device, (batch, shared), members, out_specs=P())
 
     def _predict(self, state: Any, batch: Batch) -> Predictions:
         shared, members = self._split(state)
@@ -220,7 +218,7 @@ class EnsembleFunctions(Functions):
             gathered = Replicas(self.replicas.devices).gather(log_p)  # [devices, per device, ...]
             return gathered.reshape(-1, *log_p.shape[1:])
 
-        log_p = self._on_devices(on_device, batch, shared, out_specs=P())(members)
+        log_p = on_devices(on_device, (batch, shared), members, out_specs=P())
         return Predictions(log_p, self._arrange(state, batch)["targets"])
 
     def _predictions(self, batch: Batch, shared: Tree, member: Member) -> jax.Array:
@@ -242,23 +240,6 @@ class EnsembleFunctions(Functions):
         """Returns the indexes of all members, int32 [members]."""
         # An array instead of `axis_index`, which the partitioner of the other axes cannot handle.
         return jnp.arange(self.count, dtype=jnp.int32)
-
-    def _on_devices(
-        self, function: Callable[..., Tree], *shared: Tree, out_specs: P = BY_MEMBER
-    ) -> Callable[..., Tree]:
-        """Returns a function of arrays [members, ...], which calls `function(*shared, *arrays)` on
-        every device with the arrays of its members."""
-
-        def call(*members: Tree) -> Tree:
-            return jax.shard_map(
-                function,
-                in_specs=(*(P() for _ in shared), *(BY_MEMBER for _ in members)),
-                out_specs=out_specs,
-                axis_names={DEVICE},
-                check_vma=False,
-            )(*shared, *members)
-
-        return call
 
     def _spec(self, log_p: jax.Array) -> P:
         """Returns the sharding of `log_p` over the other axes: by rows, if their number is

@@ -20,7 +20,6 @@ cycles are whole epochs.
 
 import math
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -30,15 +29,16 @@ from jax.sharding import NamedSharding
 
 from research.algorithms.ensembles.engine import (
     ACTIVE,
-    BY_MEMBER,
     EnsembleAlgorithm,
     EnsembleFunctions,
     EnsembleTraining,
     Member,
 )
+from research.algorithms.functions import model_at, with_model_at
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
+from research.communication.collective import SPLIT
 from research.communication.message import Expected, expected_sum
 from research.data import Batches
 from research.learner import Batch, Learner, StepMetrics, TrainState
@@ -123,7 +123,7 @@ class SnapshotEnsembleFunctions(EnsembleFunctions):
                 parameters=jax.tree.map(stacked_sharding, placed.parameters),
                 buffers=jax.tree.map(stacked_sharding, placed.buffers),
                 optimizer=(),
-                frozen_at=NamedSharding(single.mesh, BY_MEMBER),  # type: ignore[arg-type]
+                frozen_at=NamedSharding(single.mesh, SPLIT),  # type: ignore[arg-type]
             ),
             optimizer=placed.optimizer,
         )
@@ -134,43 +134,26 @@ class SnapshotEnsembleFunctions(EnsembleFunctions):
     def _initial(self, weights: Tree = None) -> SnapshotState:
         first = self.single.init(weights)
         frozen_at = jnp.full((self.count,), NOT_STARTED, jnp.int32).at[0].set(ACTIVE)
-        members = Member(self._copies(first.parameters), self._copies(first.buffers), (), frozen_at)
-        return SnapshotState(first.step, members, first.optimizer)
-
-    def _copies(self, tree: Tree) -> Tree:
-        """Returns [members, ...]: a copy of `tree` for every member."""
-        return stack_copies(tree, self.count)
+        parameters, buffers = stack_copies((first.parameters, first.buffers), self.count)
+        return SnapshotState(
+            first.step, Member(parameters, buffers, (), frozen_at), first.optimizer
+        )
 
     def _step(self, state: SnapshotState, batch: Batch) -> tuple[SnapshotState, StepMetrics]:
         number = jnp.minimum(state.step // self._steps_per_cycle, self.count - 1)
         trained, metrics = self.single.update(self._current_member(state), batch)
-
-        def store(members: Tree, member: Tree) -> Tree:
-            return jax.tree.map(lambda leaf, new: leaf.at[number].set(new), members, member)
-
-        members = Member(
-            store(state.members.parameters, trained.parameters),
-            store(state.members.buffers, trained.buffers),
-            (),
-            state.members.frozen_at.at[number].set(ACTIVE),
-        )
+        member = Member(trained.parameters, trained.buffers, (), jnp.int32(ACTIVE))
+        members = with_model_at(state.members, number, member)
         return SnapshotState(trained.step, members, trained.optimizer), metrics
 
     def _current_member(self, state: SnapshotState) -> TrainState:
         """Returns the member that the previous step has trained. The next step continues from
         it."""
         number = jnp.maximum(state.step - 1, 0) // self._steps_per_cycle
-        # XLA turns a `take` over the sharded axis into an all-reduce of one member.
-        take = partial(jnp.take, indices=number, axis=0, mode="clip")
         placed, members = self.single.shardings, state.members
-        parameters = jax.tree.map(take, members.parameters)
-        buffers = jax.tree.map(take, members.buffers)
-        return TrainState(
-            state.step,
-            jax.lax.with_sharding_constraint(parameters, placed.parameters),
-            jax.lax.with_sharding_constraint(buffers, placed.buffers),
-            state.optimizer,
-        )
+        parameters = model_at(members.parameters, number, placed.parameters)
+        buffers = model_at(members.buffers, number, placed.buffers)
+        return TrainState(state.step, parameters, buffers, state.optimizer)
 
     # The common interface -------------------------------------------------------------------------
 

@@ -6,8 +6,9 @@ import pytest
 from research.algorithms import DecentralizedSGD, GradientPush
 from research.algorithms.replicated.engine.rule import bytes_at
 from research.communication import Replicas
-from research.communication.gossip import mixing_matrix, offsets
+from research.communication.gossip import offsets
 from tests.algorithms.replicated.one_device import CLOSE, rule_of, shapes, train
+from tests.communication.test_topology import mixing_matrix
 
 START = np.random.default_rng(0).normal(size=(8, 5)).astype(np.float32)
 CHANGES = np.random.default_rng(1).normal(size=(9, 8, 5)).astype(np.float32)

@@ -107,7 +107,7 @@ class GradientAlgorithm(ParameterServerAlgorithm):
             self.round_trip_seconds(rule.bytes_sent(sent.size(single.shards))),
             self.maximum_staleness,
         )
-        return GradientFunctions(single, rule, arrivals, self.maximum_staleness, sent)
+        return GradientFunctions(single, rule, arrivals)
 
 
 @dataclass(frozen=True)
@@ -139,4 +139,4 @@ class LocalStepAlgorithm(ParameterServerAlgorithm):
             self.round_trip_seconds(2 * sent.size(single.shards)),
             self.maximum_staleness,
         )
-        return LocalStepFunctions(single, self.rule(), timeline, rate, self.maximum_staleness, sent)
+        return LocalStepFunctions(single, self.rule(), timeline, rate)

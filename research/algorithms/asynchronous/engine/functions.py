@@ -52,7 +52,7 @@ from research.algorithms.asynchronous.engine.virtual_time import (
     LocalStepTimeline,
     staleness_metrics,
 )
-from research.algorithms.sent_part import EVERYTHING, SentPart
+from research.algorithms.functions import model_at, with_model_at
 from research.base import Tree
 from research.communication.message import Expected, expected_sum
 from research.learner import Batch, Learner, StepMetrics, TrainState
@@ -84,18 +84,9 @@ class GradientFunctions(ServerFunctions):
     sampling and export use the server's parameters.
     """
 
-    def __init__(
-        self,
-        single: Learner,
-        rule: GradientRule,
-        arrivals: Arrivals,
-        maximum_staleness: int | None = None,
-        sent: SentPart = EVERYTHING,
-    ):
-        super().__init__(single)
-        self.sent = sent
+    def __init__(self, single: Learner, rule: GradientRule, arrivals: Arrivals):
+        super().__init__(single, arrivals.timeline)
         self.rule, self.arrivals = rule, arrivals
-        self.workers, self.maximum_staleness = arrivals.workers, maximum_staleness
 
         shapes = jax.eval_shape(self._initial)
         placed = single.shardings
@@ -211,19 +202,14 @@ class GradientFunctions(ServerFunctions):
     ) -> tuple[GradientServerState, StepMetrics]:
         batch = dict(batch)
         worker, staleness = batch.pop("worker"), batch.pop("staleness")
-        # XLA turns a `take` over the sharded axis into an all-reduce of one worker's parameters.
-        take = partial(jnp.take, indices=worker, axis=0, mode="clip")
-        fetched = jax.tree.map(take, state.fetched)
-        fetched = jax.lax.with_sharding_constraint(fetched, self.shardings.parameters)
+        fetched = model_at(state.fetched, worker, self.shardings.parameters)
         result = self._gradient(fetched, state.buffers, batch, state.step)
         server, _, norms = self.receive(
             self.server_of(state), result.update, fetched, staleness, state.step
         )
         key = self.single.key(state.step)
         parameters, buffers = self.single.after_step(key, server.parameters, result.buffers)
-        fetched = jax.tree.map(
-            lambda all_workers, new: all_workers.at[worker].set(new), state.fetched, parameters
-        )
+        fetched = with_model_at(state.fetched, worker, parameters)
         next_state = GradientServerState(
             state.step + 1, parameters, buffers, server.optimizer, server.rule, fetched
         )
@@ -264,34 +250,23 @@ class LocalStepFunctions(ServerFunctions):
     evaluates_average = False  # only workers have an optimizer
 
     def __init__(
-        self,
-        single: Learner,
-        rule: UpdateRule,
-        timeline: LocalStepTimeline,
-        rate: optax.Schedule,
-        maximum_staleness: int | None = None,
-        sent: SentPart = EVERYTHING,
+        self, single: Learner, rule: UpdateRule, timeline: LocalStepTimeline, rate: optax.Schedule
     ):
-        super().__init__(single)
-        self.sent = sent
+        super().__init__(single, timeline)
         self.rule, self.timeline, self.rate = rule, timeline, rate
-        self.workers, self.period, self.policy = timeline.workers, timeline.period, timeline.policy
-        self.maximum_staleness = maximum_staleness
         self.workers_fetch = rule.collects
 
         shapes = jax.eval_shape(self._initial)
-        placed, stacked = single.shardings, partial(jax.tree.map, stacked_sharding)
+        placed = single.shardings
+        collected = placed.parameters if rule.collects else ()
+        self._of_worker = Worker(placed.parameters, collected, placed.optimizer)
         shardings = LocalStepState(
             step=placed.step,
             parameters=placed.parameters,
             buffers=placed.buffers,
             velocity=placed.parameters if jax.tree.leaves(shapes.velocity) else (),
-            total=placed.parameters if rule.collects else (),
-            workers=Worker(
-                stacked(placed.parameters),
-                stacked(placed.parameters) if rule.collects else (),
-                stacked(placed.optimizer),
-            ),
+            total=collected,
+            workers=jax.tree.map(stacked_sharding, self._of_worker),
         )
         self.define(shapes, shardings)
         self._initial_optimizers = jax.jit(
@@ -408,9 +383,8 @@ class LocalStepFunctions(ServerFunctions):
     def _initial(self, weights: Tree = None) -> LocalStepState:
         initial = self.single.init(weights)
         server = self.rule.init(initial.parameters)
-        parameters = self._copy_to_workers(initial.parameters)
-        fetched = parameters if self.rule.collects else ()
-        workers = Worker(parameters, fetched, self._copy_to_workers(initial.optimizer))
+        fetched = initial.parameters if self.rule.collects else ()
+        workers = stack_copies(Worker(initial.parameters, fetched, initial.optimizer), self.workers)
         return LocalStepState(
             initial.step,
             initial.parameters,
@@ -420,15 +394,11 @@ class LocalStepFunctions(ServerFunctions):
             workers,
         )
 
-    def _copy_to_workers(self, tree: Tree) -> Tree:
-        """Returns [workers, ...]: a copy of `tree` for every worker."""
-        return stack_copies(tree, self.workers)
-
     def _step(self, state: LocalStepState, batch: Batch) -> tuple[LocalStepState, StepMetrics]:
         batch = dict(batch)
         names = ("worker", "accepted", "staleness", "merged", "fetching")
         number, accepted, staleness, merged, fetching = (batch.pop(name) for name in names)
-        worker = self._worker(state, number)
+        worker = model_at(state.workers, number, self._of_worker)
         result = self.worker_step(
             worker.parameters, state.buffers, worker.optimizer, batch, state.step
         )
@@ -441,11 +411,9 @@ class LocalStepFunctions(ServerFunctions):
         )
         server = jax.lax.cond(merged > 0, self.rule.merge, lambda s, count: s, server, merged)
         center = jax.lax.optimization_barrier(server.parameters)
-        put = partial(jax.tree.map, lambda all_workers, new: all_workers.at[number].set(new))
-        workers = Worker(
-            put(state.workers.parameters, parameters),
-            state.workers.fetched,
-            put(state.workers.optimizer, result.optimizer),
+        workers = state.workers._replace(
+            parameters=with_model_at(state.workers.parameters, number, parameters),
+            optimizer=with_model_at(state.workers.optimizer, number, result.optimizer),
         )
         workers = jax.lax.cond(
             jnp.any(fetching), _fetch, lambda w, *_: w, workers, center, fetching
@@ -458,17 +426,6 @@ class LocalStepFunctions(ServerFunctions):
             "staleness": staleness.astype(jnp.float32),
         }
         return next_state, metrics
-
-    def _worker(self, state: LocalStepState, number: jax.Array) -> Worker:
-        """Returns the state of one worker, with the sharding of a single model."""
-        take = partial(jnp.take, indices=number, axis=0, mode="clip")
-        worker, placed = jax.tree.map(take, state.workers), self.single.shardings
-        constrain = jax.lax.with_sharding_constraint
-        return Worker(
-            constrain(worker.parameters, placed.parameters),
-            constrain(worker.fetched, placed.parameters) if self.rule.collects else (),
-            constrain(worker.optimizer, placed.optimizer),
-        )
 
 
 def _fetch(workers: Worker, parameters: Tree, fetching: jax.Array) -> Worker:

@@ -31,12 +31,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from research.algorithms.asynchronous.engine.virtual_time import MergePolicy
+from research.algorithms.asynchronous.engine.virtual_time import LocalStepTimeline
 from research.algorithms.functions import Functions, State
 from research.algorithms.replicated.diloco import outer_step
-from research.algorithms.sent_part import EVERYTHING, SentPart
+from research.algorithms.sent_part import SentPart
 from research.base import Tree
-from research.learner import Batch, StepMetrics, apply_gradients
+from research.learner import Batch, Learner, StepMetrics, apply_gradients
 
 
 class DelayedGradient(NamedTuple):
@@ -175,18 +175,19 @@ class WorkerStep(NamedTuple):
 class ServerFunctions(Functions):
     """Compiled functions of a parameter server and its workers."""
 
-    workers: int
-    period: int = 1
-    """Number of gradients that a worker computes before it sends an update."""
-    policy: MergePolicy = MergePolicy("each")
-    """When updates change the server's parameters."""
-    maximum_staleness: int | None = None
-    """Maximum staleness that the server accepts (None: no limit)."""
     workers_fetch: bool = True
     """Whether a worker fetches the server's parameters after an update. Otherwise it continues with
     its own."""
-    sent: SentPart = EVERYTHING
-    """The parameters that workers and server send."""
+
+    def __init__(self, single: Learner, timeline: LocalStepTimeline):
+        """Real workers take their settings from the `timeline` of the simulation."""
+        super().__init__(single)
+        self.workers = timeline.workers
+        self.period = timeline.period
+        self.policy = timeline.policy
+        self.maximum_staleness = timeline.maximum_staleness
+        self.sent = SentPart.of(single)
+        """The parameters that workers and server send."""
 
     @property
     def bytes_per_update(self) -> int:

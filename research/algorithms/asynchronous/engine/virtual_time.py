@@ -32,6 +32,9 @@ merges come after updates.
 """
 
 import heapq
+import itertools
+import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated, Literal, NamedTuple
 
@@ -127,116 +130,19 @@ DURATIONS: dict[str, type[Durations]] = choices(
 """Distributions of durations by name."""
 
 
-class Events(NamedTuple):
-    """The updates of the server in order, [updates] each."""
-
-    worker: np.ndarray  # int32: worker that computed the gradient
-    staleness: np.ndarray  # int32: updates since that worker fetched
-    seconds: np.ndarray  # float64: time of arrival
-    refused: np.ndarray  # int32: number of gradients refused so far because of their staleness
+def durations_of(worker: int, durations: Durations, workers: int, seed: int) -> Iterator[float]:
+    """Yields the duration of each gradient of a `worker` (virtual seconds)."""
+    for block in itertools.count():
+        yield from durations.draw(seed, workers, worker, block).tolist()
 
 
-class Arrivals:
-    """Arrivals of gradients at an asynchronous server."""
-
-    def __init__(
-        self,
-        durations: Durations,
-        workers: int,
-        seed: int,
-        round_trip_seconds: float = 0.0,
-        maximum_staleness: int | None = None,
-    ):
-        """`round_trip_seconds` is the time to send a gradient to the server and the parameters
-        back. The server refuses gradients with more than `maximum_staleness`."""
-        self._durations, self.workers, self._seed = durations, workers, seed
-        self._round_trip_seconds = round_trip_seconds
-        self._maximum_staleness = maximum_staleness
-        self._times = [np.zeros(0) for _ in range(workers)]  # arrivals of each worker
-        self._events = _in_order([np.zeros(0) for _ in range(workers)])
-
-    def before(self, step: int) -> Events:
-        """Returns the first `step` updates."""
-        if len(self._events.worker) < step:
-            self._events = self._merge_workers(max(step, 2 * len(self._events.worker)))
-        return Events(*(array[:step] for array in self._events))
-
-    def _merge_workers(self, updates: int) -> Events:
-        """Returns the first updates, at least `updates` of them."""
-        for worker in range(self.workers):
-            if not len(self._times[worker]):
-                self._extend(worker)
-        while True:
-            ends = [times[-1] for times in self._times]
-            until = min(ends)  # later arrivals may still be missing
-            known = [times[: np.searchsorted(times, until, "right")] for times in self._times]
-            if sum(map(len, known)) >= updates:
-                events = _in_order(known)
-                if self._maximum_staleness is not None:
-                    events = _without_stale(self._maximum_staleness, events, self.workers)
-                if len(events.worker) >= updates:
-                    return events
-            self._extend(int(np.argmin(ends)))
-
-    def _extend(self, worker: int) -> None:
-        """Doubles the number of known arrivals of a worker. They are summed block by block, so that
-        the rounding of sums does not depend on earlier calls."""
-        times = self._times[worker]
-        blocks = len(times) // BLOCK
-        parts, last = [times], times[-1] if blocks else 0.0
-        for block in range(blocks, 2 * blocks or 1):
-            durations = self._durations.draw(self._seed, self.workers, worker, block)
-            parts.append(last + np.cumsum(durations + self._round_trip_seconds))
-            last = parts[-1][-1]
-        self._times[worker] = np.concatenate(parts)
-
-
-def _in_order(times: list[np.ndarray]) -> Events:
-    """Returns the arrivals of all workers, sorted by time."""
-    seconds = np.concatenate(times)
-    worker = np.repeat(np.arange(len(times), dtype=np.int32), [len(arrivals) for arrivals in times])
-    order = np.lexsort((worker, seconds))
-    worker, seconds = worker[order], seconds[order]
-    updates = np.arange(len(worker), dtype=np.int32)
-    previous = np.full(len(worker), -1, np.int32)  # previous update of the same worker
-    by_worker = np.argsort(worker, kind="stable")
-    same_worker = worker[by_worker[1:]] == worker[by_worker[:-1]]
-    previous[by_worker[1:][same_worker]] = by_worker[:-1][same_worker]
-    return Events(worker, updates - previous - 1, seconds, np.zeros(len(worker), np.int32))
-
-
-def _without_stale(maximum: int, arrivals: Events, workers: int) -> Events:
-    """Returns the arrivals whose staleness is at most `maximum`.
-
-    Refused gradients do not update the server, so later gradients are less stale. A worker also
-    fetches the server's parameters after a refusal.
-    """
-    fetched = [0] * workers
-    accepted: list[int] = []
-    staleness: list[int] = []
-    for arrival, worker in enumerate(arrivals.worker):
-        updates_since = len(accepted) - fetched[worker]
-        if updates_since <= maximum:
-            accepted.append(arrival)
-            staleness.append(updates_since)
-        fetched[worker] = len(accepted)
-    indexes = np.array(accepted, np.int32)
-    refused = indexes - np.arange(len(indexes), dtype=np.int32)
-    return Events(
-        arrivals.worker[indexes],
-        np.array(staleness, np.int32),
-        arrivals.seconds[indexes],
-        refused,
-    )
-
-
-def histogram(staleness: np.ndarray, workers: int, buckets: int = 16) -> dict[int, int]:
+def histogram(staleness: np.ndarray, workers: int) -> dict[int, int]:
     """Returns a histogram: the number of updates by the smallest staleness of their bucket.
 
-    There are at most `buckets` buckets of equal width. The last one also counts all updates with a
+    There are at most 16 buckets of equal width. The last one also counts all updates with a
     staleness of 2 · `workers` or more.
     """
-    width = -(-2 * workers // buckets)
+    width = -(-2 * workers // 16)
     count = -(-2 * workers // width)
     counted = np.bincount(np.minimum(staleness // width, count - 1), minlength=count)
     return {bucket * width: int(number) for bucket, number in enumerate(counted)}
@@ -275,99 +181,127 @@ class Event(NamedTuple):
     fetching: tuple[int, ...]  # workers that fetch the server's parameters after that
 
 
+@dataclass
 class LocalStepTimeline:
     """The gradients of all workers, ordered by virtual time."""
+
+    durations: Durations
+    workers: int
+    seed: int
+    period: int
+    """Number of gradients after which a worker sends an update."""
+    policy: MergePolicy
+    round_trip_seconds: float = 0.0
+    """Time to send an update to the server and the parameters back."""
+    maximum_staleness: int | None = None
+    """The server refuses updates with more staleness."""
+
+    def __post_init__(self) -> None:
+        self._future = iter(self)
+        self._events: list[Event] = []
+
+    def before(self, step: int) -> list[Event]:
+        """Returns the first `step` gradients."""
+        self._events += itertools.islice(self._future, max(step - len(self._events), 0))
+        return self._events[:step]
+
+    def __iter__(self) -> Iterator[Event]:
+        next_durations = [
+            durations_of(worker, self.durations, self.workers, self.seed)
+            for worker in range(self.workers)
+        ]
+        gradients = [0] * self.workers  # number of gradients computed by each worker
+        fetched = [0] * self.workers  # version of the server that each worker has fetched
+        version = 0  # number of changes on the server
+        pending = 0  # number of updates since the last merge
+        waiting: list[int] = []
+        deadline = math.inf  # of the merge for which they wait
+        queue: list[tuple[float, int]] = []
+
+        def start_gradient(worker: int, now: float) -> None:
+            round_trip = 0.0
+            if gradients[worker] % self.period == 0:
+                fetched[worker] = version
+                round_trip = self.round_trip_seconds
+            heapq.heappush(queue, (now + next(next_durations[worker]) + round_trip, worker))
+
+        for worker in range(self.workers):
+            start_gradient(worker, 0.0)
+        while True:
+            now, worker = heapq.heappop(queue)
+            gradients[worker] += 1
+            is_sent = gradients[worker] % self.period == 0
+            staleness = version - fetched[worker] if is_sent else 0
+            refused = self.maximum_staleness is not None and staleness > self.maximum_staleness
+            accepted = is_sent and not refused
+            fetching = [worker] if refused or (accepted and self.policy.kind == "buffer") else []
+            merged = 0
+
+            if accepted and self.policy.kind == "each":
+                version += 1
+            elif accepted:
+                pending += 1
+            if self.policy.kind == "buffer" and pending == self.policy.count:
+                merged = pending
+                pending = 0
+                version += 1
+            if accepted and self.policy.kind == "quorum":
+                waiting.append(worker)
+                if pending == self.policy.count:
+                    deadline = now + self.policy.grace
+                if len(waiting) == self.workers:
+                    deadline = now
+            else:
+                start_gradient(worker, now)
+
+            # A quorum merges if its deadline comes before the end of the next gradient.
+            if not queue or deadline < queue[0][0]:
+                merged = pending
+                pending = 0
+                version += 1
+                fetching += waiting
+                while waiting:
+                    start_gradient(waiting.pop(), deadline)
+                deadline = math.inf
+            yield Event(worker, now, accepted, refused, staleness, merged, tuple(fetching))
+
+
+class Events(NamedTuple):
+    """The updates of the server in order, [updates] each."""
+
+    worker: np.ndarray  # int32: worker that computed the gradient
+    staleness: np.ndarray  # int32: updates since that worker fetched
+    seconds: np.ndarray  # float64: time of arrival
+    refused: np.ndarray  # int32: number of gradients refused so far because of their staleness
+
+
+class Arrivals:
+    """Arrivals of gradients at an asynchronous server. Each is an update after a period of 1."""
 
     def __init__(
         self,
         durations: Durations,
         workers: int,
         seed: int,
-        period: int,
-        policy: MergePolicy,
         round_trip_seconds: float = 0.0,
         maximum_staleness: int | None = None,
     ):
-        """A worker sends an update after `period` gradients. The server refuses updates with more
-        than `maximum_staleness`."""
-        self.workers, self.period, self.policy = workers, period, policy
-        self._durations, self._seed = durations, seed
-        self._round_trip_seconds = round_trip_seconds
-        self._maximum_staleness = maximum_staleness
-        self._durations_of_worker: list[np.ndarray] = [np.zeros(0) for _ in range(workers)]
-        self._gradients = [0] * workers  # number of gradients computed by each worker
-        self._fetched = [0] * workers  # version of the server that each worker has fetched
-        self._version = 0  # number of changes on the server
-        self._pending = 0  # number of updates since the last merge
-        self._waiting: list[int] = []
-        self._deadline: float | None = None
-        self._events: list[Event] = []
-        self._queue: list[tuple[float, int]] = []
-        for worker in range(workers):
-            self._start_gradient(worker, 0.0)
-
-    def before(self, step: int) -> list[Event]:
-        """Returns the first `step` gradients."""
-        while len(self._events) <= step:  # one more, because a merge may follow the last event
-            self._advance()
-        return self._events[:step]
-
-    def _advance(self) -> None:
-        """Adds the next event."""
-        if self._deadline is not None and (not self._queue or self._deadline < self._queue[0][0]):
-            self._merge_waiting(self._deadline)
-        now, worker = heapq.heappop(self._queue)
-        self._gradients[worker] += 1
-        if self._gradients[worker] % self.period:
-            self._events.append(Event(worker, now, False, False, 0, 0, ()))
-            self._start_gradient(worker, now)
-            return
-        staleness = self._version - self._fetched[worker]
-        refused = self._maximum_staleness is not None and staleness > self._maximum_staleness
-        event = Event(worker, now, not refused, refused, staleness, 0, ())
-        kind, count = self.policy.kind, self.policy.count
-        if refused:
-            event = event._replace(fetching=(worker,))
-        elif kind == "each":
-            self._version += 1
-        else:
-            self._pending += 1
-        if kind == "buffer" and not refused:
-            if self._pending == count:
-                event = event._replace(merged=count)
-                self._version, self._pending = self._version + 1, 0
-            event = event._replace(fetching=(worker,))
-        self._events.append(event)
-        if kind == "quorum" and not refused:
-            self._waiting.append(worker)
-            if self._pending == count:
-                self._deadline = now + self.policy.grace
-            if len(self._waiting) == self.workers:
-                self._deadline = now
-            return
-        self._fetched[worker] = self._version
-        self._start_gradient(worker, now)
-
-    def _merge_waiting(self, now: float) -> None:
-        """Merges all pending updates. Then the waiting workers continue."""
-        self._version += 1
-        last = self._events[-1]
-        self._events[-1] = last._replace(
-            merged=self._pending, fetching=last.fetching + tuple(self._waiting)
+        self.workers = workers
+        self.timeline = LocalStepTimeline(
+            durations, workers, seed, 1, MergePolicy(), round_trip_seconds, maximum_staleness
         )
-        for worker in self._waiting:
-            self._fetched[worker] = self._version
-            self._start_gradient(worker, now)
-        self._pending, self._deadline, self._waiting = 0, None, []
+        self._future = iter(self.timeline)
+        self._refused = 0
+        self._rows = np.zeros(0, [*zip(Events._fields, ("i4", "i4", "f8", "i4"), strict=True)])
 
-    def _start_gradient(self, worker: int, now: float) -> None:
-        """Adds the end of the worker's next gradient to the queue."""
-        number = self._gradients[worker]
-        if number == len(self._durations_of_worker[worker]):
-            block = self._durations.draw(self._seed, self.workers, worker, number // BLOCK)
-            self._durations_of_worker[worker] = np.concatenate(
-                [self._durations_of_worker[worker], block]
-            )
-        round_trip = 0.0 if number % self.period else self._round_trip_seconds
-        end = now + float(self._durations_of_worker[worker][number]) + round_trip
-        heapq.heappush(self._queue, (end, worker))
+    def before(self, step: int) -> Events:
+        """Returns the first `step` updates."""
+        if len(self._rows) < step:  # at least doubling, so that few steps copy the rows
+            self._rows = np.append(self._rows, np.fromiter(self._later(), self._rows.dtype, step))
+        return Events(*(self._rows[name][:step] for name in Events._fields))
+
+    def _later(self) -> Iterator[tuple[int, int, float, int]]:
+        for event in self._future:
+            self._refused += event.refused
+            if event.accepted:
+                yield event.worker, event.staleness, event.seconds, self._refused

@@ -28,7 +28,7 @@ from research.aggregation.stages import (
 from research.algorithms.federated.engine.parts import select_like
 from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.base import Tree
-from research.communication.collective import DEVICE, Replicas
+from research.communication.collective import Replicas, on_devices
 
 GROUPING = ("groups", "secure sum")
 """Names of the stages that combine updates in groups."""
@@ -108,6 +108,10 @@ class Aggregation(NamedTuple):
     def min_updates(self) -> int:
         """Smallest number of updates (or of groups) that all stages accept."""
         return 0 if self.is_private else max(stage.min_updates for stage in self.stages)
+
+    def min_clients(self, stated: int) -> int:
+        """Returns the number of clients that must answer. With fewer, a round has no effect."""
+        return 0 if self.is_private else max(stated, 1 if self.is_grouped else self.min_updates)
 
     @property
     def is_private(self) -> bool:
@@ -208,10 +212,4 @@ def combine_separate(
         x = x._replace(updates=sent.zeroed(x.updates))  # nothing reads their gathers, so they go
         return aggregation.combine(x, jnp.sum(x.weight), gather(clients), *replicated)
 
-    return jax.shard_map(
-        on_device,
-        in_specs=(P(), P(DEVICE), P(DEVICE)),
-        out_specs=P(),
-        axis_names={DEVICE},
-        check_vma=False,
-    )(replicated, separate, clients)
+    return on_devices(on_device, (replicated,), separate, clients, out_specs=P())

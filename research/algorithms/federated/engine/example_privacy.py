@@ -25,7 +25,8 @@ from research.algorithms.federated.engine.base import FederatedAlgorithm
 from research.algorithms.federated.engine.functions import FederatedFunctions, split_client_info
 from research.algorithms.federated.engine.method import Client, LocalBatches
 from research.algorithms.federated.engine.round import ClientResults, FederatedState
-from research.algorithms.private.engine.base import budget_of_units, check_separable
+from research.algorithms.functions import zeros_of
+from research.algorithms.private.engine.base import budget_of_units, check_separable, releases_of
 from research.algorithms.private.engine.clipping import ClippedSum, per_example
 from research.algorithms.sensitivity import Clipping
 from research.algorithms.setup import Setup
@@ -147,14 +148,11 @@ class ExamplePrivacy(FederatedAlgorithm):
             rows = batches.at(i) | {"keys": keys}
             return clip((parameters, client.buffers), rows, jnp.full((1,), self.clip_norm))
 
-        zeros = jax.tree.map(
-            lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), jax.eval_shape(clipped, jnp.int32(0))
-        )
         total: ClippedSum = client.loop(
             -(-jnp.sum(is_sampled) // MICROBATCH),
             len(batches.order),
             lambda i, total: jax.tree.map(jnp.add, total, clipped(i)),
-            zeros,
+            zeros_of(clipped, jnp.int32(0)),
         )
         return total
 
@@ -185,7 +183,7 @@ class ExamplePrivacy(FederatedAlgorithm):
             self.check_delta(int(setup.data.train_clients.sizes.max()))
         if self.noise_multiplier is not None:
             return self
-        event = self.event(max(setup.steps, 1), _releases_of_schema(setup))
+        event = self.event(max(setup.steps, 1), releases_of(setup.data.schema))
         return replace(self, noise_multiplier=event.noise_multiplier)
 
     def build(self, setup: Setup) -> Training:
@@ -193,7 +191,7 @@ class ExamplePrivacy(FederatedAlgorithm):
             raise UserError("this algorithm has no noise multiplier yet: call `resolve` before")
         training = super().build(setup)
         functions: Any = training.functions
-        training.account = RoundsAccount(
+        training.account = Account(
             budget_of_units(self.budget, setup.data),
             self.event(),
             functions.ledger,
@@ -202,32 +200,13 @@ class ExamplePrivacy(FederatedAlgorithm):
             violations=setup.data.privacy_violations("example"),
         )
         training.account.steps_per_round = self.steps_per_round
-        before = _releases_of_schema(setup)
-        training.account.budget = replace(training.account.budget, before=before)
         return training
-
-
-def _releases_of_schema(setup: Setup) -> Spent:
-    schema = setup.data.schema
-    return tuple((Event(noise, 1.0), 1) for noise in (() if schema is None else schema.releases))
 
 
 def subkey(key: jax.Array, number: jax.Array | int, purpose: int = STEPS) -> jax.Array:
     """Returns one of many independent keys, uint32 [8], from the first 8 words of a secret."""
     counter = jnp.full((1,), number, jnp.uint32)
     return blocks(key[:KEY_WORDS], counter, (0, purpose, 0))[:KEY_WORDS, 0]
-
-
-class RoundsAccount(Account):
-    """An account whose ledger counts rounds of several releases each."""
-
-    steps_per_round = 1
-
-    def releases(self, state: Any) -> Spent:
-        return [(event, self.steps_per_round * count) for event, count in super().releases(state)]
-
-    def epsilon_after(self, state: Any, steps: int) -> float:
-        return super().epsilon_after(state, self.steps_per_round * steps)
 
 
 class PrivateClientFunctions(FederatedFunctions):

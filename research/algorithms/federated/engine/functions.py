@@ -37,12 +37,12 @@ from research.algorithms.federated.engine.round import (
     joined,
     shardings,
 )
-from research.algorithms.functions import Functions, State
+from research.algorithms.functions import Functions, State, with_model_at
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import option_name
-from research.communication.collective import DEVICE
+from research.communication.collective import DEVICE, on_devices
 from research.communication.message import Expected, expected_sum
 from research.data import FederatedDataset, HeldOut, Source
 from research.errors import UserError
@@ -107,7 +107,8 @@ class FederatedFunctions(Functions):
         stages = (each.unstacking(single.lists) for each in algorithm.stages(attack, num_clients))
         self.aggregation = Aggregation(tuple(stages), setup.seed)
         server = replace(algorithm.server_optimizer, average_decay=setup.optimizer.average_decay)
-        self.population = Population(num_clients, cohort, self._min_clients())
+        least = self.aggregation.min_clients(algorithm.min_clients)
+        self.population = Population(num_clients, cohort, least)
         self.copies = algorithm.num_server_models()
         self.round = RoundOfRun(
             algorithm,
@@ -133,13 +134,6 @@ class FederatedFunctions(Functions):
                 "--algorithm.local-statistics True"
             )
         self._compile()
-
-    def _min_clients(self) -> int:
-        """Returns the number of clients that must answer. With fewer, a round has no effect."""
-        if self.aggregation.is_private:
-            return 0
-        min_updates = 1 if self.aggregation.is_grouped else self.aggregation.min_updates
-        return max(self.algorithm.min_clients, min_updates)
 
     def _compile(self) -> None:
         shapes = jax.eval_shape(self._initial)
@@ -184,10 +178,7 @@ class FederatedFunctions(Functions):
         return {KEY: self.algorithm.noise_input(key, update, num_clients)}
 
     def extra_metrics(self, step: int, state: FederatedState) -> dict[str, Any]:
-        """Returns the bytes that the server and its clients have sent: `bytes_sent` in the last
-        round, and `bytes_sent_total` in all rounds."""
-        of_round = self.round.bytes_sent(state.parameters, state.server)
-        return {"bytes_sent": of_round, "bytes_sent_total": step * of_round}
+        return self.round.traffic(state.parameters, state.server, step)
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
         """Returns an explanation if too few clients answered, or None."""
@@ -240,23 +231,14 @@ class FederatedFunctions(Functions):
         if count is not None:
             models = [self.single.start(weights, number)[0] for number in range(count)]
             parameters = jax.tree.map(lambda *leaves: jnp.stack(leaves), *models)
-        zero = jnp.zeros((), jnp.int32)
         server = algorithm.server_state(one_model, self.population.clients)
         of_client = algorithm.client_state(one_model)
         if algorithm.local_statistics:
             changed = self.single.changed_buffers
             statistics = jax.tree.map(lambda changes, x: x if changes else None, changed, buffers)
             of_client = WithStatistics(of_client, statistics)
-        return FederatedState(
-            zero,
-            parameters,
-            buffers,
-            self.round.optimizer.init(parameters),
-            server,
-            stack_copies(of_client, self.num_client_states),
-            zero,
-            self.aggregation.init(algorithm.upload(parameters, server)),
-        )
+        clients = stack_copies(of_client, self.num_client_states)
+        return self.round.initial(parameters, buffers, server, clients)
 
     @property
     def num_client_states(self) -> int:
@@ -272,9 +254,7 @@ class FederatedFunctions(Functions):
     ) -> Tree:
         """Returns the states of all clients after a round. `client_states` [cohort, ...] are the
         new ones of the round's clients, and `parameters` the new parameters of the server."""
-        return jax.tree.map(
-            lambda table, new: table.at[info["client"]].set(new), state.clients, client_states
-        )
+        return with_model_at(state.clients, info["client"], client_states)
 
     def _one_model(self, state: FederatedState) -> Any:
         """Returns the state with the model to evaluate: the mean, if the server has several."""
@@ -365,13 +345,7 @@ class FederatedFunctions(Functions):
 
             return jax.lax.map(evaluate, (info, client_states))
 
-        return jax.shard_map(
-            on_device,
-            in_specs=(P(), *4 * (P(DEVICE),)),
-            out_specs=P(DEVICE),
-            axis_names={DEVICE},
-            check_vma=False,
-        )(state, info, client_states, examples, held_out)
+        return on_devices(on_device, (state,), info, client_states, examples, held_out)
 
 
 def _of_each_client(
@@ -379,16 +353,10 @@ def _of_each_client(
 ) -> Tree:
     """Returns `function(client, examples of its device, *shared)` for `clients` [clients, ...]."""
 
-    def on_device(clients: Tree, examples: Batch, shared: Tree) -> Tree:
+    def on_device(shared: Tree, clients: Tree, examples: Batch) -> Tree:
         return jax.lax.map(lambda each: function(each, joined(examples), *shared), clients)
 
-    return jax.shard_map(
-        on_device,
-        in_specs=(P(DEVICE), P(DEVICE), P()),
-        out_specs=P(DEVICE),
-        axis_names={DEVICE},
-        check_vma=False,
-    )(clients, examples, shared)
+    return on_devices(on_device, (shared,), clients, examples)
 
 
 def split_client_info(batch: Batch) -> tuple[Batch, Batch]:

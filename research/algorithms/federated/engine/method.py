@@ -30,6 +30,7 @@ from research.aggregation.stages import StageFunctions
 from research.algorithms.algorithm import Algorithm
 from research.algorithms.federated.engine.aggregation import build_chain
 from research.algorithms.federated.engine.parts import fill, join, select_like
+from research.algorithms.functions import zeros_of
 from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeInt, PositiveInt, divisors
@@ -307,11 +308,15 @@ class Client(NamedTuple):
         """Returns the gradient of the mean loss at `parameters`, over all batches of this round.
         With complete epochs this is the gradient over all examples of the client."""
 
+        model = self.training.model
+
         def add(i: jax.Array, state: tuple[Tree, jax.Array]) -> Any:
             total, count = state
-            gradient, metrics, _ = self._gradient(parameters, self.buffers, i, i)
+            key = jax.random.fold_in(self.key, i)
+            batch = self.batches.at(i)
+            gradient, metrics, _ = model.gradients(parameters, self.buffers, batch, key)
             targets = metrics.totals.targets
-            if self.training.model.skips:
+            if model.skips:
                 gradient = jax.tree.map(lambda g: jnp.where(targets > 0, g, 0), gradient)
             total = jax.tree.map(lambda t, g: t + targets * g, total, gradient)
             return total, count + targets
@@ -330,16 +335,11 @@ class Client(NamedTuple):
     def totals(self, parameters: Tree, batches: LocalBatches, count: jax.Array) -> Totals:
         """Returns the totals over the first `count` of `batches`."""
 
-        def add(i: jax.Array, totals: Totals) -> Totals:
-            model = self.training.model
-            return totals.add(model.totals(parameters, self.buffers, batches.at(i)))
+        def of_batch(i: jax.Array) -> Totals:
+            return self.training.model.totals(parameters, self.buffers, batches.at(i))
 
-        model, max_count = self.training.model, batches.order.shape[0]
-        shapes = jax.eval_shape(
-            lambda: model.totals(parameters, self.buffers, batches.at(jnp.int32(0)))
-        )
-        zeros = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), shapes)
-        return self.loop(count, max_count, add, zeros)
+        zeros = zeros_of(of_batch, jnp.int32(0))
+        return self.loop(count, len(batches.order), lambda i, total: total.add(of_batch(i)), zeros)
 
     def loop(
         self,
@@ -366,19 +366,8 @@ class Client(NamedTuple):
 
     def zero_metrics(self, parameters: Tree) -> Sums:
         """Returns the metrics of no steps: zeros."""
-        shapes = jax.eval_shape(
-            lambda w: self.training.sums(w, self.buffers, self.batches.at(jnp.int32(0)), self.key),
-            parameters,
-        )
-        return jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), shapes)
-
-    def _gradient(
-        self, parameters: Tree, buffers: Tree, i: jax.Array, step: jax.Array
-    ) -> tuple[Tree, Sums, Tree]:
-        """Returns the gradient, the metrics and the new buffers for batch i. Random numbers depend
-        on `step`."""
-        key = jax.random.fold_in(self.key, step)
-        return self.training.model.gradients(parameters, buffers, self.batches.at(i), key)
+        batch = self.batches.at(jnp.int32(0))
+        return zeros_of(lambda w: self.training.sums(w, self.buffers, batch, self.key), parameters)
 
 
 AVERAGING = SGD(learning_rate=1.0, schedule="constant", clip=None)

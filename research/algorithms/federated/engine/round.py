@@ -46,10 +46,11 @@ from research.algorithms.federated.engine.method import (
     Server,
 )
 from research.algorithms.federated.engine.parts import fill, select_like
+from research.algorithms.functions import with_leading_axis, zeros_of
 from research.algorithms.integer_state import as_summand, from_mean
 from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.base import Tree
-from research.communication.collective import DEVICE, Replicas
+from research.communication.collective import DEVICE, SPLIT, Replicas, on_devices
 from research.learner import Batch, Learner, StepMetrics, Sums, TrainState
 from research.learner.gradient_average import where_fixed
 from research.learner.stack import stacked_sharding
@@ -102,7 +103,8 @@ def shardings(
     mesh = jax.tree.leaves(model)[0].mesh
     replicated = NamedSharding(mesh, P())
     one_model = model.parameters
-    parameters = jax.tree.map(_with_leading_axis, one_model) if has_several_models else one_model
+    parameters = jax.tree.map(with_leading_axis, one_model) if has_several_models else one_model
+    model_shapes = abstract(shapes.parameters, parameters)
     of_client = one_model
     if isinstance(shapes.clients, WithStatistics):
         of_client = WithStatistics(one_model, model.buffers)
@@ -110,15 +112,13 @@ def shardings(
         step=replicated,  # type: ignore[arg-type]
         parameters=parameters,
         buffers=model.buffers,
-        optimizer=state_shardings(
-            shapes.optimizer, abstract(shapes.parameters, parameters), replicated
-        ),
+        optimizer=state_shardings(shapes.optimizer, model_shapes, replicated),
         server=_like_parameters(shapes.server, one_model),
         clients=_like_parameters(
-            shapes.clients, of_client, stacked_sharding if divides else _with_leading_axis
+            shapes.clients, of_client, stacked_sharding if divides else with_leading_axis
         ),
         dropped=replicated,  # type: ignore[arg-type]
-        stages=_like_updates(shapes.stages, one_model, replicated),
+        stages=state_shardings(shapes.stages, model_shapes, replicated),
     )
 
 
@@ -132,18 +132,6 @@ def _like_parameters(
     return jax.tree_util.tree_map_with_path(
         lambda path, _: change(by_path[path]) if path in by_path else replicated, tree
     )
-
-
-def _like_updates(tree: Tree, parameters: Tree, replicated: NamedSharding) -> Tree:
-    """Returns the shardings of the stages' states, `tree`. Updates in them are sharded like the
-    parameters, and other arrays are `replicated`."""
-    by_path = dict(jax.tree_util.tree_leaves_with_path(parameters))
-    return jax.tree_util.tree_map_with_path(lambda path, _: by_path.get(path[2:], replicated), tree)
-
-
-def _with_leading_axis(sharding: NamedSharding) -> NamedSharding:
-    """Returns the sharding of arrays with another axis in front, which is not split."""
-    return NamedSharding(sharding.mesh, P(None, *sharding.spec))
 
 
 class UpdateSums(NamedTuple):
@@ -168,8 +156,7 @@ def sum_over_clients(
     groups = jax.tree.map(
         lambda rows: rows.reshape(num_clients // width, width, *rows.shape[1:]), clients
     )
-    shapes = jax.eval_shape(run_client, *jax.tree.map(lambda rows: rows[0, 0], groups))[0]
-    zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), shapes)
+    zeros, _ = zeros_of(run_client, *jax.tree.map(lambda rows: rows[0, 0], groups))
 
     def run_group(total: UpdateSums, group: Any) -> tuple[UpdateSums, Tree]:
         if width == 1:
@@ -242,12 +229,22 @@ class Round:
         """Returns the local steps of the `client` with this number, in the round after `state`."""
         raise NotImplementedError
 
-    def bytes_sent(self, parameters: Tree, server_state: Tree) -> int:
-        """Returns the bytes that the server and its clients send in a round."""
+    def initial(
+        self, parameters: Tree, buffers: Tree, server: Tree, clients: Tree
+    ) -> FederatedState:
+        """Returns the state before the first round, with these states of `server` and `clients`."""
+        zero = jnp.zeros((), jnp.int32)
+        optimizer = self.optimizer.init(parameters)
+        stages = self.aggregation.init(self.algorithm.upload(parameters, server))
+        return FederatedState(zero, parameters, buffers, optimizer, server, clients, zero, stages)
+
+    def traffic(self, parameters: Tree, server_state: Tree, rounds: int) -> dict[str, Tree]:
+        """Returns the bytes that the server and its clients send in one round, and in `rounds`."""
         download = self.algorithm.download(parameters, server_state)
         upload = self.algorithm.upload(parameters, server_state)
         download, upload = self.sent.take((download, upload))
-        return self.population.cohort * (size_of(download) + self.aggregation.bytes_sent(upload))
+        size = self.population.cohort * (size_of(download) + self.aggregation.bytes_sent(upload))
+        return {"bytes_sent": size, "bytes_sent_total": rounds * size}
 
     def client(
         self, state: FederatedState, info: Tree, client_state: Tree, examples: Batch
@@ -341,13 +338,9 @@ class Round:
             total = jax.tree.map(devices.sum, self.sent.take(sums))
             return self.sent.fill(total, sums), new_states, updates
 
-        sums, client_states, updates = jax.shard_map(
-            on_device,
-            in_specs=(P(), P(DEVICE), P(DEVICE), P(DEVICE)),
-            out_specs=(P(), P(DEVICE), P(DEVICE)),
-            axis_names={DEVICE},
-            check_vma=False,
-        )(state, info, client_states, examples)
+        sums, client_states, updates = on_devices(
+            on_device, (state,), info, client_states, examples, out_specs=(P(), SPLIT, SPLIT)
+        )
         return ClientResults(sums, updates), client_states
 
     def run_server(
@@ -411,15 +404,14 @@ class Round:
         sampled = jnp.sum(info["sampled"]) if "sampled" in info else self.population.cohort
         dropped = state.dropped + sampled - sums.answered.astype(jnp.int32)
         metrics["clients_dropped"] = dropped.astype(jnp.float32)
-        return FederatedState(
-            state.step + 1,
-            parameters,
-            buffers,
-            optimizer,
-            server_state,
-            state.clients,
-            dropped,
-            stages,
+        return state._replace(
+            step=state.step + 1,
+            parameters=parameters,
+            buffers=buffers,
+            optimizer=optimizer,
+            server=server_state,
+            dropped=dropped,
+            stages=stages,
         ), metrics
 
     def _metrics(

@@ -30,6 +30,7 @@ from research.algorithms.federated.engine.aggregation import Aggregation
 from research.algorithms.federated.engine.method import ChangeGradient, FederatedMethod
 from research.algorithms.federated.engine.parts import fill
 from research.algorithms.federated.engine.round import FederatedState, Population, Round, shardings
+from research.algorithms.functions import with_model_at
 from research.base import Tree
 from research.communication.collective import DEVICE
 from research.errors import UserError
@@ -69,7 +70,7 @@ class FederatedStep(AlgorithmStep):
         aggregation = Aggregation(algorithm.stages([], self._num_clients))
         if not aggregation.is_mean:
             _check_nothing_bypasses(local, jax.tree.leaves(model.buffers.numbers))
-        least = max(algorithm.min_clients, 1 if aggregation.is_grouped else aggregation.min_updates)
+        least = aggregation.min_clients(algorithm.min_clients)
         return _RoundOfStep(
             algorithm=algorithm,
             model=model,
@@ -94,18 +95,8 @@ class FederatedStep(AlgorithmStep):
                 f"{self._method} keeps a state for each client, so it needs the number of all "
                 "clients: give it as partition=research.data.IID(num_clients=...)"
             )
-        zero = jnp.zeros((), jnp.int32)
-        own = FederatedState(
-            step=zero,
-            parameters=(),
-            buffers=(),
-            optimizer=round_.optimizer.init(weights),
-            server=server,
-            clients=stack_copies(of_client, self._num_clients),
-            dropped=zero,
-            stages=round_.aggregation.init(self._algorithm.upload(weights, server)),
-        )
-        return State(arrays, own)
+        own = round_.initial(weights, (), server, stack_copies(of_client, self._num_clients))
+        return State(arrays, own._replace(parameters=()))
 
     def _shardings(self, local: LocalStep, shapes: State) -> State:
         own = self._of_server(local, shapes.algorithm)
@@ -201,7 +192,7 @@ class FederatedStep(AlgorithmStep):
         results, kept = round_.run_clients(sent, info, kept, examples)
         placed = self._of_server(local, self._shapes.algorithm)
         after, metrics = round_.run_server(before, info, results, None, placed)
-        clients = jax.tree.map(lambda x, new: x.at[info["client"]].set(new), before.clients, kept)
+        clients = with_model_at(before.clients, info["client"], kept)
 
         arrays = model.buffers.put(after.buffers, local.weights.put(after.parameters, state.arrays))
         own = after._replace(parameters=(), buffers=(), clients=clients)
@@ -210,12 +201,8 @@ class FederatedStep(AlgorithmStep):
     def _metrics(self, state: State) -> dict[str, Tree]:
         own: FederatedState = state.algorithm
         weights = self._first.weights.of(state.arrays)
-        of_round = self._round(self._first).bytes_sent(weights, own.server)
-        return {
-            "bytes_sent": of_round,
-            "bytes_sent_total": int(own.step) * of_round,
-            "clients_dropped": own.dropped,
-        }
+        traffic = self._round(self._first).traffic(weights, own.server, int(own.step))
+        return traffic | {"clients_dropped": own.dropped}
 
 
 class _ModelOfStep:

@@ -30,11 +30,9 @@ from typing import Any, ClassVar, Literal, NamedTuple, Self
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
-from research.algorithms.functions import Functions
+from research.algorithms.functions import Functions, with_leading_axis
 from research.algorithms.own_loss import TreeModule
 from research.algorithms.private.engine.clipping import (
     ClipMicrobatch,
@@ -56,6 +54,7 @@ from research.base.meanings import STATE, declare
 from research.data import Dataset, DistillationData, PoissonBatches, Source
 from research.data.dataset import by_unit
 from research.data.privacy_units import UnitExamples
+from research.data.schema import Schema
 from research.data.shapes import ShapesOnly
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
@@ -86,6 +85,7 @@ from research.privacy import (
     noise_of_sum,
 )
 from research.privacy import accounting as ledger
+from research.privacy.accounting import Spent
 from research.privacy.clipping import MIXED_EXAMPLES
 from research.privacy.exact_noise import EXACT_NOISE, CountNoise, Grid
 from research.privacy.keys import DROPOUT, NOISE, derive
@@ -234,7 +234,7 @@ class PrivateFunctions(PrivateGradient, Functions):
         shapes = jax.eval_shape(self._initial)
         past_noise = ()
         if mechanism.bands > 1:
-            past_noise = jax.tree.map(_with_leading_axis, shardings_of(single.shards))
+            past_noise = jax.tree.map(with_leading_axis, shardings_of(single.shards))
         shardings = PrivateState(
             **single.shardings._asdict(),
             bounds=replicated,
@@ -463,19 +463,20 @@ def _check_axes(sizes: Mapping[str, int]) -> None:
             )
 
 
-def _with_leading_axis(sharding: NamedSharding) -> NamedSharding:
-    """Returns the sharding of arrays with another axis in front, which is not split."""
-    return NamedSharding(sharding.mesh, P(None, *sharding.spec))
-
-
 EVALUATION_BATCH_SIZE = 512
 """Number of examples that --run.evaluate-batches counts as one batch. (`--data.batch` is the
 expected size of a random batch.)"""
 
 
+def releases_of(schema: Schema | None) -> Spent:
+    """Returns the noisy estimates that a `schema` has made before the training."""
+    return tuple((Event(noise, 1.0), 1) for noise in (schema.releases if schema else ()))
+
+
 def budget_of_units(budget: Budget, data: Dataset) -> Budget:
-    """Returns `budget` with the unit of privacy that `data` have."""
+    """Returns `budget` with the unit of privacy that `data` have, and their schema's releases."""
     units = data.units
+    budget = replace(budget, before=releases_of(data.schema))
     return budget if units is None else replace(budget, unit=units.name, meaning=units.meaning)
 
 
@@ -569,9 +570,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
 
     def budget_for(self, data: Dataset) -> Budget:
         """Returns the budget for a unit of `data`, with the releases that its schema has made."""
-        releases = () if data.schema is None else data.schema.releases
-        before = tuple((Event(noise, 1.0), 1) for noise in releases)
-        return replace(budget_of_units(self.budget, data), before=before)
+        return budget_of_units(self.budget, data)
 
     def batches_of(
         self, data: Dataset, event: Event, rows: int, microbatches: int, keys: StepKeys

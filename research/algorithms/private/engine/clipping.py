@@ -47,6 +47,7 @@ from flax import nnx
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
+from research.algorithms.functions import zeros_of
 from research.base import Tree
 from research.data.privacy_units import SIZES
 from research.learner import Batch, Learner, Sums, num_rows
@@ -177,8 +178,7 @@ def sum_over_microbatches(
         def add(number: Any, total: ClippedSum) -> ClippedSum:
             return jax.tree.map(jnp.add, total, clip(model, microbatch_at(number), bounds))
 
-        shapes = jax.eval_shape(lambda: clip(model, microbatch_at(0), bounds))
-        zeros = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), shapes)
+        zeros = zeros_of(lambda: clip(model, microbatch_at(0), bounds))
         total = jax.lax.fori_loop(0, count, add, zeros)
         return jax.lax.psum(total, "data") if manual else total
 

@@ -114,7 +114,7 @@ class ReplicatedAlgorithm(Algorithm):
         if not self._sends_everything():
             rule = on_part(rule, SentPart.of(single))
         if clips:
-            _, rule = with_local_clipping(setup, rule, single)
+            rule = _with_local_clipping(setup, rule, single)
         functions = ReplicatedFunctions(
             single,
             rule,
@@ -231,24 +231,22 @@ def _fitted_optimizer(
     return single.fitted(optimizer, is_outer=True)
 
 
-def with_local_clipping(
-    setup: Setup, rule: Rule, single: Learner | None = None
-) -> tuple[Setup, Rule]:
-    """Returns a setup whose optimizer does not clip, and a rule that clips before its exchange."""
+def _with_local_clipping(setup: Setup, rule: Rule, single: Learner) -> Rule:
+    """Returns a rule that clips before its exchange."""
     optimizer = setup.optimizer
     if not isinstance(optimizer, ScheduledOptimizer) or optimizer.clip is None:
-        return setup, rule
+        return rule
     clip = clipped_by_mup(optax.clip_by_global_norm(optimizer.clip))
     if factors := optimizer.rate_factors:  # frozen parameters do not count in the norm
         clip = with_rate_factors(clip, {name: float(f != 0) for name, f in factors.items()})
-    if single and (factors or setup.mup.parametrization):
+    if factors or setup.mup.parametrization:
         clip = single.fitted(clip)
 
     def on_gradients(gradients: Tree, state: Tree, context: StepContext) -> tuple[Tree, Tree]:
         clipped, _ = clip.update(gradients, clip.init(gradients))
         return rule.on_gradients(clipped, state, context)
 
-    return _without_clipping(setup), rule._replace(on_gradients=on_gradients)
+    return rule._replace(on_gradients=on_gradients)
 
 
 def _without_clipping(setup: Setup) -> Setup:

@@ -32,15 +32,15 @@ from research.algorithms.replicated.engine.rule import (
     ScheduledMessages,
     bytes_at,
     bytes_before,
+    checked_metrics,
     expected_of,
     first_steps,
     messages_before,
-    metrics_of,
     unchanged,
 )
 from research.base import Tree
 from research.communication import Replicas, StepContext
-from research.communication.collective import DEVICE, LOCAL_REPLICA
+from research.communication.collective import DEVICE, LOCAL_REPLICA, SPLIT, on_devices
 from research.communication.message import Expected
 from research.learner import Batch, Learner, StepMetrics, Sums, TrainState
 from research.learner.placed_model import shardings_of
@@ -51,6 +51,7 @@ from research.learner.stack import (
     stack_copies,
     stacked_sharding,
 )
+from research.learner.state import without_shardings
 from research.losses.loss import RESERVED, divisor
 from research.models.parameters import Describe, without_model
 from research.parallel.spmd.layout import axes_of_dimension
@@ -90,6 +91,7 @@ class ReplicatedState(NamedTuple):
         return self.replicas.optimizer
 
 
+@jax.jit
 def consensus_distance(parameters: Tree) -> jax.Array:
     """Returns the root mean square distance of replicas from their mean, √(1/n · Σ_r ‖w_r - w̄‖²),
     for `parameters` [replicas, ...]."""
@@ -100,18 +102,28 @@ def consensus_distance(parameters: Tree) -> jax.Array:
     return optax.tree.norm(differences) / jnp.sqrt(count)
 
 
-def traffic(scheduled_messages: list[ScheduledMessages], steps: int) -> dict[str, int]:
-    """Returns the metrics of what a replica has sent in so many `steps`."""
+def rule_metrics(
+    rule: Rule, messages: list[ScheduledMessages], steps: int, parameters: Tree, state: Tree
+) -> dict[str, Tree]:
+    """Returns the communication of a replica in so many `steps`, the distance between replicas,
+    and the metrics of the `rule`. The `parameters` and the rule's `state` are [replicas, ...].
+
+    `bytes_sent` counts the last step, and the totals count all. They are computed for one replica
+    per device, on any mesh.
+    """
     return {
-        "bytes_sent": bytes_at(scheduled_messages, steps - 1),
-        "bytes_sent_total": bytes_before(scheduled_messages, steps),
-        "messages_sent_total": messages_before(scheduled_messages, steps),
+        **rule.constant_metrics,
+        **(_means(rule.metrics, parameters, state) if rule.metrics else {}),
+        "bytes_sent": bytes_at(messages, steps - 1),
+        "bytes_sent_total": bytes_before(messages, steps),
+        "messages_sent_total": messages_before(messages, steps),
+        "consensus_distance": consensus_distance(parameters),
     }
 
 
-def mean_metrics(rule: Rule, parameters: Tree, state: Tree) -> dict[str, jax.Array]:
-    """Returns the means of a rule's `metrics`, for arrays [replicas, ...]."""
-    of_each = jax.vmap(partial(metrics_of, rule, taken=LOGGED))
+@partial(jax.jit, static_argnums=0)
+def _means(metrics: Callable[[Tree, Tree], Tree], parameters: Tree, state: Tree) -> Tree:
+    of_each = jax.vmap(lambda *own: checked_metrics(metrics(*own), taken=LOGGED))
     return jax.tree.map(jnp.mean, of_each(parameters, state))
 
 
@@ -172,7 +184,7 @@ class Exchanges:
     def screen(self, *trees: Tree) -> None:
         """Lets the replica take part only if all `trees` are finite."""
         if self._drops:
-            self.can_update = is_finite(*trees)
+            self.can_update = is_finite(trees)
             self.context = self.context._replace(alive=self.can_update)
 
     def on_gradients(self, gradients: Tree) -> Tree:
@@ -261,11 +273,7 @@ class ReplicatedFunctions(Functions):
         self.copies = count
         self.define(shapes, shardings)
         self._specs = tuple(sharding.spec for sharding in jax.tree.leaves(exchanged.parameters))
-        self._distance = jax.jit(consensus_distance, out_shardings=whole)
-        complete_shapes = jax.tree.map(
-            lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype),
-            single.abstract_state.parameters,
-        )
+        complete_shapes = without_shardings(single.abstract_state.parameters)
         self._scheduled_messages = rule.scheduled_messages(
             complete_shapes, Replicas(count, describe=describe)
         )
@@ -285,30 +293,13 @@ class ReplicatedFunctions(Functions):
         return super()._evaluated(self._average_model(state))
 
     def extra_metrics(self, step: int, state: ReplicatedState) -> dict[str, Any]:
-        """Returns the communication of a replica and the distance between replicas.
-
-        `bytes_sent` counts the last step. `bytes_sent_total` and `messages_sent_total` count all
-        `step` steps. They are computed for one replica per device, on any mesh.
-        Some rules add constants such as `spectral_gap`, or metrics of their state.
-        """
-        return {
-            **self.rule.constant_metrics,
-            **(self._rule_metrics(state) if self.rule.metrics else {}),
-            **traffic(self._scheduled_messages, step),
-            "consensus_distance": self._distance(state.parameters),
-        }
-
-    @cached_property
-    def _rule_metrics(self) -> Callable[[ReplicatedState], dict[str, jax.Array]]:
-        def means(state: ReplicatedState) -> dict[str, jax.Array]:
-            return mean_metrics(self.rule, state.parameters, state.replicas.exchange)
-
-        return jax.jit(means, out_shardings=self.replicated)
+        arrays = state.parameters, state.replicas.exchange
+        return rule_metrics(self.rule, self._scheduled_messages, step, *arrays)
 
     def metrics_before(self, step: int, state: ReplicatedState) -> dict[str, Any]:
         """Returns the distance before a step with a periodic exchange, which would erase it."""
         earlier, now = (bytes_at(self._scheduled_messages, max(step - n, 0)) for n in (2, 1))
-        return {"consensus_distance": self._distance(state.parameters)} if now > earlier else {}
+        return {"consensus_distance": consensus_distance(state.parameters)} if now > earlier else {}
 
     def costly_metrics(self, state: ReplicatedState, batch: Batch) -> dict[str, Any]:
         return {"distance_before_exchange": self._distance_after_update(state, batch)}
@@ -460,18 +451,12 @@ def step_on_devices(
 
     # An array instead of `axis_index`, which the partitioner of the other axes cannot handle.
     numbers = jnp.arange(replicas.count, dtype=jnp.int32)
-    return jax.shard_map(
-        on_device,
-        in_specs=(P(), P(DEVICE), P(DEVICE), P(DEVICE)),
-        out_specs=(P(DEVICE), P()),
-        axis_names={DEVICE},
-        check_vma=False,
-    )(step, numbers, stacked, batch)
+    return on_devices(on_device, (step,), numbers, stacked, batch, out_specs=(SPLIT, P()))
 
 
-def is_finite(*trees: Tree) -> jax.Array:
+def is_finite(tree: Tree) -> jax.Array:
     """Returns whether all numbers are finite, bool []."""
-    return jnp.isfinite(sum(jnp.sum(jnp.abs(leaf)) for leaf in jax.tree.leaves(trees)))
+    return jnp.isfinite(sum(jnp.sum(jnp.abs(leaf)) for leaf in jax.tree.leaves(tree)))
 
 
 def where(condition: jax.Array | None, tree: Tree, otherwise: Tree) -> Tree:

@@ -103,10 +103,9 @@ def on_part(rule: Rule, part: SentPart) -> Rule:
     )
 
 
-def metrics_of(rule: Rule, parameters: Tree, state: Tree, taken: Container[str]) -> dict[str, Tree]:
+def checked_metrics(metrics: object, taken: Container[str]) -> dict[str, Tree]:
     """Returns the `metrics` of a rule for one replica. Raises UserError unless they are scalars
     whose names are not `taken`."""
-    metrics = rule.metrics(parameters, state) if rule.metrics else {}
     if not isinstance(metrics, Mapping):
         raise UserError("the `metrics` of a rule must return a dict: return {name: scalar}")
     for name, value in metrics.items():

@@ -26,11 +26,9 @@ from research.algorithms.integer_state import mean_of_rows
 from research.algorithms.replicated.engine.functions import (
     Exchanges,
     Replica,
-    consensus_distance,
     like_parameters,
-    mean_metrics,
+    rule_metrics,
     step_on_devices,
-    traffic,
 )
 from research.algorithms.replicated.engine.rule import Rule, unchanged, with_dtypes_of
 from research.algorithms.setup import Setup
@@ -199,18 +197,11 @@ class ReplicatedStep(AlgorithmStep):
         shapes = local.weights.of(local.state_shapes)
         alone = Replicas(replicas.count, describe=replicas.describe)
         weights = local.weights.of(state.arrays)
-        metrics = {
-            **rule.constant_metrics,
-            **(mean_metrics(rule, weights, own.rule) if rule.metrics else {}),
-            **traffic(rule.scheduled_messages(shapes, alone), int(own.step)),
-            "consensus_distance": _distance(weights),
-        }
+        messages = rule.scheduled_messages(shapes, alone)
+        metrics = rule_metrics(rule, messages, int(own.step), weights, own.rule)
         if self._drops:
             metrics["replicas_dropped"] = jnp.sum(own.dropped)
         return metrics
-
-
-_distance = jax.jit(consensus_distance)
 
 
 def _of_all(local: LocalStep, number: int, rows: jax.Array, alive: jax.Array | None) -> jax.Array:
