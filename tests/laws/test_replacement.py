@@ -18,7 +18,9 @@ from flax import nnx
 
 import research
 from research.errors import RunError, UserError
-from research.parallel.steps import scalars
+from research.parallel.library.placing.placed_copies import PlacedCopies
+from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep
+from research.parallel.steps import gradient, modules, scalars
 
 EQUINOX = SimpleNamespace(
     jit=eqx.filter_jit, grad=eqx.filter_grad, value_and_grad=eqx.filter_value_and_grad
@@ -177,6 +179,40 @@ def created_state_that_draws_from_numpy(api):
     return step(weights, X), random.normal()
 
 
+@jax.tree_util.register_pytree_node_class
+class Matrix:
+    def __init__(self, values):
+        self.values = values
+        self.width = values.shape[-1]
+
+    def tree_flatten(self):
+        return [self.values], None
+
+    @classmethod
+    def tree_unflatten(cls, _, children):
+        return cls(*children)
+
+
+@script_for(jax)
+def pytrees_whose_constructor_reads_a_shape(api):
+    def scaled(weights, batch):
+        return loss(weights["w"].values, batch.values) / batch.width, batch
+
+    @api.jit
+    def step(weights, *, batch):
+        gradients, batch = api.grad(scaled, has_aux=True)(weights, batch)
+        return jax.tree.map(jnp.subtract, weights, gradients), batch
+
+    def create():
+        return {"w": Matrix(jnp.array(W))}
+
+    weights = step.init(create, batch=Matrix(X)) if api is research else create()
+    assert api is jax or step.check(weights, batch=Matrix(X))
+    for _ in range(3):  # the last call takes the shortcut
+        weights, batch = step(weights, batch=Matrix(X))
+    return weights["w"].values, batch.width
+
+
 def own_mesh(kind=jax.sharding.AxisType.Auto):
     return jax.make_mesh((4, 2), ("batch", "width"), axis_types=(kind, kind))
 
@@ -199,6 +235,39 @@ def shard_map_around_the_gradient(api):
     with jax.set_mesh(own_mesh()):
         step = api.jit(lambda w, x: w - mapped(api.grad(loss))(w, x))
         return step(step(W, X), X) + 1
+
+
+@script_for(jax)
+def shard_map_under_a_mesh_with_our_names(api):
+    """The variance of a shard depends on the number of shards."""
+
+    def of_shards(weights, x):
+        specs = {"in_specs": (jax.P(), jax.P("data")), "out_specs": jax.P()}
+        return jax.shard_map(lambda *own: jax.lax.pmean(loss(*own), "data"), **specs)(weights, x)
+
+    with jax.set_mesh(jax.sharding.Mesh(np.reshape(jax.devices(), (2, 4)), ("data", "fsdp"))):
+        return api.jit(api.grad(of_shards))(W, X)
+
+
+@script_for(jax)
+def shard_map_from_outside_of_a_compiled_step(api):
+    with jax.set_mesh(own_mesh()):
+        return api.jit(api.grad(mapped(loss))).lower(W, X).compile()(W, X)
+
+
+@script_for(jax)
+def size_of_an_own_axis(api):
+    def step(weights, x):
+        return api.grad(loss)(weights, x) / jax.sharding.get_abstract_mesh().shape["batch"]
+
+    with jax.set_mesh(own_mesh()):
+        return api.jit(step)(W, X)
+
+
+@script_for(jax)
+def explicit_axes_that_split_no_argument(api):
+    with jax.set_mesh(own_mesh(jax.sharding.AxisType.Explicit)):
+        return jnp.array(W) - api.jit(api.grad(loss))(W, X)
 
 
 @script_for(jax)
@@ -375,6 +444,26 @@ def donated_model_with_a_float(api):
     return step(x, model), model.weights.is_deleted(), x.is_deleted()
 
 
+@script_for(EQUINOX)
+def integer_with_more_than_32_bits(api):
+    step = api.jit(lambda model, x, seed: first_gradient(api, model, x) * (seed % 7))
+    return step(perceptron(), X, 2**40)
+
+
+@script_for(EQUINOX)
+def float_beside_a_module(api):
+    step = api.jit(api.grad(lambda pair, x: jax.vmap(pair[0])(x).var() * pair[1]))
+    return step((perceptron(), 2.0), X)
+
+
+@script_for(EQUINOX)
+def function_and_numbers_without_a_module(api):
+    def of_rows(parts, x, rows):
+        return loss(parts["w"], parts["activation"](x[:rows])) * parts["scale"]
+
+    return api.jit(api.grad(of_rows))({"w": W, "activation": jnp.sin, "scale": 2.0}, X, 8)
+
+
 # The law ------------------------------------------------------------------------------------------
 
 
@@ -456,19 +545,86 @@ def test_check_takes_a_variable_that_the_step_only_reads():
     assert step.check(Network(), nnx.Variable(jnp.float32(2)), X)
 
 
-@pytest.mark.parametrize("library", ["jax", "equinox"])
-def test_check_finds_a_wrong_rule_for_the_arguments(library, monkeypatch):
-    def of_jax(weights, x, sync):
-        return weights - research.grad(loss)(weights, x) * jnp.where(~sync, 0, 1)
+# Planted faults in the handling of arguments -----------------------------------------------------
 
-    def of_equinox(model, x, level):
-        return first_gradient(research, model, x * 2**-level)
 
-    function, arguments, wrong = {
-        "jax": (of_jax, (W, X, True), scalars.Rule(static_flags=True)),
-        "equinox": (of_equinox, (perceptron(), X, 2), scalars.Rule(static_flags=True)),
-    }[library]
-    assert research.jit(function).check(*arguments)
-    monkeypatch.setattr(scalars.Scalars, "_rule_for", lambda *_: wrong)
+def of_jax(weights, x, sync, rate, *, shift):
+    return weights - rate * research.grad(loss)(weights, x + shift) * jnp.where(~sync, 0, 1)
+
+
+def of_equinox(model, x, level, decay):
+    return first_gradient(research, model, x * 2**-level) * (1 - decay) * 1e8
+
+
+def of_nnx(model, x):
+    descend(research, model, x)
+    return model(x)
+
+
+CALLS = {
+    of_jax: lambda: ((W, X, True, 0.5), {"shift": X[0]}),
+    of_equinox: lambda: ((perceptron(), X, 2, 1 - 1e-8), {}),
+    of_nnx: lambda: ((Network(), X), {}),
+}
+
+
+def with_rule(**static):
+    return scalars.Scalars, "_rule_for", lambda *_: scalars.Rule(**static)
+
+
+def with_leaves(change):
+    """Changes the leaves that the function gets on the mesh."""
+    as_written = MeshStep.as_written
+    return MeshStep, "as_written", lambda step, call: as_written(step, jax.tree.map(change, call))
+
+
+def with_placed(change):
+    placed = PlacedCopies.placed
+    return PlacedCopies, "placed", lambda *given: [*map(jnp.asarray, map(change, placed(*given)))]
+
+
+def with_hidden(change):
+    """Changes the call whose static values `research.jit` has hidden."""
+    flat = MeshStep.flat
+    return MeshStep, "flat", lambda *arguments: Flat.of(change(flat(*arguments).call()))
+
+
+def without_updates_of_the_loss():
+    return gradient, "after_update", lambda _, returned: modules.merge_modules(returned)[1]
+
+
+def if_shaped(shape, change):
+    return lambda leaf: change(leaf) if jnp.shape(leaf) == shape else leaf
+
+
+def if_typed(dtype, change):
+    return lambda leaf: change(leaf) if jnp.result_type(leaf) == dtype else leaf
+
+
+PLANTED = {
+    "a flag is static": (of_jax, with_rule(static_flags=True)),
+    "an integer is traced": (of_equinox, with_rule(static_flags=True)),
+    "a flag is inverted": (of_jax, with_leaves(if_typed(bool, jnp.logical_not))),
+    "a number is truncated": (of_jax, with_leaves(if_shaped((), lambda x: x // 1))),
+    "a batch is rounded": (of_jax, with_placed(if_shaped(X.shape, partial(np.round, decimals=1)))),
+    "a batch loses rows": (of_jax, with_placed(if_shaped(X.shape, lambda x: x[[0, 1] * 8]))),
+    "weights are transposed": (of_jax, with_placed(if_shaped(W.shape, jnp.transpose))),
+    "a keyword is stale": (of_jax, with_hidden(lambda call: (call[0], {"shift": X[1]}))),
+    "a counter is too high": (of_nnx, with_leaves(if_typed(jnp.int32, lambda count: count + 1))),
+    "a loss loses its updates": (of_nnx, without_updates_of_the_loss()),
+}
+
+
+@pytest.mark.parametrize("function", CALLS)
+def test_check_passes_without_a_fault(function):
+    arguments, named = CALLS[function]()
+    assert research.jit(function, mesh={"data": 2}).check(*arguments, **named)
+
+
+@pytest.mark.parametrize("name", PLANTED)
+def test_check_finds_a_fault_in_the_handling_of_arguments(name, monkeypatch):
+    function, fault = PLANTED[name]
+    arguments, named = CALLS[function]()
+    monkeypatch.setattr(*fault)
     with pytest.raises(RunError, match="differs"):
-        research.jit(function).check(*arguments)
+        research.jit(function, mesh={"data": 2}).check(*arguments, **named)

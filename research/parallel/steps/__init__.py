@@ -7,6 +7,7 @@ initial_state.py   the trace of the function that creates the state
 lowered.py         the lowered and the compiled step
 gradient.py        `research.value_and_grad`, which asks the step around it how to differentiate
 modules.py         NNX modules that change in place, and the settings in Equinox modules
+unbuilt.py         pytrees whose constructor needs real arrays
 survey.py          a first trace with shapes: the losses, and where their inputs come from
 lifting.py         a closure as `loss(weights, batch, *others)`
 examples.py        the inputs of a program that hold its examples

@@ -4,6 +4,7 @@ A differentiated program has lost its `custom_vjp`, its `stop_gradient` and its 
 microbatches and stages need the loss itself. So the gradient has a name of its own.
 """
 
+import sys
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
 from typing import NamedTuple, Protocol
@@ -14,17 +15,20 @@ import jax.numpy as jnp
 from research.base import Tree
 from research.errors import UserError, located
 from research.parallel.jaxprs.strict_flags import lifting_flags, with_user_flags
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.library.checking.comparison import Call, Function
-from research.parallel.library.losses.trees import restore_static
+from research.parallel.library.losses.trees import EVERYWHERE, hide_static, restore_static
 from research.parallel.steps.modules import (
     after_update,
+    equinox_modules,
     has_modules,
-    hide_settings,
+    is_module,
     is_split_module,
     modules_of,
     returning_modules,
     trained_part,
 )
+from research.parallel.steps.unbuilt import built, unbuilt
 
 Objective = Callable[[Tree], tuple[jax.Array, Tree]]
 """`objective(weights)` returns a loss, and any further results. It closes over all else."""
@@ -44,6 +48,9 @@ Argnums = int | DiffState | Sequence[int | DiffState]
 DIFFERENTIATE = jax.make_user_context(None)
 """The `Differentiate` of the step that is being traced, or None for JAX's. JAX keeps the traces of
 inner functions, such as the body of a scan. This value is a part of their keys."""
+
+STATIC_NUMBERS = jax.make_user_context(False)
+"""Whether the step has the rule of `equinox.filter_jit`, whose scripts train no Python float."""
 
 OBSERVE = jax.make_user_context(None)
 """A function `observe(loss, weights, gradients)` that is traced after each outermost gradient."""
@@ -104,7 +111,8 @@ def value_and_grad(
     @wraps(fun)
     def differentiated(*arguments: Tree, **named: Tree) -> Tree:
         with located():
-            (loss, aux), gradients = _with_modules(request, (arguments, named))
+            differentiate = _by_library if OUTERMOST.value.is_reference else _with_modules
+            (loss, aux), gradients = differentiate(request, (arguments, named))
         return ((loss, aux) if has_aux else loss), gradients
 
     return differentiated
@@ -184,6 +192,19 @@ class _Request(NamedTuple):
         return loss, aux
 
 
+def _by_library(request: _Request, call: Call) -> Tree:
+    """Is `_with_modules` for the reference of `check`. A module gets the gradient of its own
+    library, so that a fault in our handling of modules shows."""
+    arguments, named = call
+    function = partial(request.loss_and_aux, **named)
+    if request.argnums == 0 and arguments and not request.rare_options:
+        if is_module(arguments[0]):
+            return sys.modules["flax.nnx"].value_and_grad(function, has_aux=True)(*arguments)
+        if equinox_modules(arguments[0]):
+            return sys.modules["equinox"].filter_value_and_grad(function, has_aux=True)(*arguments)
+    return _with_modules(request, call)
+
+
 def _with_modules(request: _Request, call: Call) -> Tree:
     """Returns ((loss, aux), gradients), and updates the NNX modules among the arguments."""
     if not has_modules(call):
@@ -210,7 +231,8 @@ def _differentiated(request: _Request, function: Function, call: Call) -> Tree:
         given = [*arguments]
         for argument, own in zip(chosen, [weights] if is_single else weights, strict=True):
             given[argument.position] = argument.with_weights(own)
-        return function(*given, **named)
+        loss, aux = function(*given, **named)
+        return loss, unbuilt(aux)
 
     weights = chosen[0].weights if is_single else tuple(each.weights for each in chosen)
     with OBSERVE(None):
@@ -221,7 +243,8 @@ def _differentiated(request: _Request, function: Function, call: Call) -> Tree:
             results, gradients = differentiate(with_user_flags(objective), weights)
     if OBSERVE.value is not None:
         lifting_flags(OBSERVE.value)(request.function, weights, gradients)
-    return results, gradients
+    loss, aux = results
+    return (loss, built(aux)), built(gradients)
 
 
 class _Argument:
@@ -234,7 +257,11 @@ class _Argument:
                 f"argnums has {self.position}, but the loss gets {len(arguments)} arguments by "
                 "position: pass the weights without a keyword"
             )
-        self._leaves, self._structure = jax.tree.flatten(hide_settings(arguments[self.position]))
+        argument = unbuilt(arguments[self.position])
+        is_filtered = STATIC_NUMBERS.value or equinox_modules(argument)
+        if is_filtered and not isinstance(argument, float):
+            argument = hide_static(argument, EVERYWHERE)
+        self._leaves, self._structure = jax.tree.flatten(hide_static(argument))
 
         def of_module(node: Tree) -> Tree:
             wanted = getattr(selector, "filter", None)
@@ -262,4 +289,4 @@ class _Argument:
         leaves = [*self._leaves]
         for number, weight in zip(self._trained, jax.tree.leaves(weights), strict=True):
             leaves[number] = weight
-        return restore_static(jax.tree.unflatten(self._structure, leaves))
+        return built(restore_static(jax.tree.unflatten(self._structure, leaves)))

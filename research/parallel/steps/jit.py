@@ -19,6 +19,7 @@ from research.errors import UserError, located, place_of_caller, place_of_error
 from research.hosts.group.log import warn_of_cost
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import Returned, is_traced
+from research.parallel.jaxprs.rewriting import equations_of, place_of
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.library.checking.comparison import Call, Function
@@ -32,6 +33,7 @@ from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, Step
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.mesh import AXES, describe
 from research.parallel.steps import replaced_jits
+from research.parallel.steps.gradient import STATIC_NUMBERS
 from research.parallel.steps.initial_state import creation_of
 from research.parallel.steps.lowered import LoweredStep
 from research.parallel.steps.modules import (
@@ -47,7 +49,8 @@ from research.parallel.steps.modules import (
 )
 from research.parallel.steps.planner import Planned, Planner
 from research.parallel.steps.scalars import SCALARS, Scalars
-from research.parallel.steps.survey import forward_program
+from research.parallel.steps.survey import forward_program, trace_step
+from research.parallel.steps.unbuilt import built, unbuilt
 from research.parallel.weight_rules.own_meshes import is_about_own_mesh
 
 OPTIONS_OF_SHARD = [field.name for field in fields(Options)]
@@ -153,19 +156,21 @@ class Jit:
         self._of_jax = of_jax
         self._of_shard = of_shard
         self._devices = devices
-        self._planner = Planner(of_shard, devices)
+        self._planner = Planner(of_shard, devices, runs_alone=True)
         self._scalars = Scalars(had_filter_jit="donate" in stated)
         self._on_own_mesh: Function | None = None
         """The replaced `jit`, if the script has turned out to shard the step itself."""
-        self._had_modules = True
-        """Whether the last call had NNX modules, or there was none."""
+        self._was_converted = True
+        """Whether the last call had NNX modules or unbuilt pytrees, or there was none."""
         self._name: str = getattr(function, "__name__", "the step")
         live_steps.add(self)
 
         @wraps(function)
         def step(*arguments: Tree, **named: Tree) -> Tree:
-            with user_constraints():
-                return with_user_flags(function)(*arguments, **named)
+            named = {name: built(argument) for name, argument in named.items()}
+            has_static_numbers = STATIC_NUMBERS.value or self._scalars.rule.static_numbers
+            with user_constraints(), STATIC_NUMBERS(has_static_numbers):
+                return unbuilt(with_user_flags(function)(*built(arguments), **named))
 
         self._plain = step
         self._functional = self._mesh_step(step, of_jax)
@@ -204,29 +209,36 @@ class Jit:
         if jax.config.jax_disable_jit:
             return self._function(*arguments, **named)
         if OUTERMOST.value.is_reference:
-            return self._reference((arguments, named))(*arguments, **named)
-        if _is_inside_step():
+            return built(self._reference((arguments, named))(*arguments, **named))
+        if is_tracing() and _has_our_axes():  # a step or a sharded loss around it plans for both
             return self._run_inside(arguments, named)
-        is_first = self._planner.last is None and self._on_own_mesh is None
-        if is_first and _is_on_explicit_mesh((arguments, named)):
-            self._leave_to_script((arguments, named), place_of_caller())
+        return self._on_either_mesh("__call__", self._run, arguments, named)
+
+    def _on_either_mesh(
+        self, name: str, method: Function, arguments: tuple[Tree, ...], named: dict[str, Tree]
+    ) -> Tree:
+        """Calls our `method`, or the one with this `name` of the replaced `jit`."""
         if self._on_own_mesh is None:
             try:
-                result = self._run(arguments, named)
-            except ValueError as error:
-                if not is_about_own_mesh(error):
-                    raise
-                self._leave_to_script((arguments, named), place_of_error(error))
-            else:
-                for listener in tuple(after_traced_step):
-                    listener(self, self._planner.last, arguments, named)
-                return result
-        assert self._on_own_mesh is not None
-        return self._on_own_mesh(*arguments, **named)
+                if self._planner.last is None:
+                    self._check_explicit_axes((arguments, named))
+                return method(arguments, named)
+            except _NeedsOwnMesh as error:
+                self._leave_to_script((arguments, named), error.place)
+        return getattr(self._on_own_mesh, name)(*arguments, **named)
+
+    def _check_explicit_axes(self, call: Call) -> None:
+        """Under a mesh with explicit axes, JAX cannot compute with results from ours. A script that
+        states a plan still gets it, unless it has split an argument on its own mesh."""
+        if not jax.sharding.get_abstract_mesh().explicit_axes:
+            return
+        arrays = [leaf for leaf in jax.tree.leaves(call) if isinstance(leaf, jax.Array)]
+        is_split = any(any(jax.typeof(array).sharding.spec) for array in arrays)
+        if is_split or self._of_shard == options_of():
+            raise _NeedsOwnMesh(place_of_caller())
 
     def _leave_to_script(self, call: Call, place: str | None) -> None:
         """Lets the replaced `jit` run a step that needs the script's mesh at this `place`."""
-        place = place or "an unknown line"
         if self._of_shard != options_of():
             raise UserError(
                 f"{place}: the step needs the script's own mesh, on which the options of "
@@ -242,13 +254,17 @@ class Jit:
     def _run(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         # The search for modules walks through all arrays. A shortcut refuses any module anyway.
         returned = None
-        if not self._had_modules:
+        if not self._was_converted:
             returned = self._by_shortcut(self._functional, arguments, named)
-        if returned:
-            return returned.result
+        result = built(returned.result) if returned else self._run_converted(arguments, named)
+        for listener in tuple(after_traced_step):
+            listener(self, self._planner.last, arguments, named)
+        return result
+
+    def _run_converted(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         with self._split(arguments, named) as call:
-            self._had_modules = call.step is self._in_place
-            returned = self._by_shortcut(*call) if self._had_modules else None
+            self._was_converted = call.step is self._in_place or call.arguments is not arguments
+            returned = self._by_shortcut(*call) if self._was_converted else None
             if returned is None:
                 returned = Returned(call.step.in_full(self._flat(call), call.arguments, call.named))
             return self._written_back(call, returned.result)
@@ -265,9 +281,9 @@ class Jit:
 
     def _written_back(self, call: PureCall, result: Tree) -> Tree:
         """Returns the user's result, and updates the caller's NNX objects."""
-        if call.step is self._functional:
-            return result
-        return after_update_of((call.arguments, call.named), result)
+        if call.step is self._in_place:
+            result = after_update_of((call.arguments, call.named), result)
+        return built(result)
 
     def _by_shortcut(
         self, step: MeshStep, arguments: tuple[Tree, ...], named: dict[str, Tree]
@@ -285,10 +301,13 @@ class Jit:
             *arguments: the arguments of the step, as arrays or shapes.
             **named: its keyword arguments.
         """
+        return self._on_either_mesh("lower", self._lower, arguments, named)
+
+    def _lower(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> LoweredStep:
         with self._pure_call(arguments, named) as call:
             lowered = call.step.lower(*call.arguments, **call.named)
         static = static_positions(self._function, self._of_jax)
-        return cast(Lowered, LoweredStep(lowered, self, (arguments, named), static))
+        return LoweredStep(lowered, self, (arguments, named), static)
 
     @lifting_flags
     def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
@@ -313,7 +332,7 @@ class Jit:
             shapes = restore_static(call.step.trace(*call.arguments, **call.named).out_info)
         if call.step is self._in_place:
             _, shapes = shapes  # the modules come before the results
-        return shapes
+        return built(shapes)
 
     @no_strict_flags()
     def check(self, /, *arguments: Tree, **named: Tree) -> bool:
@@ -371,7 +390,7 @@ class Jit:
         """
         prepare_own_loop()
         one_device = as_mesh({}, (self._devices or jax.local_devices())[:1])
-        creation = creation_of(with_user_flags(create), one_device)
+        creation = creation_of(lambda: unbuilt(with_user_flags(create)()), one_device)
         state = shapes_on_no_mesh(merge_modules(creation.shapes))
         is_spread = isinstance(state, tuple) and not self._binds(state, *arguments, **named)
         first = state if is_spread else (state,)
@@ -380,7 +399,7 @@ class Jit:
         created = create_on(
             shardings.mesh, creation.names, creation.function, (), hide_settings, shardings.of
         )
-        return merge_modules(created)
+        return built(merge_modules(created))
 
     def _binds(self, /, *arguments: Tree, **named: Tree) -> bool:
         try:
@@ -401,19 +420,21 @@ class Jit:
     @contextmanager
     def _split(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Iterator[PureCall]:
         if self._on_own_mesh is not None:
-            raise UserError("this step runs on the script's own mesh: compile it with `jax.jit`")
-        with located():
-            if has_modules((arguments, named)):
-                with modules_of((arguments, named)) as pure:
+            raise _NeedsOwnMesh(place_of_caller())
+        with located(), _noticing_own_mesh():
+            call = unbuilt(arguments), {name: unbuilt(each) for name, each in named.items()}
+            if has_modules(call):
+                with modules_of(call) as pure:
                     yield PureCall(self._in_place, *pure)
             else:
-                yield PureCall(self._functional, arguments, named)
+                yield PureCall(self._functional, *call)
 
     def _flat(self, call: PureCall) -> Flat:
         """Returns the traced leaves of a `call`. The first call also makes the first plan."""
         is_first = self._planner.last is None
         if is_first:
             prepare_own_loop()
+            _check_shard_maps(call)
         flat = self._scalars.flat(call.step, (call.arguments, call.named))
         if is_first:
             _check_refs(call, self._planner.planned(call.step.as_written, flat).plan.mesh)
@@ -450,16 +471,44 @@ def _check_refs(call: PureCall, mesh: Mesh) -> None:
             )
 
 
-def _is_on_explicit_mesh(call: Call) -> bool:
-    """Returns whether the script has set a mesh with explicit axes, and split an argument on it.
-    JAX could not compute there with results from our mesh."""
-    if not jax.sharding.get_abstract_mesh().explicit_axes:
-        return False
-    arrays = [leaf for leaf in jax.tree.leaves(call) if isinstance(leaf, jax.Array)]
-    return any(any(jax.typeof(array).sharding.spec) for array in arrays)
+class _NeedsOwnMesh(UserError):
+    """A `place` in the step needs the script's mesh. Only the replaced `jit` can run that."""
+
+    def __init__(self, place: str | None):
+        super().__init__(
+            "the step needs the script's own mesh, so it has no plan: only call or lower it, and "
+            "use `jax.jit` for anything else"
+        )
+        self.at(place or "an unknown line")
 
 
-def _is_inside_step() -> bool:
-    """Returns whether another step or a sharded loss is being traced. It plans for both."""
-    has_our_axes = {*AXES} <= {*jax.sharding.get_abstract_mesh().axis_names}
-    return has_our_axes and is_tracing()
+@contextmanager
+def _noticing_own_mesh() -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, KeyError) as error:
+        if not is_about_own_mesh(error):
+            raise
+        raise _NeedsOwnMesh(place_of_error(error)) from error
+
+
+def _check_shard_maps(call: PureCall) -> None:
+    """Looks for a `shard_map` under the script's `jax.set_mesh`, before any trace on our mesh.
+
+    It would keep the first mesh under which it is traced, and our axes may have the script's names.
+    """
+    mesh = jax.sharding.get_abstract_mesh()
+    if mesh.empty or not mesh.are_all_axes_auto or _has_our_axes():
+        return
+    flat = Flat.of(call.step.hidden((call.arguments, call.named), hide_settings))
+    try:
+        program = trace_step(call.step.as_written, flat, mesh, differentiate=None)
+    except Exception:  # it may need our axes or static numbers, and a mistake shows again later
+        return
+    for equation in equations_of(program):
+        if equation.primitive.name == "shard_map":
+            raise _NeedsOwnMesh(place_of(equation))
+
+
+def _has_our_axes() -> bool:
+    return {*AXES} <= {*jax.sharding.get_abstract_mesh().axis_names}

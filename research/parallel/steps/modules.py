@@ -63,8 +63,9 @@ def is_split_module(node: object) -> bool:
     return isinstance(node, SplitModule)
 
 
-def _is_module(node: object) -> bool:
-    return isinstance(node, _nnx().Pytree)
+def is_module(node: object) -> bool:
+    """Returns whether `node` is an NNX module, optimizer, metric or `Rngs`."""
+    return _nnx() is not None and isinstance(node, _nnx().Pytree)
 
 
 def _is_variable(node: object) -> bool:
@@ -99,7 +100,7 @@ def split_modules(tree: Tree, tag: str | None = None) -> Tree:
     with _nnx().split_context(tag) as context:
 
         def split(node: Tree) -> Tree:
-            return SplitModule(*context.split(node)) if _is_module(node) else node
+            return SplitModule(*context.split(node)) if is_module(node) else node
 
         return jax.tree.map(split, tree, is_leaf=changes_in_place)
 
@@ -139,7 +140,7 @@ def returning_modules(function: Callable[..., Tree]) -> Callable[..., Tree]:
             if _is_variable(node):
                 is_same = [*map(id, jax.tree.leaves(node))] == [*map(id, before[id(node)])]
                 return None if is_same else node
-            return node if _is_module(node) else None
+            return node if is_module(node) else None
 
         return split_modules((jax.tree.unflatten(structure, map(if_changed, nodes)), result), _TAG)
 
@@ -265,5 +266,5 @@ def with_flags_as_arrays(tree: Tree) -> Tree:
     def as_array(leaf: Tree) -> Tree:
         return np.bool_(leaf) if isinstance(leaf, bool) else leaf
 
-    is_module = _is_equinox_module if "equinox" in sys.modules else None
-    return jax.tree.map(as_array, tree, is_leaf=is_module)
+    is_leaf = _is_equinox_module if "equinox" in sys.modules else None
+    return jax.tree.map(as_array, tree, is_leaf=is_leaf)

@@ -6,13 +6,14 @@ where Python computes with them before they meet an array:
     ~sync          False if `sync` is a traced True, and -2 for Python's
     2**-level      0 if `level` is a traced 2, and 0.25 for Python's
 
-A script does not name the `jit` that it had, but usually shows it: without an Equinox module it had
+A script does not name the `jit` that it had, but usually shows it: without Equinox it had
 JAX's, and with arguments or code that JAX cannot trace it had another. If it shows nothing, a trace
 tells whether both rules agree. Where they may not, the call is refused.
 """
 
 import inspect
 import re
+import sys
 from collections.abc import Collection, Hashable
 from functools import partial
 from typing import NamedTuple, NoReturn
@@ -29,13 +30,14 @@ from research.hosts.system.jax_internals import is_tracing
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.rewriting import place_of
-from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
 from research.parallel.library.checking.comparison import Call
 from research.parallel.library.losses.explicit_axes import call_with_explicit_axes
 from research.parallel.library.losses.trees import ARRAYS, EVERYWHERE, hide_static
 from research.parallel.library.meshes import as_mesh
+from research.parallel.library.placing.step_shardings import Form
 from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep
-from research.parallel.steps.gradient import DIFFERENTIATE, Objective
+from research.parallel.steps.gradient import DIFFERENTIATE, STATIC_NUMBERS, Objective
 from research.parallel.steps.modules import equinox_modules, hide_settings, with_flags_as_arrays
 from research.parallel.weight_rules.own_meshes import NO_MESH
 
@@ -80,20 +82,20 @@ class Scalars:
 
     def flat(self, step: MeshStep, call: Call) -> Flat:
         """Returns the traced leaves of a `call`. Raises UserError if its rule is in doubt."""
-        flat = step.flat(*call)
-        if _key_of(flat) not in self._judged:
+        hidden = step.hidden(call)
+        if _key_of(hidden) not in self._judged:
             self.rule = self._rule_for(_Trial(step, call))
-            flat = step.flat(*call)
-            self._judged.add(_key_of(flat))
-        return flat
+            hidden = step.hidden(call)
+            self._judged.add(_key_of(hidden))
+        return Flat.of(hidden)
 
     def _rule_for(self, trial: "_Trial") -> Rule:
         if self.rule.static_numbers:
             return self.rule
-        if not equinox_modules(trial.call):
+        had_filter_jit = trial.shows_filter_jit()
+        if not (had_filter_jit or equinox_modules(trial.call)):
             return self._rule_without_equinox(trial)
 
-        had_filter_jit = trial.shows_filter_jit()
         if trial.scalars and not had_filter_jit:
             program = trial.program(static=())
             had_filter_jit = program is None
@@ -108,7 +110,8 @@ class Scalars:
         program = trial.program(static)
         if program is not None and trial.doubt(program, static, is_exact=had_filter_jit) is None:
             return Rule(static_flags=True)
-        trial.trace(static=trial.scalars)  # a mistake in the step must not change its rule
+        with STATIC_NUMBERS(True):  # a mistake in the step must not change its rule
+            trial.trace(static=trial.scalars)
         return Rule(static_flags=True, static_numbers=True)
 
     def _rule_without_equinox(self, trial: "_Trial") -> Rule:
@@ -127,9 +130,10 @@ class Scalars:
         return self.rule
 
 
-def _key_of(flat: Flat) -> Hashable:
-    """Returns what decides the rule. A signature takes a Python number for a weak array."""
-    return flat.signature, *map(type, flat.leaves)
+def _key_of(call: Call) -> tuple[object, ...]:
+    """Returns what decides the rule. A Python number has no form yet, since it may be too large."""
+    leaves, structure = jax.tree.flatten(call)
+    return structure, *(Form.of(x) if isinstance(x, ARRAYS) else type(x) for x in leaves)
 
 
 class _Doubt(NamedTuple):
@@ -171,7 +175,7 @@ class _Trial:
 
     def shows_filter_jit(self) -> bool:
         """Returns whether `jax.jit` refuses a leaf, or `jax.grad` one of an Equinox module."""
-        has_objects = len(self._inputs) < len(self._leaves)
+        has_objects = len(self._inputs) < len(self._leaves) and "equinox" in sys.modules
         return has_objects or any(isinstance(self._leaves[n], int) for n in self.in_modules)
 
     def trace(self, static: Collection[int]) -> Jaxpr:
@@ -187,8 +191,7 @@ class _Trial:
 
         def as_shape(number: int) -> jax.ShapeDtypeStruct:
             # A static integer may be too large for JAX.
-            aval = jax.typeof(0 if number in static else self._leaves[number])
-            return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
+            return abstract_value(0 if number in static else self._leaves[number])
 
         mesh = jax.sharding.get_abstract_mesh()
         if not is_tracing():  # a nested step keeps the mesh of the arrays over which it closes

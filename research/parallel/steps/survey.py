@@ -97,7 +97,7 @@ def obstacle_of(loss: TracedLoss) -> str | None:
 def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Survey:
     """Returns the losses of a `step` for the shapes of a `call`."""
     recorder = _Recorder()
-    traced = partial(_trace, step, call, mesh)
+    traced = partial(trace_step, step, call, mesh)
     closed = traced(recorder)
     if recorder.losses and is_traced(closed.consts) and not is_tracing():
         # An array has escaped from the trace of a loss, as through `batch["x"] = flip(x)`. That is
@@ -122,12 +122,13 @@ def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Surv
     return Survey(program, _results_of(program), recorder.losses)
 
 
-def _trace(
+def trace_step(
     step: Callable[[Call], Tree],
     call: Flat,
     mesh: AbstractMesh,
     differentiate: Differentiate | None,
 ) -> ClosedJaxpr:
+    """Returns the program of a `step` on a `mesh`, for the shapes of a `call`."""
     shapes = [
         jax.ShapeDtypeStruct(form.shape, form.dtype, weak_type=form.weak_type)
         for form in call.signature.forms
@@ -146,7 +147,7 @@ def forward_program(step: Callable[[Call], Tree], call: Flat) -> ClosedJaxpr:
             loss, aux = call_with_explicit_axes(objective, (weights,), names=[])
         return (loss, aux), jax.tree.map(lambda w: w * loss.astype(jnp.result_type(w)), weights)
 
-    return _trace(step, call, as_mesh({}, jax.local_devices()[:1]).abstract_mesh, as_product)
+    return trace_step(step, call, as_mesh({}, jax.local_devices()[:1]).abstract_mesh, as_product)
 
 
 def _results_of(program: Jaxpr) -> list[Form]:

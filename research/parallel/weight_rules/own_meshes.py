@@ -58,10 +58,12 @@ def needs_mesh(error: BaseException) -> bool:
     return is_of_axes and any(frame.filename.endswith("shard_map.py") for frame in frames)
 
 
-def is_about_own_mesh(error: ValueError) -> bool:
+def is_about_own_mesh(error: ValueError | KeyError) -> bool:
     """Returns whether JAX has refused our mesh for code that names another one, or its axes."""
     if isinstance(error, UserError):
         return False
+    if isinstance(error, KeyError):  # as from `get_abstract_mesh().shape["batch"]`
+        return any(key in jax.sharding.get_abstract_mesh().axis_names for key in error.args)
     causes = ("context mesh", "is not found in mesh", "an axis marked as manual")
     return any(cause in str(error) for cause in causes)
 
