@@ -14,7 +14,10 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from research.parallel.library.losses.objects import DEPTH, PLAIN, Parts, package_of, parts_of
+from research.parallel.library.losses.objects import PLAIN, Parts, package_of, parts_of
+
+DEPTH = 6
+"""Number of references that are followed from an object. They may lead to the whole program."""
 
 
 def is_plain(value: object) -> bool:

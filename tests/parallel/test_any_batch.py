@@ -1,6 +1,7 @@
 """A later call of a sharded loss has the results of one device, whatever differs in it."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -145,6 +146,25 @@ def test_a_changed_field_of_an_object_reaches_the_step(capsys):
         settings.decay["rate"] = rate
         assert sharded(w, x, settings) == 24 * rate
     assert "has compiled 8 times for the same shapes" in capsys.readouterr().err
+
+
+def test_a_change_reaches_the_step_at_any_depth_and_in_any_array(capsys):
+    settings = innermost = SimpleNamespace(table=np.ones(2**19, "float32"))
+    for _ in range(20):
+        settings = SimpleNamespace(inner=settings)
+    innermost.outermost = settings
+
+    def scaled(w, x, settings):
+        while hasattr(settings, "inner"):
+            settings = settings.inner
+        return (x @ w).sum() * settings.table[-1]
+
+    w = np.ones((2, 2), "float32")
+    sharded = research.shard(scaled, w, w, settings, mesh={})
+    assert sharded(w, w, settings) == 8
+    innermost.table[-1] = 2
+    assert sharded(w, w, settings) == 16
+    assert "reads a large NumPy array" in capsys.readouterr().err
 
 
 def test_a_carried_key_is_placed_before_the_first_trace():

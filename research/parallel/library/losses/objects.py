@@ -2,29 +2,27 @@
 
 A trace copies their fields into the program. So the program is valid only as long as these stay:
 
-    contents_of(settings)    ->    (Field(("beta",), float, 0.0),)
+    contents_of(settings)    ->    ((Settings, "beta"), (float, 0.0))
     settings.beta = 1.0
-    contents_of(settings)    ->    (Field(("beta",), float, 1.0),)
+    contents_of(settings)    ->    ((Settings, "beta"), (float, 1.0))
 """
 
 import random
 import sys
 import zlib
 from collections import deque
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from types import MethodType, SimpleNamespace
-from typing import NamedTuple
 
 import numpy as np
 
 from research.base import Tree
+from research.hosts.group.log import warn_of_cost
 
-DEPTH = 6
-"""Number of references that are followed from an object. They may lead to the whole program."""
 LARGE_ARRAY = 2**20
-"""Bytes from which a NumPy array counts by its identity, because each step would read all of it."""
+"""Bytes of a NumPy array from which its comparison slows a step."""
 
 Parts = dict[Tree, object]
 """The values in an object, by their keys, positions or names."""
@@ -78,15 +76,6 @@ def parts_of(value: object) -> Parts | None:
     return attributes_of(value)
 
 
-class Field(NamedTuple):
-    """A value within an object."""
-
-    path: tuple[Hashable, ...]
-    kind: type
-    """The type counts, since 1, 1.0 and True are equal for Python, but not for JAX."""
-    value: Hashable
-
-
 class _Identity:
     """Compares an object by its identity. It keeps the object alive, so no other gets its `id`."""
 
@@ -100,29 +89,35 @@ class _Identity:
         return id(self._value)
 
 
-def contents_of(value: object) -> tuple[Field, ...]:
-    """Returns the present fields of an object, and those of the objects that it holds."""
-    return tuple(_fields(value, path=(), seen=set()))
+def contents_of(value: object) -> tuple[object, ...]:
+    """Returns the present fields of an object, and those of all objects that it holds.
 
-
-def _fields(value: object, path: tuple[Hashable, ...], seen: set[int]) -> Iterator[Field]:
-    if type(value) in PLAIN or isinstance(value, complex | np.number | np.bool_):
-        yield Field(path, type(value), value)
-        return
-    is_large = isinstance(value, np.ndarray) and value.nbytes > LARGE_ARRAY
-    is_followed = len(path) < DEPTH and id(value) not in seen and not is_large
-    parts = _readable_parts(value) if is_followed else None
-    if parts is None:
-        if path:  # the caller compares the outermost object itself
-            yield Field(path, type(value), _Identity(value))
-        return
-    seen.add(id(value))
-    for key, part in parts.items():
-        yield from _fields(part, (*path, key), seen)
+    A number comes with its type, since 1, 1.0 and True are equal for Python, but not for JAX.
+    """
+    contents: list[object] = []
+    seen = {}  # it keeps each object alive, so that no other gets its `id`
+    reached = [value]
+    for each in reached:  # the list grows
+        if type(each) in PLAIN or isinstance(each, complex | np.number | np.bool_):
+            contents.append((type(each), each))
+        elif id(each) not in seen and (parts := _readable_parts(each)) is not None:
+            seen[id(each)] = each
+            contents.append((type(each), *parts))
+            reached += parts.values()
+        elif each is not value:  # the caller compares the outermost object itself
+            contents.append(_Identity(each))
+    return tuple(contents)
 
 
 def _readable_parts(value: object) -> Parts | None:
     """Returns `parts_of` an object, and the values that it reads from its class."""
+    if isinstance(value, np.ndarray) and value.nbytes > LARGE_ARRAY:
+        if not value.flags.writeable:
+            return None
+        warn_of_cost(
+            "each call of the step reads a large NumPy array in an object, to see whether it has "
+            "changed: name the object in `static_argnums`, or use `array.setflags(write=False)`"
+        )
     if isinstance(value, MethodType):
         return {"self": value.__self__}
     classes = value.__mro__ if isinstance(value, type) else type(value).__mro__
