@@ -1,4 +1,4 @@
-"""Programs are compiled once for all processes on a machine."""
+"""All processes compile the same program, with the options of XLA for their devices."""
 
 import os
 import subprocess
@@ -43,7 +43,7 @@ print("sum", float(compiled(x)))
 
 @pytest.mark.distributed
 def test_processes_share_a_program_only_where_that_cannot_hang(tmp_path: Path) -> None:
-    """JAX's log shows that the other processes read a new program from the cache."""
+    """JAX's log shows that no CPU process reads a program from a cache."""
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
     environment = os.environ | {
@@ -65,9 +65,8 @@ def test_processes_share_a_program_only_where_that_cannot_hang(tmp_path: Path) -
     outputs = [process.communicate(timeout=120) for process in children]
     for out, log in outputs:
         assert "sum 14.0" in out, log
-    first, second = (log for _, log in outputs)
-    assert "cache hit for 'jit__lambda'" not in first
-    assert ("cache hit for 'jit__lambda'" in second) == (jax.__version_info__ < (0, 12, 1))
+        assert "cache hit for 'jit__lambda'" not in log
+    assert not (tmp_path / "programs").exists()
 
 
 MODEL = """
@@ -139,8 +138,7 @@ def test_processes_with_gpus_all_compile_and_do_so_together(monkeypatch, tmp_pat
     """XLA's autotuning in process 0 waits for the others, so they must not wait for process 0."""
     events = []
     second = SimpleNamespace(coordinator_address="127.0.0.1:1", process_id=1, num_processes=2)
-    for module in ("hosts.group.processes", "parallel.spmd.compilation"):
-        monkeypatch.setattr(f"research.{module}.rendezvous", lambda: second)
+    monkeypatch.setattr("research.hosts.group.processes.rendezvous", lambda: second)
     monkeypatch.setattr("research.parallel.spmd.mesh.platform", lambda: "gpu")
     monkeypatch.setattr(compilation, "barrier", lambda *_: events.append("wait"))
     monkeypatch.setattr(compilation, "gather_from_processes", lambda _, own: [own, own])

@@ -23,6 +23,7 @@ def jax_cache() -> Iterator[None]:
         "jax_compilation_cache_dir",
         "jax_persistent_cache_min_compile_time_secs",
         "jax_persistent_cache_min_entry_size_bytes",
+        "jax_persistent_cache_enable_xla_caches",
     ]
     values = {name: jax.config.values[name] for name in names}
     jax.config.update(names[0], None)

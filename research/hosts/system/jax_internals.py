@@ -297,18 +297,6 @@ def is_tracing() -> bool:
 # Compilation ----------------------------------------------------------------------------------
 
 
-def hash_devices_with(hash_devices: Callable[[Any, Any], None]) -> None:
-    """Patches the keys of the compilation cache: `hash_devices(hash_object, devices)` adds the
-    devices to a key.
-
-    JAX's own hash of the same CPU devices differs between processes. Its public hook can add to a
-    key, but cannot replace a part.
-    """
-    from jax._src import cache_key
-
-    cache_key._hash_accelerator_config = hash_devices  # type: ignore[assignment]
-
-
 @contextmanager
 def assume_cudnn(capability: int, version: int) -> Iterator[None]:
     """Patches JAX's checks for cuDNN, so that they find this compute capability and version.

@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -17,13 +18,18 @@ from jax.experimental.layout import Layout, with_layout_constraint
 from research.models.decoder.config import TransformerSettings
 from research.models.wrapping.compute import shares_settings
 from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
-from research.parallel.spmd.compilation import processor
 from research.parallel.spmd.layout import is_split
 from research.parallel.spmd.mesh import platform
 
 Factors = tuple[jax.Array, jax.Array]
 
 BFLOAT16_INSTRUCTIONS = {"avx512_bf16", "amx_bf16"}
+
+
+def processor() -> str:
+    """Returns Linux's description of the processor, which names its instruction sets."""
+    description = Path("/proc/cpuinfo")
+    return description.read_text() if description.exists() else ""
 
 
 def with_chosen_matmuls(model: Any, mesh: jax.sharding.Mesh) -> Any:

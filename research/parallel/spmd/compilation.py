@@ -1,13 +1,10 @@
-"""Compiles a program once for all processes, and caches it for the next run.
+"""Compiles a program on all processes, and caches it for the next run.
 
-JAX stores compiled programs in a cache folder that process 0 writes and all processes read. The key
-of a program contains a hash of its devices. On CPUs (JAX 0.10 to 0.12) this hash differs between
-processes, so that only process 0 finds the program. Here all processes compute the same key, and
-CPU processes on one machine wait until process 0 has compiled the program.
+Several processes on CPUs or GPUs get no cache, since they must all compile, and at the same time.
 
 From JAX 0.12.1 on, collectives on CPUs wait for ever unless all processes have a program with the
 same fingerprint. It covers the paths and lines of the source, so these programs record none. A
-loaded program can have another fingerprint than a compiled one, so these processes use no cache.
+loaded program can have another fingerprint than a compiled one, so the user's own cache is off too.
 
 On GPUs, XLA divides the autotuning of a program among its processes, and each waits up to 24 hours
 for the results of all others (`xla_gpu_shard_autotuning`). So all must compile at the same time,
@@ -32,7 +29,6 @@ that with Reigen. With JAX 0.12, it lowers the estimate of this step from 622 ms
 import errno
 import hashlib
 import os
-import platform
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -41,7 +37,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import jax
-import numpy as np
 from jax.experimental.compilation_cache import compilation_cache
 from jax.stages import Compiled, Lowered
 
@@ -55,7 +50,6 @@ from research.hosts.group.processes import (
     gather_from_processes,
     is_first,
     join,
-    rendezvous,
 )
 from research.hosts.system.accelerators import (
     RAISED_SHARE,
@@ -63,7 +57,6 @@ from research.hosts.system.accelerators import (
     group_launches,
     memory_share,
 )
-from research.hosts.system.jax_internals import hash_devices_with
 from research.parallel.spmd import mesh
 from research.parallel.spmd.cache_upkeep import remove_old_programs, report_faults_once
 
@@ -97,11 +90,14 @@ WITHOUT_CUDNN = "xla_gpu_experimental_disable_binary_libraries"
 JAX 0.12.1 on, XLA tries to build them for absent GPUs too, and fails. The option also replaces
 cuDNN's convolutions, so only a program that has failed gets it."""
 
-_THRESHOLDS = {
+_CACHE_SETTINGS = {
+    # A start compiles hundreds of small programs, such as those of an initialization.
     "jax_persistent_cache_min_compile_time_secs": (1.0, 0.0),
     "jax_persistent_cache_min_entry_size_bytes": (0, -1),
+    # XLA would give a deterministic program the kernels that a stopwatch has chosen for another.
+    "jax_persistent_cache_enable_xla_caches": ("xla_gpu_per_fusion_autotune_cache_dir", "none"),
 }
-"""The settings that keep small programs out of JAX's cache: JAX's default, and our value."""
+"""The settings of our cache: JAX's default, and our value."""
 
 _folders: set[str] = set()  # of our caches, as opposed to one that the program has chosen
 _refused: set[Path] = set()
@@ -112,46 +108,34 @@ def enable_compilation_cache(folder: Path) -> None:
 
     A cache that the user has configured in JAX stays as it is.
     Without a folder that only this user can change, prints a warning and caches nothing.
-    Several processes with GPUs use only a cache that the user has configured in JAX.
     """
     is_allowed = jax.config.values["jax_enable_compilation_cache"]
-    if not is_allowed or (count() > 1 and mesh.platform() == "gpu"):
+    is_ours = jax.config.values["jax_compilation_cache_dir"] in (None, str(folder), *_folders)
+    if not (is_allowed and is_ours) or (count() > 1 and mesh.platform() != "tpu"):
         return
-    is_new = str(folder) not in _folders
-    _folders.add(str(folder))
-    is_ours = jax.config.values["jax_compilation_cache_dir"] in (None, *_folders)
-    if _needs_equal_fingerprints() or (is_ours and not _is_safe(folder)):
-        _disable_cache()
+    if not _is_safe(folder):
+        _use_folder(None)
         return
-    if is_ours:
-        _use_folder(folder)
-        if is_new and is_first():
-            remove_old_programs(folder)
-    if count() > 1 and jax.default_backend() == "cpu":
-        hash_devices_with(_hash_devices)
-
-
-def _use_folder(folder: Path) -> None:
-    if jax.config.values["jax_compilation_cache_dir"] != str(folder):
-        jax.config.update("jax_compilation_cache_dir", str(folder))
-        compilation_cache.reset_cache()
-    # A start compiles hundreds of small programs, such as those of an initialization.
-    for name, (default, ours) in _THRESHOLDS.items():
+    _use_folder(str(folder))
+    for name, (default, ours) in _CACHE_SETTINGS.items():
         if jax.config.values[name] == default and name.upper() not in os.environ:
             jax.config.update(name, ours)
     report_faults_once(folder)
+    if str(folder) not in _folders and is_first():
+        remove_old_programs(folder)
+    _folders.add(str(folder))
+
+
+def _use_folder(folder: str | None) -> None:
+    if jax.config.values["jax_compilation_cache_dir"] != folder:
+        jax.config.update("jax_compilation_cache_dir", folder)
+        compilation_cache.reset_cache()
 
 
 def prepare_own_loop() -> None:
-    """Connects and prepares the processes of a user's own loop, which also gets the cache of runs.
-
-    Several CPU processes get none. They do not wait for each other's compilation, so the first
-    collective of one that has found its program could time out.
-    """
+    """Connects and prepares the processes of a user's own loop, and gives it the cache of runs."""
     join(uses_preemption_service=False)
     prepare_process()
-    if count() > 1 and mesh.platform() == "cpu":
-        return
     try:
         enable_compilation_cache(cache_folder() / "xla")
     except UserError as error:
@@ -166,13 +150,8 @@ def prepare_process() -> None:
     group_launches(jax.default_backend(), jax.local_device_count())
     if _needs_equal_fingerprints():
         # CPU processes deadlock if one has a cached program, or its source files in another place.
-        _disable_cache()
+        _use_folder(None)
         jax.config.update("jax_traceback_in_locations_limit", 0)
-
-
-def _disable_cache() -> None:
-    jax.config.update("jax_compilation_cache_dir", None)
-    compilation_cache.reset_cache()
 
 
 def _needs_equal_fingerprints() -> bool:
@@ -297,12 +276,7 @@ def compile_on_all_processes(
     """
     if count() > 1:  # the settings of a custom call can hold addresses and paths
         _check_same_program(re.sub(r"(custom_call @[^(]*).*", r"\1", lowered.as_text()).encode())
-    is_shared = _share_programs()
-    if is_shared and not is_first():
-        barrier("compilation by process 0", COMPILE_SECONDS)
     compiled = compile_program(lowered, deterministic, traced)
-    if is_shared and is_first():
-        barrier("compilation by process 0", COMPILE_SECONDS)
     barrier("compilation", COMPILE_SECONDS)
     if _needs_equal_fingerprints():
         _check_same_program(compiled.runtime_executable().fingerprint)
@@ -318,31 +292,6 @@ def _check_same_program(content: bytes) -> None:
             "XLA_FLAGS, and let neither the model nor the loss depend on the process, on unseeded "
             "random numbers or on the order of a set"
         )
-
-
-def _share_programs() -> bool:
-    """Returns whether all processes use the CPUs of one machine, and share its cache folder."""
-    connection = rendezvous()
-    if connection is None or not jax.config.values["jax_compilation_cache_dir"]:
-        return False
-    is_local = connection.coordinator_address.startswith(("127.", "localhost:"))
-    return is_local and mesh.platform() == "cpu"
-
-
-def _hash_devices(hash_object: "hashlib._Hash", devices: np.ndarray) -> None:
-    """Hashes the properties of `devices` that a program depends on, equally in all processes."""
-    properties = [(device.id, device.process_index, device.device_kind) for device in devices.flat]
-    hash_object.update(repr((properties, processor())).encode())
-
-
-def processor() -> str:
-    """Returns the processor's model and instruction sets: different hosts may share the folder."""
-    try:
-        lines = Path("/proc/cpuinfo").read_text().splitlines()
-    except OSError:  # not Linux
-        return platform.processor()
-    properties = [line for line in lines if line.startswith(("model name", "flags", "Features"))]
-    return "\n".join(sorted(set(properties)))
 
 
 # Major compute capabilities

@@ -498,15 +498,9 @@ def place_batch(
     """
     if sharding.is_fully_addressable:  # a single process: one transfer, no slicing
         return jax.device_put(rows, sharding)
-    position = {row: i for i, row in enumerate(rows_of_this_process(sharding, batch))}
 
     def to_global(leaf: np.ndarray) -> jax.Array:
-        def read(index: tuple[slice, ...] | None) -> np.ndarray:
-            assert index is not None
-            first, last, _ = index[0].indices(batch)
-            return leaf[(slice(position[first], position[last - 1] + 1), *index[1:])]
-
-        return jax.make_array_from_callback((batch, *leaf.shape[1:]), sharding, read)
+        return jax.make_array_from_process_local_data(sharding, leaf, (batch, *leaf.shape[1:]))
 
     return jax.tree.map(to_global, rows)
 

@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 import jax
 import jax.numpy as jnp
 import pytest
-from jax._src import cache_key
 
 from research.base.paths import PACKAGE, source_files
 from research.hosts.system import jax_internals
@@ -80,14 +79,6 @@ def test_a_process_connects_to_a_separate_service_and_listens_at_its_address(tmp
     )
     assert done.returncode == 0, done.stderr
     assert " 0700007F:" in done.stdout  # 127.0.0.7, as Linux lists it
-
-
-def test_the_key_of_a_cached_program_has_our_hash_of_the_devices(monkeypatch):
-    name, hashed = "_hash_accelerator_config", []
-    monkeypatch.setattr(cache_key, name, getattr(cache_key, name))  # restores it
-    jax_internals.hash_devices_with(lambda _, devices: hashed.append(list(devices.flat)))
-    jax.jit(lambda x: x + 1).lower(1.0).compile()
-    assert hashed == [jax.devices()[:1]]
 
 
 def test_cudnn_attention_is_traced_for_the_assumed_gpu():
