@@ -49,6 +49,8 @@ def tree_handler(
         type_handler_registry=registry,
         use_ocdbt=use_ocdbt,
         use_compression=use_compression,
+        # XLA caps a GPU's pinned memory at 64 GiB, which is less than the state on an H200.
+        enable_pinned_host_transfer=False,
         multiprocessing_options=ocp.options.MultiprocessingOptions(primary_host),
     )
 
