@@ -5,7 +5,8 @@
 
 The GPUs are a second CPU backend, which is JAX's default as on a machine with accelerators. So the
 program takes the branches and the options of XLA for GPUs, and still runs. XLA compiles for the
-CPU, and a kernel of cuDNN or Pallas fails its trial. Each compiled program gets a line in the file
+CPU, and a kernel of cuDNN or Pallas fails its trial. The GPUs report the memory of their arrays,
+and each eight of them count as a host. Each compiled program gets a line in the file
 `programs.jsonl` of the current folder.
 """
 
@@ -13,6 +14,7 @@ import json
 import os
 import runpy
 import sys
+from functools import partial
 
 import jax
 from jax._src import compiler
@@ -20,8 +22,21 @@ from jax.extend.backend import register_backend_factory
 from jaxlib import xla_client
 
 KIND = "NVIDIA H100 80GB HBM3"
-MEMORY = {"bytes_limit": 60 * 10**9, "bytes_in_use": 0, "peak_bytes_in_use": 0}
+MEMORY = 60 * 10**9
+PER_HOST = 8
 PROGRAMS = "programs.jsonl"
+
+
+def memory_stats(device):
+    """Returns what a GPU reports. Several arrays may share a buffer."""
+    buffers = {
+        shard.data.unsafe_buffer_pointer(): shard.data.nbytes
+        for array in device.client.live_arrays()
+        for shard in array.addressable_shards
+        if shard.device == device
+    }
+    in_use = sum(buffers.values())
+    return {"bytes_limit": MEMORY, "bytes_in_use": in_use, "peak_bytes_in_use": in_use}
 
 
 def pretend(count):
@@ -37,7 +52,7 @@ def pretend(count):
 
         def read(device):
             if device.client in clients:
-                return of_gpus
+                return of_gpus(device)
             if original is None:
                 raise AttributeError(name)
             return original.__get__(device)
@@ -46,10 +61,11 @@ def pretend(count):
 
     register_backend_factory("pretended", start, priority=500)
     jax.config.update("jax_platforms", "pretended,cpu")
-    replace("platform", "gpu")
-    replace("device_kind", KIND)
-    replace("compute_capability", "9.0")
-    replace("memory_stats", lambda: MEMORY)
+    replace("platform", lambda _: "gpu")
+    replace("device_kind", lambda _: KIND)
+    replace("compute_capability", lambda _: "9.0")
+    replace("slice_index", lambda device: device.id // PER_HOST)
+    replace("memory_stats", lambda device: partial(memory_stats, device))
     jax.default_backend = lambda: jax.devices()[0].platform
 
 
@@ -58,10 +74,12 @@ def record_programs(path):
     original = compiler.compile_or_get_cached
 
     def recorded(backend, module, devices, options, *others, **named):
+        debug = options.executable_build_options.debug_options
         program = {
             "name": module.operation.attributes["sym_name"].value,
             "platforms": [device.platform for device in devices.flat],
             "options": dict(options.env_option_overrides),
+            "autotuning_cache": debug.xla_gpu_per_fusion_autotune_cache_dir,
             "launch_mode": os.environ.get("NCCL_LAUNCH_MODE"),
         }
         with open(path, "a") as file:

@@ -47,15 +47,16 @@ def run_on_gpus(count, words, folder, environment):
     return output, json_lines(folder / PROGRAMS)
 
 
-def assert_step_is_for_gpus(programs, name, count):
+def assert_step_is_for_gpus(programs, name, used, count):
     steps = [program for program in programs if program["name"] == name]
     assert len(steps) in (1, 2)  # a chosen plan has measured the memory of the same program
     for step in steps:
-        assert step["platforms"] == ["gpu"] * count
+        assert step["platforms"] == ["gpu"] * used
         assert step["options"]["xla_gpu_enable_latency_hiding_scheduler"] is True
         assert step["options"]["xla_gpu_enable_triton_gemm"] is False
+        assert not step["autotuning_cache"]  # a deterministic program would get its timed kernels
     # NCCL reads its mode at the first collective, which any program for several GPUs may have.
-    modes = {program["launch_mode"] for program in programs if len(program["platforms"]) == count}
+    modes = {program["launch_mode"] for program in programs if len(program["platforms"]) == used}
     assert modes == {"GROUP" if count > 1 else None}
 
 
@@ -71,16 +72,63 @@ def losses_of_plain_jax():
     return losses
 
 
-@pytest.mark.parametrize("count", [1, 8])
-def test_the_example_of_the_readme_trains(count, losses_of_plain_jax, research, tmp_path):
-    (tmp_path / "example.py").write_text(STEP + LOOP)
+@pytest.mark.parametrize(
+    ("count", "mesh", "used"),
+    [
+        pytest.param(1, None, 1, id="1"),
+        pytest.param(8, None, 2, id="8"),  # by estimate, more would only add messages
+        pytest.param(16, {"data": 2, "fsdp": 8}, 16, id="two hosts"),
+    ],
+)
+def test_the_example_of_the_readme_trains(
+    count, mesh, used, losses_of_plain_jax, research, tmp_path
+):
+    step = STEP.replace("@research.jit", f"@research.jit(mesh={mesh})") if mesh else STEP
+    (tmp_path / "example.py").write_text(step + LOOP)
     output, programs = run_on_gpus(count, ["example.py"], tmp_path, research.environment)
-    assert f"for {count} × {KIND}" in output
-    assert_step_is_for_gpus(programs, "jit_step", count)
+    assert mesh or f"for {used} × {KIND}" in output
+    assert_step_is_for_gpus(programs, "jit_step", used, count)
     records = json_lines(tmp_path / "runs" / "mine" / "metrics.jsonl")
     assert records[-1]["step"] == 20
     expected = [losses_of_plain_jax[record["step"]] for record in records]
     np.testing.assert_allclose([record["loss"] for record in records], expected, rtol=TOLERANCE)
+
+
+CHOICES = """
+import jax, jax.numpy as jnp, research
+from research.hosts.system.device_memory import fullest_device
+
+def mesh_for(width, rows, outside=1, **options):
+    def loss(weights, x):
+        for weight in weights:
+            x = jnp.tanh(x @ weight)
+        return x.mean()
+
+    def step(weights, x, other):
+        return jax.tree.map(jnp.subtract, weights, research.grad(loss)(weights, x)), other @ other
+
+    shapes = [(width, width)] * 16, (rows, width), (outside, outside)
+    is_shape = lambda node: node is not shapes and type(node) is tuple
+    arrays = jax.tree.map(lambda s: jax.ShapeDtypeStruct(s, "float32"), shapes, is_leaf=is_shape)
+    step = research.jit(step, **options)
+    with step._pure_call(arrays, {}) as call:
+        return step._planned(call).plan.mesh
+
+held = jax.device_put(jnp.ones(1000), jax.devices()[3])
+print("held", fullest_device(jax.devices()[3:4]).held)
+print("small", mesh_for(64, 256).size)
+print("beside", mesh_for(64, 256, outside=2048).size)
+print("fast", mesh_for(4096, 4096).shape["stage"])
+print("slow", mesh_for(4096, 4096, network=5).shape["stage"])
+"""
+
+
+def test_a_plan_suits_the_size_of_the_step_and_the_network(research, tmp_path):
+    (tmp_path / "choices.py").write_text(CHOICES)
+    output, _ = run_on_gpus(16, ["choices.py"], tmp_path, research.environment)
+    found = dict(re.findall(r"^(\w+) (\d+)$", output, re.MULTILINE))
+    # On a slow network, the two hosts are stages, which exchange activations and no gradients.
+    assert found == {"held": "4000", "small": "1", "beside": "16", "fast": "1", "slow": "2"}
 
 
 def losses_of(folder):
@@ -111,6 +159,6 @@ def test_the_run_of_make_train_trains(count, mesh, losses_on_cpus, research, tmp
     )
     assert f"{count} {KIND} device" in output
     assert "sample of 2 tokens" in output
-    assert_step_is_for_gpus(programs, "jit__step", count)
+    assert_step_is_for_gpus(programs, "jit__step", count, count)
     assert all(record["mfu"] > 0 for record in read_metrics(tmp_path / "run"))  # of an H100's peak
     np.testing.assert_allclose(losses_of(tmp_path / "run"), losses_on_cpus, rtol=TOLERANCE)

@@ -242,6 +242,9 @@ NETWORK = 0.75
 """Share of the bandwidth that collective operations reach."""
 HOP = 2e-6
 """Seconds until a message reaches the next device of a ring."""
+CPU_HOP = 2e-5
+"""The same for the threads of virtual devices. A small all-reduce took 11 to 13 µs for each device
+in an otherwise empty program. In a step, the threads also wait for each other's work."""
 
 BEST_MATMULS, BEST_ATTENTION = 0.80, 0.455
 """Shares of the peak that a large matmul and attention reach when they run alone."""
@@ -273,7 +276,7 @@ def calibrated(hardware: Hardware) -> Rates:
         attention=ATTENTION[hardware.family] * peak,
         memory=MEMORY * hardware.bandwidth,
         network=NETWORK,
-        hop=HOP,
+        hop=CPU_HOP if hardware.is_cpu else HOP,
         slowdown=0.0 if is_tpu else SLOWDOWN,  # a TPU sends without its cores
         overlaps=is_tpu,
     )

@@ -88,7 +88,10 @@ def _machine_for(
     match a list of further batches.
     """
     has_state = arrays and not any(isinstance(leaf, jax.ShapeDtypeStruct) for leaf in arrays)
-    return Machine.of(devices, () if has_state else (problem.parameters, problem.others), arrays)
+    machine = Machine.of(devices, () if has_state else (problem.parameters, problem.others), arrays)
+    if gigabits := problem.settings.network:
+        return machine._replace(hardware=replace(machine.hardware, network=gigabits * 1e9 / 8))
+    return machine
 
 
 def _digest_of(problem: Problem, devices: Sequence[jax.Device], is_timed: bool) -> str:
@@ -105,6 +108,8 @@ def _digest_of(problem: Problem, devices: Sequence[jax.Device], is_timed: bool) 
     settings = problem.settings
     stated = settings.dtype, settings.kernels, settings.memory_gb, settings.pipeline.name, is_timed
     text = repr((shapes, machine, allowed, stated, settings.rules))
+    if settings.network:
+        text += f", network {settings.network}"
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 

@@ -52,6 +52,8 @@ class Example(NamedTuple):
     """The sizes of the mesh axes that a choice must keep."""
     is_traced: bool = False
     """Whether `research.jit` has traced the loss in a step."""
+    is_whole_work: bool = False
+    """Whether the step around the loss is small, so that the loss's estimate holds for it."""
 
     def user_loss(self) -> UserLoss:
         return UserLoss(self.loss, self.has_aux, self.parameters, self.is_traced)
@@ -82,6 +84,7 @@ class Options:
     independent_examples: bool | None
     memory_gb: float | None
     optimizer: Optimizer | None
+    network: float | None
     timed: bool
 
     def __post_init__(self) -> None:
@@ -120,6 +123,7 @@ class Options:
             ),
             independent_examples=self.independent_examples,
             memory_gb=self.memory_gb,
+            network=self.network,
         )
 
     def problem(self, example: Example, device: jax.Device) -> Problem:
@@ -132,6 +136,7 @@ class Options:
             axes=axes | dict(example.axes),
             may_be_uneven=not is_elastic(),
             needs_all_devices="data" in example.axes,
+            may_take_fewer=example.is_whole_work,
         )
         return Problem(
             loss=example.user_loss(),

@@ -40,6 +40,7 @@ class Settings:
     pipeline: PipelineConfig
     independent_examples: bool | None
     memory_gb: float | None = None
+    network: float | None = None
     shard_over_context: bool = False
     is_chosen: bool = False
     """Whether Reigen has chosen the mesh, and so has weighed what it leaves replicated."""
@@ -65,9 +66,9 @@ class Settings:
             value = getattr(self.pipeline, name)
             check_type(annotation, value, name)
             check_range(annotation, value, f"experiment.pipeline.{name}")
-        is_size = isinstance(self.memory_gb, int | float) and self.memory_gb > 0
-        if self.memory_gb is not None and not is_size:
-            raise UserError(f"memory_gb must be a number above 0, but is {self.memory_gb!r}")
+        for name, size in ("memory_gb", self.memory_gb), ("network", self.network):
+            if size is not None and not (isinstance(size, int | float) and size > 0):
+                raise UserError(f"{name} must be a number above 0, but is {size!r}")
         if not isinstance(self.microbatches, int) or self.microbatches < 1:
             raise UserError(f"microbatches must be 1 or more, but is {self.microbatches!r}")
         if self.mesh.shape["context"] > 1 and not self.kernels:

@@ -45,6 +45,7 @@ def shard(
     independent_examples: bool | None = None,
     memory_gb: float | None = None,
     optimizer: Optimizer | None = None,
+    network: float | None = None,
     timed: bool = False,
 ) -> Sharded:
     """Shards a loss function over a mesh of devices, for use in your own training loop.
@@ -113,6 +114,8 @@ def shard(
             to fit this budget instead of the devices' free memory.
         optimizer: your Optax optimizer, so that a chosen plan leaves room for its state. By
             default, `shard` assumes Adam, and `research.jit` looks at the step's arguments.
+        network: the bandwidth between hosts for which Reigen chooses the plan, in Gbit/s for each
+            GPU. By default, it assumes a cluster's usual network, such as 400 for an H100.
         timed: whether to choose the plan by timing the best few candidates on your devices, instead
             of by estimates alone. The result is stored in the cache folder, so later starts get the
             same plan without timing again.
@@ -155,6 +158,7 @@ def shard(
         independent_examples=independent_examples,
         memory_gb=memory_gb,
         optimizer=optimizer,
+        network=network,
         timed=timed,
     )
     others = others or _key_for(loss)

@@ -22,9 +22,10 @@ from research.errors import UserError, place_of_caller
 from research.hosts.group.log import warn_of_cost
 from research.parallel.compiling.checked_programs import Compilation, is_traced
 from research.parallel.compiling.phases import phase
+from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import MATMULS
-from research.parallel.jaxprs.rewriting import place_of
+from research.parallel.jaxprs.rewriting import equations_of, place_of
 from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.library.checking.comparison import Call, tolerance_of
 from research.parallel.library.choice.choosing import ADAM_STATE
@@ -53,6 +54,9 @@ UNPLANNED = "unplanned"
 """An axis of one device that marks the mesh of a step without a loss, such as an evaluation before
 the training. A later step does not have to keep that mesh."""
 
+LARGE_ARRAY = 2**20
+"""Number of entries from which a pass over an array takes a GPU longer than its launch."""
+
 Step = Callable[[Call], Tree]
 
 
@@ -71,7 +75,11 @@ class Planned(NamedTuple):
 class Planner:
     """The plans of one step, with the user's `options`, on some `devices` (None: all)."""
 
-    def __init__(self, options: Options, devices: Sequence[jax.Device] | None = None):
+    def __init__(
+        self, options: Options, devices: Sequence[jax.Device] | None, runs_alone: bool = False
+    ):
+        """A step `runs_alone` unless an algorithm repeats it for its replicas or clients."""
+        self._runs_alone = runs_alone
         self._options = options
         self._devices = devices
         self._with_loss: dict[Signature, Planned] = {}
@@ -148,8 +156,10 @@ class Planner:
         example = examples[main_key]
         if known is not None and self._options.mesh is None:
             example = example._replace(axes={axis: known.shape[axis] for axis in AXES[1:]})
-        elif other_keys:  # `data` and `fsdp` suit every loss
-            example = example._replace(axes=dict.fromkeys(MODEL_AXES, 1))
+        else:
+            axes = MODEL_AXES if other_keys else ()  # `data` and `fsdp` suit every loss
+            is_whole_work = self._runs_alone and _is_small(found)
+            example = example._replace(axes=dict.fromkeys(axes, 1), is_whole_work=is_whole_work)
         main = self._main(example, [examples[key] for key in other_keys], known, call)
 
         sites = {main_key: _Site(main, losses[main_key].closure)}
@@ -308,6 +318,14 @@ def _example_of(loss: Loss, call: Flat) -> Example:
     factor = _bytes(like_weights) / max(_bytes(weights), 1) - 1
     # A step that only returns gradients has its optimizer elsewhere.
     return example._replace(state_factor=factor if factor > 0 else ADAM_STATE)
+
+
+def _is_small(found: Survey) -> bool:
+    """Returns whether a step has no large array outside of its losses, as a frozen encoder, a
+    simulator or a `vmap` over many seeds would make. A script's own mesh needs all its devices."""
+    results = (result for equation in equations_of(found.program) for result in equation.outvars)
+    is_small = all(math.prod(shape(result)) < LARGE_ARRAY for result in results)
+    return is_small and jax.sharding.get_abstract_mesh().empty
 
 
 def _bytes(arrays: Sequence[Form | jax.ShapeDtypeStruct]) -> int:

@@ -15,7 +15,7 @@ from research.base import Tree
 from research.base.configuration import divisors, multiples_near
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
-from research.hosts.group.log import warn_of_cost
+from research.hosts.group.log import log, warn_of_cost
 from research.hosts.system.hardware import peak_flops
 from research.parallel.gradients.batch_sums import BatchSums
 from research.parallel.layer_stacks.remat import ByLayer
@@ -208,6 +208,8 @@ class Choice:
         def seconds_on(devices: int) -> float:
             return min(self.formulas.estimate(plan).seconds for plan in plans_on(devices))
 
+        if values.may_take_fewer and machine.may_idle and not self._hardware.is_cpu:
+            count = self._fastest_count(machine)
         usable = next(filter(has_even_plan, range(count, 0, -1)), 0)
         if usable == count:
             return count
@@ -227,6 +229,21 @@ class Choice:
         if not values.may_be_uneven:
             raise UserError(f"{cause}: {fix}, and mask any padding in the loss")
         self._values = values._replace(rows=math.lcm(rows, count * (values.microbatches or 1)))
+        return count
+
+    def _fastest_count(self, machine: Machine) -> int:
+        """Returns the number of devices with the fastest plan. A small model's messages take longer
+        than the work that they save."""
+        values = self._values._replace(microbatches=self._values.microbatches or 1)
+        room = 1e9 * (self._problem.settings.memory_gb or machine.memory_gb or math.inf)
+
+        def seconds_on(count: int) -> float:
+            estimates = map(self.formulas.estimate, plans_for(self.counts, count, values))
+            return min((each.seconds for each in estimates if each.bytes <= room), default=math.inf)
+
+        count = min(reversed(divisors(machine.size)), key=seconds_on)
+        if count < machine.size:
+            log(f"by estimate, the step is fastest on {count} of the {machine.size} devices")
         return count
 
     def _check_state(self) -> None:

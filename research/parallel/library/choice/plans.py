@@ -88,6 +88,8 @@ class Open(NamedTuple):
     """Whether the devices may get unequal shares of the batch, if no plan divides it."""
     needs_all_devices: bool = False
     """Whether no device may idle, because the arrays lie on all of them already."""
+    may_take_fewer: bool = False
+    """Whether accelerators stay idle if the step is faster without them."""
     allows: Callable[..., bool] = lambda **sizes: True
     """`allows(tensor=8, ...)` says whether the model's own annotations accept these sizes."""
 
