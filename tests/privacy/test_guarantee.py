@@ -44,13 +44,14 @@ from research.optimizers import SGD
 from research.privacy import accounting
 from research.run_folder.pages.html_page import content_of
 from research.run_folder.storage.folder import RunFolder
-from research.runs.pages.index_page import read_run
+from research.runs.pages.index_page import page_entry
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import report_votes
 from research.runs.results.evaluate import evaluate
 from research.runs.results.export import export
 from research.runs.results.figures import plot_runs
 from research.runs.storage.guarantee import judge
+from research.runs.storage.table import StoredRun
 from research.runs.train import resume, train
 
 X = np.random.default_rng(0).uniform(0, 100, (61, 2)).astype(np.float32)
@@ -199,7 +200,7 @@ def test_the_warning_accompanies_epsilon_everywhere(tmp_path, capsys):
 
     for name in ("guarantee.json", "origins.json", "index.html"):  # as in an early release
         (path / name).unlink()
-    assert "may not hold" in read_run(path)["privacy_warning"]
+    assert "may not hold" in page_entry(StoredRun(path))["privacy_warning"]
     resume(path)
     assert warning in capsys.readouterr().err
     assert content_of(path / "index.html")["privacy_warning"] == warning
@@ -243,7 +244,7 @@ def test_epsilon_does_not_hold_with_a_public_seed_or_canaries(settings, reason, 
     assert fix in capsys.readouterr().err
 
     as_of_version_0_5(path)
-    assert reason in read_run(path)["privacy_warning"]
+    assert reason in page_entry(StoredRun(path))["privacy_warning"]
     assert exported(path)["violations"] == [reason]
     if "seed" in settings:  # secret noise from now on does not hide the first step
         resume(path, lambda e: replace(e, algorithm=replace(e.algorithm, seed=None), run=more(e)))
@@ -293,7 +294,7 @@ def test_epsilon_does_not_hold_for_a_step_that_held_out_records_chose(tmp_path, 
 
     record = (path / "guarantee.json").read_text()
     as_of_version_0_5(path)
-    assert accounting.MAYBE_STOPPED_EARLY in read_run(path)["privacy_warning"]
+    assert accounting.MAYBE_STOPPED_EARLY in page_entry(StoredRun(path))["privacy_warning"]
     (path / "guarantee.json").write_text(record)
 
     resume(path)  # the last step does not depend on the interruption

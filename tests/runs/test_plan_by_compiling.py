@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 import pytest
 from flax import nnx
-from rich.console import Console
 
 import research
 from research import Experiment, TextConfig
@@ -122,7 +121,7 @@ def test_a_loss_is_ranked_for_tpus_by_formulas_alone():
 def test_a_chosen_plan_that_is_not_the_fastest_has_a_star(capsys):
     ranking = research.plan(*dense_arguments(16_384, 4096), hardware="v5e", devices=8)
     fastest, *_, slowest = sorted(ranking, key=lambda plan: plan.time.total)
-    print_planning(replace(ranking, plans=(slowest, fastest)), 2, Console(width=200))
+    print_planning(replace(ranking, plans=(slowest, fastest)), 2)
     report = capsys.readouterr().out
     rows = [line for line in report.splitlines() if line.count(" ms ") == 2]
     assert [" * " in row for row in rows] == [False, True] and "* is chosen" in report

@@ -1,6 +1,6 @@
 """The entries of experiments on the page of all runs, with their identity, totals and privacy."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from research.base.formats import Json
@@ -11,7 +11,6 @@ from research.run_folder.pages.index_page import (
     read_entries,
     write_entries,
 )
-from research.run_folder.storage.logs.metrics import page_columns
 from research.runs.storage.table import StoredRun
 
 
@@ -20,21 +19,13 @@ def write_index(root: Path, states: Mapping[Path, str] | None = None, known: Ent
     return write_entries(root, states or {}, _read_entry, known)
 
 
-def read_runs(
-    root: Path, report: Callable[[str], None] = warn_of_failure, known: Entries = ()
-) -> list[Json]:
+def read_runs(root: Path) -> list[Json]:
     """Returns the entries of all runs below `root`, of any kind. See `read_entries`."""
-    return read_entries(root, report, _read_entry, known)
+    return read_entries(root, warn_of_failure, _read_entry)
 
 
 def _read_entry(folder: Path, name: str) -> Json:
     return page_entry(StoredRun(folder, name))
-
-
-def read_run(folder: Path) -> Json:
-    """Returns one run, as `read_runs` does, with every record of all its metrics."""
-    run = StoredRun(folder)
-    return page_entry(run) | {"columns": page_columns(run.columns, None)}
 
 
 def page_entry(run: StoredRun) -> Json:

@@ -42,9 +42,6 @@ from research.run_folder.storage.folder import (
 )
 from research.run_folder.storage.logs.metrics import Curves, Record, read
 from research.runs.pages.index_page import write_index
-from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clients
-from research.runs.plots.placement import model_placement
-from research.runs.plots.timeline import timeline
 from research.runs.storage.guarantee import privacy_warning, spent_on_votes
 from research.runs.storage.parent import Parent
 from research.runs.storage.table import total_parts, with_totals
@@ -93,19 +90,13 @@ PICTURES = ("placement", "timeline")
 """Names of the PNG files that show the mesh."""
 
 
-def write_run_page(
-    folder: RunFolder,
-    curves: Curves | None = None,
-    state: str = "",
-    options: list[dict[str, str]] | None = None,
-) -> None:
+def write_run_page(folder: RunFolder, curves: Curves | None = None, state: str = "") -> None:
     """Writes the page of a run.
 
-    Its curves, its state and its changed options are read from the folder if they are not given.
+    Its curves and its state are read from the folder if they are not given.
     """
     curves = Curves(read(folder.metrics)) if curves is None else curves
-    options = options_of(folder) if options is None else options
-    write_page(folder, page_content(folder, curves, state) | {"options": options})
+    write_page(folder, page_content(folder, curves, state) | {"options": options_of(folder)})
 
 
 def page_content(folder: RunFolder, curves: Curves, state: str = "") -> Json:
@@ -194,6 +185,8 @@ def clients_content(clients: dict[str, Any]) -> dict[str, Any]:
     train = clients.get("train", {})
     if not train.get("sizes"):
         return {}
+    from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clients
+
     count = len(train["sizes"])
     shown = np.arange(count) if count <= MAX_ROWS else sample_clients(train, MAX_ROWS)
     names = clients.get("labels", ())  # runs of version 0.2.0 have no names
@@ -281,6 +274,11 @@ def _draw_mesh(path: Path, functions: Any, mesh: dict[str, int]) -> None:
     axes = {axis for each in placed for entry in each.split for axis in entry.split("×")}
     is_split = any(size > 1 for axis, size in mesh.items() if axis in axes - {"replica"})
     stages = functions.single.pipeline
+    if not (is_split or stages):
+        return  # without the import of matplotlib
+    from research.runs.plots.placement import model_placement
+    from research.runs.plots.timeline import timeline
+
     pictures = is_split and model_placement([(mesh, placed)]), stages and timeline(stages.schedule)
     for name, picture in zip(PICTURES, pictures, strict=True):
         if picture:

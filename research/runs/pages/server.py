@@ -148,7 +148,7 @@ def write_pages(root: Path, known: Entries = ()) -> Path:
     """Writes the page of all runs below `root`, and those of runs whose page is missing or old.
 
     Returns the path of the first one. Folders in which this process cannot write keep their page.
-    `known` is that of `read_runs`.
+    `known` is that of `read_entries`.
     """
     root.mkdir(parents=True, exist_ok=True)
     index = write_index(root, known=known)

@@ -27,8 +27,8 @@ from research.runs.planning.plan_of_loss import plan_loss, problem_of_loss, prob
 from research.runs.plots.console import ProgressBar, as_html
 from research.runs.plots.inspection import InspectionView
 from research.runs.plots.inspection_comparison import Compared, MeshComparison
-from research.runs.plots.placement import mesh_text
 from research.runs.plots.planning import report
+from research.runs.plots.shardings import mesh_text
 
 LINES_IN_KEY = "jax_compilation_cache_include_metadata_in_key"
 FAILURES = 50_677.0

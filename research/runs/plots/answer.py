@@ -15,7 +15,7 @@ from research.hosts.system.hardware import GPUS, Hardware, hardware_of
 from research.parallel.compiling.step_time import KernelTime
 from research.parallel.rewrites.attention.replacement import WITHOUT_KERNEL
 from research.runs.plots.console import Answer, time_text
-from research.runs.plots.placement import mesh_text
+from research.runs.plots.shardings import mesh_text
 
 FrontEnd = Literal["command", "python", "shard"]
 """Where the user writes settings: as options, for an `Experiment`, or for `research.shard`."""

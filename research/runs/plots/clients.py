@@ -6,20 +6,27 @@ The label distributions also come as a table. The results have a dot for each cl
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
+from matplotlib.colors import to_rgb
+from matplotlib.ticker import StrMethodFormatter
+from rich import box
+from rich.table import Table
+from rich.text import Text
 
 from research.base.plain_text import figure_text, printable
 from research.data import Clients
 from research.errors import UserError
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from rich.table import Table
-
-    from research.runs.plots.picture import Picture
-
+from research.runs.plots.picture import (
+    GRID_COLOR,
+    MUTED_COLOR,
+    SERIES,
+    TEXT_COLOR,
+    Picture,
+    panel,
+    styled,
+)
 
 Summary = Clients | Mapping[str, Any]
 """Clients, or their summary in a run folder (the result of `Clients.to_json`)."""
@@ -35,9 +42,10 @@ MAX_TABLE_ROWS = 20
 """Maximum number of clients in a table. If there are more, a sample is listed."""
 
 
+@styled
 def client_labels(
     clients: Summary, path: Path | None = None, labels: Sequence[str] = ()
-) -> "Picture":
+) -> Picture:
     """Draws how many examples of each label every client has, with a bar for each client.
 
     A few clients are drawn as rows, in their own order. Many clients are drawn as columns, from the
@@ -63,24 +71,11 @@ def client_labels(
         >>> Path("clients.svg").exists()
         True
     """
-    from research.runs.plots.picture import draw_picture
-
-    rows = len(_content(clients)["sizes"])
-    height = 1.1 + 0.26 * max(rows, 3) if rows <= MAX_ROWS else 3.0
-    return draw_picture(6.4, height, lambda axes: draw_client_labels(axes, clients, labels), path)
-
-
-def draw_client_labels(axes: "Axes", clients: Summary, labels: Sequence[str] = ()) -> None:
-    """Draws the figure of `client_labels` on `axes`."""
-    from matplotlib.colors import to_rgb
-    from matplotlib.ticker import StrMethodFormatter
-
-    from research.runs.plots.picture import GRID_COLOR, SERIES, TEXT_COLOR
-
     content = _content(clients)
     histogram, groups = group_rare_labels(np.array(content["histogram"]), labels)
     count = len(histogram)
     as_rows = count <= MAX_ROWS
+    picture, axes = panel(6.4, 1.1 + 0.26 * max(count, 3) if as_rows else 3.0)
     drawn = np.arange(count) if as_rows else sample_clients(content, MAX_COLUMNS)
     ends = np.cumsum(histogram[drawn], axis=1)  # [drawn, groups]
     for group, name in enumerate(groups):
@@ -124,18 +119,15 @@ def draw_client_labels(axes: "Axes", clients: Summary, labels: Sequence[str] = (
         handleheight=0.9,
         labelspacing=0.25,
     )
+    return picture.saved(path)
 
 
-def client_table(clients: Summary) -> "Table":
+def client_table(clients: Summary) -> Table:
     """Returns a table of the clients' sizes and labels.
 
     If there are more than MAX_TABLE_ROWS clients, it lists a sample, from the largest to the
     smallest. Raises UserError if there are no clients.
     """
-    from rich import box
-    from rich.table import Table
-    from rich.text import Text
-
     content = _content(clients)
     histogram, sizes = np.array(content["histogram"]), np.array(content["sizes"])
     is_short = len(sizes) <= MAX_TABLE_ROWS
@@ -212,61 +204,51 @@ def group_rare_labels(histogram: np.ndarray, labels: Sequence[str]) -> tuple[np.
     return np.column_stack([chosen, rest]), [*(names[label] for label in frequent), "other"]
 
 
+@styled
 def client_results(
     results: Mapping[str, Sequence[float]],
     measure: str = "loss",
     path: Path | None = None,
     names: Sequence[str] = (),
-) -> "Picture":
+) -> Picture:
     """Draws a row for each method, with a dot for each client and a line at their mean.
 
     `results` are the values of all clients by the name of the method, and `measure` says what they
     are. A client has the same color in every row, and `names` label the colors. The figure is
     written to `path` (.svg, .png, .pdf), if given.
     """
-    from research.runs.plots.picture import (
-        GRID_COLOR,
-        MUTED_COLOR,
-        SERIES,
-        TEXT_COLOR,
-        draw_picture,
-    )
-
-    def draw(axes: "Axes") -> None:
-        for row, values in enumerate(results.values()):
-            mean = float(np.mean(values))
-            axes.plot([min(values), max(values)], [row, row], color=GRID_COLOR, zorder=1)
-            for client, value in enumerate(values):
-                color = SERIES[client % len(SERIES)]
-                inside = color if client < len(SERIES) else "white"
-                label = names[client] if names and row == 0 else None
-                axes.scatter(
-                    value,
-                    row,
-                    26,
-                    inside,
-                    edgecolors=color,
-                    zorder=2,
-                    label=label and figure_text(label),
-                )
-            axes.plot([mean, mean], [row - 0.32, row + 0.32], color=TEXT_COLOR, linewidth=2)
-            axes.annotate(
-                f"{mean:.3f}",
-                (1.0, row),
-                xycoords=("axes fraction", "data"),
-                xytext=(6, 0),
-                textcoords="offset points",
-                verticalalignment="center",
-            )
-        axes.set_yticks(range(len(results)), [*map(figure_text, results)])
-        axes.set_ylim(len(results) - 0.5, -0.5)
-        axes.tick_params(length=0)
-        axes.set_xlabel(figure_text(measure))
-        axes.set_title("a dot for each client, and their mean", size=9, color=MUTED_COLOR)
-        if names:
-            figure = axes.get_figure()
-            assert figure is not None
-            figure.legend(loc="outside lower center", ncols=4, labelcolor=TEXT_COLOR)
-
     legend_height = 0.1 + 0.2 * math.ceil(len(names) / 4) if names else 0.0
-    return draw_picture(6.4, 0.9 + 0.3 * len(results) + legend_height, draw, path)
+    picture, axes = panel(6.4, 0.9 + 0.3 * len(results) + legend_height)
+    for row, values in enumerate(results.values()):
+        mean = float(np.mean(values))
+        axes.plot([min(values), max(values)], [row, row], color=GRID_COLOR, zorder=1)
+        for client, value in enumerate(values):
+            color = SERIES[client % len(SERIES)]
+            inside = color if client < len(SERIES) else "white"
+            label = names[client] if names and row == 0 else None
+            axes.scatter(
+                value,
+                row,
+                26,
+                inside,
+                edgecolors=color,
+                zorder=2,
+                label=label and figure_text(label),
+            )
+        axes.plot([mean, mean], [row - 0.32, row + 0.32], color=TEXT_COLOR, linewidth=2)
+        axes.annotate(
+            f"{mean:.3f}",
+            (1.0, row),
+            xycoords=("axes fraction", "data"),
+            xytext=(6, 0),
+            textcoords="offset points",
+            verticalalignment="center",
+        )
+    axes.set_yticks(range(len(results)), [*map(figure_text, results)])
+    axes.set_ylim(len(results) - 0.5, -0.5)
+    axes.tick_params(length=0)
+    axes.set_xlabel(figure_text(measure))
+    axes.set_title("a dot for each client, and their mean", size=9, color=MUTED_COLOR)
+    if names:
+        picture.legend(loc="outside lower center", ncols=4, labelcolor=TEXT_COLOR)
+    return picture.saved(path)

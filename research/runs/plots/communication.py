@@ -16,19 +16,17 @@ algorithms that overlap them, such as streaming DiLoCo.
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import numpy as np
+from matplotlib.axes import Axes
 
 from research.base.configuration import from_json
 from research.base.plain_text import figure_text
 from research.errors import UserError
+from research.parallel.spmd.mesh import MeshConfig
+from research.runs.plots.picture import SERIES, TEXT_COLOR, Picture, styled
 from research.runs.storage.table import BYTES, Place, StoredRun
-
-if TYPE_CHECKING:  # matplotlib and JAX are imported only by the functions that need them
-    from matplotlib.axes import Axes
-
-    from research.runs.plots.picture import Picture
 
 Over = Literal["steps", "bytes"] | float
 """The horizontal axis: `steps`, `bytes`, or a bandwidth (bit/s), which means seconds."""
@@ -41,8 +39,6 @@ def turns_of(run: StoredRun) -> int:
     On accelerators, the replicas of one device compute one after another. On a CPU, all replicas
     and all shards over `data` do, because the virtual devices share its cores.
     """
-    from research.parallel.spmd.mesh import MeshConfig
-
     run.folder.check_experiment()
     sizes = from_json(MeshConfig, run.config["mesh"], "mesh").sizes(run.environment["devices"])
     replicas = run.config["algorithm"].get("replicas") or sizes["replica"]
@@ -97,13 +93,14 @@ def _logged(run: StoredRun, name: str) -> np.ndarray:
 # Figures ----------------------------------------------------------------------------------------
 
 
+@styled
 def exchange_curves(
     runs: Sequence[Place],
     metric: str = "loss",
     over: Sequence[Over] = STEPS_BYTES_SECONDS,
     latency: float = 0.0,
     path: Path | None = None,
-) -> "Picture":
+) -> Picture:
     """Draws a metric of `runs` in one panel for each horizontal axis in `over`.
 
     By default, these are the steps, the bytes that a replica has sent, and the seconds at several
@@ -113,36 +110,25 @@ def exchange_curves(
     The figure is written to `path` (.svg, .png, .pdf), if given. Raises the errors of
     `virtual_seconds`. Raises UserError if there are no runs, or if a run lacks the metric.
     """
-    import matplotlib
-
-    from research.runs.plots.picture import STYLE, TEXT_COLOR, Picture
-
     curves = [StoredRun(run) for run in runs]
     if not curves:
         raise UserError("there is no run to draw: give at least one run folder")
     width = max(2.6 * len(over) + 0.4, 5.6)
     columns = min(int(width / 2), len(curves))
-    with matplotlib.rc_context(STYLE):
-        picture = Picture(width, 3.2 + 0.2 * math.ceil(len(curves) / columns))
-        panels: Any = picture.subplots(1, len(over), sharey=True, squeeze=False)[0]
-        for axes, horizontal in zip(panels, over, strict=True):
-            _draw_over(axes, curves, metric, horizontal, latency)
-        panels[0].set_ylabel(figure_text(metric.replace("_", " ")))
-        handles, names = panels[0].get_legend_handles_labels()
-        picture.legend(
-            handles, names, loc="outside lower center", ncols=columns, labelcolor=TEXT_COLOR
-        )
-    if path is not None:
-        picture.save(path)
-    return picture
+    picture = Picture(width, 3.2 + 0.2 * math.ceil(len(curves) / columns))
+    panels: Any = picture.subplots(1, len(over), sharey=True, squeeze=False)[0]
+    for axes, horizontal in zip(panels, over, strict=True):
+        _draw_over(axes, curves, metric, horizontal, latency)
+    panels[0].set_ylabel(figure_text(metric.replace("_", " ")))
+    handles, names = panels[0].get_legend_handles_labels()
+    picture.legend(handles, names, loc="outside lower center", ncols=columns, labelcolor=TEXT_COLOR)
+    return picture.saved(path)
 
 
 def _draw_over(
-    axes: "Axes", runs: Sequence[StoredRun], metric: str, over: Over, latency: float
+    axes: Axes, runs: Sequence[StoredRun], metric: str, over: Over, latency: float
 ) -> None:
     """Draws a panel of `exchange_curves`."""
-    from research.runs.plots.picture import SERIES
-
     for number, run in enumerate(runs):
         x, y = _x_values(run, over, latency), _logged(run, metric)
         is_shown = np.isfinite(y) & (x > 0)

@@ -1,24 +1,21 @@
 """A figure that shows where a program is cut into pieces for pipeline stages."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from humanize import naturalsize
+from matplotlib.ticker import PercentFormatter
 
 from research.base.plain_text import figure_text
 from research.errors import UserError
-
-if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
-    from matplotlib.axes import Axes
-
-    from research.parallel.library.sharded import Sharded
-    from research.runs.plots.picture import Picture
+from research.parallel.library.sharded import Sharded
+from research.runs.plots.picture import SERIES, Picture, panel, styled
 
 MAX_NAME = 44
 """Number of characters of a weight's path that a label shows."""
 
 
-def pieces(sharded: "Sharded", path: Path | None = None) -> "Picture":
+@styled
+def pieces(sharded: Sharded, path: Path | None = None) -> Picture:
     """Draws the unequal pieces of a pipeline: their first weights, FLOPs, weights and messages.
 
     The figures are those of `sharded.pieces()`. They are estimates for the traced batch.
@@ -44,10 +41,6 @@ def pieces(sharded: "Sharded", path: Path | None = None) -> "Picture":
         >>> len(sharded.pieces())
         2
     """
-    from matplotlib.ticker import PercentFormatter
-
-    from research.runs.plots.picture import SERIES, draw_picture
-
     shares = sharded.pieces()
     if not shares:
         raise UserError('this loss has no unequal pieces: give `shard` stages and blocks="*"')
@@ -59,17 +52,16 @@ def pieces(sharded: "Sharded", path: Path | None = None) -> "Picture":
         sent = f", sends {naturalsize(piece.sent_bytes)}" if piece.sent_bytes else ""
         labels.append(f"from {figure_text(name)}\nstage {piece.stage}{sent}")
 
-    def draw(axes: "Axes") -> None:
-        rows = range(len(shares))
-        flops = [piece.flops for piece in shares]
-        weights = [piece.weights for piece in shares]
-        axes.barh(rows, flops, -0.35, align="edge", color=SERIES[0], label="FLOPs")
-        axes.barh(rows, weights, 0.35, align="edge", color=SERIES[1], label="weights")
-        axes.set_yticks(rows, labels)
-        axes.invert_yaxis()
-        axes.grid(False, axis="y")
-        axes.xaxis.set_major_formatter(PercentFormatter(1, decimals=0))
-        axes.set_xlabel("estimated share of the model")
-        axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=2)
-
-    return draw_picture(6.4, 0.9 + 0.5 * len(shares), draw, path)
+    picture, axes = panel(6.4, 0.9 + 0.5 * len(shares))
+    rows = range(len(shares))
+    flops = [piece.flops for piece in shares]
+    weights = [piece.weights for piece in shares]
+    axes.barh(rows, flops, -0.35, align="edge", color=SERIES[0], label="FLOPs")
+    axes.barh(rows, weights, 0.35, align="edge", color=SERIES[1], label="weights")
+    axes.set_yticks(rows, labels)
+    axes.invert_yaxis()
+    axes.grid(False, axis="y")
+    axes.xaxis.set_major_formatter(PercentFormatter(1, decimals=0))
+    axes.set_xlabel("estimated share of the model")
+    axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=2)
+    return picture.saved(path)

@@ -2,21 +2,25 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
+from matplotlib.ticker import MaxNLocator
+from rich import box
+from rich.console import Console
+from rich.table import Table
 
 from research.errors import UserError
+from research.runs.plots.console import report_console
+from research.runs.plots.picture import (
+    MUTED_COLOR,
+    SERIES,
+    TEXT_COLOR,
+    Picture,
+    panel,
+    styled,
+)
 
-if TYPE_CHECKING:  # matplotlib and rich are imported only by functions that draw or print
-    from matplotlib.axes import Axes
-    from rich.console import Console
-    from rich.table import Table
-
-    from research.runs.plots.picture import Picture
-
-WIDTH = 120
-"""Width of the table in characters, if the output is not a terminal."""
 MIN_PREDICTIONS = 10
 """Minimum number of predictions in a bin that the line of a reliability diagram goes through. The
 accuracy of smaller bins is mostly chance."""
@@ -31,14 +35,11 @@ COLUMNS = {
 }
 
 
-def ensemble_table(content: Mapping[str, Any]) -> "Table":
+def ensemble_table(content: Mapping[str, Any]) -> Table:
     """Returns a table of scores, with a row for each way to combine the members.
 
     `content` is the result of `research evaluate`.
     """
-    from rich import box
-    from rich.table import Table
-
     rows: Mapping[str, Mapping[str, float]] = _ensemble_of(content)["combinations"]
     columns = [name for name in COLUMNS if name in next(iter(rows.values()))]
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
@@ -51,15 +52,11 @@ def ensemble_table(content: Mapping[str, Any]) -> "Table":
     return table
 
 
-def print_ensemble(content: Mapping[str, Any], console: "Console | None" = None) -> None:
+def print_ensemble(content: Mapping[str, Any], console: Console | None = None) -> None:
     """Prints the table, and how much the members differ, to `console` (default: standard
     output)."""
-    from rich.console import Console
-
     content = _ensemble_of(content)
-    console = console or Console()
-    if not console.is_terminal:
-        console = Console(width=WIDTH, file=console.file)
+    console = console or report_console()
     console.print(ensemble_table(content), highlight=False)
     for line in (
         f"Pairs of members disagree on {content['disagreement']:.2%} of the targets; their mean "
@@ -69,22 +66,15 @@ def print_ensemble(content: Mapping[str, Any], console: "Console | None" = None)
         console.print(line, highlight=False)
 
 
-def reliability_diagram(content: Mapping[str, Any], path: Path | None = None) -> "Picture":
+@styled
+def reliability_diagram(content: Mapping[str, Any], path: Path | None = None) -> Picture:
     """Draws accuracy over confidence in 15 bins, for the average member and for the combined mean.
 
     Calibrated predictions are on the diagonal. A line joins the bins with at least
     MIN_PREDICTIONS predictions. The figure is written to `path` (.svg, .png, .pdf),
     if given.
     """
-    from research.runs.plots.picture import draw_picture
-
-    return draw_picture(3.8, 3.4, lambda axes: draw_reliability(axes, content), path)
-
-
-def draw_reliability(axes: "Axes", content: Mapping[str, Any]) -> None:
-    """Draws the figure of `reliability_diagram` on `axes`."""
-    from research.runs.plots.picture import MUTED_COLOR, SERIES, TEXT_COLOR
-
+    picture, axes = panel(3.8, 3.4)
     axes.plot([0, 1], [0, 1], color=MUTED_COLOR, linewidth=0.8, linestyle="dashed")
     curves = _ensemble_of(content)["reliability"]
     for color, (name, bins) in zip(SERIES, curves.items(), strict=False):
@@ -98,25 +88,17 @@ def draw_reliability(axes: "Axes", content: Mapping[str, Any]) -> None:
     axes.set_ylabel("accuracy")
     axes.set_title("area of a dot: share of predictions", size=8)
     axes.legend(loc="lower right", labelcolor=TEXT_COLOR)
+    return picture.saved(path)
 
 
-def nll_over_members(content: Mapping[str, Any], path: Path | None = None) -> "Picture":
+@styled
+def nll_over_members(content: Mapping[str, Any], path: Path | None = None) -> Picture:
     """Draws the negative log-likelihood (NLL) over the number of combined members.
 
     Also shows the NLL of each member alone. The figure is written to `path` (.svg, .png, .pdf), if
     given.
     """
-    from research.runs.plots.picture import draw_picture
-
-    return draw_picture(4.6, 3.2, lambda axes: draw_nll(axes, content), path)
-
-
-def draw_nll(axes: "Axes", content: Mapping[str, Any]) -> None:
-    """Draws the figure of `nll_over_members` on `axes`."""
-    from matplotlib.ticker import MaxNLocator
-
-    from research.runs.plots.picture import MUTED_COLOR, SERIES, TEXT_COLOR
-
+    picture, axes = panel(4.6, 3.2)
     content = _ensemble_of(content)
     combined = [row["nll"] for row in content["by_members"]]
     single = [row["nll"] for row in content["members"]]
@@ -131,6 +113,7 @@ def draw_nll(axes: "Axes", content: Mapping[str, Any]) -> None:
     axes.grid(axis="y")
     axes.set_axisbelow(True)
     axes.legend(labelcolor=TEXT_COLOR)
+    return picture.saved(path)
 
 
 def _ensemble_of(content: Mapping[str, Any]) -> Mapping[str, Any]:

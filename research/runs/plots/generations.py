@@ -1,17 +1,12 @@
 """Figures of elastic runs with failures, and of the goodput of large runs."""
 
-from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from research.cost.goodput import METHODS, Assumptions, goodput
 from research.errors import UserError
 from research.run_folder.storage.folder import read_lines
-
-if TYPE_CHECKING:  # matplotlib is imported only by functions that draw
-    from matplotlib.axes import Axes
-
-    from research.runs.plots.picture import Picture
+from research.runs.plots.picture import MUTED_COLOR, SERIES, TEXT_COLOR, Picture, panel, styled
 
 DEVICE_COUNTS = (8, 64, 512, 4096, 16_384, 100_000)
 
@@ -34,23 +29,16 @@ def read_generations(run: Path) -> list[dict[str, Any]]:
     return read_lines(path)
 
 
-def generations(run: Path, path: Path | None = None) -> "Picture":
+@styled
+def generations(run: Path, path: Path | None = None) -> Picture:
     """Draws the completed steps of an elastic run over time.
 
     Each generation is a line, labeled with its number of processes, its mesh, and the reason for
     its end. The figure is written to `path` (.svg, .png, .pdf), if given. Raises the errors of
     `read_generations`.
     """
-    from research.runs.plots.picture import draw_picture
-
     records = read_generations(run)
-    return draw_picture(6.4, 3.4, lambda axes: draw_generations(axes, records), path)
-
-
-def draw_generations(axes: "Axes", records: Sequence[dict[str, Any]]) -> None:
-    """Draws the figure of `generations` on `axes`."""
-    from research.runs.plots.picture import MUTED_COLOR, SERIES, TEXT_COLOR
-
+    picture, axes = panel(6.4, 3.4)
     max_processes = max(generation["processes"] for generation in records)
     for generation in records:
         start, end = generation["first_step"], generation["ended"]  # seconds
@@ -85,42 +73,41 @@ def draw_generations(axes: "Axes", records: Sequence[dict[str, Any]]) -> None:
     axes.set_xlabel("seconds since the launch")
     axes.set_ylabel("completed steps")
     axes.grid(axis="y")
+    return picture.saved(path)
 
 
+@styled
 def goodputs(
     assumptions: Assumptions | None = None,
     days: float = 30,
     seeds: int = 3,
     path: Path | None = None,
-) -> "Picture":
+) -> Picture:
     """Draws the simulated goodput of three training methods over the number of devices.
 
     Goodput is defined in `research.cost.goodput`. Each value is a mean over `seeds` simulations of
     `days` days. The figure is written to `path` (.svg, .png, .pdf), if given.
     """
-    from research.runs.plots.picture import SERIES, draw_picture
-
     assumptions = assumptions or Assumptions()
 
-    def draw(axes: "Axes") -> None:
-        for method, color in zip(METHODS, SERIES, strict=False):
-            values = [
-                sum(goodput(method, n, assumptions, days, seed) for seed in range(seeds)) / seeds
-                for n in DEVICE_COUNTS
-            ]
-            label = METHOD_NAMES[method]
-            axes.plot(DEVICE_COUNTS, values, "o-", color=color, markersize=3.5, label=label)
-        axes.set_xscale("log")
-        axes.set_xticks(DEVICE_COUNTS, [f"{n:,}" for n in DEVICE_COUNTS], fontsize=8)
-        axes.minorticks_off()
-        axes.set_ylim(0, 1.03)
-        hours = assumptions.between_failures / 3.6e6
-        axes.set_xlabel(f"devices (each fails every {hours:.0f} thousand hours on average)")
-        axes.set_ylabel("goodput")
-        axes.grid(axis="y")
-        axes.legend(loc="lower left")
-
-    return draw_picture(5.6, 3.2, draw, path)
+    picture, axes = panel(5.6, 3.2)
+    for method, color in zip(METHODS, SERIES, strict=False):
+        values = [
+            sum(goodput(method, n, assumptions, days, seed) for seed in range(seeds)) / seeds
+            for n in DEVICE_COUNTS
+        ]
+        label = METHOD_NAMES[method]
+        axes.plot(DEVICE_COUNTS, values, "o-", color=color, markersize=3.5, label=label)
+    axes.set_xscale("log")
+    axes.set_xticks(DEVICE_COUNTS, [f"{n:,}" for n in DEVICE_COUNTS], fontsize=8)
+    axes.minorticks_off()
+    axes.set_ylim(0, 1.03)
+    hours = assumptions.between_failures / 3.6e6
+    axes.set_xlabel(f"devices (each fails every {hours:.0f} thousand hours on average)")
+    axes.set_ylabel("goodput")
+    axes.grid(axis="y")
+    axes.legend(loc="lower left")
+    return picture.saved(path)
 
 
 def _short_cause(cause: str) -> str:

@@ -24,8 +24,7 @@ from research.runs.plots.answer import (
     without_cell_files,
 )
 from research.runs.plots.console import WIDTH, Fold, as_html, report_console, time_text
-from research.runs.plots.placement import alike, mesh_text, model_placement, sharding_text
-from research.runs.plots.timeline import timeline
+from research.runs.plots.shardings import alike, mesh_text, sharding_text
 
 if TYPE_CHECKING:
     from research.runs.plots.picture import Picture
@@ -76,6 +75,8 @@ class InspectionView(Inspection):
     @property
     def picture(self) -> "Picture":
         """The placement of the parameters. `picture.save(path)` writes it."""
+        from research.runs.plots.placement import model_placement
+
         return model_placement([(self.mesh, self.placed)])
 
     def __repr__(self) -> str:
@@ -87,7 +88,10 @@ class InspectionView(Inspection):
         return str(answer(self, self.front_end))
 
     def _repr_html_(self) -> str:
-        return as_html(report(self, self.front_end, has_pictures=True))
+        from research.runs.plots.timeline import timeline
+
+        schedule = timeline(self.schedule) if self.schedule else None
+        return as_html(report(self, self.front_end, WIDTH, self.picture, schedule))
 
     def to_json(self) -> dict[str, Any]:
         """Returns the content for the json module, which begins with the answer."""
@@ -112,7 +116,11 @@ def print_inspection(inspection: Inspection, console: Console | None = None) -> 
 
 
 def report(
-    inspection: Inspection, front_end: FrontEnd, width: int = WIDTH, has_pictures: bool = False
+    inspection: Inspection,
+    front_end: FrontEnd,
+    width: int = WIDTH,
+    placement: "Picture | None" = None,
+    schedule: "Picture | None" = None,
 ) -> Group:
     """Returns the report for rich with `width` characters, or with pictures for `as_html`."""
     memory = naturalsize(inspection.memory.total)
@@ -129,11 +137,11 @@ def report(
             inspection.traffic and _messages(inspection, width >= MIN_WIDTH_WITH_THEORY),
         ],
         "Pipeline schedule": [
-            inspection.pipeline and _pipeline(inspection, front_end, not has_pictures),
-            has_pictures and inspection.schedule and timeline(inspection.schedule),
+            inspection.pipeline and _pipeline(inspection, front_end, placement is None),
+            schedule,
         ],
         "Sharding of the parameters": [
-            has_pictures and model_placement([(inspection.mesh, inspection.placed)]),
+            placement,
             _shardings(inspection),
         ],
     }
@@ -178,7 +186,12 @@ def _table(title: str, *columns: str, numbers: int = 0) -> Table:
     """
     title = f"\n{title}"  # a blank line after the table before
     table = Table(
-        title=title, title_justify="left", box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False
+        title=title,
+        title_justify="left",
+        caption_justify="left",
+        box=box.SIMPLE_HEAD,
+        pad_edge=False,
+        show_edge=False,
     )
     for position, column in enumerate(columns):
         is_number = 0 < position <= numbers
@@ -210,7 +223,6 @@ def _time(inspection: Inspection) -> Table:
         )
     if inspection.utilization is not None:
         table.caption = f"model FLOPs utilization: {100 * inspection.utilization:.0f} %"
-        table.caption_justify = "left"
     return table
 
 
@@ -253,7 +265,6 @@ def _memory(inspection: Inspection) -> Table:
         table.add_row(kind, naturalsize(size), text)
     if inspection.platform == "cpu":
         table.caption = "in a program for CPUs, whose attention needs more memory than on GPUs"
-        table.caption_justify = "left"
     return table
 
 
@@ -274,7 +285,6 @@ def _saved(inspection: Inspection, front_end: FrontEnd) -> Table:
             ", ".join(each.operations),
         )
     table.caption = f"{naturalsize(total)} in all; {_full_remat(inspection, front_end)} saves least"
-    table.caption_justify = "left"
     return table
 
 
@@ -334,7 +344,6 @@ def _messages(inspection: Inspection, with_theory: bool) -> Table:
         )
     else:
         table.caption += "\nhelp('research.cost.expected_communication') explains the symbols"
-    table.caption_justify = "left"
     return table
 
 

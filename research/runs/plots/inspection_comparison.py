@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from humanize import naturalsize
 from rich.console import Group
@@ -15,10 +15,8 @@ from research.cost.inspect_program import Inspection
 from research.errors import UserError
 from research.hosts.system.hardware import hardware_of
 from research.runs.plots.console import Answer, Fold, as_html, time_text
+from research.runs.plots.picture import Picture
 from research.runs.plots.placement import PlacedModel, model_placement
-
-if TYPE_CHECKING:
-    from research.runs.plots.picture import Picture
 
 MAX_DIFFERENCES = 4
 """Number of settings in a name."""
@@ -57,7 +55,7 @@ class MeshComparison:
         return pandas.DataFrame(rows, columns=["name", "mesh", *SIZES, "seconds", "reason"])
 
     @property
-    def picture(self) -> "Picture | None":
+    def picture(self) -> Picture | None:
         """The placements side by side, if any step compiles. `picture.save(path)` writes them."""
         models = self._models()
         return model_placement(models) if models else None

@@ -6,7 +6,7 @@ The figures do not use pyplot, which has global state.
 import io
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import matplotlib
 import numpy as np
@@ -53,6 +53,10 @@ STYLE: Any = {
 }
 
 
+styled = matplotlib.rc_context(STYLE)
+"""Decorator for a function that draws. Matplotlib reads its style while the artists are made."""
+
+
 class Picture(Figure):
     """A figure in the project's style. Notebooks display it if it is the last value of a cell."""
 
@@ -74,6 +78,12 @@ class Picture(Figure):
         """
         with writing(Path(path), "a plot of Reigen"):
             self.overwrite(Path(path))
+
+    def saved(self, path: Path | None) -> Self:
+        """Returns this figure, after it has been written to `path`, if there is one."""
+        if path is not None:
+            self.save(path)
+        return self
 
     def overwrite(self, path: Path) -> None:
         """Writes the figure as `save` does, in place of any file."""
@@ -98,15 +108,10 @@ class Picture(Figure):
         return file.getvalue()
 
 
-def draw_picture(width: float, height: float, draw: Any, path: Path | None = None) -> Picture:
-    """Returns a figure with one panel, which `draw(axes)` fills. Writes it to `path`, if given."""
-    with matplotlib.rc_context(STYLE):
-        picture = Picture(width, height)
-        axes: Axes = picture.add_subplot()
-        draw(axes)
-    if path is not None:
-        picture.save(path)
-    return picture
+def panel(width: float, height: float) -> tuple[Picture, Axes]:
+    """Returns a figure with one panel, and that panel. Call it in a `styled` function."""
+    picture = Picture(width, height)
+    return picture, picture.add_subplot()
 
 
 class _LogTicks(LogFormatterSciNotation):

@@ -2,25 +2,30 @@
 
 import math
 import textwrap
-import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
+import jax
 import numpy as np
+from jax.sharding import NamedSharding
+from matplotlib.axes import Axes
+from matplotlib.patches import Rectangle
 
 from research.base.plain_text import figure_text
 from research.errors import UserError
-from research.parallel.compiling.origins import without_layer_numbers
+from research.parallel.spmd.layout import axes_of_dimension
+from research.runs.plots.picture import (
+    DEVICE_COLORS,
+    MUTED_COLOR,
+    TEXT_COLOR,
+    Picture,
+    panel,
+    styled,
+)
+from research.runs.plots.shardings import alike, mesh_text, place_of, sharding_text
 
-if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
-    import jax
-    from jax.sharding import NamedSharding
-    from matplotlib.axes import Axes
-
-    from research.runs.plots.picture import Picture
-
-ShardedArray: TypeAlias = "jax.Array | jax.ShapeDtypeStruct"
+ShardedArray: TypeAlias = jax.Array | jax.ShapeDtypeStruct
 MAX_NUMBERED = 16
 """Maximum number of devices whose numbers are shown."""
 MAX_COPIES = 4
@@ -29,33 +34,6 @@ MAX_ARRAYS = 10
 """Number of kinds of parameters in the picture of a whole model."""
 Row: TypeAlias = tuple[tuple[int, ...], Sequence[str], int | None]
 """A shape, the axes that split each dimension, such as `data×fsdp`, and the only stage, if any."""
-
-_places: dict[int, tuple[tuple[int, ...], "NamedSharding", int | None]] = {}
-"""Shape, sharding and only stage in the state, by the id of each living result of `with_places`."""
-
-
-def with_places(learner: Any, stored: Any) -> Any:
-    """Returns `stored` parameters or gradients in the layout of the model, and notes their places
-    for `placement`. JAX cannot combine arrays on different devices, so all stages have these."""
-    import jax
-
-    from research.parallel.layer_stacks.rows import positions
-    from research.parallel.spmd.layout import path_text
-
-    ordered = learner.in_order(stored)
-    arrays = {path_text(path): leaf for path, leaf in jax.tree.leaves_with_path(ordered)}
-    weights = learner.stored_weights() if learner.mesh.shape["stage"] > 1 else {}
-    for path, leaf in jax.tree.leaves_with_path(weights and learner.abstract_state.parameters):
-        parameter, spec = weights[path_text(path)], tuple(leaf.sharding.spec)
-        listed, part = parameter.listed, leaf.sharding.shard_shape(leaf.shape)
-        inner = leaf.sharding.update(spec=jax.P(*spec[listed:]))
-        places = positions(leaf.shape[:listed], parameter.order if listed else ())
-        for name, index in zip(parameter.paths, places, strict=True):
-            stages = (index[n] // part[n] for n in range(listed) if "stage" in spec[n : n + 1])
-            if (key := id(arrays[name])) not in _places:
-                _places[key] = leaf.shape[listed:], inner, next(stages, None)
-                weakref.finalize(arrays[name], _places.pop, key)
-    return ordered
 
 
 def copies(mesh: Mapping[str, int], split: Sequence[str], stage: int | None = None) -> np.ndarray:
@@ -71,16 +49,6 @@ def copies(mesh: Mapping[str, int], split: Sequence[str], stage: int | None = No
     return devices.reshape(-1, math.prod(parts[:-1]), parts[-1])
 
 
-def alike(placed: Iterable[Any]) -> dict[str, list[Any]]:
-    """Groups the `ParameterSharding`s that differ only in their layer's number, largest first."""
-    groups: dict[Any, list[Any]] = {}
-    for each in placed:
-        name = without_layer_numbers(each.name)
-        groups.setdefault((name, each.shape, each.split), []).append(each)
-    ordered = sorted(groups.values(), key=lambda group: -len(group) * math.prod(group[0].shape))
-    return {g[0].name + f" and {len(g) - 1} alike" * (len(g) > 1): g for g in ordered}
-
-
 class PlacedModel(NamedTuple):
     """The `ParameterSharding`s of a model on a mesh."""
 
@@ -89,12 +57,9 @@ class PlacedModel(NamedTuple):
     title: str = ""  # empty: the mesh
 
 
-def model_placement(models: Sequence[tuple[Any, ...]]) -> "Picture":
+@styled
+def model_placement(models: Sequence[tuple[Any, ...]]) -> Picture:
     """Draws the largest parameters of `models`, in pairs. Each has the fields of `PlacedModel`."""
-    import matplotlib
-
-    from research.runs.plots.picture import STYLE, Picture
-
     panels = []
     for model in (PlacedModel(*fields) for fields in models):
         groups = [*alike(model.placed).items()]
@@ -104,11 +69,10 @@ def model_placement(models: Sequence[tuple[Any, ...]]) -> "Picture":
     across = min(len(models), 2)
     down = -(-len(models) // across)
     lines = max(sum(_heights(model.mesh, rows)) for model, rows, _ in panels)
-    with matplotlib.rc_context(STYLE):
-        picture = Picture(6.4 * across, down * (0.85 + 0.42 * lines))
-        for number, (model, rows, note) in enumerate(panels, 1):
-            axes = picture.add_subplot(down, across, number)
-            _draw(axes, model.mesh, rows, note, model.title)
+    picture = Picture(6.4 * across, down * (0.85 + 0.42 * lines))
+    for number, (model, rows, note) in enumerate(panels, 1):
+        axes = picture.add_subplot(down, across, number)
+        _draw(axes, model.mesh, rows, note, model.title)
     return picture
 
 
@@ -121,7 +85,8 @@ def _heights(mesh: Mapping[str, int], rows: Mapping[str, Row]) -> list[float]:
     return [max(1.0, parts / 4) for parts in stacked]
 
 
-def placement(arrays: Mapping[str, ShardedArray], path: Path | None = None) -> "Picture":
+@styled
+def placement(arrays: Mapping[str, ShardedArray], path: Path | None = None) -> Picture:
     """Draws which device stores which part of `arrays`, with one line per array.
 
     Every device has a number and a color. Adjacent parts form one copy of the array. Gaps separate
@@ -130,36 +95,22 @@ def placement(arrays: Mapping[str, ShardedArray], path: Path | None = None) -> "
     All `arrays` need a NamedSharding on the same mesh. They can be abstract. The figure is written
     to `path` (.svg, .png, .pdf), if given. Raises UserError if an array is not on a mesh.
     """
-    from research.runs.plots.picture import draw_picture
-
-    return draw_picture(
-        5.6, 0.5 + 0.55 * len(arrays), lambda axes: draw_placement(axes, arrays), path
-    )
-
-
-def draw_placement(axes: "Axes", arrays: Mapping[str, ShardedArray]) -> None:
-    """Draws the figure of `placement` on `axes`. Raises UserError if an array is not on a mesh."""
-    from jax.sharding import NamedSharding
-
-    from research.parallel.spmd.layout import axes_of_dimension
+    picture, axes = panel(5.6, 0.5 + 0.55 * len(arrays))
 
     rows, mesh = dict[str, Row](), dict[str, int]()
     for name, array in arrays.items():
-        shape, sharding, stage = _places.get(id(array), (array.shape, array.sharding, None))
+        shape, sharding, stage = place_of(array)
         if not isinstance(sharding, NamedSharding):
             raise UserError(f"{name} is not on a mesh ({sharding}): place it on one first")
         spec, mesh = [*sharding.spec, *[None] * len(shape)][: len(shape)], dict(sharding.mesh.shape)
         rows[name] = shape, ["×".join(axes_of_dimension(entry)) for entry in spec], stage
     _draw(axes, mesh, rows)
+    return picture.saved(path)
 
 
 def _draw(
-    axes: "Axes", mesh: Mapping[str, int], rows: Mapping[str, Row], note: str = "", title: str = ""
+    axes: Axes, mesh: Mapping[str, int], rows: Mapping[str, Row], note: str = "", title: str = ""
 ) -> None:
-    from matplotlib.patches import Rectangle
-
-    from research.runs.plots.picture import DEVICE_COLORS, MUTED_COLOR, TEXT_COLOR
-
     left, gap, size = 0.46, 0.018, math.prod(mesh.values())
     is_small, muted = size <= MAX_NUMBERED, dict[str, Any](color=MUTED_COLOR, size=7.5)
     axes.set_axis_off()
@@ -196,14 +147,3 @@ def _draw(
                 font: Any = {"size": min(7.5, 30 * down), "color": ink, "va": "center_baseline"}
                 axes.text(x + across / 2, y + down / 2, str(device), ha="center", **font)
     axes.set(xlim=(0, 1 + gap * is_small), ylim=(sum(heights), 0))
-
-
-def mesh_text(mesh: Mapping[str, int]) -> str:
-    """Returns the axes with several devices, such as `data 2 × tensor 4`."""
-    return " × ".join(f"{axis} {size}" for axis, size in mesh.items() if size != 1) or "1 device"
-
-
-def sharding_text(shape: Sequence[int], split: Sequence[str]) -> str:
-    """Returns a shape with its mesh axes, such as `[32 / stage, 4096 / fsdp, 128]`."""
-    sizes = (f"{n} / {axes}" if axes else str(n) for n, axes in zip(shape, split, strict=True))
-    return f"[{', '.join(sizes)}]"

@@ -7,7 +7,7 @@ from typing import Any
 
 from humanize import naturalsize
 from rich import box
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
@@ -15,7 +15,8 @@ from research.cost.advice import limit_of
 from research.cost.plans import Length, Plan, Planning
 from research.parallel.layer_stacks.remat import ByLayer
 from research.runs.plots.console import Answer, Fold, report_console, time_text
-from research.runs.plots.placement import mesh_text
+from research.runs.plots.picture import MUTED_COLOR, SERIES, Picture, panel, styled
+from research.runs.plots.shardings import mesh_text
 
 RECOMPUTED = {"none": "nothing", "full": "all"}
 RECOMPUTED |= {"attention_output": "all but attention", "narrow_dots": "wide matmuls"}
@@ -25,10 +26,9 @@ NEAR = 0.05
 """Distance of points that share a label, as a share of the picture."""
 
 
-def print_planning(planning: Planning, top: int, console: Console | None = None) -> None:
-    """Prints the `top` fastest plans to `console` (default: standard output)."""
-    console = console or report_console()
-    console.print(report(planning, top), highlight=False, crop=False)
+def print_planning(planning: Planning, top: int) -> None:
+    """Prints the `top` fastest plans."""
+    report_console().print(report(planning, top), highlight=False, crop=False)
 
 
 def report(planning: Planning, top: int, in_notebook: bool = False) -> Group:
@@ -85,44 +85,44 @@ def _answer(planning: Planning, in_notebook: bool) -> Answer:
     return Answer(sentences)
 
 
-def time_over_memory(planning: Planning, top: int) -> Any:
+@styled
+def time_over_memory(planning: Planning, top: int) -> Picture:
     """Draws the `top` plans with their numbers, and other plans near them. Meshes that do not fit
     are crosses beside the axes, since their sizes would squeeze all other points together."""
-    from research.runs.plots.picture import MUTED_COLOR, SERIES, draw_picture
-
     shown = {f"{number}": plan for number, plan in enumerate(planning.plans[:top])}
     too_large = dict(zip(ascii_lowercase, planning.too_large, strict=False))
 
-    def draw(axes: Any) -> None:
-        for plan in planning.plans[top:]:
-            axes.scatter(plan.memory.total, plan.time.total, s=14, c="#c3cad2")
-        for mark, plan in shown.items():
-            style = {"c": SERIES[1], "zorder": 3} if mark == "0" else {"c": SERIES[0], "zorder": 2}
-            label = f"{mark}: {_label(plan)}"
-            axes.scatter(plan.memory.total, plan.time.total, s=24, label=label, **style)
-        beside = {"transform": axes.transAxes, "clip_on": False, "color": MUTED_COLOR}
-        for number, (mark, plan) in enumerate(too_large.items()):
-            label = f"{mark}: {_label(plan)} (does not fit: {naturalsize(plan.memory.total)})"
-            height = 0.75 - 0.1 * number
-            axes.scatter(1.06, height, s=24, marker="x", label=label, **beside)
-            axes.text(1.09, height, mark, size=8, va="center", **beside)
-        sizes = [plan.memory.total for plan in shown.values()]
-        if too_large:
-            axes.text(1.04, 0.84, "does\nnot fit", size=8, **beside)
-        if max(sizes) > planning.usable_memory / 2:
-            sizes.append(planning.usable_memory)
-            line = {"color": MUTED_COLOR, "linestyle": ":", "label": "usable memory"}
-            axes.axvline(planning.usable_memory, **line)
-        axes.set(xlim=_around(sizes), ylim=_around([plan.time.total for plan in shown.values()]))
-        _number_points(axes, shown)
-        axes.xaxis.set_major_formatter(lambda size, _: naturalsize(size))
-        axes.yaxis.set_major_formatter(lambda seconds, _: f"{1e3 * seconds:,g} ms")
-        axes.locator_params(nbins=5)
-        axes.set(xlabel="memory of a device", ylabel="estimated step")
-        axes.set_title(f"plans on {planning.devices:,} {planning.hardware}")
-        axes.figure.legend(loc="outside lower left", fontsize=8)
-
-    return draw_picture(5.6, 3.0 + 0.18 * (len(shown) + len(too_large)), draw)
+    picture, axes = panel(5.6, 3.0 + 0.18 * (len(shown) + len(too_large)))
+    for plan in planning.plans[top:]:
+        axes.scatter(plan.memory.total, plan.time.total, s=14, c="#c3cad2")
+    for mark, plan in shown.items():
+        style: dict[str, Any] = (
+            {"c": SERIES[1], "zorder": 3} if mark == "0" else {"c": SERIES[0], "zorder": 2}
+        )
+        label = f"{mark}: {_label(plan)}"
+        axes.scatter(plan.memory.total, plan.time.total, s=24, label=label, **style)
+    beside: dict[str, Any] = {"transform": axes.transAxes, "clip_on": False, "color": MUTED_COLOR}
+    for number, (mark, plan) in enumerate(too_large.items()):
+        label = f"{mark}: {_label(plan)} (does not fit: {naturalsize(plan.memory.total)})"
+        height = 0.75 - 0.1 * number
+        axes.scatter(1.06, height, s=24, marker="x", label=label, **beside)
+        axes.text(1.09, height, mark, size=8, va="center", **beside)
+    sizes = [plan.memory.total for plan in shown.values()]
+    if too_large:
+        axes.text(1.04, 0.84, "does\nnot fit", size=8, **beside)
+    if max(sizes) > planning.usable_memory / 2:
+        sizes.append(planning.usable_memory)
+        line: dict[str, Any] = {"color": MUTED_COLOR, "linestyle": ":", "label": "usable memory"}
+        axes.axvline(planning.usable_memory, **line)
+    axes.set(xlim=_around(sizes), ylim=_around([plan.time.total for plan in shown.values()]))
+    _number_points(axes, shown)
+    axes.xaxis.set_major_formatter(lambda size, _: naturalsize(size))
+    axes.yaxis.set_major_formatter(lambda seconds, _: f"{1e3 * seconds:,g} ms")
+    axes.locator_params(nbins=5)
+    axes.set(xlabel="memory of a device", ylabel="estimated step")
+    axes.set_title(f"plans on {planning.devices:,} {planning.hardware}")
+    picture.legend(loc="outside lower left", fontsize=8)
+    return picture
 
 
 def _around(values: Sequence[float]) -> tuple[float, float]:

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 from research.data import Dataset
-from research.runs.plots.ensembles import nll_over_members, print_ensemble, reliability_diagram
 
 
 def draw_data(data: Dataset, folder: Path) -> None:
@@ -26,6 +25,8 @@ def draw_evaluation(result: Mapping[str, Any], folder: Path, log: Callable[[str]
     """
     if "ensemble" not in result:
         return
+    from research.runs.plots.ensembles import nll_over_members, print_ensemble, reliability_diagram
+
     print_ensemble(result)
     figures = {"reliability.svg": reliability_diagram, "nll_over_members.svg": nll_over_members}
     for name, draw in figures.items():

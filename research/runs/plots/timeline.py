@@ -1,20 +1,20 @@
 """A figure of pipeline schedules: one row per stage, and time from left to right."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+from matplotlib.axes import Axes
+from matplotlib.colors import to_rgb
+from matplotlib.patches import Rectangle
 
 from research.parallel.pipelines.schedules import IDLE, Schedule
-
-if TYPE_CHECKING:  # matplotlib is imported only by functions that draw
-    from matplotlib.axes import Axes
-
-    from research.runs.plots.picture import Picture
+from research.runs.plots.picture import MUTED_COLOR, SERIES, TEXT_COLOR, Picture, styled
 
 MAX_NUMBERED = 64
 """Maximum length of a schedule whose boxes show the number of their microbatch."""
 
 
-def timeline(*schedules: Schedule, path: Path | None = None) -> "Picture":
+@styled
+def timeline(*schedules: Schedule, path: Path | None = None) -> Picture:
     """Draws when each pipeline stage computes the forward and backward pass of each microbatch.
 
     A box is one pass, and shows the number of its microbatch. Later rounds are darker. Empty space
@@ -35,40 +35,22 @@ def timeline(*schedules: Schedule, path: Path | None = None) -> "Picture":
         >>> len(research.plots.timeline(*schedules).axes)
         2
     """
-    import matplotlib
-
-    from research.runs.plots.picture import MUTED_COLOR, STYLE, Picture
-
     stages = [schedule.stages for schedule in schedules]
-    with matplotlib.rc_context(STYLE):
-        picture = Picture(7.2, 0.35 + sum(0.4 + 0.28 * count for count in stages))
-        panels = picture.subplots(len(schedules), sharex=True, squeeze=False, height_ratios=stages)[
-            :, 0
-        ]
-        for axes, schedule in zip(panels, schedules, strict=True):
-            draw_timeline(axes, schedule)
-        panels[-1].set_xlim(0, max(map(_duration, schedules)))
-        panels[-1].set_xlabel(
-            "time (unit: forward pass of a stage); blue: forward, orange: backward"
-            + ", green: gradient of the weights" * any(s.weights is not None for s in schedules),
-            color=MUTED_COLOR,
-        )
-    if path is not None:
-        picture.save(path)
-    return picture
+    picture = Picture(7.2, 0.35 + sum(0.4 + 0.28 * count for count in stages))
+    panels = picture.subplots(len(stages), sharex=True, squeeze=False, height_ratios=stages)[:, 0]
+    for axes, schedule in zip(panels, schedules, strict=True):
+        draw_timeline(axes, schedule)
+    panels[-1].set_xlim(0, max(schedule.duration / schedule.rounds for schedule in schedules))
+    panels[-1].set_xlabel(
+        "time (unit: forward pass of a stage); blue: forward, orange: backward"
+        + ", green: gradient of the weights" * any(s.weights is not None for s in schedules),
+        color=MUTED_COLOR,
+    )
+    return picture.saved(path)
 
 
-def _duration(schedule: Schedule) -> float:
-    return schedule.duration / schedule.rounds
-
-
-def draw_timeline(axes: "Axes", schedule: Schedule) -> None:
+def draw_timeline(axes: Axes, schedule: Schedule) -> None:
     """Draws a schedule on `axes`, from time 0."""
-    from matplotlib.colors import to_rgb
-    from matplotlib.patches import Rectangle
-
-    from research.runs.plots.picture import SERIES, TEXT_COLOR
-
     colors = dict(zip(("forward", "backward", "weights"), map(to_rgb, SERIES), strict=False))
     is_numbered = schedule.duration <= MAX_NUMBERED
     edge = min(0.6, 60 / schedule.duration)

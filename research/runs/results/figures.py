@@ -6,9 +6,11 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
+from typing import Any, Literal, NamedTuple, cast
 
 import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.ticker import EngFormatter
 
 from research.base.configuration import nearest
 from research.base.paths import expand_home
@@ -17,6 +19,7 @@ from research.errors import UserError
 from research.hosts.group.log import inform, warn_of_failure
 from research.run_folder.storage.folder import RunFolder
 from research.runs.plots.curves import BANDS, draw_band, draw_scores, draw_seeds
+from research.runs.plots.picture import SERIES, TEXT_COLOR, Picture, panel, styled, use_log_scale
 from research.runs.results.compare_runs import (
     AXES,
     RunGroup,
@@ -33,11 +36,6 @@ from research.runs.results.compare_runs import (
 )
 from research.runs.storage.table import Place, Runs, StoredRun
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-
-    from research.runs.plots.picture import Picture
-
 Lines = list[tuple[str, list[RunGroup]]]
 AXIS_NAMES = {"bytes": "bytes sent", "flops": "training FLOPs"}
 DASHES = "-", "--", ":", "-."
@@ -47,6 +45,7 @@ MAX_SETTINGS = 3
 """Maximum number of settings in a legend. With more differences, it has the names of the runs."""
 
 
+@styled
 def plot_runs(
     runs: Runs,
     metric: str = "validation_loss",
@@ -62,7 +61,7 @@ def plot_runs(
     ylabel: str | None = None,
     at: Literal["best", "last"] = "best",
     best: str | Sequence[str] | None = None,
-) -> "Picture":
+) -> Picture:
     """Draws a metric of runs. Runs that differ only in their seed get a line for their mean.
 
     Args:
@@ -100,8 +99,6 @@ def plot_runs(
         >>> len(figure.axes)
         1
     """
-    from research.runs.plots.picture import draw_picture
-
     if band not in BANDS:
         raise UserError(f"there is no band `{band}`: {nearest(band, list(BANDS))}")
     if log not in ("", "x", "y", "xy"):
@@ -134,16 +131,15 @@ def plot_runs(
             raise UserError(run["problem"])
         warn_of_failure(f"{run['problem']}; this {run['state']} run is left out")
 
-    def draw(axes: "Axes") -> None:
-        _draw(axes, _lines(groups, names, setting), metric, log, band, setting)
-        axis = AXIS_NAMES.get(over, re.sub("[-_.]", " ", over))
-        axes.set_xlabel(figure_text(xlabel or axis))
-        axes.set_ylabel(figure_text(ylabel or metric.replace("_", " ")))
-        caption = "\n".join(caption_of([metric] if setting else [], at, tuned, criterion))
-        axes.set_title(figure_text(title) if title is not None else caption)
-
+    picture, axes = panel(6.4, 4.0)
+    _draw(axes, _lines(groups, names, setting), metric, log, band, setting)
+    axis = AXIS_NAMES.get(over, re.sub("[-_.]", " ", over))
+    axes.set_xlabel(figure_text(xlabel or axis))
+    axes.set_ylabel(figure_text(ylabel or metric.replace("_", " ")))
+    caption = "\n".join(caption_of([metric] if setting else [], at, tuned, criterion))
+    axes.set_title(figure_text(title) if title is not None else caption)
     file = None if path is None else Path(expand_home(os.fspath(path)))
-    return draw_picture(6.4, 4.0, draw, file)
+    return picture.saved(file)
 
 
 def _points(run: StoredRun, metric: str, over: str, at: str) -> dict[str, Any]:
@@ -277,11 +273,7 @@ def _looks(lines: Lines, setting: str, num_colors: int) -> list[_Look]:
     return [_Look(number % num_colors, number // num_colors) for number in range(len(lines))]
 
 
-def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting: str) -> None:
-    from matplotlib.ticker import EngFormatter
-
-    from research.runs.plots.picture import SERIES, use_log_scale
-
+def _draw(axes: Axes, lines: Lines, metric: str, log: str, band: str, setting: str) -> None:
     hidden = 0
     bands = set()
     for (label, groups), look in zip(lines, _looks(lines, setting, len(SERIES)), strict=True):
@@ -317,10 +309,8 @@ def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting:
     _add_legend(axes, f"band: {', or '.join(sorted(bands))}" if axes.collections else None)
 
 
-def _add_legend(axes: "Axes", title: str | None) -> None:
+def _add_legend(axes: Axes, title: str | None) -> None:
     """Puts the legend below the axes, where it covers no curve, and makes the figure taller."""
-    from research.runs.plots.picture import TEXT_COLOR
-
     _, labels = axes.get_legend_handles_labels()
     sample = 8  # the line before a label is as wide as so many characters
     num_columns = max(LEGEND_WIDTH // (max(map(len, labels), default=0) + sample), 1)
@@ -335,6 +325,6 @@ def _add_legend(axes: "Axes", title: str | None) -> None:
         borderaxespad=0,
         ncols=num_columns,
     )
-    figure = cast("Picture", axes.figure)
+    figure = cast(Picture, axes.figure)
     num_rows = math.ceil(len(labels) / num_columns) + bool(title)
     figure.set_figheight(figure.get_figheight() + 0.17 * num_rows)  # inches

@@ -32,7 +32,6 @@ from research.runs.loop.probe import Arrays, Probe, has_norms, norms_in
 from research.runs.pages.notebook import run_card
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source, saved_experiment, stored_schema
-from research.runs.results.figures import plot_runs
 from research.runs.results.predictions import Predictions
 from research.runs.results.trained_model import RecordOptions, TrainedModel
 
@@ -129,6 +128,8 @@ class Run(PosixPath):
 
     def plot(self, metric: str = "validation_loss", over: str = "steps") -> "Picture":
         """Returns a picture of a metric over steps, seconds, tokens, examples, bytes or flops."""
+        from research.runs.results.figures import plot_runs  # imports matplotlib
+
         return plot_runs([self.path], metric, over)
 
     @functools.cached_property

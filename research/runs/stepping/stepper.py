@@ -33,7 +33,7 @@ from research.run_folder.storage.arrays.translation import by_path
 from research.run_folder.storage.logs.metrics import Record
 from research.runs.loop.loop import StepFunction, Steps, is_recorded, log_layers
 from research.runs.loop.probe import Arrays, LayerLog, Probe, by_name, norms_in
-from research.runs.plots.placement import with_places
+from research.runs.plots.shardings import with_places
 from research.runs.results.load import Run
 from research.runs.results.trained_model import TrainedModel
 from research.runs.stepping.given_trees import in_order_of, note_order, placed_like

@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import matplotlib
 import numpy as np
 from humanize import naturalsize
 from matplotlib.ticker import EngFormatter, NullFormatter
@@ -19,7 +18,7 @@ from research.base.destinations import check_destination
 from research.base.plain_text import figure_text, markdown_table
 from research.run_folder.storage.folder import read_json, write_atomically
 from research.runs.plots.curves import half_interval
-from research.runs.plots.picture import SERIES, STYLE, Picture
+from research.runs.plots.picture import SERIES, Picture, styled
 from research.tools.comparison.records import Comparison, Network
 from research.tools.comparison.runs import (
     Finished,
@@ -284,7 +283,7 @@ def markdown(cells: Table) -> str:
 MARKERS = "os^Dx+v"
 
 
-@matplotlib.rc_context(STYLE)
+@styled
 def draw_tradeoff(rows: Sequence[Row]) -> Picture:
     """Draws the final loss of each method against its bytes.
 
@@ -328,7 +327,7 @@ def _label_points(axes: Any, points: dict[str, tuple[float, float]]) -> None:
         axes.annotate(text, point, tuple(side), textcoords="offset points", **style)
 
 
-@matplotlib.rc_context(STYLE)
+@styled
 def draw_results(rows: Sequence[Row], networks: Sequence[Network]) -> Picture:
     """Draws a line for each method, the best first: its losses, its bytes and its seconds."""
     rows = sorted(rows, key=lambda row: row.loss)
@@ -355,7 +354,7 @@ def draw_results(rows: Sequence[Row], networks: Sequence[Network]) -> Picture:
     return picture
 
 
-@matplotlib.rc_context(STYLE)
+@styled
 def draw_curves(rows: Sequence[Row], networks: Sequence[Network]) -> Picture:
     """Draws the mean validation loss over tokens, over bytes, and over seconds on each network."""
     horizontal: dict[str, Callable[[Row], np.ndarray]] = {
@@ -390,7 +389,7 @@ def draw_curves(rows: Sequence[Row], networks: Sequence[Network]) -> Picture:
     return picture
 
 
-@matplotlib.rc_context(STYLE)
+@styled
 def draw_scaling(laws: Sequence[PowerLaw]) -> Picture:
     """Draws a panel for each fit: measured losses as dots, and the power law as lines."""
     picture = Picture(0.6 + 2.3 * len(laws), 3.0)

@@ -34,6 +34,7 @@ from research.hosts.system.cpu import create_virtual_devices
 from research.run_folder.storage.folder import read_json, write_atomically
 from research.run_folder.storage.remote_runs import read_file
 from research.runs.clean import TEMPORARY_PREFIX
+from research.runs.plots.picture import panel, styled
 from research.runs.sweep import Job, check_same, claim_missing, finish, state_at
 from research.tools.reproduction.catalog import (
     DEFAULT,
@@ -375,11 +376,11 @@ def _forget_checks(path: Path, measured: Collection[str]) -> list[CheckedResult]
     return record
 
 
+@styled
 def _draw(reproduction: Reproduction, results: Results, path: Path | None) -> None:
     """Draws the figure, and writes it to `path`, if given."""
-    from research.runs.plots.picture import draw_picture
-
-    picture = draw_picture(5.6, 3.4, lambda axes: reproduction.draw(axes, results))
+    picture, axes = panel(5.6, 3.4)
+    reproduction.draw(axes, results)
     if path is not None:
         picture.overwrite(path)
     picture.draw_without_rendering()
