@@ -193,6 +193,19 @@ def with_settings(record: Any, settings: Mapping[str, Any], where: str, first: s
     return dataclasses.replace(record, **values)
 
 
+def with_value(record: Any, name: str, value: Any) -> Any:
+    """Returns `record` with `value` in the field `name`, such as `optimizer.learning_rate`. Raises
+    UserError if there is no such field."""
+    first, _, rest = name.partition(".")
+    fields = [field.name for field in dataclasses.fields(record)]
+    if first not in fields:
+        raise UserError(
+            f"{type(record).__name__} has no `{first}` to tune: {nearest(first, fields)}"
+        )
+    inner = with_value(getattr(record, first), rest, value) if rest else value
+    return dataclasses.replace(record, **{first: inner})
+
+
 def _chosen(table: dict[str, type], name: str, previous: Any, where: str) -> Any:
     """Returns the record with this name. It keeps the settings that it shares with `previous`."""
     if name not in table:

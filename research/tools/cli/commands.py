@@ -25,8 +25,11 @@ from research.base.formats import Json
 from research.base.paths import expand_home, is_address, shipped_configs
 from research.base.risks import NAMES
 from research.errors import UserError
-from research.hosts.group.log import inform, spinner
+from research.hosts.group import processes
+from research.hosts.group.log import inform, log, spinner
+from research.hosts.group.processes import is_first, on_process_0
 from research.hosts.launcher.program import module_command
+from research.hosts.system.jax_internals import has_backend
 from research.tools.cli.options import Parser, change, number, override, path, place
 
 if TYPE_CHECKING:
@@ -206,8 +209,7 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
     parser.add_argument(
         "--inputs", metavar="FILE.py:NAME", help="example inputs of the function (the data's)"
     )
-    for axis in (axes := ("replica", "stage", "data", "fsdp", "expert", "context", "tensor")):
-        parser.add_argument(f"--mesh.{axis}", type=int, metavar="N", help="devices (the run's)")
+    add_mesh(parser, ("replica", "stage", *SITE_AXES), "devices (the run's)")
     add_step(parser)
     add_accept(parser)
     target, options, fields = connected_target(command, parser, rest)
@@ -216,7 +218,7 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
 
     if fields:
         raise UserError(f"unknown option {fields[0]} (see research export --help)")
-    mesh = {axis: size for axis in axes if (size := vars(options)[f"mesh.{axis}"]) is not None}
+    mesh = mesh_in(options)
     form = options.to, options.only_adapter, options.format
     call = options.function, options.inputs
     with site_model(target, options) as model:
@@ -257,9 +259,6 @@ def inspect(command: str, parser: Parser, rest: list[str]) -> int:
     devices = options.cpu_devices or options.devices
     if options.topology and devices:
         raise UserError("--topology defines the devices: leave out --devices and --cpu-devices")
-    from research.hosts.group import processes
-    from research.hosts.system.jax_internals import has_backend
-
     processes.initialize(devices)
     had_backend = has_backend()
     from research.experiment import Experiment
@@ -327,6 +326,34 @@ def add_accept(parser: Parser) -> None:
     )
 
 
+SITE_AXES = ("data", "fsdp", "expert", "context", "tensor")
+"""Axes of a site's mesh. They leave the names and shapes of the parameters as they are."""
+
+
+def add_mesh(parser: Parser, axes: tuple[str, ...], text: str) -> None:
+    """Adds the sizes of these `axes` to a command that takes no other settings."""
+    for axis in axes:
+        parser.add_argument(f"--mesh.{axis}", type=int, metavar="N", help=text)
+
+
+def mesh_in(options: argparse.Namespace) -> dict[str, int]:
+    """Returns the sizes that the user has given for the options of `add_mesh`."""
+    given = {name: value for name, value in vars(options).items() if value is not None}
+    return {name.removeprefix("mesh."): given[name] for name in given if name.startswith("mesh.")}
+
+
+def add_directory(parser: Parser, default: str) -> None:
+    """Adds the folder for the runs of a command that trains several."""
+    text = f"folder for the run folders ({default})"
+    parser.add_argument("--run.directory", dest="directory", type=path, metavar="FOLDER", help=text)
+
+
+def add_secret_file(parser: Parser) -> None:
+    """Adds the option for the secret of several hosts."""
+    text = "file with the secret that several hosts share, unless RESEARCH_SECRET has it"
+    parser.add_argument("--secret-file", type=path, metavar="FILE", help=text)
+
+
 def add_step(parser: Parser) -> None:
     """Adds the option that chooses a checkpoint."""
 
@@ -354,8 +381,6 @@ def connected_target(
     any, and creating the virtual devices. Both must happen before JAX is used."""
     add_cpu_devices(parser)
     target, options, fields = read_target(command, parser, rest)
-    from research.hosts.group import processes
-
     processes.initialize(options.cpu_devices)
     return target, options, fields
 
@@ -473,8 +498,6 @@ def predict(command: str, parser: Parser, rest: list[str]) -> int:
         )
     if options.to is not None and options.to.resolve() == options.file.resolve():
         raise UserError(f"--to {options.to} is the file of the records: choose another one")
-    from research.hosts.group.processes import on_process_0
-
     with contextlib.ExitStack() as stack:
         if options.to is not None:
             on_process_0(lambda: stack.enter_context(writing(options.to, "`research predict`")))
@@ -484,8 +507,6 @@ def predict(command: str, parser: Parser, rest: list[str]) -> int:
 
 def _predict(target: Path, options: argparse.Namespace) -> None:
     from research.deployment.load import load
-    from research.hosts.group.log import log
-    from research.hosts.group.processes import is_first
     from research.run_folder.storage.folder import RunFolder
     from research.runs.preparation.saved_experiment import own_source
     from research.runs.results.predictions import write_csv

@@ -15,7 +15,7 @@ from research.errors import INTERRUPTED, RunError, UserError
 from research.hosts.group.ranks import detect_placement
 from research.hosts.launcher.supervision import end_with_launcher, follow_launcher, send_report
 from research.hosts.system.network import host_name
-from research.tools.cli.commands import add_cpu_devices
+from research.tools.cli.commands import add_cpu_devices, add_secret_file
 from research.tools.cli.options import Parser, number, path
 
 if TYPE_CHECKING:
@@ -75,8 +75,9 @@ def _examine(options: argparse.Namespace) -> "Group":
 
 
 def _save(group: "Group", options: argparse.Namespace) -> None:
+    from research.base.threads import within
     from research.tools.doctor.examine import DISK_SECONDS
-    from research.tools.doctor.probe import reason, within
+    from research.tools.doctor.probe import reason
 
     file, report = options.json, group.report
     if file is None or not group.is_leader:
@@ -136,12 +137,7 @@ def _options(parser: Parser, rest: list[str]) -> argparse.Namespace:
         parser.add_argument(
             f"--{name}-seconds", type=SECONDS, default=default, metavar="S", help=text
         )
-    parser.add_argument(
-        "--secret-file",
-        type=path,
-        metavar="FILE",
-        help="file with the secret that several hosts share, unless RESEARCH_SECRET has it",
-    )
+    add_secret_file(parser)
     add_cpu_devices(parser)
     options = parser.parse_args(rest)
     if options.folder and options.directory:

@@ -21,8 +21,9 @@ from research.base.formats import Json
 from research.base.paths import PACKAGE, expand_home, find_config, own_or_shipped
 from research.base.user_code.modules import load_file
 from research.errors import Preempted, UserError
+from research.hosts.group import processes
 from research.hosts.launcher.launch import SCRIPT, check_command
-from research.tools.cli.commands import DEVICES, add_cpu_devices
+from research.tools.cli.commands import add_cpu_devices, add_directory
 from research.tools.cli.options import Parser, number, override, path, split_options
 
 if TYPE_CHECKING:
@@ -52,16 +53,8 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
     parser.add_argument(
         "--jobs", type=number(PositiveInt), default=1, help="number of runs at the same time (1)"
     )
-    parser.add_argument(
-        "--run.directory",
-        dest="directory",
-        type=path,
-        metavar="FOLDER",
-        help="folder for the run folders (runs/CONFIG-sweep)",
-    )
-    parser.add_argument(
-        "--cpu-devices", type=DEVICES, metavar="N", help="number of virtual CPU devices of a run"
-    )
+    add_directory(parser, "runs/CONFIG-sweep")
+    add_cpu_devices(parser)
     end = rest.index("--") if "--" in rest else len(rest)
     options, fields = parser.parse_known_args(rest[:end])
     fields += rest[end + 1 :]
@@ -76,8 +69,6 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
         del configs[1:]  # the script's own arguments
     fields, prog = fields[len(configs) :], f"research sweep {configs[0]}"
     if options.worker is not None:
-        from research.hosts.group import processes
-
         processes.initialize(options.cpu_devices)
     from research.run_folder.pages.html_page import index_folder
     from research.run_folder.storage.logs.logged_run import run_folders
@@ -224,13 +215,7 @@ def compare(command: str, parser: Parser, rest: list[str]) -> int:
         metavar="FILE",
         help="files that define `method = Method(...)`: checks their laws, and trains them too",
     )
-    parser.add_argument(
-        "--run.directory",
-        dest="directory",
-        type=path,
-        metavar="FOLDER",
-        help="folder for the run folders (runs/compare/FILE)",
-    )
+    add_directory(parser, "runs/compare/FILE")
     parser.add_argument(
         "--to",
         type=path,
@@ -245,8 +230,6 @@ def compare(command: str, parser: Parser, rest: list[str]) -> int:
             "--quick has a size of its own, and writes nothing: leave out --sizes, --to and "
             "--run.directory"
         )
-    from research.hosts.group import processes
-
     processes.initialize(options.cpu_devices)
     from research.tools.comparison import compare as comparisons
     from research.tools.comparison.records import chosen, load_comparison, load_method
@@ -306,24 +289,17 @@ def reproduce(command: str, parser: Parser, rest: list[str]) -> int:
         nargs="+",
         help="seeds of the runs (the seeds in the experiment)",
     )
-    parser.add_argument(
-        "--run.directory",
-        dest="directory",
-        type=path,
-        help="folder for the run folders (runs/reproduce/NAME, or a temporary one with --quick)",
-    )
+    add_directory(parser, "runs/reproduce/NAME, or a temporary one with --quick")
     parser.add_argument(
         "--experiments",
         type=path,
         help="folder of the experiments (experiments/ in the repository)",
     )
-    parser.add_argument("--cpu-devices", type=DEVICES, help="number of virtual CPU devices")
+    add_cpu_devices(parser)
     options = parser.parse_args(rest)
     if options.experiments is not None and not options.experiments.is_dir():
         raise UserError(f"--experiments {options.experiments} is no folder: give an existing one")
     _check_confirm_options(options)
-    from research.hosts.group import processes
-
     processes.initialize(options.cpu_devices)
     from research.tools.reproduction import reproduce as reproduction
 

@@ -8,78 +8,49 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from research.base.configuration import PositiveInt, nearest
 from research.base.paths import expand_home
 from research.base.risks import accepting
 from research.errors import UserError
-from research.tools.cli.commands import add_accept, add_cpu_devices
+from research.hosts.group import processes
+from research.tools.cli.commands import SITE_AXES, add_accept, add_cpu_devices, add_mesh, mesh_in
 from research.tools.cli.launch import SECONDS
-from research.tools.cli.options import Parser, number, override, path
+from research.tools.cli.options import Parser, load_config, number, path
 
 if TYPE_CHECKING:
     from research.deployment.federation.folders import FederationFolder
 
-WORDS = {
-    "prepare": "CONFIG --sites NAME ... --to FOLDER",
-    "server": "FOLDER",
-    "join": "FOLDER --data FILE",
-    "submit": "FOLDER CONFIG --name NAME",
-    "approve": "FOLDER NAME",
-    "decline": "FOLDER NAME",
-    "cancel": "FOLDER NAME",
-    "status": "FOLDER",
-    "verify": "FOLDER",
-    "show": "FOLDER",
-    "request": "NAME --to FOLDER",
-    "accept": "FOLDER RECEIVED",
-    "add": "FOLDER --site NAME",
-    "revoke": "FOLDER --site NAME",
-    "renew": "FOLDER",
-}
-"""The commands after `research federate`, with their arguments."""
-
 PORT = 7443
-SITE_AXES = ("data", "fsdp", "expert", "context", "tensor")
-"""Axes of a site's mesh. They leave the names and shapes of the parameters as they are."""
 
 
 def federate(command: str, parser: Parser, rest: list[str]) -> int:
     """Runs one of the commands in WORDS."""
     word, *others = rest or ["--help"]
     if word in ("-h", "--help"):
-        parser.usage = "\n       ".join(
-            f"research federate {w} {text}" for w, text in WORDS.items()
-        )
+        usages = (f"research federate {name} {each.arguments}" for name, each in WORDS.items())
+        parser.usage = "\n       ".join(usages)
         parser.print_help()
         raise SystemExit(0)
     if word not in WORDS:
         raise UserError(f"there is no `research federate {word}`: {nearest(word, list(WORDS))}")
     parser.prog = f"research federate {word}"
-    parser.usage = f"{parser.prog} {WORDS[word]} [options]"
+    parser.usage = f"{parser.prog} {WORDS[word].arguments} [options]"
     parser.add_help_option()
-    commands: dict[str, Callable[[Parser, list[str]], int]] = {
-        "prepare": _prepare,
-        "server": _server,
-        "join": _join,
-        "submit": _submit,
-        "approve": partial(_decide, True),
-        "decline": partial(_decide, False),
-        "cancel": _cancel,
-        "status": _status,
-        "verify": _verify,
-        "show": show,
-        "request": request,
-        "accept": accept,
-        "add": add,
-        "revoke": revoke,
-        "renew": renew,
-    }
-    return commands[word](parser, others)
+    if folder := WORDS[word].folder:
+        parser.add_argument("folder", type=path, metavar="FOLDER", help=folder)
+    WORDS[word].run(parser, others)
+    return 0
 
 
-def _prepare(parser: Parser, rest: list[str]) -> int:
+def _read(place: Path, is_server: bool | None = None, connects: bool = False) -> "FederationFolder":
+    from research.deployment.federation.folders import FederationFolder
+
+    return FederationFolder.read(place, is_server, connects=connects)
+
+
+def _prepare(parser: Parser, rest: list[str]) -> None:
     """Writes a folder for the server and one for each site."""
     parser.add_argument("config", type=path, metavar="CONFIG", help="the experiment, as simulated")
     parser.add_argument("--sites", nargs="+", required=True, metavar="NAME", help="their names")
@@ -106,11 +77,10 @@ def _prepare(parser: Parser, rest: list[str]) -> int:
     from research.deployment.federation.folders import MIN_SITES, prepare
     from research.deployment.federation.keys import read_request
     from research.deployment.federation.secure_sums import secure_stage, with_secure_sum
-    from research.experiment import Experiment
     from research.privacy.accounting import does_not_hold
     from research.runs.preparation.privacy_guarantee import check_guarantee
 
-    experiment = override(Experiment.load(options.config), fields, parser.prog)
+    experiment = load_config(options.config, fields, parser.prog)
     if not options.plain_updates:
         experiment = with_secure_sum(experiment)
     requests = [read_request(file) for file in options.requests]
@@ -138,12 +108,10 @@ def _prepare(parser: Parser, rest: list[str]) -> int:
             "The server will see the change of each site. A secure sum would need 3 sites in each "
             "round, and an algorithm that only adds up their changes, such as fedavg."
         )
-    return 0
 
 
-def _submit(parser: Parser, rest: list[str]) -> int:
+def _submit(parser: Parser, rest: list[str]) -> None:
     """Signs a later experiment for the members of a federation."""
-    _add_folder(parser)
     parser.add_argument("config", type=path, metavar="CONFIG", help="the experiment, as simulated")
     parser.add_argument("--name", required=True, help="a new name for the experiment")
     parser.add_argument(
@@ -161,9 +129,8 @@ def _submit(parser: Parser, rest: list[str]) -> int:
     options, fields = parser.parse_known_args(rest)
     from research.deployment.federation.folders import submit
     from research.deployment.federation.secure_sums import with_secure_sum
-    from research.experiment import Experiment
 
-    experiment = override(Experiment.load(options.config), fields, parser.prog)
+    experiment = load_config(options.config, fields, parser.prog)
     if not (options.plain_updates or options.evaluate):
         experiment = with_secure_sum(experiment, options.min_sites)
     settings = options.name, options.parent, options.evaluate, options.min_sites
@@ -173,42 +140,34 @@ def _submit(parser: Parser, rest: list[str]) -> int:
         "If the server is on another machine, copy that folder there, and run `research federate "
         f"accept FOLDER {folder.name}`."
     )
-    return 0
 
 
-def _decide(approves: bool, parser: Parser, rest: list[str]) -> int:
+def _decide(approves: bool, parser: Parser, rest: list[str]) -> None:
     """Records the owner's decision about a later experiment."""
-    parser.add_argument("folder", type=path, metavar="FOLDER", help="the folder of this site")
     parser.add_argument("name", metavar="NAME", help="the name of the experiment")
     options = parser.parse_args(rest)
     from research.deployment.federation.at_site.policy import decide
-    from research.deployment.federation.folders import FederationFolder
 
-    folder = FederationFolder.read(options.folder, False, connects=False).named(options.name)
+    folder = _read(options.folder, False).named(options.name)
     decide(folder, approves)
     approved = "approved: this overrides approved_code, but no other demand of the policy"
     print(f"{folder.name} is {approved if approves else 'declined'}")
-    return 0
 
 
-def _cancel(parser: Parser, rest: list[str]) -> int:
+def _cancel(parser: Parser, rest: list[str]) -> None:
     """Ends an experiment that waits or runs."""
-    parser.add_argument("folder", type=path, metavar="FOLDER", help="the folder of the server")
     parser.add_argument("name", metavar="NAME", help="the name of the experiment")
     parser.add_argument("--reason", default="by the coordinator", help="text for `status`")
     options = parser.parse_args(rest)
     from research.deployment.federation.at_server.server import cancel
-    from research.deployment.federation.folders import FederationFolder
 
-    folder = FederationFolder.read(options.folder, True, connects=False).named(options.name)
+    folder = _read(options.folder, True).named(options.name)
     cancel(folder, options.reason)
     print(f"{folder.name} is cancelled. If the server is on another machine, run this there too.")
-    return 0
 
 
-def _server(parser: Parser, rest: list[str]) -> int:
+def _server(parser: Parser, rest: list[str]) -> None:
     """Runs the server."""
-    parser.add_argument("folder", type=path, metavar="FOLDER", help="written by `prepare`")
     parser.add_argument(
         "--listen",
         metavar="HOST:PORT",
@@ -231,15 +190,13 @@ def _server(parser: Parser, rest: list[str]) -> int:
     add_accept(parser)
     _add_base(parser)
     options = parser.parse_args(rest)
-    from research.hosts.group import processes
-
     processes.initialize(None)
     from research.deployment.federation.at_server.server import serve
-    from research.deployment.federation.folders import FederationFolder, check_address
+    from research.deployment.federation.folders import check_address
 
     if options.listen is not None:
         check_address(options.listen, "--listen")
-    folder = replace(FederationFolder.read(options.folder, True), accept=tuple(options.accept))
+    folder = replace(_read(options.folder, True, connects=True), accept=tuple(options.accept))
     _keep_bases(folder, options.base)
     serve(
         folder,
@@ -249,12 +206,10 @@ def _server(parser: Parser, rest: list[str]) -> int:
         name=options.experiment,
         stays=options.stay,
     )
-    return 0
 
 
-def _join(parser: Parser, rest: list[str]) -> int:
+def _join(parser: Parser, rest: list[str]) -> None:
     """Takes part as a site."""
-    parser.add_argument("folder", type=path, metavar="FOLDER", help="the folder of this site")
     parser.add_argument(
         "--data",
         type=path,
@@ -279,51 +234,37 @@ def _join(parser: Parser, rest: list[str]) -> int:
     )
     _add_base(parser)
     add_cpu_devices(parser)
-    for axis in SITE_AXES:
-        parser.add_argument(f"--mesh.{axis}", type=int, metavar="N", help="devices of this site")
+    add_mesh(parser, SITE_AXES, "devices of this site")
     options = parser.parse_args(rest)
-    from research.hosts.group import processes
-
     processes.initialize(options.cpu_devices)
     from research.deployment.federation.at_site.join import join, stay
-    from research.deployment.federation.folders import FederationFolder
     from research.parallel.spmd.mesh import MeshConfig
 
-    folder = FederationFolder.read(options.folder, False).at(options.address)
+    folder = _read(options.folder, False, connects=True).at(options.address)
     folder = replace(folder, accept=tuple(options.accept))
     _keep_bases(folder, options.base)
-    sizes = {axis: vars(options)[f"mesh.{axis}"] for axis in SITE_AXES}
-    given = {axis: size for axis, size in sizes.items() if size is not None}
+    given = mesh_in(options)
     mesh = MeshConfig(**given) if given else None
     take_part = stay if options.stay else join
     take_part(folder, options.data, options.give_up_seconds, options.trainer, options.policy, mesh)
-    return 0
 
 
-def _status(parser: Parser, rest: list[str]) -> int:
+def _status(parser: Parser, rest: list[str]) -> None:
     """Shows which sites take part."""
-    parser.add_argument("folder", type=path, metavar="FOLDER", help="the folder of the server")
     options = parser.parse_args(rest)
     from research.deployment.federation.at_server.status import print_status
-    from research.deployment.federation.folders import FederationFolder
 
-    print_status(FederationFolder.read(options.folder, True, connects=False))
-    return 0
+    print_status(_read(options.folder, True))
 
 
-def _verify(parser: Parser, rest: list[str]) -> int:
+def _verify(parser: Parser, rest: list[str]) -> None:
     """Checks the receipt of a run."""
-    parser.add_argument(
-        "folder", type=path, metavar="FOLDER", help="of a site or of the server, or its receipt"
-    )
     add_policy(parser)
     options = parser.parse_args(rest)
-    from research.deployment.federation.folders import FederationFolder
     from research.deployment.federation.receipt import RECEIPT, print_receipt
 
     folder = options.folder.parent if options.folder.name == RECEIPT else options.folder
-    print_receipt(FederationFolder.read(folder, connects=False), options.policy)
-    return 0
+    print_receipt(_read(folder), options.policy)
 
 
 def _add_plain_updates(parser: Parser) -> None:
@@ -383,18 +324,15 @@ def print_next_step(site: Path, requests: Sequence[Any]) -> None:
     print(f"{'':<10}  its own key has the fingerprint {fingerprint(requests[0].signing_key)}")
 
 
-def show(parser: Parser, rest: list[str]) -> int:
+def show(parser: Parser, rest: list[str]) -> None:
     """Shows the members and the code of a federation, without running any of it."""
-    parser.add_argument("folder", type=path, metavar="FOLDER", help="of a site or of the server")
     options = parser.parse_args(rest)
     from research.deployment.federation.at_server.status import print_agreement
-    from research.deployment.federation.folders import FederationFolder
 
-    print_agreement(FederationFolder.read(options.folder, connects=False))
-    return 0
+    print_agreement(_read(options.folder))
 
 
-def request(parser: Parser, rest: list[str]) -> int:
+def request(parser: Parser, rest: list[str]) -> None:
     """Makes the private keys of a site, and a request for the coordinator."""
     parser.add_argument("name", metavar="NAME", help="the name of this site")
     parser.add_argument("--to", type=path, required=True, metavar="FOLDER", help="a new folder")
@@ -409,12 +347,10 @@ def request(parser: Parser, rest: list[str]) -> int:
         f"When your folder arrives, run `research federate accept "
         f"{shlex.quote(str(options.to))} RECEIVED`."
     )
-    return 0
 
 
-def accept(parser: Parser, rest: list[str]) -> int:
+def accept(parser: Parser, rest: list[str]) -> None:
     """Takes what the coordinator has sent into the folder of an owner."""
-    parser.add_argument("folder", type=path, metavar="FOLDER", help="the folder with your keys")
     parser.add_argument(
         "received",
         type=path,
@@ -427,14 +363,12 @@ def accept(parser: Parser, rest: list[str]) -> int:
     folder = accept(options.folder, options.received)
     if folder.submission is not None:
         print(f"{folder.path} has the experiment {folder.name}")
-        return 0
+        return
     print(f"{folder.path} has version {folder.version} of the members: {', '.join(folder.active)}")
-    return 0
 
 
-def add(parser: Parser, rest: list[str]) -> int:
+def add(parser: Parser, rest: list[str]) -> None:
     """Adds a site to a federation."""
-    _add_folder(parser)
     parser.add_argument("--site", required=True, metavar="NAME", help="the name of the new site")
     parser.add_argument("--request", type=path, metavar="FILE", help="if it has made its own keys")
     add_days(parser)
@@ -447,12 +381,10 @@ def add(parser: Parser, rest: list[str]) -> int:
         print_next_step(authority.add(options.site, own, options.days), [own] if own else [])
         _print_for_server(authority)
     print("Then stop the server and start it again. It continues when the new site has joined.")
-    return 0
 
 
-def revoke(parser: Parser, rest: list[str]) -> int:
+def revoke(parser: Parser, rest: list[str]) -> None:
     """Ends the membership of a site."""
-    _add_folder(parser)
     parser.add_argument("--site", required=True, metavar="NAME", help="the name of the site")
     options = parser.parse_args(rest)
     from research.deployment.federation.authority import coordinator
@@ -461,12 +393,10 @@ def revoke(parser: Parser, rest: list[str]) -> int:
         authority.revoke(options.site)
         print(f"{options.site} gets nothing more from a server that has the new list of members.")
         _print_for_server(authority)
-    return 0
 
 
-def renew(parser: Parser, rest: list[str]) -> int:
+def renew(parser: Parser, rest: list[str]) -> None:
     """Signs new certificates for the server and all sites."""
-    _add_folder(parser)
     add_days(parser)
     options = parser.parse_args(rest)
     from research.deployment.federation.authority import coordinator
@@ -478,11 +408,6 @@ def renew(parser: Parser, rest: list[str]) -> int:
         )
         _print_for_server(authority)
     print("A site whose certificate has expired needs that file and that command, too.")
-    return 0
-
-
-def _add_folder(parser: Parser) -> None:
-    parser.add_argument("folder", type=path, metavar="FOLDER", help="the one with authority/")
 
 
 def _print_for_server(authority: Any) -> None:
@@ -490,3 +415,34 @@ def _print_for_server(authority: Any) -> None:
         f"If the server is on another machine, copy {authority.path / 'members.json'} there, and "
         "run `research federate accept FOLDER members.json`."
     )
+
+
+class Word(NamedTuple):
+    """A command after `research federate`."""
+
+    run: Callable[[Parser, list[str]], None]
+    arguments: str
+    folder: str = ""
+    """The help for its first argument, if that is a FOLDER."""
+
+
+SITE, SERVER = "the folder of this site", "the folder of the server"
+AUTHORITY = "the one with authority/"
+
+WORDS = {
+    "prepare": Word(_prepare, "CONFIG --sites NAME ... --to FOLDER"),
+    "server": Word(_server, "FOLDER", "written by `prepare`"),
+    "join": Word(_join, "FOLDER --data FILE", SITE),
+    "submit": Word(_submit, "FOLDER CONFIG --name NAME", AUTHORITY),
+    "approve": Word(partial(_decide, True), "FOLDER NAME", SITE),
+    "decline": Word(partial(_decide, False), "FOLDER NAME", SITE),
+    "cancel": Word(_cancel, "FOLDER NAME", SERVER),
+    "status": Word(_status, "FOLDER", SERVER),
+    "verify": Word(_verify, "FOLDER", "of a site or of the server, or its receipt"),
+    "show": Word(show, "FOLDER", "of a site or of the server"),
+    "request": Word(request, "NAME --to FOLDER"),
+    "accept": Word(accept, "FOLDER RECEIVED", "the folder with your keys"),
+    "add": Word(add, "FOLDER --site NAME", AUTHORITY),
+    "revoke": Word(revoke, "FOLDER --site NAME", AUTHORITY),
+    "renew": Word(renew, "FOLDER", AUTHORITY),
+}

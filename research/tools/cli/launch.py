@@ -13,6 +13,7 @@ from research.base.configuration import NonNegativeFloat, PositiveInt, Range
 from research.base.paths import expand_home
 from research.errors import UserError
 from research.hosts.launcher.launch import COMMANDS, SCRIPT, resumed_folder
+from research.hosts.launcher.launch import launch as launch_processes
 from research.hosts.launcher.program import module_command
 from research.hosts.launcher.watchdog import (
     HANG_SECONDS,
@@ -20,7 +21,8 @@ from research.hosts.launcher.watchdog import (
     HEARTBEAT_VARIABLE,
     heartbeat_seconds,
 )
-from research.tools.cli.options import Parser, number, override, path
+from research.tools.cli.commands import add_secret_file
+from research.tools.cli.options import Parser, load_config, number, path
 from research.tools.cli.train import changes, read_options, started
 
 PROCESSES = number(Annotated[PositiveInt, Range("at most 1,024", lambda x: x <= 1024)])
@@ -47,6 +49,7 @@ def launch(command: str, parser: Parser, rest: list[str]) -> int:
         help="silence after which a process counts as dead; half of it for a host of an elastic "
         f"launch (seconds; ${HEARTBEAT_VARIABLE}, or {HEARTBEAT_SECONDS})",
     )
+    add_secret_file(parser)
     elastic = parser.add_argument_group("elastic", "continue when processes or hosts fail")
     elastic.add_argument(
         "--elastic", metavar="MIN:MAX", help="number of processes that train together, on all hosts"
@@ -55,12 +58,6 @@ def launch(command: str, parser: Parser, rest: list[str]) -> int:
         "--rendezvous", metavar="HOST:PORT", help="address at which several hosts find each other"
     )
     elastic.add_argument("--host", help="unique name of this host (its host name)")
-    elastic.add_argument(
-        "--secret-file",
-        type=path,
-        metavar="FILE",
-        help="file with the secret that several hosts share, unless RESEARCH_SECRET has it",
-    )
     elastic.add_argument(
         "--status-file",
         type=path,
@@ -123,8 +120,6 @@ def launch(command: str, parser: Parser, rest: list[str]) -> int:
         for name in ("rendezvous", "status-file"):
             if vars(options)[name.replace("-", "_")] is not None:
                 raise UserError(f"--{name} needs an elastic launch: add --elastic MIN:MAX")
-        from research.hosts.launcher.launch import launch as launch_processes
-
         return launch_processes(options.processes, words, hang_seconds=options.hang_seconds)
     from research.deployment.elastic import launch_elastic
     from research.deployment.elastic.channel import read_secret
@@ -186,7 +181,6 @@ def _launch_engine(options: argparse.Namespace, words: list[str]) -> int:
     own, fields = read_options(parser, words)
     from research.deployment.actors import run as engine
     from research.deployment.actors.ray_engine import Options
-    from research.experiment import Experiment
     from research.runs.branches import Fork
 
     engine_options = Options(
@@ -201,7 +195,7 @@ def _launch_engine(options: argparse.Namespace, words: list[str]) -> int:
     folder, devices = place if fork else resumed_folder(words), own.cpu_devices
 
     def start() -> None:
-        experiment = override(Experiment.load(place), fields, prog)
+        experiment = load_config(place, fields, prog)
         engine.train(experiment, place.stem, engine_options, devices, place)
 
     if not started(command, folder, start) and folder is not None:

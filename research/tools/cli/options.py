@@ -26,11 +26,12 @@ from research.base.configuration import (
     nearest,
     record_to_text,
     shorten,
+    with_value,
 )
 from research.base.paths import expand_home, is_address
 from research.base.user_code.modules import find
 from research.errors import UserError
-from research.tools.cli.help import HelpFormatter, print_help
+from research.tools.cli.help import HelpFormatter, print_help, print_options
 
 if TYPE_CHECKING:
     from research.experiment import Experiment
@@ -109,6 +110,13 @@ def override(experiment: "Experiment", words: list[str], prog: str) -> "Experime
     return changed
 
 
+def load_config(target: Path, words: list[str], prog: str) -> "Experiment":
+    """Returns the experiment of a config file, with the options of the command line."""
+    from research.experiment import Experiment
+
+    return override(Experiment.load(target), words, prog)
+
+
 def _check_writable(experiment: "Experiment", flag: str) -> None:
     """Raises UserError for a setting whose values no command line can state, such as arrays."""
     path = _path_of(flag)
@@ -123,8 +131,6 @@ def _check_writable(experiment: "Experiment", flag: str) -> None:
 def _show_help(experiment: "Experiment", words: list[str], prog: str) -> NoReturn:
     """Prints the options that `--help` or `--help TOPIC` asks for, with the values that the other
     `words` give them. Ends the program."""
-    from research.tools.cli.help import print_options
-
     topic, others = "", []
     for flag, *values in split_options(words):
         if flag == "--help":
@@ -195,7 +201,7 @@ def _with_emptied_dicts(experiment: "Experiment", words: list[str]) -> "Experime
     for flag, *_ in split_options(words):
         path = _path_of(flag)
         if flag.startswith("--") and isinstance(_value_at(experiment, path), Mapping):
-            experiment = _put(experiment, path, {})
+            experiment = with_value(experiment, ".".join(path), {})
     return experiment
 
 
@@ -411,7 +417,7 @@ def choose(experiment: Any, words: list[str]) -> tuple[Any, list[str]]:
             hint = nearest(name, names) if names else f"use {_names_for(names)}"
             raise UserError(f"there is no {word} `{name}`: {hint}")
         rest += others
-        experiment = _put(experiment, path, record)
+        experiment = with_value(experiment, ".".join(path), record)
     return experiment, rest
 
 
@@ -474,11 +480,6 @@ def _value_at(config: Any, path: list[str]) -> Any:
     for name in path:
         config = getattr(config, name, None)
     return config
-
-
-def _put(config: Any, path: list[str], value: Any) -> Any:
-    first, *rest = path
-    return replace(config, **{first: _put(getattr(config, first), rest, value) if rest else value})
 
 
 def _annotation_at(config: Any, path: list[str]) -> Any:

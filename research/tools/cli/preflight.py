@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 
 from research.base.configuration import NonNegativeInt, PositiveFloat, PositiveInt
 from research.errors import UserError
+from research.hosts.group import processes
 from research.hosts.system.hardware import GPUS, HARDWARE
 from research.tools.cli.commands import DEVICES, connected_target, read_target
-from research.tools.cli.options import Parser, number, override
+from research.tools.cli.options import Parser, load_config, number
 
 if TYPE_CHECKING:
     from research.cost.plans import Budget
@@ -32,9 +33,6 @@ def check(command: str, parser: Parser, rest: list[str]) -> int:
     )
     parser.add_argument("--real-devices", action="store_true", help="use this machine's devices")
     target, options, fields = connected_target(command, parser, rest)
-    from research.experiment import Experiment
-    from research.hosts.group import processes
-
     if options.real_devices and (options.topology or options.cpu_devices or processes.count() > 1):
         raise UserError("--real-devices needs one process, without --topology and --cpu-devices")
     if options.topology is not None:
@@ -42,7 +40,7 @@ def check(command: str, parser: Parser, rest: list[str]) -> int:
             raise UserError("--topology defines the devices: leave out --cpu-devices")
         from research.tools.checks import check_topology
 
-        experiment = override(Experiment.load(target), fields, f"research check {target}")
+        experiment = load_config(target, fields, f"research check {target}")
         return 1 if check_topology(experiment, options.topology) else 0
     if options.cpu_devices is None and not options.real_devices:
         processes.initialize(CHECKED_DEVICES)
@@ -50,7 +48,7 @@ def check(command: str, parser: Parser, rest: list[str]) -> int:
     from research.tools.checks import check_experiment
 
     with optimizations(options.real_devices):  # on CPUs, most of the time is compilation
-        experiment = override(Experiment.load(target), fields, f"research check {target}")
+        experiment = load_config(target, fields, f"research check {target}")
         return 1 if check_experiment(experiment) else 0
 
 
@@ -116,11 +114,10 @@ def plan(command: str, parser: Parser, rest: list[str]) -> int:
             f"--compile {options.compile} estimates programs for {', '.join(GPUS)}, but --hardware "
             f"is {options.hardware}: change it, or leave out --compile"
         )
-    from research.experiment import Experiment
     from research.runs.planning.plan import hardware_named, plan_experiment
     from research.runs.plots.planning import print_planning
 
-    experiment = override(Experiment.load(target), fields, f"research plan {target}")
+    experiment = load_config(target, fields, f"research plan {target}")
     hardware, reported = hardware_named(options.hardware, options.network, options.power)
     planning = plan_experiment(
         experiment,

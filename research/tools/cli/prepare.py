@@ -16,7 +16,7 @@ from research.base.destinations import writing
 from research.base.paths import expand_home, find_config
 from research.errors import UserError
 from research.tools.cli.commands import read_target
-from research.tools.cli.options import Parser, number, override, path
+from research.tools.cli.options import Parser, load_config, number, override, path
 
 TEMPLATES = Path(__file__).parents[2] / "templates"
 
@@ -160,19 +160,15 @@ def data(command: str, parser: Parser, rest: list[str]) -> int:
     if options.agree_with:
         if fields or options.to is None:
             raise UserError("--agree-with needs --to FILE, and no other option")
-        schema = _agreed([target, *options.agree_with])
+        from research.data.schema import Schema
+        from research.data.schema.stated import agreed
+
+        schema = agreed({str(file): Schema.read(file) for file in (target, *options.agree_with)})
     else:
         schema = _show(target, fields)
     if options.to is not None:
         _write(schema, options.to)
     return 0
-
-
-def _agreed(files: list[Path]) -> Any:
-    from research.data.schema import Schema
-    from research.data.schema.stated import agreed
-
-    return agreed({str(file): Schema.read(file) for file in files})
 
 
 def _write(schema: Any, file: Path) -> None:
@@ -188,7 +184,6 @@ def _show(target: Path, fields: list[str]) -> Any:
     """Prints the data of a config or a run, and returns their schema."""
     from research.data import load_data
     from research.data.schema_report import long_form
-    from research.experiment import Experiment
     from research.hosts.group.log import print_summary
     from research.run_folder.storage.folder import RunFolder
     from research.runs.preparation.saved_experiment import own_source, saved_experiment
@@ -199,7 +194,7 @@ def _show(target: Path, fields: list[str]) -> Any:
         with own_source(folder):
             dataset = load_data(override(saved_experiment(folder), fields, name).data)
     else:
-        dataset = load_data(override(Experiment.load(target), fields, name).data)
+        dataset = load_data(load_config(target, fields, name).data)
     for fact, text in long_form(dataset):
         print_summary(**{fact: text})
     schema: Any = dataset.schema

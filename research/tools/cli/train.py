@@ -23,7 +23,7 @@ from research.hosts.launcher.supervision import BEGUN_VARIABLE, report_phase
 from research.hosts.launcher.watchdog import LOADING
 from research.runs.storage.setting_changes import is_applied_again
 from research.tools.cli.commands import DEVICES, add_cpu_devices, add_step, read_target
-from research.tools.cli.options import Parser, change, number, override, split_options
+from research.tools.cli.options import Parser, change, load_config, number, override, split_options
 
 if TYPE_CHECKING:
     from research.experiment import Experiment
@@ -128,7 +128,7 @@ def stand_by(parser: Parser, words: list[str]) -> list[str]:
 
     def experiment() -> Experiment:
         if folder is None or not continues(command, folder):
-            return override(Experiment.load(target), fields, f"research train {target}")
+            return load_config(target, fields, f"research train {target}")
         _restore_devices(folder, devices)
         run, step = RunFolder.existing(folder), vars(options).get("step")
         saved = saved_experiment(run, step + 1 if isinstance(step, int) else None)

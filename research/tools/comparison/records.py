@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from research.algorithms import Algorithm
-from research.base.configuration import default_of, nearest
+from research.base.configuration import default_of, nearest, with_value
 from research.base.user_code.modules import load_file
 from research.base.user_code.source import source_of
 from research.cost.goodput import Assumptions
@@ -256,19 +256,6 @@ def chosen(records: Sequence[Named], names: Sequence[str], option: str) -> tuple
         if name not in known:
             raise UserError(f"{option} {name}: {nearest(name, known)}")
     return tuple(record for record in records if record.name in names)
-
-
-def with_value(record: Any, name: str, value: Any) -> Any:
-    """Returns `record` with `value` in the field `name`, such as `optimizer.learning_rate`. Raises
-    UserError if there is no such field."""
-    first, _, rest = name.partition(".")
-    fields = [field.name for field in dataclasses.fields(record)]
-    if first not in fields:
-        raise UserError(
-            f"{type(record).__name__} has no `{first}` to tune: {nearest(first, fields)}"
-        )
-    inner = with_value(getattr(record, first), rest, value) if rest else value
-    return replace(record, **{first: inner})
 
 
 def settings(record: Any) -> str:
