@@ -7,6 +7,7 @@ import sys
 import traceback
 from collections.abc import Sequence
 from importlib import metadata
+from typing import Literal
 
 from research.errors import UserError
 
@@ -34,20 +35,11 @@ def install_command(extra: str) -> str:
 
     It names the packages and not `reigen[extra]`, which pip would search on PyPI.
     """
-    return pip_install_command(_requirements(extra) or [f".[{extra}]"])
+    return pip_command("install", _requirements(extra) or [f".[{extra}]"])
 
 
-def pip_install_command(packages: Sequence[str]) -> str:
-    """Returns a shell command that installs these `packages` for the running interpreter."""
-    return _pip_command("install", packages)
-
-
-def pip_uninstall_command(packages: Sequence[str]) -> str:
-    """Returns a shell command that removes these `packages` of the running interpreter."""
-    return _pip_command("uninstall", packages)
-
-
-def _pip_command(verb: str, packages: Sequence[str]) -> str:
+def pip_command(verb: Literal["install", "uninstall"], packages: Sequence[str]) -> str:
+    """Returns a shell command that changes these `packages` of the running interpreter."""
     if importlib.util.find_spec("pip") is None:  # uv creates environments without pip
         return shlex.join(["uv", "pip", verb, "--python", sys.executable, *packages])
     confirmation = ["-y"] if verb == "uninstall" else []  # a notebook cannot answer pip's question

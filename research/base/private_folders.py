@@ -12,6 +12,8 @@ import pwd
 import stat
 from pathlib import Path
 
+from research.base.durable_files import sync
+
 
 class Trust:
     """The option `--trust`, which approves the code of every run that a command opens.
@@ -58,6 +60,7 @@ def write_private(path: Path, content: bytes) -> None:
 
     After a crash, the file has the old or the new content.
     """
+    # Unlike the random name of `write_atomically`, this one leaves no pile of models after kills.
     new = f"{path}.new"
     with contextlib.suppress(FileNotFoundError):
         os.unlink(new)  # of a process that was killed
@@ -67,17 +70,6 @@ def write_private(path: Path, content: bytes) -> None:
         os.fsync(file.fileno())
     os.replace(new, path)
     sync(path.parent)
-
-
-def sync(path: Path) -> None:
-    """Returns when the disk has the content of a file, and its name in the folder, or the names in
-    a folder."""
-    for place in (path,) if path.is_dir() else (path, path.parent):
-        number = os.open(place, os.O_RDONLY)
-        try:
-            os.fsync(number)
-        finally:
-            os.close(number)
 
 
 def check_parents(folder: Path) -> None:

@@ -186,7 +186,7 @@ def test_the_elastic_axis_stays_elastic_in_the_stored_mesh():
     mesh = asdict(MeshConfig(data=3, fsdp=2))
     for available, expected in [(1, "fsdp 2"), (3, "data 3 × fsdp 2")]:
         run = Run(Options(["train", "x.py"], 1, 1, 3, None, "a"))
-        run.set_requirements(Requirements(mesh, None, 12, 1, 2, 0, 10, "digest"))
+        run.set_requirements(Requirements(mesh, None, 2, batch=12, snapshot_every=0))
         layout = run.fit(available)
         assert str(layout) == expected
         mesh = run.mesh(layout)

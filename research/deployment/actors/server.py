@@ -28,7 +28,7 @@ The pushes update `ServerModel`. It uses the same functions as a simulation in v
 import heapq
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -53,22 +53,6 @@ class Lease(NamedTuple):
     buffers: Tree
 
 
-class StepQueue(Protocol):
-    """The queue of unassigned steps."""
-
-    def take(self, worker: int) -> Steps | None:
-        """Removes and returns the steps of the worker's next lease, or None if there are none."""
-        ...
-
-    def put_back(self, worker: int, steps: Steps) -> None:
-        """Returns the steps of a lease that had no effect to the queue."""
-        ...
-
-    def to_json(self, leased: list[Steps]) -> dict[str, Any]:
-        """Returns the queue for a checkpoint. It includes the `leased` steps."""
-        ...
-
-
 class SequentialStepQueue:
     """Gives each worker the next `period` of `total` steps. Returned steps go first."""
 
@@ -80,15 +64,18 @@ class SequentialStepQueue:
         heapq.heapify(self._returned)
 
     def take(self, worker: int) -> Steps | None:
+        """Removes and returns the steps of the worker's next lease, or None if there are none."""
         if self._returned:
             return heapq.heappop(self._returned)
         first, self._next = self._next, min(self._next + self.period, self.total)
         return tuple(range(first, self._next)) or None
 
     def put_back(self, worker: int, steps: Steps) -> None:
+        """Returns the steps of a lease that had no effect to the queue."""
         heapq.heappush(self._returned, steps)
 
     def to_json(self, leased: list[Steps]) -> dict[str, Any]:
+        """Returns the queue for a checkpoint. It includes the `leased` steps."""
         return {"first": self._next, "returned": sorted([*self._returned, *leased])}
 
 
@@ -192,7 +179,7 @@ class ParameterServer:
     def __init__(
         self,
         model: ServerModel,
-        queue: StepQueue,
+        queue: SequentialStepQueue,
         total_steps: int,
         workers: int,
         policy: MergePolicy,

@@ -114,7 +114,8 @@ class Credentials:
         try:
             link = self._client.wrap_socket(link)
             channel = Channel(link)
-            channel.confirm()
+            if channel.read(1, HANDSHAKE_SECONDS) != CONFIRMED:
+                raise ConnectionError("the other side is no listener of this launch")
             return channel
         except BaseException:
             link.close()
@@ -153,11 +154,6 @@ class Channel:
         self._ssl = threading.Lock()  # OpenSSL allows one call at a time for a connection
         self._writing = threading.Lock()  # and one write after another
 
-    def confirm(self) -> None:
-        """Waits until the server has accepted this client. Raises OSError if it has not."""
-        if self.read(1, HANDSHAKE_SECONDS) != CONFIRMED:
-            raise ConnectionError("the other side is no listener of this launch")
-
     def read(self, count: int, patience: float | None = None) -> bytes:
         """Returns `count` bytes. Waits `patience` seconds for the first one (None: forever), and
         `SEND_SECONDS` for each further part. Raises OSError at the end of the connection."""
@@ -184,6 +180,16 @@ class Channel:
                     SEND_SECONDS,
                 )
                 rest = rest[sent:]
+
+    def send(self, message: bytes) -> None:
+        """Sends a message: 4 bytes with its length (big endian), and then its content."""
+        self.write(len(message).to_bytes(4, "big") + message)
+
+    def receive(self, max_bytes: int, patience: float | None = None) -> bytes:
+        """Returns the next message. Raises OSError as `read` does, and for one that is too long."""
+        if (size := int.from_bytes(self.read(4, patience), "big")) > max_bytes:
+            raise ConnectionError("its message cannot be read")
+        return self.read(size, SEND_SECONDS)
 
     def close(self) -> None:
         """Closes the connection. A thread that reads gets an OSError."""

@@ -171,7 +171,7 @@ class Controller:
             lifecycle.snapshot = None  # continue from a checkpoint instead
 
     def _on_worker_ready(self, host: Host, requirements: Requirements) -> None:
-        devices = (host.name, requirements.devices or 1, requirements.device_kind)
+        devices = (host.name, requirements.devices, requirements.device_kind)
         self._first_devices = self._first_devices or devices
         for problem in device_problems([self._first_devices, devices]):
             self._refuse(host, 2, problem)

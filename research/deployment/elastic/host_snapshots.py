@@ -68,11 +68,8 @@ class CopyServer:
     def _handle(self, channel: Channel) -> None:
         folder = self._folder()
         with channel, contextlib.suppress(OSError, UserError):
-            size = int.from_bytes(channel.read(4, SEND_SECONDS), "big")
-            if folder is None or size > MAX_REQUEST_BYTES:
-                return
-            request = decode(Put | Get, channel.read(size, SEND_SECONDS))
-            if not snapshot_files.NAME.fullmatch(request.name):
+            request = decode(Put | Get, channel.receive(MAX_REQUEST_BYTES, SEND_SECONDS))
+            if folder is None or not snapshot_files.NAME.fullmatch(request.name):
                 return
             if isinstance(request, Put):
                 _receive(channel, folder, request.name, request.size)
@@ -88,7 +85,7 @@ def put(credentials: Credentials, address: Address, path: Path) -> bool:
     with contextlib.suppress(OSError):
         content = _read(path)
         with credentials.connect((address.host, address.port)) as channel:
-            _request(channel, Put(path.name, len(content)))
+            channel.send(encode(Put(path.name, len(content))))
             channel.write(content)
             return channel.read(1, SEND_SECONDS) == STORED
     return False
@@ -102,15 +99,10 @@ def get(credentials: Credentials, address: Address, name: str, folder: Path) -> 
         contextlib.suppress(OSError),
         credentials.connect((address.host, address.port)) as channel,
     ):
-        _request(channel, Get(name))
+        channel.send(encode(Get(name)))
         _receive(channel, folder, name, int.from_bytes(channel.read(8, SEND_SECONDS), "big"))
         return True
     return False
-
-
-def _request(channel: Channel, request: Put | Get) -> None:
-    content = encode(request)
-    channel.write(len(content).to_bytes(4, "big") + content)
 
 
 def _read(path: Path) -> bytes:

@@ -17,29 +17,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from math import prod
 
+from research.deployment.elastic.messages import Requirements
 from research.errors import UserError
 
 ELASTIC_AXES = ("data", "replica", "fsdp")
 """Axes that can be elastic if none has size -1, in order of preference."""
-
-
-@dataclass(frozen=True)
-class MeshRequirements:
-    """The settings of an experiment that limit its mesh."""
-
-    mesh: Mapping[str, int]
-    """Number of devices along every axis; -1 for at most one of them."""
-
-    replicas: int | None
-    """Total number of replicas (None: one per device along `replica`)."""
-
-    devices: int
-    """Number of devices per process."""
-
-    batch: int | None = None
-    """Number of examples in a batch (None: the algorithm does not split a batch over devices)."""
-
-    microbatches: int = 1
 
 
 @dataclass(frozen=True)
@@ -70,7 +52,7 @@ def elastic_axis(mesh: Mapping[str, int]) -> str:
 
 
 def largest_layout(
-    requirements: MeshRequirements, available: int, min_processes: int, max_processes: int
+    requirements: Requirements, available: int, min_processes: int, max_processes: int
 ) -> Layout:
     """Returns the layout that uses most of the `available` processes.
 
@@ -108,7 +90,7 @@ def largest_layout(
     )
 
 
-def _batch_divides(requirements: MeshRequirements, mesh: Mapping[str, int]) -> bool:
+def _batch_divides(requirements: Requirements, mesh: Mapping[str, int]) -> bool:
     if requirements.batch is None:
         return True
     shards = prod(mesh[axis] for axis in ("replica", "data", "fsdp", "expert"))
@@ -119,5 +101,5 @@ def _batch_divides(requirements: MeshRequirements, mesh: Mapping[str, int]) -> b
     return requirements.batch % (shards * replicas_per_device * microbatches) == 0
 
 
-def _num_replicas(requirements: MeshRequirements) -> int:
+def _num_replicas(requirements: Requirements) -> int:
     return requirements.replicas or max(requirements.mesh["replica"], 1)

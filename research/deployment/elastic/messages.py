@@ -1,7 +1,7 @@
 """The messages between the controller and the agents of the hosts, and their connection.
 
 Each message is a record, and is checked on arrival as configs are. A wrong one ends its connection,
-and nothing else. On a connection, a message is 4 bytes with its length (big endian), then JSON.
+and nothing else. On a connection, a message is JSON.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from research.base.configuration import NonNegativeInt, PositiveInt, check, from_json, to_json
-from research.deployment.elastic.channel import SEND_SECONDS, Channel
+from research.deployment.elastic.channel import Channel
 from research.errors import UserError
 
 # Parts of messages ----------------------------------------------------------------------------
@@ -60,14 +60,16 @@ class Requirements:
     """Settings of a config that the controller uses to place its run."""
 
     mesh: dict[str, int]
+    """Number of devices along every axis; -1 for at most one of them."""
     replicas: int | None
-    batch: int | None
-    microbatches: PositiveInt
-    devices: int | None
+    """Total number of replicas (None: one per device along `replica`)."""
+    devices: PositiveInt
     """Number of devices per process."""
-    snapshot_every: NonNegativeInt | None
-    steps: NonNegativeInt
-    digest: str
+    batch: int | None = None
+    """Number of examples in a batch (None: the algorithm does not split a batch over devices)."""
+    microbatches: PositiveInt = 1
+    snapshot_every: NonNegativeInt | None = None
+    digest: str = ""
     """Digest of all settings."""
     device_kind: str = "cpu"
     sees_run: bool = False
@@ -353,9 +355,8 @@ class Connection:
 
     def send(self, message: ControlMessage) -> None:
         """Sends a message. If that fails, the connection ends, and `receive` gets None."""
-        content = encode(message)
         try:
-            self._channel.write(len(content).to_bytes(4, "big") + content)
+            self._channel.send(encode(message))
         except OSError:
             self.close()
 
@@ -365,8 +366,7 @@ class Connection:
 
     def _read(self) -> None:
         with contextlib.suppress(OSError, UserError):
-            while (size := int.from_bytes(self._channel.read(4), "big")) <= MAX_MESSAGE_BYTES:
-                content = self._channel.read(size, SEND_SECONDS)
-                self._receive(self, decode(self._kinds, content))
+            while True:
+                self._receive(self, decode(self._kinds, self._channel.receive(MAX_MESSAGE_BYTES)))
         self.close()
         self._receive(self, None)

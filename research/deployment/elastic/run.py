@@ -22,7 +22,6 @@ from research.base.object_store import Store
 from research.base.paths import is_address
 from research.deployment.elastic.layout import (
     Layout,
-    MeshRequirements,
     count_processes,
     elastic_axis,
     largest_layout,
@@ -93,15 +92,8 @@ class Run:
         there is none."""
         if self._chooses_mesh:
             return self._fit_script(available)
-        found = self._requirements
-        assert found is not None
-        requirements = MeshRequirements(
-            found.mesh,
-            found.replicas,
-            found.devices or 1,
-            found.batch,
-            found.microbatches,
-        )
+        requirements = self._requirements
+        assert requirements is not None
         options = self._options
         return largest_layout(requirements, available, options.min_processes, options.max_processes)
 

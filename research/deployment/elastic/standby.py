@@ -84,7 +84,6 @@ def requirements_of(experiment: Experiment, devices: int | None) -> Json:
         "devices": len(kinds),
         "device_kind": " and ".join(sorted(set(kinds))),
         "snapshot_every": experiment.run.snapshot_every,
-        "steps": experiment.run.steps,
         "digest": hashlib.sha256(content.encode()).hexdigest()[:16],
     }
 

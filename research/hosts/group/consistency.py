@@ -9,17 +9,17 @@ import time
 import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
+from typing import Any
 
 from research.base.configuration import to_json
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
-from research.hosts.group.processes import barrier, count, gather_from_processes, index, is_first
+from research.hosts.group.processes import barrier, count, gather_from_processes, is_first
 from research.hosts.launcher.supervision import report_phase, send_report
 from research.hosts.launcher.watchdog import LOADING
-from research.hosts.system.accelerators import unused_gpus, visible_gpus
+from research.hosts.system.accelerators import unused_gpus
 from research.hosts.system.cpu import is_cpu_made_the_default
 from research.hosts.system.network import host_name
 
@@ -27,20 +27,6 @@ PACKAGES = ("reigen", "jax", "jaxlib", "flax", "optax", "orbax-checkpoint", "num
 
 VISIBLE_SECONDS = 15.0
 """Time that a network disk may take to show a new file to another host."""
-
-
-@dataclass(frozen=True)
-class HostInfo:
-    """What one process has."""
-
-    host: str
-    process: int
-    platform: str
-    device_kind: str
-    devices: int
-    """Number of devices of this process."""
-    visible_gpus: str
-    versions: dict[str, str]
 
 
 def check_hosts(folder: Path | None) -> None:
@@ -54,10 +40,7 @@ def check_hosts(folder: Path | None) -> None:
         report_phase(LOADING)
         barrier("configs")  # a config may load data too
         report_phase("comparing the hosts")
-        # Different versions of JAX may fail to tell each other their devices.
-        problems = host_problems(gather_hosts(with_devices=False))
-        problems = problems or host_problems(gather_hosts())
-        if problems := problems or (folder_problems(folder) if folder else []):
+        if problems := _problems_of_hosts() or (folder_problems(folder) if folder else []):
             raise UserError(problems[0])
     fix = None
     if is_cpu_made_the_default():
@@ -113,34 +96,31 @@ def versions() -> dict[str, str]:
     return found
 
 
-def own_info(with_devices: bool = True) -> HostInfo:
-    """Returns the description of this process. `with_devices` starts JAX's backend."""
-    backend, kind, number = "", "", 0
-    if with_devices:
-        import jax
+def _problems_of_hosts() -> list[str]:
+    """Compares all processes. Each of them has to call this function."""
+    import jax
 
-        devices = jax.local_devices()
-        backend, number = devices[0].platform, len(devices)
-        kind = " and ".join(sorted({device.device_kind for device in devices}))
-    gpus = ",".join(visible_gpus())
-    return HostInfo(host_name(), index(), backend, kind, number, gpus, versions())
+    def gathered(*facts: object) -> list[Any]:
+        texts = gather_from_processes("hosts", json.dumps([host_name(), *facts]))
+        return [json.loads(text) for text in texts]
 
-
-def gather_hosts(with_devices: bool = True) -> list[HostInfo]:
-    """Returns the descriptions of all processes. All of them have to call this function."""
-    texts = gather_from_processes("hosts", json.dumps(asdict(own_info(with_devices))))
-    return [HostInfo(**json.loads(text)) for text in texts]
+    # Different versions of JAX may fail to tell each other their devices.
+    if problems := version_problems(gathered(versions())):
+        return problems
+    kinds = sorted({device.device_kind for device in jax.local_devices()})
+    return device_problems(gathered(jax.local_device_count(), " and ".join(kinds)))
 
 
-def host_problems(hosts: Sequence[HostInfo]) -> list[str]:
-    """Returns a sentence for each way in which a host differs from most others."""
+def version_problems(hosts: Sequence[tuple[str, Mapping[str, str]]]) -> list[str]:
+    """Compares hosts, each given by its name and the versions of its packages."""
     problems = []
-    for name in hosts[0].versions:
-        problems += differences(
-            [(each.host, f"{name} {each.versions.get(name, 'none')}") for each in hosts],
-            "install the same versions on every host",
-        )
-    return problems + device_problems([(h.host, h.devices, h.device_kind) for h in hosts])
+    for name in dict.fromkeys(name for _, installed in hosts for name in installed):
+        values = [
+            (host, f"{name} {installed[name]}" if name in installed else f"no {name}")
+            for host, installed in hosts
+        ]
+        problems += differences(values, "install the same versions on every host")
+    return problems
 
 
 def device_problems(processes: Sequence[tuple[str, int, str]]) -> list[str]:

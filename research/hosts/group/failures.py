@@ -21,10 +21,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import wait
 from dataclasses import asdict, dataclass, field
 from types import TracebackType
 from typing import Any, NoReturn
 
+from research.base.threads import in_background
 from research.errors import RunError, UserError
 from research.hosts.launcher.supervision import is_elastic, send_report
 
@@ -133,21 +135,11 @@ def wait_for(action: Callable[[], None]) -> None:
     if _connection is None:
         action()
         return
-    errors: list[BaseException] = []
-
-    def run() -> None:
-        try:
-            action()
-        except BaseException as error:
-            errors.append(error)
-
-    thread = threading.Thread(target=run, name="wait", daemon=True)
-    thread.start()
-    while thread.is_alive():
-        thread.join(0.1)
+    future = in_background(action)
+    while not future.done():
+        wait([future], 0.1)
         check()
-    if errors:
-        raise errors[0]
+    future.result()
 
 
 def fail_in_background(message: str) -> None:

@@ -26,6 +26,7 @@ from dataclasses import asdict
 from typing import Any, TypeVar
 
 from research.base.outages import status_of
+from research.base.threads import within
 from research.errors import HoldsRun, RunError, UserError
 from research.hosts.group import failures, ranks
 from research.hosts.launcher.supervision import (
@@ -82,37 +83,27 @@ def connect(coordinator: str, processes: int, process: int, seconds: int) -> Non
         if not is_local:
             address = own_address(host) or "::"
             bound = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
-    outcome: list[Exception | None] = []
-
-    def initialize_jax() -> None:
-        try:
-            jax.distributed.initialize(
-                coordinator_address=coordinator,
-                num_processes=processes,
-                process_id=process,
-                cluster_detection_method="deactivate",
-                initialization_timeout=seconds + 3600,
-                heartbeat_timeout_seconds=heartbeat_seconds(),
-                # The coordinator has no authentication, so other networks must not reach it.
-                coordinator_bind_address=bound,
-            )
-            outcome.append(None)
-        except Exception as error:
-            outcome.append(error)
-
-    # After its own timeout, JAX aborts the process, which Python cannot catch. So JAX waits in a
-    # thread, and our timeout is shorter.
-    thread = threading.Thread(target=initialize_jax, name="rendezvous", daemon=True)
-    thread.start()
-    thread.join(seconds)
-    if not outcome:
+    initialize_jax = functools.partial(
+        jax.distributed.initialize,
+        coordinator_address=coordinator,
+        num_processes=processes,
+        process_id=process,
+        cluster_detection_method="deactivate",
+        initialization_timeout=seconds + 3600,
+        heartbeat_timeout_seconds=heartbeat_seconds(),
+        # The coordinator has no authentication, so other networks must not reach it.
+        coordinator_bind_address=bound,
+    )
+    try:
+        # After its own timeout, JAX aborts the process, which Python cannot catch. So our timeout
+        # is shorter.
+        within(seconds, initialize_jax)
+    except TimeoutError:
         raise RunError(
             f"process {process} of {processes} waited {seconds} s for the others at "
             f"{coordinator}: check that all {processes} processes run, and that host "
             f"{host_name()} can reach process 0 at this address"
-        )
-    if outcome[0] is not None:
-        raise outcome[0]
+        ) from None
 
 
 def connect_to_service(coordinator: str, processes: int, process: int) -> None:

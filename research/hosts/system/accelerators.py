@@ -16,11 +16,7 @@ from collections.abc import Sequence
 from importlib import metadata
 from importlib.util import find_spec
 
-from research.base.optional_packages import (
-    install_command,
-    pip_install_command,
-    pip_uninstall_command,
-)
+from research.base.optional_packages import install_command, pip_command
 from research.errors import UserError
 from research.hosts.system.network import host_name
 
@@ -181,7 +177,7 @@ def _mismatched_plugin() -> str | None:
         plugin = _release_of(f"jax-{extra}-plugin")
         if jaxlib is None or plugin in (None, jaxlib):
             continue
-        command = pip_install_command([f"jax[{extra}]=={_release_of('jax')}"])
+        command = pip_command("install", [f"jax[{extra}]=={_release_of('jax')}"])
         return (
             f"jax-{extra}-plugin has version {plugin}, but must have that of jaxlib, {jaxlib}: "
             f"run `{command}`, and restart Python"
@@ -207,8 +203,8 @@ def _overwritten_libraries() -> str | None:
         packages.append(TORCH_FOR[extra])
     return (
         f"{clashing[0]} and {clashing[1]} overwrite each other's files, so JAX may load libraries "
-        f"for another CUDA: run `{pip_uninstall_command(clashing)}`, then "
-        f"`{pip_install_command(packages)}`, and restart Python"
+        f"for another CUDA: run `{pip_command('uninstall', clashing)}`, then "
+        f"`{pip_command('install', packages)}`, and restart Python"
     )
 
 

@@ -12,7 +12,8 @@ import shutil
 from pathlib import Path
 
 from research.base.configuration import Json
-from research.base.private_folders import sync, write_private
+from research.base.durable_files import sync
+from research.base.private_folders import write_private
 from research.errors import UserError
 from research.hosts.group.log import inform_once, log
 from research.hosts.group.processes import barrier, on_process_0
@@ -76,6 +77,7 @@ def _keep_original(run: Path) -> Path:
             pass
         shutil.copy2(source, target)
         sync(Path(target))
+        sync(Path(target).parent)
         if not filecmp.cmp(source, target, shallow=False):
             raise OSError(f"the copy of {source} differs")
 

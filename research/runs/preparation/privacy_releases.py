@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from research.base.private_folders import sync, write_private
+from research.base.private_folders import write_private
 from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.errors import UserError
@@ -154,7 +154,6 @@ def begin(
 
     def record() -> None:
         folder.write(RELEASES, content)
-        sync(folder.path / f"{RELEASES}.json")
 
     return account.with_history(state, history), record
 

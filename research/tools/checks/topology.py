@@ -1,6 +1,5 @@
 """The experiment compiles for the GPUs or TPUs that it is meant for, and fits into their memory."""
 
-import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +12,7 @@ from research.cost.inspect_program import slow_types
 from research.cost.topology import compiling_for
 from research.data import evaluation_batches
 from research.data.user_examples import indexed
-from research.errors import UserError
+from research.errors import UserError, place_of_error
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn_of_cost
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
@@ -88,8 +87,11 @@ def _problem(run: RunSetup, program: _Program) -> str | None:
             if not program.must_fit:
                 return None
             return f"does not fit into memory ({reason}): {LESS_MEMORY}"
+        # If an operation fails after it was traced, JAX attaches its origin as the cause.
+        line = place_of_error(error.__cause__ or error)
+        place = f" at {Path(line).name}" if line else ""
         return (
-            f"does not compile ({type(error).__name__}{_place(error)}: {reason}): replace this "
+            f"does not compile ({type(error).__name__}{place}: {reason}): replace this "
             "operation, or the setting that selects it"
         )
     for warning in slow_types(compiled):
@@ -107,15 +109,3 @@ def _problem(run: RunSetup, program: _Program) -> str | None:
         advice = f"set XLA_PYTHON_CLIENT_MEM_FRACTION={RAISED_SHARE}"
         log(f"  it {amount}, more than JAX takes: {advice}")
     return None
-
-
-def _place(error: Exception) -> str:
-    """Returns ` at FILE:LINE` for the user's code that raised `error`, or an empty text."""
-    libraries = [Path(__file__).parents[2], Path(jax.__file__).parents[1]]
-    libraries.append(Path(traceback.__file__).parent)
-    # If an operation fails after it was traced, JAX attaches its origin as the cause.
-    for frame in reversed(traceback.extract_tb((error.__cause__ or error).__traceback__)):
-        file = Path(frame.filename)
-        if file.is_file() and not any(map(file.is_relative_to, libraries)):
-            return f" at {file.name}:{frame.lineno}"
-    return ""

@@ -13,11 +13,12 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from research.base.paths import is_address
+from research.base.threads import within
 from research.errors import UserError
 from research.hosts.group.consistency import device_problems
 from research.hosts.system import accelerators
 from research.tools.doctor.group import Group
-from research.tools.doctor.probe import Probe, within
+from research.tools.doctor.probe import Probe
 from research.tools.doctor.report import by_value, named
 
 Results = dict[int, dict[str, Any]]

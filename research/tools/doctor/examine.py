@@ -26,14 +26,16 @@ from typing import Any
 
 from research.base.object_store import Store
 from research.base.paths import is_address
+from research.base.threads import within
 from research.deployment.elastic.channel import Channel, Listener
 from research.errors import RunError, UserError
 from research.hosts.group import consistency
-from research.hosts.group.consistency import differences, versions
+from research.hosts.group.consistency import version_problems, versions
 from research.hosts.group.locks import is_locked, try_lock
+from research.hosts.system.cpu import cores
 from research.tools.doctor.devices import check_all_devices, check_laws, check_own_devices
 from research.tools.doctor.group import Group
-from research.tools.doctor.probe import reason, within
+from research.tools.doctor.probe import reason
 from research.tools.doctor.report import by_value, named
 
 
@@ -101,13 +103,8 @@ def check_software(group: Group, seconds: float) -> None:
     hosts = named(host for host, _ in installed)
     report.say("processes", f"{len(found)} of {group.expected}, on {hosts}")
     report.say("versions", ", ".join(map(" ".join, installed[0][1].items())))
-    for name in dict.fromkeys(name for _, each in installed for name in each):
-        values = [
-            (host, f"{name} {each[name]}" if name in each else f"no {name}")
-            for host, each in installed
-        ]
-        for sentence in differences(values, "install the same versions on every host"):
-            report.problem(sentence)
+    for sentence in version_problems(installed):
+        report.problem(sentence)
 
 
 def _software() -> dict[str, Any]:
@@ -116,10 +113,9 @@ def _software() -> dict[str, Any]:
         name = (package.name or "").lower().replace("_", "-")
         if ACCELERATOR_PACKAGES.fullmatch(name):
             installed.setdefault(name, package.version)
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     return {
         "system": platform.platform(),
-        "cores": cores,
+        "cores": cores(),
         "versions": installed,
         "variables": {name: os.environ[name] for name in VARIABLES if name in os.environ},
     }

@@ -22,10 +22,11 @@ from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
 from research.base.private_folders import write_private
+from research.base.threads import within
 from research.deployment.elastic.channel import HANDSHAKE_SECONDS, Channel, Credentials, Listener
 from research.hosts.group.ranks import Placement
 from research.hosts.system.network import is_loopback, is_unix, own_address
-from research.tools.doctor.probe import reason, within
+from research.tools.doctor.probe import reason
 from research.tools.doctor.report import FORMAT, Report, named
 
 MAX_MESSAGE_BYTES = 2**24
@@ -118,17 +119,14 @@ class Group:
 
 
 def send(channel: Channel, value: Any) -> None:
-    """Sends a value as 4 bytes with its length, and JSON."""
-    content = json.dumps(value).encode()
-    channel.write(len(content).to_bytes(4, "big") + content)
+    """Sends a value as JSON."""
+    channel.send(json.dumps(value).encode())
 
 
 def receive(channel: Channel, deadline: float, max_bytes: int = MAX_MESSAGE_BYTES) -> Any:
     """Returns the next value. Raises OSError for anything else, or at the `deadline`."""
-    size = int.from_bytes(channel.read(4, max(deadline - time.monotonic(), 0)), "big")
-    if size <= max_bytes:
-        with contextlib.suppress(ValueError, RecursionError):
-            return json.loads(channel.read(size, SLACK_SECONDS))
+    with contextlib.suppress(ValueError, RecursionError):
+        return json.loads(channel.receive(max_bytes, max(deadline - time.monotonic(), 0)))
     raise ConnectionError("its message cannot be read")
 
 

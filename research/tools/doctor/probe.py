@@ -1,6 +1,4 @@
-"""Runs calls that may hang or crash, so that the doctor survives them.
-
-`within` limits the time of a call that a dead disk, driver or name server can block forever.
+"""Runs tests that may hang or crash, so that the doctor survives them.
 
 `Probe` runs tests on devices in a child process, which is this file as a program. The parent writes
 a line with the name of a function in `measurements` and its arguments. The child answers with a
@@ -16,32 +14,11 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable
-from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
+from research.base.threads import within
 from research.hosts.launcher.program import module_command
-
-T = TypeVar("T")
-
-
-def within(seconds: float, function: Callable[[], T]) -> T:
-    """Returns `function()`. Raises TimeoutError after `seconds`, and leaves its thread behind."""
-    result: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            result.set_result(function())
-        except Exception as error:
-            result.set_exception(error)
-
-    thread = threading.Thread(target=run, daemon=True)
-    thread.start()
-    thread.join(seconds)
-    if not result.done():
-        raise TimeoutError(f"no answer within {seconds:g} s")
-    return result.result()
 
 
 def reason(error: OSError) -> str:

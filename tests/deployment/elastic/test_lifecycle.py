@@ -116,7 +116,7 @@ def test_a_launch_that_cannot_shrink_says_why(ending):
     lifecycle, connection, now = ending
     mesh = dict.fromkeys(AXES, 1) | {"data": -1, "fsdp": 2}
     run = lifecycle._run
-    run.set_requirements(Requirements(mesh, None, None, 1, 1, 10, 100, "digest"))
+    run.set_requirements(Requirements(mesh, None, 1, snapshot_every=10, digest="digest"))
     assert "fsdp 2 = 2 is fixed" in run.why_it_cannot_shrink(run.fit(2))
     [host] = lifecycle._hosts
     host.free = host.ready = 1

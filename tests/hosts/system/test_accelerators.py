@@ -10,7 +10,10 @@ import pytest
 from research.deployment.elastic.options import Options
 from research.deployment.elastic.supervisor import launch_elastic
 from research.errors import UserError
-from research.hosts.group.consistency import HostInfo, host_problems
+from research.hosts.group.consistency import (
+    device_problems,
+    version_problems,
+)
 from research.hosts.group.log import forget_printed
 from research.hosts.launcher.launch import launch
 from research.hosts.system import accelerators
@@ -144,8 +147,8 @@ def test_a_plugin_of_another_version_is_named_with_its_repair(
 
 def test_the_host_that_differs_from_most_is_named():
     rows = [("a", "H100", "0.10"), ("b", "H100", "0.12"), ("c", "A100", "0.12")]
-    hosts = [HostInfo(host, 0, "gpu", kind, 8, "", {"jax": jax}) for host, kind, jax in rows]
-    version, devices = host_problems(hosts)
+    [version] = version_problems([(host, {"jax": jax}) for host, _, jax in rows])
+    [devices] = device_problems([(host, 8, kind) for host, kind, _ in rows])
     assert version.startswith("host a has jax 0.10, but host b has jax 0.12")
     assert devices.startswith("host c has a process with 8 A100 devices, but host a")
 

@@ -17,7 +17,8 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from research.base.private_folders import sync, write_private
+from research.base.durable_files import sync
+from research.base.private_folders import write_private
 from research.deployment.federation.messages import SiteMessage, encode, read_file
 from research.run_folder.storage.folder import complete_steps, read_lines, write_atomically
 from research.runs.preparation.privacy_releases import ROUNDS
