@@ -23,7 +23,7 @@ FlatTree = dict[Path, Tree]
 
 
 class Name(str):
-    """The name of a module's parameter. Released programs may use its `stored` name instead."""
+    """The name of a module's parameter. A stored run's rate factors may use its `stored` name."""
 
     stored: str
     model: frozenset[str]
