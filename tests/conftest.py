@@ -22,6 +22,8 @@ from typing import Any
 
 import pytest
 
+from research.runs import opening
+
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 # The TPU plugin and the clients of object stores would ask a cloud's metadata service.
 os.environ.setdefault("TPU_SKIP_MDS_QUERY", "1")
@@ -145,12 +147,22 @@ def config(tmp_path: Path) -> Path:
 
 
 SIMULATING = (TESTS / "simulated_privacy.txt").read_text().splitlines()
+WITH_REAL_DATA = (
+    "test_configs.py",
+    "test_documentation.py",
+    "test_examples.py",
+    "test_held_out.py",
+)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Lets the listed files train with an ε that does not hold, also in their shared fixtures."""
+    """Lets the listed files train with an ε that does not hold, also in their shared fixtures. The
+    tiny data of most tests repeat examples and hide scales under noise, which a run refuses."""
     with pytest.MonkeyPatch.context() as patch:
+        if item.path.name not in WITH_REAL_DATA:
+            for check in ("check_held_out_copies", "check_private_estimates"):
+                patch.setattr(opening, check, lambda setup: None)
         if any(item.path == TESTS / name for name in SIMULATING):
             patch.setattr(privacy_guarantee, "refuse_unless_accepted", lambda *_: None)
         return (yield)
@@ -319,8 +331,8 @@ def error_of() -> Callable[[Any], str]:
 def one_error(errors: str) -> str:
     """Returns the single line in stderr, without its `error: `."""
     assert "Traceback" not in errors
-    # XLA logs notices about the machine, and tiny data sets can repeat examples.
-    notice = r"[WIE]\d{4} |WARNING: All log|note: .* also occur in training"
+    # XLA logs notices about the machine.
+    notice = r"[WIE]\d{4} |WARNING: All log"
     lines = [line for line in errors.splitlines() if not re.match(notice, line)]
     assert len(lines) == 1 and lines[0].startswith("error: "), errors
     return lines[0].removeprefix("error: ")

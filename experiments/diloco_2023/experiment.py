@@ -30,7 +30,7 @@ def variants(quick: bool) -> Mapping[str, Experiment]:
     """Two ways to learn from the same batches by four replicas."""
     # The stored curves validate on all passages, also on those that repeat the training text.
     diloco = Experiment.load(CONFIG).replace({"data.source": "python_stdlib"})
-    run = replace(diloco.run, sample_tokens=0, tensorboard=False)
+    run = replace(diloco.run, sample_tokens=0, tensorboard=False, accept=("leaked-validation",))
     if quick:
         run = replace(run, steps=500, evaluate_every=100, evaluate_batches=50)
     diloco = replace(diloco, run=run)

@@ -239,7 +239,7 @@ class Dataset:
     raw_digest: str = field(default="", kw_only=True)
     """Digests of the files alone, without any setting: of all together, and of each one."""
     is_decontaminated: bool = field(default=False, kw_only=True)
-    """Whether the loader has removed all held-out examples that occur in training."""
+    """Whether held-out passages were left out, because they occur in training."""
 
     def __post_init__(self) -> None:
         """Adds the couplings that the source of the training examples states, and the schema."""

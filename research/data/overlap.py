@@ -1,7 +1,8 @@
-"""Counts the validation and test examples that also occur in training, by their content.
+"""Finds out whether so many held-out examples occur in training that their scores are too good.
 
-Examples are compared by hashes of their inputs and targets. A continuous text has no fixed
-examples, so its held-out passages are searched at every token of the training text (Rabin-Karp).
+Examples are compared by their inputs and targets. A continuous text has no fixed examples, so its
+held-out passages are searched at every token of the training text (Rabin-Karp).
+
 Splits are read in a fixed shuffled order, up to a limit. For texts and arrays, that is a number of
 tokens or examples, so all machines count alike. Other sources can be slow, and get a limited time.
 
@@ -13,10 +14,11 @@ conversations are compared one by one.
 import time
 from collections.abc import Generator, Iterator
 from contextlib import closing, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from research.data.copies import originals_of
 from research.data.dataset import SPLITS, Dataset, LabeledArrays
 from research.data.sampling.batches import shuffled
 from research.data.source import Example, Joined, as_bytes, map_arrays, read_rows, size_of
@@ -30,39 +32,83 @@ from research.errors import UserError
 
 SECONDS = 0.25
 """Processor time for the training split. A held-out split gets a third of each limit."""
-TOKENS, EXAMPLES, VALUES = 2**24, 2**18, 2**26
+TOKENS, EXAMPLES, VALUES = 2**24, 2**18, 2**25
 """Limits in place of that time: for a text, and for the examples in memory and their numbers."""
 
-Hashes = Generator[np.ndarray, None, None]  # each is uint64 [examples]
+TOLERATED = 0.01
+"""Share of copies that is no fault. It changes an accuracy by one point at most."""
+
+Parts = Generator[np.ndarray, None, None]  # each is [passages or examples, ...]
+
+
+class Copies(NamedTuple):
+    """The held-out examples of one split that occur in training."""
+
+    found: int
+    compared: int
+    noun: str
+    unseen: float = 0.0
+    """Estimated number of further ones, whose originals were not among the compared examples."""
 
 
 def held_out_in_training(data: Dataset) -> list[str]:
-    """Returns a sentence for each held-out split that shares examples with the training split."""
-    if not data.has_held_out or (data.validation is data.train and data.notes):  # that is known
+    """Returns a sentence for each held-out split of which too much occurs in training."""
+    if not data.has_held_out:
         return []
     sources = [getattr(data, split) for split in SPLITS[: 2 if data.test_is_validation else 3]]
     if all(texts := [_texts(source) for source in sources]):
-        width = max(data.specification.shape[0], SHORTEST_PASSAGE)
-        noun = f"passages of {width:,} tokens"
-        hashes = [_of_passages(own, width, width if n else 1) for n, own in enumerate(texts)]
-        limits = [TOKENS, TOKENS // width, TOKENS // width]
+        found = _copied_passages(texts, max(data.specification.shape[0], SHORTEST_PASSAGE))
     else:
         raw: list[Any] = [*map(as_bytes, sources)]
-        sources = [each.source for each in raw] if all(raw) else sources
-        noun, hashes, limits = "examples", [*map(_of_examples, sources)], [*map(_limit, sources)]
-    unfinished, none = list[Hashes](), np.zeros(0, np.uint64)
-    parts, *others = (
-        _within(1 / 3 if n else 1, limits[n], h, unfinished) for n, h in enumerate(hashes)
-    )
-    held_out = [np.concatenate([none, *own]) for own in others]
-    trained = candidates(parts, np.concatenate(held_out))
+        found = _copied_examples([each.source for each in raw] if all(raw) else sources)
     return [
-        f"{count:,} of {len(own):,} {split} {noun} also occur in training"
-        + " (in a sample, so there may be more)" * bool(unfinished)
-        + f": to score {data.name} on new {noun.split()[0]} alone, remove these copies"
-        for split, own in zip(SPLITS[1:], held_out, strict=False)
-        if (count := np.isin(own, trained).sum())
+        f"{copies.found:,} of {copies.compared:,} {split} {copies.noun} also occur in training"
+        for split, copies in zip(SPLITS[1:], found, strict=False)
+        if copies.found + copies.unseen > TOLERATED * copies.compared
     ]
+
+
+def _copied_passages(texts: list[list[Any]], width: int) -> list[Copies]:
+    train, *others = texts
+    if _is_periodic(max(train, key=len), width):
+        return []
+    none = np.zeros(0, np.uint64)
+    held_out = [
+        np.concatenate([none, *_within(1 / 3, TOKENS // width, _of_passages(own, width, width))])
+        for own in others
+    ]
+    parts = _within(1, TOKENS, _of_passages(train, width, stride=1))
+    trained = candidates(parts, np.concatenate(held_out))
+    noun = f"passages of {width:,} tokens"
+    return [Copies(int(np.isin(own, trained).sum()), len(own), noun) for own in held_out]
+
+
+def _is_periodic(text: Any, width: int) -> bool:
+    """Returns whether a text repeats a short pattern, as new text of its kind would."""
+    hashes = passage_hashes(text[np.arange(min(len(text), 20_000))], width, stride=1)
+    return 10 * len(np.unique(hashes)) <= len(hashes)
+
+
+def _copied_examples(sources: list[Any]) -> list[Copies]:
+    train, *others = (
+        [*_within(1 / 3 if number else 1, _limit(source), _of_examples(source))]
+        for number, source in enumerate(sources)
+    )
+    trained, found = _hashes(train), []
+    for parts in others:
+        hashes = _hashes(parts)
+        is_copy = np.isin(hashes, trained)
+        if is_copy.any() and parts[0].ndim == 2:  # whole examples, which can be equal by chance
+            is_copy &= originals_of([np.concatenate(train + parts)])[len(trained) :] < len(trained)
+        # A sample of the training examples has only a part of the originals.
+        distinct, size = len(np.unique(hashes[is_copy])), size_of(sources[0]) or 0
+        unseen = distinct * max(size / len(trained) - 1, 0) if distinct > 2 else 0.0
+        found.append(Copies(int(is_copy.sum()), len(hashes), "examples", unseen))
+    return found
+
+
+def _hashes(parts: list[np.ndarray]) -> np.ndarray:
+    return np.array([hash(row.tobytes()) for part in parts for row in part], np.int64)
 
 
 def _limit(source: Any) -> int:
@@ -73,22 +119,17 @@ def _limit(source: Any) -> int:
     return min(EXAMPLES, VALUES // max(values, 1) + 1)
 
 
-def _within(
-    share: float, limit: int, hashes: Hashes, unfinished: list[Hashes]
-) -> Iterator[np.ndarray]:
-    """Yields a `share` of `limit` hashes. Without a limit, it takes that share of `SECONDS`, or
+def _within(share: float, limit: int, parts: Parts) -> Iterator[np.ndarray]:
+    """Yields a `share` of `limit` rows. Without a limit, it takes that share of `SECONDS`, or
     four times as long if reading waits."""
     seconds, left = (np.inf, share * limit) if limit else (share * SECONDS, np.inf)
     computing, waiting = time.process_time() + seconds, time.monotonic() + 4 * seconds
-    with closing(hashes), suppress(UserError):  # the run reports a bad example when it needs it
-        for part in hashes:
+    with closing(parts), suppress(UserError):  # the run reports a bad example when it needs it
+        for part in parts:
             yield part
             left -= len(part)
             if left < 0 or time.process_time() > computing or time.monotonic() > waiting:
                 break
-        else:
-            return
-    unfinished.append(hashes)
 
 
 def _texts(source: Any) -> list[Any]:
@@ -98,7 +139,7 @@ def _texts(source: Any) -> list[Any]:
     return [source.tokens] if isinstance(source, TokenWindows | ClientWindows) else []
 
 
-def _of_passages(texts: list[Any], width: int, stride: int) -> Hashes:
+def _of_passages(texts: list[Any], width: int, stride: int) -> Parts:
     """Yields the hash of the passage at every `stride`-th token, in shuffled parts."""
     size = part_size(width)
     firsts = np.cumsum([0, *(max((len(text) - width) // size + 1, 0) for text in texts)])
@@ -110,10 +151,10 @@ def _of_passages(texts: list[Any], width: int, stride: int) -> Hashes:
         yield passage_hashes(tokens, width, stride)
 
 
-def _of_examples(source: Any) -> Hashes:
+def _of_examples(source: Any) -> Parts:
     with seeding(source):  # restores the generators with which a user's code augments
         if isinstance(source, Stream) and source.fingerprint.random:  # reading may use it up
-            yield np.delete(_of_rows(source.head), [n for n in source.held_out if n < SAMPLED])
+            yield np.delete(_of_rows(source.head), [n for n in source.held_out if n < SAMPLED], 0)
         elif isinstance(source, Stream):
             with closing(source.first(source.readable(MAX_EXAMPLES))) as examples:
                 for index, example in enumerate(examples):
@@ -127,12 +168,11 @@ def _of_examples(source: Any) -> Hashes:
 
 
 def _of_rows(rows: Example, is_packed: bool = False) -> np.ndarray:
+    """Returns the values of each example as a row, or a hash of each packed conversation."""
     if is_packed:  # a part without answers is padding
         starts = np.flatnonzero(np.diff(rows["documents"], prepend=-1))[1:]
         parts = np.split(np.stack([rows["inputs"].ravel(), rows["targets"].ravel()], 1), starts)
-        contents = [part.tobytes() for part in parts if (part[:, 1] != IGNORED).any()]
-    else:
-        arrays = [np.ascontiguousarray(a) for name, a in sorted(leaves(rows)) if name != "weights"]
-        joined = np.hstack([array.reshape(len(array), -1).view(np.uint8) for array in arrays])
-        contents = joined.view(f"V{joined.shape[1]}").ravel().tolist()
-    return np.fromiter(map(hash, contents), np.int64).view(np.uint64)
+        return _hashes([part[None] for part in parts if (part[:, 1] != IGNORED).any()])
+    arrays = [array for name, array in sorted(leaves(rows)) if name != "weights"]
+    # Tokens below 2^24 and all pixels are exact in float32.
+    return np.hstack([array.reshape(len(array), -1) for array in arrays], dtype=np.float32)

@@ -13,7 +13,7 @@ from flax import nnx
 from research.base import Tree
 from research.base.plain_text import listed
 from research.errors import UserError
-from research.hosts.group.log import inform_once, warn_of_cost
+from research.hosts.group.log import warn_of_cost
 from research.learner.learner import Learner
 from research.learner.objectives import Turns, switches_fields
 from research.learner.state import Batch
@@ -228,8 +228,8 @@ def check_flags(learner: Learner) -> None:
 
 
 def check_modes(learner: Learner) -> None:
-    """Raises UserError if evaluation has dropout, or a flag of the mode is unknown. Names the
-    layers that training leaves switched off, as in a teacher or a frozen backbone."""
+    """Raises UserError if evaluation has dropout, if a flag of the mode is unknown, or if training
+    leaves all dropout or all statistics switched off."""
     module = learner.shapes
     has_objective = learner.has_own_objective
     # An objective gets no stated arguments, so they confirm nothing.
@@ -248,10 +248,11 @@ def check_modes(learner: Learner) -> None:
 
     # The learner's traits leave out the dropout of NNX.
     training = traits_of(learner.analysis.trace(True))
+    fix += ", or confirm it by letting `build` return research.with_modes(module)"
     if training.has_dropout and not training.noise:
-        inform_once(f"{name} has dropout, but trains without it: to change that, {fix}")
+        raise UserError(f"{name} has dropout, but trains without it: {fix}")
     if training.has_batch_norm and not any(jax.tree.leaves(training.changes)):
-        inform_once(f"{name} keeps the statistics of BatchNorm frozen: to change that, {fix}")
+        raise UserError(f"{name} keeps the statistics of BatchNorm frozen in training: {fix}")
     if not training.noise:
         return
     # Other noise, as in a VAE or a diffusion model, is a part of the loss in both modes.
@@ -259,8 +260,7 @@ def check_modes(learner: Learner) -> None:
     if place := place_of_noise(evaluation.program.jaxpr, evaluation.layers, only_masks=True):
         raise UserError(
             f"{name} draws dropout or another random mask in evaluation (at {place}), which spoils "
-            f"its scores: {fix}, or confirm it by letting `build` return "
-            "research.with_modes(module)"
+            f"its scores: {fix}"
         )
 
 

@@ -1,7 +1,6 @@
 """The steps of a conversion, in their order."""
 
 import operator
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -31,6 +30,10 @@ TESTED_VERSIONS = (2, 10), (2, 14)
 """The oldest and the newest PyTorch that the extra `torch` allows."""
 
 
+class NotCompared(UserError):
+    """A module that is too large for the comparison with PyTorch, or has no values."""
+
+
 def convert(
     module: torch.nn.Module,
     inputs: Sequence[Tree],
@@ -40,7 +43,7 @@ def convert(
     check: bool,
 ) -> TorchModule:
     """Returns the NNX module for `research.from_torch`, which describes the arguments."""
-    _check_version(is_compared=True)
+    _check_version()
     _refuse_other_objects(module)
     refuse_backward_hooks(module)
     refuse_overlaps(tensors_of(module))
@@ -56,29 +59,23 @@ def convert(
     with outside_of_traces():  # a run builds its model inside of a trace
         _try_rules(module, graph, signature, rules)
         if check and (reason := _reason_not_to_compare(module, graph, arrays)):
-            _check_version(is_compared=False)
-            warnings.warn(
-                f"the converted {type(module).__name__} was not compared with PyTorch, because "
-                f"{reason}: convert a small version of it once, and pass check=False here",
-                stacklevel=3,
+            raise NotCompared(
+                f"the converted {type(module).__name__} cannot be compared with PyTorch, because "
+                f"{reason}: convert a small version of it once, and pass check=False here"
             )
-        elif check:
+        if check:
             example = [np.asarray(to_array(array)) for array in arrays]
             compare(Call(module, modes, signature, example), graph, rules)
     return model
 
 
-def _check_version(is_compared: bool) -> None:
-    """Refuses an untested PyTorch, unless it is newer and the comparison tests this module."""
-    oldest, newest = TESTED_VERSIONS
+def _check_version() -> None:
+    """Refuses an old PyTorch. With a newer one, the comparison tests each module."""
     version = tuple(map(int, torch.__version__.split(".")[:2]))
-    untested = f"PyTorch {torch.__version__} is untested"
-    if version < oldest:  # with 2.8, a block under `no_grad` gets wrong gradients
-        raise UserError(f"{untested}, and too old: run `{install_command('torch')}`")
-    if version > newest and not is_compared:
+    if version < TESTED_VERSIONS[0]:  # with 2.8, a block under `no_grad` gets wrong gradients
         raise UserError(
-            f"{untested}, and this module cannot be compared with it: run "
-            f"`{install_command('torch')}`, or check a small version once and pass check=False"
+            f"PyTorch {torch.__version__} is untested, and too old: run "
+            f"`{install_command('torch')}`"
         )
 
 

@@ -45,7 +45,7 @@ def from_torch(
         operations: your own JAX functions for operations, by names such as `aten.polar.default`.
             Each takes all arguments of the operation's schema by name, with `x` for `self`.
         check: whether to compare outputs and gradients with PyTorch's on the example, over several
-            updates. You get a warning if the module is too large for that, or has no values.
+            updates. A module that is too large for that, or has no values, needs False.
         **example_keywords: the arguments of that call by name.
 
     Returns:

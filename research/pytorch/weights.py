@@ -6,7 +6,6 @@ the sharding that the step needs.
 """
 
 import math
-import warnings
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -19,6 +18,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec, use_a
 
 from research.base import Tree
 from research.errors import UserError
+from research.hosts.group.log import inform
 from research.hosts.group.processes import to_host
 from research.hosts.system.jax_internals import is_tracing
 from research.models.huggingface.hub import find_model
@@ -111,8 +111,17 @@ def _stored_values(
                 f"{key} in {place} is {stored.dtype}{list(stored.shape)}, but the module has "
                 f"{tensors[name].dtype}{list(shape)}: use the config of these weights"
             )
-    if unused := sorted(files.tensors.keys() - used):
-        warnings.warn(f"the module has no place for {_some(unused)} in {place}", stacklevel=4)
+    unused = sorted(files.tensors.keys() - used)
+    shapes = {files.tensors[key].shape: key for key in unused}
+    for name, parameter in module.named_parameters():
+        is_new = name in tensors and name not in keys
+        if is_new and parameter.ndim > 1 and (key := shapes.get(tuple(parameter.shape))):
+            raise UserError(
+                f"{name} would keep its initial values, although {key} in {place} has its shape "
+                "and no other use: give both one name, or load the weights with PyTorch"
+            )
+    if unused:  # such as the head of the pretraining task
+        inform(f"the module has no place for {_some(unused)} in {place}")
     return {name: _read(files, key, tensors[name]) for name, key in keys.items()}
 
 

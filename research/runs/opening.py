@@ -118,6 +118,7 @@ from research.runs.preparation.refused_changes import (
 )
 from research.runs.preparation.saved_experiment import (
     check_data,
+    check_server_state,
     own_source,
     reads_private_data,
     remember_config,
@@ -133,7 +134,9 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.preparation.wrong_results import (
     check_evaluation,
+    check_held_out_copies,
     check_ignored_label,
+    check_private_estimates,
     check_stream,
     check_weights_of_loss,
 )
@@ -255,6 +258,7 @@ class Opening:
             check_same_examples(saved, experiment, setup.data, folder, parent or folder.path)
         check_held_out(saved.data, experiment.data, setup.data, folder)
         check_same_frozen(setup, folder)
+        check_server_state(folder, saved)
         check_storable(experiment.to_json(), "experiment")
         self.evaluated = evaluated_digests(setup)
         self.has_same_evaluation = evaluation_settings(saved) == evaluation_settings(experiment)
@@ -435,6 +439,8 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
             architecture = model.architecture(setup.training.functions.single.specification)
             on_process_0(lambda: architecture.compare(find_model(place)))
     check_influence(setup)
+    check_private_estimates(setup)
+    check_held_out_copies(setup)
     return setup
 
 

@@ -4,10 +4,13 @@ import numpy as np
 import pandas as pd
 import pytest
 
+import research
 from research import ArraysConfig, CSVConfig, Experiment, LinearConfig, ParquetConfig
+from research.algorithms import DPSGD
 from research.base.risks import accepting
 from research.data import own_dataset
 from research.data.dataset import split_by_permutation
+from research.data.readers.read import read_table
 from research.data.readers.table import Column
 from research.data.schema.encoding import UNKNOWN, numbers_of
 from research.errors import UserError
@@ -110,3 +113,42 @@ def test_a_sorted_stream_gives_no_validation_share():
     with accepting(["leaked-validation"]) as met:
         setup_of(np.arange(4000) // 2500)
     assert [risk.name for risk in met] == ["leaked-validation"]
+
+
+def started(data, **changes):
+    experiment = research.Experiment(model=research.LinearConfig(), data=data)
+    return new_setup(experiment.replace(changes), research.prepare)
+
+
+def test_own_splits_that_share_examples_are_refused():
+    x, y = np.random.default_rng(0).normal(size=(100, 3)), np.arange(100) % 2
+    data = research.ArraysConfig(train=(x[:80], y[:80]), validation=(x[70:], y[70:]), batch=8)
+    with pytest.raises(UserError, match="10 of 30 validation examples.*accept leaked-validation"):
+        started(data)
+    with accepting(["leaked-validation"]) as met:
+        started(data)
+    assert [risk.name for risk in met] == ["leaked-validation"]
+
+
+def test_a_text_is_validated_on_its_new_passages_alone(tmp_path):
+    letters = np.random.default_rng(0).integers(97, 123, 10_000, np.uint8)
+    letters[9_000:9_500] = letters[1_000:1_500]
+    letters.tofile(tmp_path / "a.txt")
+    text = research.TextConfig(str(tmp_path / "a.txt"), context=50, batch=2)
+    model = research.TransformerConfig(layers=1, width=8, heads=1)
+    setup = new_setup(research.Experiment(model=model, data=text), research.prepare)
+    np.testing.assert_array_equal(setup.data.validation.tokens, letters[9_500:])
+    np.testing.assert_array_equal(setup.data.train.tokens, letters[:9_000])
+
+
+def test_scales_that_noise_hides_must_be_stated(tmp_path, fixed_secrets):
+    TABLE[["a", "ill"]].to_csv(tmp_path / "t.csv", index=False)
+    classes = tuple(map(str, sorted({*TABLE["ill"]})))
+    data = CSVConfig(str(tmp_path / "t.csv"), target="ill", classes=classes, batch=8)
+    with pytest.raises(UserError, match="too few records to estimate a under noise.*--data.schema"):
+        started(data, algorithm=DPSGD(epsilon=0.5), steps=2)
+
+
+def test_a_short_table_loses_its_total(tmp_path):
+    (tmp_path / "t.csv").write_text("name,a\nx,1.5\ny,2\nTotal,3.5\n")
+    assert read_table(tmp_path / "t.csv").columns["a"].values.tolist() == [1.5, 2]

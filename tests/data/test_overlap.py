@@ -39,17 +39,15 @@ def test_our_split_keeps_the_copies_of_a_lazy_repeat_together():
 
 
 def test_endless_data_are_sampled(monkeypatch):
-    monkeypatch.setattr(overlap, "SECONDS", 0)
-    data = own_dataset(lambda: itertools.cycle(PAIRS), PAIRS[:2])
-    assert "in a sample" in overlap.held_out_in_training(data)[0]
+    monkeypatch.setattr(overlap, "SECONDS", 0.2)
+    data = own_dataset(lambda: itertools.cycle(PAIRS), PAIRS[:20])
+    assert counts(data) == ["20 of 20 validation examples"]
 
 
 def test_the_sample_of_arrays_does_not_depend_on_the_clock(monkeypatch):
     monkeypatch.setattr(overlap, "SECONDS", 0)
     data = own_dataset((X, Y), (X[:10], Y[:10]))
     assert counts(data) == ["10 of 10 validation examples"]
-    monkeypatch.setattr(overlap, "EXAMPLES", 60)
-    assert "in a sample" in overlap.held_out_in_training(data)[0]
 
 
 def test_passages_are_found_at_any_position(tmp_path, monkeypatch):
@@ -73,3 +71,18 @@ def test_packed_conversations(tmp_path):
     (tmp_path / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
     data = research.ChatConfig(f"{tmp_path}/a.jsonl", str(tmp_path), batch=1).load()
     assert counts(data) == ["2 of 5 validation examples"]
+
+
+def test_examples_that_are_equal_by_chance_are_no_copies():
+    x = np.random.default_rng(0).integers(0, 2, (1200, 8)).astype(np.float32)
+    y = x[:, 0].astype(np.int32)
+    assert not counts(own_dataset((x[:1000], y[:1000]), (x[1000:], y[1000:])))
+
+
+def test_a_sample_of_a_large_sequence_shows_its_copies(monkeypatch):
+    x = np.random.default_rng(0).normal(size=(50_000, 3))
+    monkeypatch.setattr(overlap, "_limit", lambda source: 3000)
+    data = own_dataset(grain.MapDataset.range(100_000).map(lambda i: (x[i // 2], 0.0)))
+    # All have a copy, and 9 of 10 copies are trained on. The sample has about 4 % of these.
+    [copies] = overlap._copied_examples([data.train, data.validation])
+    assert counts(data) and 0.3 < (copies.found + copies.unseen) / copies.compared < 2

@@ -139,15 +139,16 @@ WRONG = {
     "unknown field": (lambda rngs: Field(noisy=True), LOSS, RANDOM),
     "given streams": (lambda rngs: Field(noisy=True), {"objective": with_streams}, RANDOM),
     "unknown option": (lambda rngs: Wrapper(Unusual(rngs)), LOSS, "`fitting` behind the options"),
-}
-NOTED = {
-    "noise": (Noisy, OBJECTIVE, None),
     "forgotten flag": (Net, OBJECTIVE, "trains without it"),
     "teacher": (lambda rngs: holding(Field(), rngs), OBJECTIVE, "trains without it"),
     "statistics": (lambda rngs: Normalized(4, rngs=rngs), OBJECTIVE, "frozen"),
-    "statistics behind options": (lambda rngs: Wrapper(Normalized(4, rngs=rngs)), LOSS, None),
-    "mask of the objective": (lambda rngs: Field(True), {"objective": masking}, None),
-    "intended": (lambda rngs: with_modes(Field(noisy=True)), OBJECTIVE, None),
+}
+ALLOWED = {
+    "noise": (Noisy, OBJECTIVE),
+    "confirmed teacher": (lambda rngs: with_modes(holding(Field(), rngs)), OBJECTIVE),
+    "statistics behind options": (lambda rngs: Wrapper(Normalized(4, rngs=rngs)), LOSS),
+    "mask of the objective": (lambda rngs: Field(True), {"objective": masking}),
+    "intended": (lambda rngs: with_modes(Field(noisy=True)), OBJECTIVE),
 }
 
 
@@ -158,8 +159,7 @@ def test_a_wrong_mode_that_a_run_cannot_set_is_refused(case, fit):
         check_module(fit(build, (X, X), steps=0, **parts).learner)
 
 
-@pytest.mark.parametrize("case", NOTED)
-def test_a_run_names_the_layers_that_stay_switched_off(case, fit, capsys):
-    build, parts, sentence = NOTED[case]
-    printed = warnings_of(fit(build, (X, X), steps=0, **parts), capsys)
-    assert sentence in printed if sentence else not printed
+@pytest.mark.parametrize("case", ALLOWED)
+def test_an_intended_mode_passes(case, fit, capsys):
+    build, parts = ALLOWED[case]
+    assert not warnings_of(fit(build, (X, X), steps=0, **parts), capsys)

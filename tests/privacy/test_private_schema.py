@@ -101,8 +101,8 @@ def test_the_noise_is_standard_normal_and_differs_between_queries():
 def test_scales_are_found_without_bounds(mean, deviation):
     values = np.random.default_rng(0).normal(mean, deviation, 5000)
     values[::4], values[1] = np.nan, 1e30
-    number, is_reliable = private_scale(values, Number("x"), NOISE)
-    assert is_reliable and abs(number.mean - mean) < 0.5 * deviation
+    number = private_scale(values, Number("x"), NOISE)
+    assert number.count is None and abs(number.mean - mean) < 0.5 * deviation
     assert 0.6 < number.deviation / deviation < 1.6  # rounded to powers of √2
 
 

@@ -332,8 +332,8 @@ def test_the_check_allows_for_the_rounding_of_autocast():
         convert(lambda x: 2.5 * x)
 
 
-def test_a_skipped_check_is_reported():
-    with pytest.warns(UserWarning, match="not compared with PyTorch, because the example has no"):
+def test_a_skipped_check_must_be_stated():
+    with pytest.raises(UserError, match="compared with PyTorch, because the example has no"):
         research.from_torch(nn.Tanh(), jax.ShapeDtypeStruct((2,), jnp.float32))
 
 
@@ -345,7 +345,7 @@ def test_a_version_beyond_those_of_the_extra_is_named(monkeypatch):
     assert f'"torch>=2.{oldest},<2.{newest + 1}"' in project
     monkeypatch.setattr(torch, "__version__", f"2.{newest + 1}.0+cpu")
     research.from_torch(nn.Tanh(), X)
-    with monkeypatch.context() as patch, pytest.raises(UserError, match=r"\+cpu is untested"):
+    with monkeypatch.context() as patch, pytest.raises(UserError, match="because it is large"):
         patch.setattr("research.pytorch.convert._reason_not_to_compare", lambda *_: "it is large")
         research.from_torch(nn.Tanh(), X)
     monkeypatch.setattr(torch, "__version__", f"2.{oldest - 1}.1")

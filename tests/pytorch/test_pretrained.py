@@ -97,8 +97,7 @@ def test_weights_that_do_not_fit_are_refused(tmp_path):
     model = research.from_torch(on_meta(1), **BATCH, check=False)
     with pytest.raises(UserError, match="has no values.*safetensors=FOLDER"):
         model(**BATCH)
-    with pytest.warns(UserWarning, match="no place for `model.layers.0.* and 8 more"):
-        model = research.from_torch(on_meta(0), **BATCH, safetensors=tmp_path, check=False)
+    model = research.from_torch(on_meta(0), **BATCH, safetensors=tmp_path, check=False)
     with pytest.raises(UserError, match="differs from the converted module in `model.layers.0"):
         model.to_torch(llama(1))
 
@@ -285,3 +284,11 @@ def test_from_loss_and_shard_take_a_converted_model():
     diloco = research.algorithms.DiLoCo(replicas=2)
     stepper = research.Stepper(experiment, algorithm=diloco, mesh=research.MeshConfig(replica=2))
     assert_close(stepper.step(BATCH)["loss"], expected)
+
+
+def test_a_weight_under_another_name_is_refused(tmp_path):
+    from safetensors.torch import save_file
+
+    save_file({"body.weight": torch.ones(2, 3)}, tmp_path / "model.safetensors")
+    with pytest.raises(UserError, match="weight would keep its initial values, although body"):
+        research.from_torch(torch.nn.Linear(3, 2), torch.ones(3), safetensors=tmp_path)

@@ -27,6 +27,7 @@ PRIVATE = ["dp_sgd", "dp_ftrl", "dp_clients"]
 IN_CI = {"transformer", "diloco", "dc_asgd", "stages", "batch", "pate", "shifted", "dp_ftrl"}
 
 FORMER_RULES = {name: ["--algorithm.clipping", "after"] for name in ("top_k", "powersgd")}
+FORMER_RULES |= {name: ["--run.accept", "changed-training"] for name in ("scaffold", "on_host")}
 COMPARED_STEPS = {"scaffold": 4, "on_host": 4}  # later ones use the corrected server state
 
 CLOSE = {"rel": 1e-4, "abs": 1e-5}  # other programs add float32 numbers in another order

@@ -101,11 +101,15 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
 
     forget_printed()
     capsys.readouterr()
-    resume(run, with_run(steps=5))
+    corrected = name if release == "3891d6e" and name in CORRECTED else None
+    if corrected == "scaffold":
+        with pytest.raises(UserError, match="resuming does not repair it"):
+            resume(run, with_run(steps=5))
+        resume(run, with_run(steps=5, accept=("changed-training",)))
+    else:
+        resume(run, with_run(steps=5))
     said = "".join(capsys.readouterr())
     assert "restored step 2" in said
-    corrected = name if release == "3891d6e" and name in CORRECTED else None
-    assert ("resuming does not repair it" in said) == (corrected == "scaffold")
     records = read(run / "metrics.jsonl")
     losses = [record["loss"] for record in records]
     assert len(losses) == 5 and all(map(math.isfinite, losses))

@@ -6,7 +6,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-import research
 from research import ArraysConfig, ChatConfig, LinearConfig, TextConfig, TransformerConfig
 from research.data.tokenizers.tokenizer import ByteTokenizer, write_tokenizer
 from research.errors import UserError
@@ -71,16 +70,6 @@ def test_an_ignored_label_of_the_user_is_mentioned(capsys):
     data = ArraysConfig(train=(np.eye(100, 4, dtype=np.float32), labels), batch=8)
     lines = lines_about_loss(Experiment(model=LinearConfig(), data=data), capsys)
     assert lines == ["targets with the label -100 do not count"]
-
-
-def test_only_a_run_without_privacy_counts_held_out_copies(capsys):
-    x, y = np.arange(100.0)[:, None], np.arange(100) % 2
-    data = research.ArraysConfig(train=(x, y), validation=(x[73:], y[73:]), classes=2, batch=8)
-    experiment = research.Experiment(model=research.LinearConfig(), data=data)
-    prepare(experiment.replace(algorithm="dp-sgd", steps=2))
-    assert "also occur" not in capsys.readouterr().err
-    prepare(experiment)
-    assert "validation examples also occur in training" in capsys.readouterr().err
 
 
 def test_the_label_minus_one_of_whole_examples_must_be_explained():

@@ -385,6 +385,8 @@ def _present_classes(folder: Path, classes: list[str], are_named: bool) -> list[
 FOLDER = "folder"
 """Value of --data.person if each person has a folder inside a class: `photos/cat/anna/1.png`."""
 
+SHARED_PERSONS = "persons have training and held-out images"
+
 
 class Persons:
     """A rule that names the person of each image in a folder."""
@@ -426,7 +428,7 @@ class Persons:
         hashes = self.hashes([file for split in held_out for file in split])
         if not (shared := len(np.intersect1d(train.hashes, hashes))):
             return []
-        return [f"{shared:,} persons have training and held-out images, so results look too good"]
+        return [f"{shared:,} {SHARED_PERSONS}"]
 
     def _name(self, file: Path) -> str:
         if self._named is not None:

@@ -50,8 +50,9 @@ def read_table(source: Any, options: ReadOptions | None = None, choose: Choose =
     `source` is a path, a data frame, a dict of columns, or a list of rows that are dicts. Raises
     UserError, with the lines, if it is no table or can be read in several ways.
     """
-    [table] = _tables(source, _reading(source, options, choose, whole=True))
-    return table
+    reading = _reading(source, options, choose, whole=True)
+    [table] = _tables(source, reading)
+    return without_totals(table, total_rows(table, reading.file_rows, reading.last_words))
 
 
 def read_with_splits(found: Found, options: ReadOptions, choose: Choose, is_wanted: bool) -> Table:
@@ -272,9 +273,10 @@ def _batches(source: Any, reading: "Reading") -> Iterator["Batch"]:
         yield from _file_batches(path, reading)
     elif all(ending(f) in (*_PARQUET, ".arrow") or _start(f).startswith(_COLUMNAR) for f in files):
         if (path / "_delta_log").is_dir() and not _has_whole_log(path):
-            reading.note(
-                "all Parquet files of this Delta table are read, also those of its earlier "
-                "versions: export the current rows, unless rows were only ever added"
+            raise UserError(
+                f"{path} is a Delta table without its first log file, so its folder may have rows "
+                "of earlier versions: export the current rows, or read all as the pattern "
+                f"'{path}/**/*.parquet'"
             )
         yield from parquet_file.parquet_batches(files, path if path.is_dir() else None, reading)
     else:

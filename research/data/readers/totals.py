@@ -34,12 +34,13 @@ def total_rows(table: Table, file_rows: Sequence[int], words: Sequence[str]) -> 
     is_total = np.zeros(len(table), bool)
     ends = np.cumsum(file_rows or [len(table)])
     for start, end in zip([0, *ends[:-1]], ends, strict=True):
-        if end - start < 4:
+        if end - start < 3:
             continue
         parts = [values[start:end] for values in numbers]
-        sums = sum(map(_ends_with_sum, parts))
+        has_word = any(map(_TOTAL.fullmatch, words))
+        sums = sum(_ends_with_sum(part, terms=2 if has_word else 3) for part in parts)
         has_means = any(map(_MEAN.fullmatch, words)) and parts and all(map(_ends_with_mean, parts))
-        is_total[end - 1] = sums >= (1 if any(map(_TOTAL.fullmatch, words)) else 2) or has_means
+        is_total[end - 1] = sums >= (1 if has_word else 2) or has_means
     return is_total
 
 
@@ -51,10 +52,12 @@ def without_totals(table: Table, is_total: np.ndarray) -> Table:
     return replace(table, notes=(*table.notes, WITHOUT_TOTALS))
 
 
-def _ends_with_sum(values: np.ndarray) -> bool:
+def _ends_with_sum(values: np.ndarray, terms: int) -> bool:
     others, last = values[:-1], values[-1]
-    # With few entries other than 0, a sum is easily chance.
-    is_telling = np.count_nonzero(np.nan_to_num(others)) > 2 and abs(last) > np.nanmax(abs(others))
+    # With fewer `terms` other than 0, a sum is easily chance.
+    if np.count_nonzero(np.nan_to_num(others)) < terms:
+        return False
+    is_telling = abs(last) > np.nanmax(abs(others))
     return bool(is_telling and np.isclose(last, np.nansum(others), rtol=ROUNDING, atol=0))
 
 

@@ -92,16 +92,15 @@ class Noise:
         return values + self.multiplier * ndtri(uniform).reshape(np.shape(values))
 
 
-def private_scale(values: np.ndarray, number: Number, noise: Noise) -> tuple[Number, bool]:
-    """Returns `number` with the scale of `values`, and whether there were enough of them.
+def private_scale(values: np.ndarray, number: Number, noise: Noise) -> Number:
+    """Returns `number` with the scale of `values`. Its `count` is 0 if noise hides that scale.
 
     `values` has NaN for missing ones.
     """
     values, share = values[~np.isnan(values)], 1 / 6
     if noise.is_public:
         mean, deviation = (float(values.mean()), float(values.std())) if len(values) else (0.0, 1.0)
-        exact = replace(number, mean=mean, deviation=deviation or 1.0, origin=noise.origin)
-        return exact, len(values) > 0
+        return replace(number, mean=mean, deviation=deviation or 1.0, origin=noise.origin)
     count = max(float(noise.part("count", share).added(len(values))), 1.0)
     center, is_reliable = 0.0, True
     for name in ("first", "second"):
@@ -120,7 +119,8 @@ def private_scale(values: np.ndarray, number: Number, noise: Noise) -> tuple[Num
     mean = float(np.round(4 * center / deviation) * deviation / 4) + 0.0
     if number.low is None and number.high is None and is_reliable:
         number = replace(number, low=mean - LIMIT * deviation, high=mean + LIMIT * deviation)
-    return replace(number, mean=mean, deviation=deviation, origin="private"), is_reliable
+    number = replace(number, mean=mean, deviation=deviation, origin="private")
+    return number if is_reliable else replace(number, count=0)
 
 
 def _radius(offsets: np.ndarray, noise: Noise) -> tuple[float, bool]:

@@ -37,7 +37,7 @@ from research.data.tables.examples import (
 from research.data.tables.inference import with_all_options
 from research.data.user_examples import specification_of
 from research.errors import UserError
-from research.hosts.group.log import inform, inform_once
+from research.hosts.group.log import inform_once
 
 if TYPE_CHECKING:
     from research.models.specification import Specification
@@ -115,14 +115,7 @@ class TableFile(TableSettings):
         stated = stated_schema(self)
         if self.scaling == "client":
             return stated
-        schema, weak = private_schema(self.rows(), self._completed(), stated, noise)
-        if weak:  # a refusal would invite new attempts, whose noise no ledger counts
-            inform(
-                f"there are too few {'clients' if noise.sample == 'clients' else 'rows'} to "
-                f"estimate the scales or categories of {', '.join(weak)} well under noise: the "
-                "model may learn more if --data.schema states them"
-            )
-        return schema
+        return private_schema(self.rows(), self._completed(), stated, noise)
 
     def _completed(self) -> "TableFile":
         """Returns the settings with the values that the stated schema has for them."""

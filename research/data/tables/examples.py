@@ -640,16 +640,13 @@ FRACTION = "."
 """Stands for all targets that are no whole numbers."""
 
 
-def private_schema(
-    rows: Rows, config: TableSettings, stated: Schema, noise: Noise
-) -> tuple[Schema, list[str]]:
-    """Returns `stated` with estimates from the training rows, and sentences about weak ones.
+def private_schema(rows: Rows, config: TableSettings, stated: Schema, noise: Noise) -> Schema:
+    """Returns `stated` with estimates from the training rows.
 
     Targets stay open if too few rows have each class. So do scales for which there are too few
     clients, because each client can use its own.
     """
     schema = replace(stated, split="record")
-    notes: list[str] = []
     splits = split_rows(rows, clients_of(rows.table, config.client)[1], config, schema, [])[0]
     train = sampled_rows(rows.table, splits, config.person, config.client, noise)
     columns, targets = rows.table.columns, rows.targets
@@ -658,7 +655,7 @@ def private_schema(
     is_guessed &= len(config.targets) == 1 and not columns[config.targets[0]].is_text
     parts = [part for part in rows.inputs.columns if part.is_open]
     if not parts and not targets.is_open:
-        return schema, notes
+        return schema
     queries, share = len(parts) + 1, 1.0
     known: Any = targets
     if is_guessed or (isinstance(targets, Classes) and targets.is_open):
@@ -676,16 +673,9 @@ def private_schema(
         if isinstance(part, Category):
             names = (text for text in texts_of(column) if text is not None)
             categories = tuple(private_counts(names, own, queries))
-            if not categories:
-                notes.append(part.name)
             return replace(part, categories=categories, origin=noise.origin)
-        values = measured(column.values, part)
-        number, is_reliable = private_scale(values, part, own)
-        if not is_reliable and noise.sample == "clients":
-            return part
-        if not is_reliable:
-            notes.append(part.name)
-        return number
+        number = private_scale(measured(column.values, part), part, own)
+        return part if number.count == 0 and noise.sample == "clients" else number
 
     inputs = replace(rows.inputs, columns=tuple(map(estimated, rows.inputs.columns)))
     if isinstance(known, Values):  # an error of a prediction must not be cut
@@ -694,7 +684,7 @@ def private_schema(
     if not inputs.features:
         inputs = rows.inputs
     schema = noise.recorded(schema, config.person, config.client)
-    return replace(schema, inputs=inputs, targets=known or stated.targets), notes
+    return replace(schema, inputs=inputs, targets=known or stated.targets)
 
 
 def private_target(
@@ -709,7 +699,7 @@ def private_target(
     if not isinstance(known, Values):
         return known
     own = noise.part("scale", 0.5 if is_guessed else 1.0)
-    number = private_scale(column.values, known.columns[0], own)[0]
+    number = private_scale(column.values, known.columns[0], own)
     return Values((replace(number, low=None, high=None),))
 
 

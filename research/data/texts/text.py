@@ -324,7 +324,7 @@ class TextConfig:
         default="python_stdlib", metadata=declare(LOCATION)
     )
     """Name or path of the text. python_stdlib: Python's standard library, 10 MB, no download.
-    python_stdlib_clean: the same, without the held-out passages that occur in training.
+    python_stdlib_clean: the same, but never with held-out passages that occur in training.
     tiny_shakespeare. shakespeare_by_role: each role is a client. A path is a file, a folder (all
     .txt, .py and .md files in it, or else its tables), or a pattern such as 'books/**/*.txt'. A
     table, such as JSON Lines, Parquet or CSV, has a document in each row."""
@@ -411,18 +411,9 @@ class TextConfig:
         validation_end = int(len(text) * (1 - test_fraction))
         train_text = text[:train_end]
         tokenizer = self._tokenizer("".join(texts.values()), train_text)
-        notes: list[str] = []
-        is_clean = self.source == CLEAN_STDLIB
 
         def windows(split: str, part: str, stride: int) -> TokenWindows:
             tokens = _encode(tokenizer, given.get(split, part))
-            if is_clean and split != "training":
-                total = len(tokens)
-                tokens = without_trained_passages(tokens, train.tokens, self.context)
-                notes.append(
-                    f"{total - len(tokens):,} of {total:,} {split} tokens are left out, because "
-                    "they repeat the training text"
-                )
             if len(tokens) > self.context:
                 return TokenWindows(tokens, self.context, stride)
             size = (
@@ -441,7 +432,7 @@ class TextConfig:
         if test_fraction or "test" in given:
             test = windows("test", text[validation_end:], stride=self.context)
         data = self._dataset(texts, found, tokenizer, train, validation, test)
-        return replace(data, notes=(*data.notes, *notes), is_decontaminated=is_clean)
+        return without_copies(data) if self.source == CLEAN_STDLIB else data
 
     def private_settings(self, has_clients: bool) -> dict[str, Any]:
         """Returns the settings that a private run changes, with or without clients."""
@@ -595,6 +586,36 @@ class TokenWindows(RowSource):
             "inputs": windows[:, :-1].astype(np.int32),
             "targets": windows[:, 1:].astype(np.int32),
         }
+
+
+def without_copies(data: Dataset) -> Dataset:
+    """Returns a continuous text without the held-out passages that occur in its training text.
+
+    Other data stay as they are, and so does a split of which no sequence would be left.
+    """
+    train, validation, test = data.train, data.validation, data.test
+    if data.is_decontaminated or not isinstance(train, TokenWindows):
+        return data
+    notes = []
+
+    def cleaned(split: str, source: Source) -> Source:
+        if not (isinstance(source, TokenWindows) and isinstance(source.tokens, np.ndarray)):
+            return source
+        tokens = without_trained_passages(source.tokens, train.tokens, source.context)
+        if not source.context < len(tokens) < len(source.tokens):
+            return source
+        notes.append(
+            f"{len(source.tokens) - len(tokens):,} of {len(source.tokens):,} {split} tokens are "
+            "left out, because they repeat the training text"
+        )
+        return TokenWindows(tokens, source.context, source.stride)
+
+    validation = cleaned("validation", validation)
+    test = validation if data.test_is_validation else cleaned("test", test)
+    if not notes:
+        return data
+    data = replace(data, validation=validation, test=test, is_decontaminated=True)
+    return replace(data, notes=(*data.notes, *notes))
 
 
 def read_corpus(source: str) -> str:

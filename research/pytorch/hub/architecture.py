@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Container
+from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -15,6 +16,7 @@ from research.errors import UserError, in_one_line
 from research.models.huggingface.tensors import WeightFiles
 from research.pytorch.capture import quiet
 from research.pytorch.check import BYTES_PER_WEIGHT, MAX_BYTES
+from research.pytorch.convert import NotCompared
 from research.pytorch.entry import from_torch
 from research.pytorch.tensors import to_numpy
 from research.pytorch.twin import copy_with, tensors_of
@@ -137,7 +139,8 @@ class Architecture(NamedTuple):
         for parameter in module.parameters():
             # The gradients of the vectors pass through all layers too, and are quick to compare.
             parameter.requires_grad_(parameter.ndim < 2)
-        from_torch(_for_training(module), **self.example())
+        with suppress(NotCompared):
+            from_torch(_for_training(module), **self.example())
 
     def _loaded(self, folder: Path) -> tuple[transformers.PreTrainedModel, dict[str, Tree]]:
         WeightFiles(folder)  # refuses a pickle, and explains a damaged file

@@ -18,7 +18,8 @@ def evaluated_digests(setup: RunSetup) -> dict[str, str]:
     """Returns the `digests` of `Evaluated`. They depend on no content of the run's own data."""
     form = _form(setup.experiment)
     weighting = ["by targets"] if _counts_targets(setup) else []
-    digests = {SPLIT: _digest(_num_evaluated(setup), form, *weighting)}
+    cleaning = ["without copies"] if setup.data.is_decontaminated else []
+    digests = {SPLIT: _digest(_num_evaluated(setup), form, *weighting, *cleaning)}
     for task in setup.tasks():
         digests |= dict.fromkeys(task.names, _digest(task.digest, form.get("context")))
     return digests

@@ -16,9 +16,9 @@ from research.data.arrays import refuse_stream
 from research.data.corpus import TokensConfig
 from research.data.distillation import PATE
 from research.data.loading import check_splits
-from research.data.overlap import held_out_in_training
 from research.data.schema.stated import without_schema_file
 from research.data.streams import Stream
+from research.data.texts.text import without_copies
 from research.errors import UserError
 from research.experiment import ChatConfig, Experiment
 from research.hosts.group.log import inform_once, log
@@ -83,6 +83,8 @@ def prepare(
         experiment = _with_context(experiment)
     given, experiment = experiment.data, with_private_schema(experiment, secret)
     loaded = load_data(experiment.data)
+    if "leaked-validation" not in experiment.run.accept:
+        loaded = without_copies(loaded)
     experiment = _with_context(experiment, loaded)
     data = label_data(loaded, experiment.distillation, secret.labels)
     experiment = with_model_for_data(experiment, data)
@@ -116,9 +118,6 @@ def prepare(
     if isinstance(loss, CrossEntropy) and data.specification.predicts_classes:
         check_splits(loaded, loss.ignore)
     report_choices(given, experiment)
-    if not loaded.is_decontaminated and not run_setup.needs_secret:  # ε would not cover this count
-        for sentence in held_out_in_training(loaded):
-            inform_once(sentence)
     return run_setup
 
 

@@ -35,7 +35,7 @@ from research.base.configuration import (
 )
 from research.base.paths import find_config, with_absolute_paths
 from research.base.private_folders import Trust
-from research.base.risks import EVENTS
+from research.base.risks import EVENTS, refuse_unless_accepted
 from research.base.user_code.copies import importable
 from research.base.user_code.modules import find
 from research.base.user_code.source import (
@@ -516,20 +516,25 @@ def take_over(folder: RunFolder, saved: Experiment, step: int) -> None:
     """Prepares a run of an earlier version for the steps after `step`. Call it before its config
     changes."""
     folder.end_retired(step)
-    if folder.format > formats.UNNUMBERED:
-        return
-    if saved.run.wandb_project is not None:
+    if folder.format <= formats.UNNUMBERED and saved.run.wandb_project is not None:
         keep_name_as_id(folder)
+
+
+def check_server_state(folder: RunFolder, saved: Experiment) -> None:
+    """Raises UserError before a run continues from a server state that an early version spoiled."""
     algorithm = saved.algorithm
     if (
-        isinstance(algorithm, Scaffold | FedDyn)
+        folder.format <= formats.UNNUMBERED
+        and isinstance(algorithm, Scaffold | FedDyn)
         and algorithm.weighting == "examples"
         and algorithm.clients_per_round < folder.read("data").get("clients", 0)
     ):
-        inform(
+        cause = (
             "an earlier version computed this run's server state wrongly if its clients have "
-            "different sizes, and resuming does not repair it: start a new run"
+            "different sizes, and resuming does not repair it"
         )
+        fix = "start a new run with --run.initialize-from"
+        refuse_unless_accepted("changed-training", cause, fix)
 
 
 def with_new_settings(config: dict[str, Any]) -> dict[str, Any]:

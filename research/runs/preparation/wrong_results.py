@@ -2,10 +2,15 @@
 
 import numpy as np
 
+from research.base.plain_text import listed
 from research.base.risks import refuse_unless_accepted
+from research.data.images.folders import SHARED_PERSONS
+from research.data.overlap import held_out_in_training
+from research.data.schema import Category, Number
 from research.data.streams import Stream
 from research.data.user_examples import sample
 from research.errors import UserError
+from research.hosts.group.processes import on_process_0
 from research.losses import CrossEntropy, FunctionLoss
 from research.runs.preparation.setup import RunSetup
 
@@ -51,3 +56,32 @@ def check_stream(setup: RunSetup) -> None:
     if isinstance(stream := setup.data.train, Stream) and stream.leak:
         cause, _, fix = stream.leak.rpartition(": ")
         refuse_unless_accepted("leaked-validation", cause, fix)
+
+
+def check_held_out_copies(setup: RunSetup) -> None:
+    """Raises UserError if training sees held-out examples, or their persons. All processes call."""
+    data = setup.data
+    if setup.needs_secret or not setup.training.has_examples:  # ε would not cover such a count
+        return
+    causes = [note for note in data.notes if note.endswith(SHARED_PERSONS)]
+    if setup.experiment.distillation is None:  # a student can train on the validation examples
+        causes += on_process_0(lambda: held_out_in_training(data))
+    if causes:
+        fix = "remove them from the training data, or hold out others"
+        refuse_unless_accepted("leaked-validation", f"{causes[0]}, so scores are too good", fix)
+
+
+def check_private_estimates(setup: RunSetup) -> None:
+    """Raises UserError if noise hides the scale or the categories of a column."""
+    schema = setup.data.schema
+    parts = [part for part in schema.parts() if part.origin == "private"] if schema else []
+    if weak := [part.name for part in parts if _is_unknown(part)]:
+        cause = f"there are too few records to estimate {listed(weak, 10)} under noise"
+        fix = "state their scales or categories with --data.schema, or use --data.ignore"
+        refuse_unless_accepted("weak-estimates", cause, fix)
+
+
+def _is_unknown(part: object) -> bool:
+    if isinstance(part, Category):
+        return not part.categories
+    return isinstance(part, Number) and part.count == 0

@@ -132,7 +132,9 @@ def test_a_part_without_values_has_no_type(tmp_path):
     pq.write_table(pa.table({"x": ["a"]}), tmp_path / "2.parquet")
     assert read_table(tmp_path).columns["x"].values.tolist() == [None, "a"]
     (tmp_path / "_delta_log").mkdir()
-    assert "earlier versions" in read_table(tmp_path).notes[0]
+    with pytest.raises(UserError, match="rows of earlier versions"):
+        read_table(tmp_path)
+    assert len(read_table(f"{tmp_path}/**/*.parquet")) == 2
 
 
 def test_empty_lines_of_a_single_column_are_counted(tmp_path):

@@ -7,7 +7,7 @@ import pytest
 
 from research.data.overlap import held_out_in_training
 from research.data.texts.passages import part_size, without_trained_passages
-from research.data.texts.text import TextConfig, TokenWindows, read_corpus
+from research.data.texts.text import TextConfig, TokenWindows, read_corpus, without_copies
 from research.data.tokenizers import tokenizer
 from research.errors import UserError
 
@@ -82,6 +82,7 @@ def test_the_clean_library_has_the_same_training_text_and_no_warning():
     assert not held_out_in_training(clean)
     passages = len(usual.validation) - len(clean.validation)
     assert held_out_in_training(usual)[0].startswith(f"{passages:,} of ")
+    np.testing.assert_array_equal(without_copies(usual).validation.tokens, clean.validation.tokens)
     assert clean.notes[0].startswith(f"{128 * passages:,} of ")
     with pytest.raises(UserError, match="one continuous text"):
         TextConfig("python_stdlib_clean", unit="line").load()
