@@ -59,9 +59,6 @@ class Canaries(RowSource):
         other._source = at_step(self._source, step)
         return other
 
-    def __len__(self) -> int:
-        return len(self._source)
-
     def rows(self, indexes: np.ndarray) -> Example:
         """Returns the examples and canaries at `indexes`.
 

@@ -31,9 +31,6 @@ class WeightedByClass(RowSource):
         raw = as_bytes(self._source)
         return raw and raw._replace(source=WeightedByClass(raw.source, self._weights))
 
-    def __len__(self) -> int:
-        return len(self._source)
-
     def rows(self, indexes: np.ndarray) -> Example:
         """Returns the examples with `weights`, float32 `[rows]`."""
         examples = read_rows(self._source, indexes)

@@ -6,7 +6,7 @@ units.
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -86,12 +86,15 @@ class LabeledArrays(RowSource):
             raise ValueError(f"{len(inputs)} inputs and {len(targets)} targets")
         self.inputs = inputs
         self.targets = to_target_type(targets)
-        # Broadcast here, because NumPy is ten times slower if its inner loop covers 3 channels.
-        shape = inputs.shape[1:]
         self.mean, self.standard_deviation = mean, standard_deviation
-        self._mean = np.broadcast_to(mean, shape).astype(np.float32)
-        self._scale = (1.0 / np.broadcast_to(standard_deviation, shape)).astype(np.float32)
-        self._is_standard = not self._mean.any() and bool((self._scale == 1).all())
+        self._scaling = Scaling(inputs.shape[1:], mean, standard_deviation)
+        self.scale_of_last_axis = self._scaling.scale_of_last_axis
+
+    @classmethod
+    def joined(cls, parts: Sequence["LabeledArrays"]) -> "LabeledArrays":
+        """Returns the examples of all `parts`, which are not scaled."""
+        inputs = np.concatenate([part.inputs for part in parts])
+        return cls(inputs, np.concatenate([part.targets for part in parts]))
 
     def with_inputs(self, inputs: np.ndarray, targets: np.ndarray | None = None) -> "LabeledArrays":
         """Returns a copy with new `inputs` of the same shape and unit. New `targets` are
@@ -103,46 +106,44 @@ class LabeledArrays(RowSource):
         result.inputs, result.targets = inputs, labels
         return result
 
-    @property
-    def scale_of_last_axis(self) -> tuple[tuple[float, ...], tuple[float, ...]] | None:
-        """The mean and the deviation as plain numbers. None if they change nothing, or if they
-        differ along other axes than the last one."""
-        mean, deviation = np.broadcast_arrays(self.mean, self.standard_deviation)
-        if mean.size not in (1, *mean.shape[-1:]) or not (mean.any() or (deviation != 1).any()):
-            return None
-        return tuple(map(float, mean.flat)), tuple(map(float, deviation.flat))
-
     def as_bytes(self) -> Bytes | None:
         """Returns the examples before their standardization, if the inputs are bytes."""
         if self.inputs.dtype != np.uint8 or type(self).rows is not LabeledArrays.rows:
             return None
         unscaled = copy(self)
         unscaled._is_scaled = False
-        return Bytes(unscaled, self._mean, self._scale)
+        return Bytes(unscaled, self._scaling.mean, self._scaling.factor)
 
     def __len__(self) -> int:
         return len(self.inputs)
 
     def rows(self, indexes: np.ndarray) -> Example:
         """Returns `inputs`, float32 `[rows, ...]`, and `targets`."""
-        inputs = self.inputs[indexes]
-        if self._is_scaled and not (self._is_standard and inputs.dtype == np.float32):
-            inputs = np.subtract(inputs, self._mean, dtype=np.float32)
-            inputs *= self._scale
-        examples = {"inputs": inputs, "targets": self.targets[indexes]}
+        examples = {"inputs": self.inputs[indexes], "targets": self.targets[indexes]}
+        if self._is_scaled and not (self._scaling.is_neutral and self.inputs.dtype == np.float32):
+            examples = self._scaling(examples)
         if self.class_weights is not None:
             examples["weights"] = self.class_weights.take(examples["targets"], mode="clip")
         return examples
 
 
 class Scaling:
-    """The standardization of images of one shape, with the arithmetic of `LabeledArrays`."""
+    """The standardization of inputs of one shape."""
 
     def __init__(self, shape: tuple[int, ...], mean: Any, deviation: Any):
-        empty = LabeledArrays(np.empty((0, *shape), np.uint8), np.empty(0), mean, deviation)
-        self.scale_of_last_axis = empty.scale_of_last_axis
+        # Broadcast here, because NumPy is ten times slower if its inner loop covers 3 channels.
         self.mean = np.broadcast_to(mean, shape).astype(np.float32)
         self.factor = (1.0 / np.broadcast_to(deviation, shape)).astype(np.float32)
+        self.is_neutral = not self.mean.any() and bool((self.factor == 1).all())
+        self.scale_of_last_axis: tuple[tuple[float, ...], tuple[float, ...]] | None = None
+        """The mean and the deviation as plain numbers. None if they change nothing, or if they
+        differ along other axes than the last one."""
+        mean, deviation = np.broadcast_arrays(mean, deviation)
+        if mean.size in (1, *mean.shape[-1:]) and not self.is_neutral:
+            self.scale_of_last_axis = (
+                tuple(map(float, mean.flat)),
+                tuple(map(float, deviation.flat)),
+            )
 
     def __call__(self, examples: Example) -> Example:
         inputs = np.subtract(examples["inputs"], self.mean, dtype=np.float32)
@@ -157,9 +158,6 @@ class Scaled(RowSource):
         self._source, self._scaling = source, scaling
         self.scale_of_last_axis = scaling.scale_of_last_axis
         self.decodes_files = getattr(source, "decodes_files", False)
-
-    def __len__(self) -> int:
-        return len(self._source)
 
     def rows(self, indexes: np.ndarray) -> Example:
         """Returns several examples, whose `inputs` are float32."""
@@ -187,6 +185,16 @@ class NaturalClients:
     """Client of each validation example."""
     test: np.ndarray
     """Client of each test example."""
+
+    @classmethod
+    def of(
+        cls, names: Sequence[str], owners: np.ndarray | None, splits: Sequence[np.ndarray]
+    ) -> "NaturalClients | None":
+        """Returns the clients, given the `owners` of all examples and the indexes of each split."""
+        if owners is None:
+            return None
+        test = splits[2 if len(splits[2]) else 1]
+        return cls(tuple(map(str, names)), owners[splits[0]], owners[splits[1]], owners[test])
 
 
 @dataclass(frozen=True)
@@ -328,6 +336,32 @@ class Dataset:
                 f"the tokenizer has other tokens than when {folder} was started: restore it, or "
                 "give the folder that `research export` writes for this run as --data.tokenizer"
             )
+
+
+def dataset_of_splits(
+    name: str,
+    splits: Sequence[Source],
+    specification: "Specification",
+    digest: str,
+    tokenizer: Tokenizer | None = None,
+    **fields: Any,
+) -> Dataset:
+    """Returns a data set with further `fields`. The last of the `splits` is for the test, unless it
+    is empty. It may be the validation source."""
+    train, validation = splits[:2]
+    test = splits[-1] if len(splits[-1]) else validation
+    return Dataset(
+        name=name,
+        train=train,
+        validation=validation,
+        test=test,
+        specification=specification,
+        unit="examples" if tokenizer is None else "tokens",
+        tokenizer=tokenizer,
+        digest=digest,
+        test_is_validation=test is validation,
+        **fields,
+    )
 
 
 class DataConfig(Protocol):

@@ -77,9 +77,6 @@ class DistillationData(RowSource):
     def _labels(self) -> Example:
         return self._compute_labels()
 
-    def __len__(self) -> int:
-        return len(self._source)
-
     def rows(self, indexes: np.ndarray) -> Example:
         """Returns several examples with the teacher's labels. Every leaf is [len(indexes), ...]."""
         labels = map_arrays(lambda array: array[indexes], self._labels)

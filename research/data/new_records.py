@@ -108,10 +108,8 @@ class NewRecords:
                 raise UserError(f"{source} does not exist: give the file or folder of the records")
         if self.keep and not isinstance(inputs, TableInputs | TextInputs):
             raise UserError("--keep copies columns of a table, but this model reads none")
-        if isinstance(inputs, TableInputs):
+        if isinstance(inputs, TableInputs | TextInputs):
             return self._rows(source, inputs)
-        if isinstance(inputs, TextInputs):
-            return self._texts(source, inputs)
         inputs = self.schema.inputs_of(self.client)
         if isinstance(inputs, ImageInputs):
             return image_chunks(self, source, inputs)
@@ -125,8 +123,15 @@ class NewRecords:
         values = int(np.prod(self.specification.shape)) + 8 * self.specification.outputs
         return int(np.clip(CHUNK_VALUES // max(values, 1), 1, MAX_ROWS))
 
-    def _rows(self, source: Any, inputs: TableInputs) -> Iterator[Chunk]:
-        names = [column.name for column in inputs.columns]
+    def _rows(self, source: Any, inputs: TableInputs | TextInputs) -> Iterator[Chunk]:
+        parts = inputs.columns if isinstance(inputs, TableInputs) else ()
+        names = [getattr(column, "name", str(column)) for column in inputs.columns]
+        if (
+            not parts
+            and isinstance(source, list | tuple)
+            and {*map(type, source)} <= {str, np.str_}
+        ):
+            source = {names[0]: list(source)}
         if isinstance(source, Path) and source.suffix.lower() in (".npy", ".npz"):
             raise UserError(
                 f"{source} has no names of columns, but this model reads a table: save the rows as "
@@ -156,38 +161,43 @@ class NewRecords:
             return needed
 
         values = targets.columns if isinstance(targets, Values) else ()
-        numbers = number_formats([*inputs.columns, *values])
+        numbers = number_formats([*parts, *values])
         if self.options.decimal is not None:
             decimal = self.options.decimal
             numbers = {name: each._replace(decimal=decimal) for name, each in numbers.items()}
         options = replace(
             self.options,
-            missing_values=inputs.missing_values or MISSING_VALUES,
-            texts=text_columns(inputs.columns),
-            names=tuple({*labels, *client, *self.keep}.difference(names, numbers)),
+            missing_values=getattr(inputs, "missing_values", None) or MISSING_VALUES,
+            texts=text_columns(parts),
+            names=tuple({*needed}.difference([part.name for part in parts], numbers)),
             numbers=numbers,
         )
         replaced, lacking, unusable = Replaced(), dict.fromkeys([*names, *labels], 0), 0
+        lengths: Counter[int] = Counter()
         for table in self._tables(source, options, choose):
             kept = {name: table.columns[name].values for name in self.keep}
-            table = with_days(table, inputs.columns)
+            table = with_days(table, parts)
             is_usable = self._usable(table, inputs, labels, lacking)
             unusable += int((~is_usable).sum())
             if targets:
                 kept = {name: values[is_usable] for name, values in kept.items()}
                 table, is_usable = table.select(is_usable), is_usable[is_usable]
-            replaced.add(table.select(is_usable), inputs)
+            if isinstance(inputs, TextInputs):
+                features, counts = encode_texts(table, inputs)
+                lengths.update(counts.tolist())
+            else:
+                replaced.add(table.select(is_usable), inputs)
+                features = self._features(table, by_row)
             yield Chunk(
-                self._features(table, by_row),
-                encode_targets(table, targets) if targets else None,
-                is_usable,
-                kept,
+                features, encode_targets(table, targets) if targets else None, is_usable, kept
             )
         if unusable:
-            counts = counts_text({name: rows for name, rows in lacking.items() if rows})
+            columns = counts_text({name: rows for name, rows in lacking.items() if rows})
             result = "are left out" if targets else "have no prediction"
-            self.notes.append(f"{unusable:,} rows lack a value and {result}: {counts}")
+            self.notes.append(f"{unusable:,} rows lack a value and {result}: {columns}")
         self.notes += replaced.sentences()
+        if isinstance(inputs, TextInputs):
+            self.notes += cut_sentence(lengths, inputs.context)
 
     def _tables(self, source: Any, options: ReadOptions, choose: Any) -> Iterator[Table]:
         """Yields the chunks of a table. Notes and errors name the options of `research predict`."""
@@ -200,12 +210,18 @@ class NewRecords:
             raise UserError(renamed(str(error))) from error
 
     def _usable(
-        self, table: Table, inputs: TableInputs, labels: list[str], lacking: dict[str, int]
+        self,
+        table: Table,
+        inputs: TableInputs | TextInputs,
+        labels: list[str],
+        lacking: dict[str, int],
     ) -> np.ndarray:
         """Returns whether each row has the required values, and counts the `lacking` ones."""
         policy = self.missing or inputs.missing
         missing = {name: table.columns[name].missing for name in labels}
-        if policy != "fill":
+        if policy != "fill" and isinstance(inputs, TextInputs):
+            missing |= {name: table.columns[name].missing for name in inputs.columns}
+        elif policy != "fill" and isinstance(inputs, TableInputs):
             missing |= {c.name: is_missing(table.columns[c.name], c) for c in inputs.columns}
         is_usable = np.ones(len(table), bool)
         for name, rows in missing.items():
@@ -227,46 +243,6 @@ class NewRecords:
         for name in dict.fromkeys(clients):
             features[clients == name] = encode_rows(table, inputs_of(name), clients == name)
         return features
-
-    def _texts(self, source: Any, inputs: TextInputs) -> Iterator[Chunk]:
-        if isinstance(source, list | tuple) and all(isinstance(text, str) for text in source):
-            source = {inputs.columns[0]: list(source)}
-        targets: Any = self.schema.targets if self.with_targets else None
-        labels = target_columns(targets) if targets else []
-        needed = list(dict.fromkeys([*inputs.columns, *labels, *self.keep]))
-
-        def choose(present: list[str]) -> list[str]:
-            for name in (name for name in needed if name not in present):
-                raise UserError(f"the table has no column `{name}`: {nearest(name, present)}")
-            return needed
-
-        numbers = number_formats(targets.columns if isinstance(targets, Values) else ())
-        names = tuple(name for name in needed if name not in numbers)
-        options = replace(self.options, names=names, numbers=numbers)
-        policy, unusable = self.missing or inputs.missing, 0
-        lengths: Counter[int] = Counter()
-        for table in self._tables(source, options, choose):
-            is_usable = np.ones(len(table), bool)
-            for name in [*labels, *(inputs.columns if policy != "fill" else ())]:
-                if (rows := table.columns[name].missing).any() and policy == "refuse":
-                    raise UserError(
-                        f"{table.file}, line {table.lines[rows][0]}: column `{name}` has no "
-                        "value: complete it, or add --missing drop"
-                    )
-                is_usable &= ~rows
-            unusable += int((~is_usable).sum())
-            if targets:
-                table, is_usable = table.select(is_usable), is_usable[is_usable]
-            tokens, counts = encode_texts(table, inputs)
-            lengths.update(counts.tolist())
-            kept = {name: table.columns[name].values for name in self.keep}
-            yield Chunk(
-                tokens, encode_targets(table, targets) if targets else None, is_usable, kept
-            )
-        if unusable:
-            result = "are left out" if targets else "have no prediction"
-            self.notes.append(f"{unusable:,} rows lack a value and {result}")
-        self.notes += cut_sentence(lengths, inputs.context)
 
 
 def image_chunks(records: "NewRecords", source: Any, inputs: ImageInputs) -> Iterator[Chunk]:

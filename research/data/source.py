@@ -63,21 +63,23 @@ def at_step(source: Source, step: int) -> Source:
     return source.at_step(step) if hasattr(source, "at_step") else source
 
 
-def read_one(source: Any, index: int) -> Example:
-    """Returns the example at `index` of a source with a method `rows`.
-
-    Raises IndexError if there is no such example.
-    """
-    if not 0 <= index < len(source):
-        raise IndexError(f"example {index} of {len(source)}")
-    return map_arrays(lambda array: array[0], source.rows(np.array([index])))
-
-
 class RowSource:
-    """Base of the sources that define `rows` and `__len__`. It reads an example as one row."""
+    """Base of the sources that define `rows`. It reads an example as one row."""
+
+    _source: Any
 
     def __getitem__(self, index: int, /) -> Example:
-        return read_one(self, index)
+        if not 0 <= index < len(self):
+            raise IndexError(f"example {index} of {len(self)}")
+        return map_arrays(lambda array: array[0], self.rows(np.array([index])))
+
+    def __len__(self) -> int:
+        """Returns the number of examples. By default, it is that of the `_source` that it wraps."""
+        return len(self._source)
+
+    def rows(self, indexes: np.ndarray) -> Example:
+        """Returns several examples. Every leaf is `[len(indexes), ...]`."""
+        raise NotImplementedError
 
 
 def map_arrays(function: Callable[..., Any], example: Any, *others: Any) -> Any:

@@ -24,7 +24,7 @@ import numpy as np
 
 from research.base.configuration import NonNegativeFloat, PositiveInt, Seed
 from research.base.meanings import TRAINING, declare
-from research.data.dataset import Dataset, LabeledArrays, NaturalClients
+from research.data.dataset import Dataset, LabeledArrays, NaturalClients, dataset_of_splits
 
 if TYPE_CHECKING:
     from research.models.specification import Specification
@@ -71,25 +71,17 @@ class SyntheticConfig:
         for inputs, labels in examples:
             digest.update(inputs.tobytes() + labels.tobytes())
         # The examples of a device are independent draws, so the last ones are a random sample.
-        train = _join([(x[:-n], y[:-n]) for (x, y), n in zip(examples, held_out, strict=True)])
-        test = _join([(x[-n:], y[-n:]) for (x, y), n in zip(examples, held_out, strict=True)])
+        devices = [*zip(examples, held_out, strict=True)]
+        train = LabeledArrays.joined([LabeledArrays(x[:-n], y[:-n]) for (x, y), n in devices])
+        test = LabeledArrays.joined([LabeledArrays(x[-n:], y[-n:]) for (x, y), n in devices])
         owners = [np.repeat(np.arange(self.devices), n) for n in (sizes - held_out, held_out)]
-        return Dataset(
-            name=f"synthetic({self.alpha:g}, {self.beta:g})",
-            train=train,
-            validation=test,
-            test=test,
-            test_is_validation=True,
-            specification=self.specification(),
-            unit="examples",
-            tokenizer=None,
-            digest=digest.hexdigest(),
-            clients=NaturalClients(
-                tuple(f"device {number}" for number in range(self.devices)),
-                owners[0],
-                owners[1],
-                owners[1],
-            ),
+        names = tuple(f"device {number}" for number in range(self.devices))
+        return dataset_of_splits(
+            f"synthetic({self.alpha:g}, {self.beta:g})",
+            [train, test],
+            self.specification(),
+            digest.hexdigest(),
+            clients=NaturalClients(names, owners[0], owners[1], owners[1]),
         )
 
 
@@ -106,7 +98,3 @@ def draw_device(
     x = v + deviation * random.standard_normal((size, FEATURES))
     y = (x @ weights.T + bias).argmax(axis=1)  # the softmax does not change the order
     return x.astype(np.float32), y.astype(np.int32)
-
-
-def _join(parts: list[tuple[np.ndarray, np.ndarray]]) -> LabeledArrays:
-    return LabeledArrays(*(np.concatenate(arrays) for arrays in zip(*parts, strict=True)))

@@ -21,7 +21,7 @@ from research.base import Tree
 from research.base.configuration import PositiveInt, adapter
 from research.base.plain_text import listed
 from research.data.arrays import InMemory
-from research.data.dataset import Dataset, NaturalClients
+from research.data.dataset import Dataset, NaturalClients, dataset_of_splits
 from research.data.federated.clients import NOBODY
 from research.data.own_dataset import PERSONS
 from research.data.privacy_units import Units, hashes_of_persons
@@ -224,16 +224,11 @@ class TreeData:
         if self.persons is not None:
             units = Units.of_persons(PERSONS, self.persons.value["hashes"])
             digests.append(units.digest)
-        return Dataset(
-            name="arrays",
-            train=train,
-            validation=validation,
-            test=validation,
-            specification=specification_of(train[0], classes=None),
-            unit="examples",
-            tokenizer=None,
-            digest=hashlib.sha256("".join(digests).encode()).hexdigest(),
-            test_is_validation=True,
+        return dataset_of_splits(
+            "arrays",
+            [train, validation],
+            specification_of(train[0], classes=None),
+            hashlib.sha256("".join(digests).encode()).hexdigest(),
             has_held_out=self.validation is not None,
             clients=clients,
             notes=notes,

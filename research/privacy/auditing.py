@@ -87,13 +87,10 @@ def epsilon_at_least(
 def p_value(canaries: int, guesses: int, correct: int, epsilon: float, delta: float) -> float:
     """Returns an upper bound on the probability of v = `correct` or more of r = `guesses`, if
     (ε, δ) holds."""
-    k = np.arange(guesses + 1)
-    ratios = np.cumsum(np.log((guesses - k[:-1]) / k[1:]))  # log of r over k, from k = 1 on
-    log_choose = np.concatenate([[0.0], ratios])
+    from scipy.stats import binom
+
     # A guess is correct with probability e^ε / (e^ε + 1).
-    log_correct = -np.log1p(np.exp(-epsilon))
-    log_wrong = log_correct - epsilon
-    probabilities = np.exp(log_choose + k * log_correct + (guesses - k) * log_wrong)
+    probabilities = binom.pmf(np.arange(guesses + 1), guesses, 1 / (1 + np.exp(-epsilon)))
     beta = float(probabilities[correct:].sum())
     windows = np.cumsum(probabilities[:correct][::-1]) / np.arange(1, correct + 1)
     alpha = float(windows.max(initial=0.0))

@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 
 from research.aggregation.senders import clip
-from research.aggregation.stages import AggregationContext, Apply, StageFunctions
+from research.aggregation.stages import AggregationContext, StageFunctions
 from research.base import Tree
 from research.privacy import accounting
 from research.privacy.accounting import Event
@@ -71,21 +71,16 @@ class Release(NamedTuple):
                 noisy = self.grid(total).release(steps, context.key, jnp.float32(self.bound))
             return noisy, accounting.add_event(state, self.event)
 
-        return _adding_noise(apply)
-
-
-def _adding_noise(apply: Apply) -> StageFunctions:
-
-    return StageFunctions(
-        "noise",
-        "sum",
-        "sum",
-        apply,
-        init=lambda like: accounting.empty(),
-        charges=True,
-        needs_uniform_weights=True,
-        min_updates=0,
-    )
+        return StageFunctions(
+            "noise",
+            "sum",
+            "sum",
+            apply,
+            init=lambda like: accounting.empty(),
+            charges=True,
+            needs_uniform_weights=True,
+            min_updates=0,
+        )
 
 
 def expected_mean(expected: float) -> StageFunctions:

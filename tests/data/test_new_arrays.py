@@ -5,7 +5,7 @@ import pytest
 from PIL import Image
 
 from research.data import new_records
-from research.data.images.folders import find_images
+from research.data.images.folders import list_images
 from research.data.images.pixels import decode
 from research.data.new_records import NewRecords
 from research.data.schema import ArrayInputs, Classes, ImageInputs, Schema
@@ -61,7 +61,7 @@ def photos(tmp_path):
 
 
 def test_images_behind_links_are_read_or_counted(photos):
-    assert len(find_images(photos, (), 0.0, 0.0)[1][0]) == 3
+    assert len(list_images(photos).splits["train"]) == 3
     (photos / "a/loop").symlink_to(photos)
     inputs = ImageInputs(4, "gray", (0.5,), (1.0,))
     records = NewRecords(Schema(inputs, CLASSES), Specification(inputs.shape, 2), with_targets=True)

@@ -7,7 +7,7 @@ import numpy as np
 from research.data import Batches, Clients, Cohorts, HeldOut, MemberBatches, evaluation_batches
 from research.data.canaries import Canaries
 from research.data.federated.cohorts import LocalWork
-from research.data.source import read_one, read_rows, split_first_axis
+from research.data.source import read_rows, split_first_axis
 from tests.rounds import unpacked
 
 COUNT = 12
@@ -66,4 +66,4 @@ def test_canaries_have_the_form_of_the_examples() -> None:
     rows = canaries.rows(included)
     assert rows["inputs"]["pair"]["right"][:, 0, 0].tolist() == included.tolist()
     assert (rows["targets"] != included % 4).all()
-    assert read_one(canaries, 0)["inputs"]["left"].shape == (3,)
+    assert canaries[0]["inputs"]["left"].shape == (3,)

@@ -29,7 +29,7 @@ from research.data.corpus.token_files import (
     find_units,
     read_tokens,
 )
-from research.data.dataset import SPLITS, Dataset
+from research.data.dataset import SPLITS, Dataset, dataset_of_splits
 from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import (
     HELD_OUT,
@@ -169,18 +169,14 @@ class TokensConfig:
             corpora.notes.append(f"{rest:,} tokens at the ends of files fill no training sequence")
         weights, names = self._weights(sources, self.weights), [*map(_name_of, sources)]
         kind = partial(Mixture, changes=changes, names=names) if is_consecutive else Joined
-        return Dataset(
-            name=corpora.name,
-            train=kind(train, weights),
-            validation=validation,
-            test=held_out.get("test", validation),
-            specification=Specification(shape=(self.context,), outputs=corpora.tokenizer.size),
-            unit="tokens",
-            tokenizer=corpora.tokenizer,
+        return dataset_of_splits(
+            corpora.name,
+            [kind(train, weights), validation, held_out.get("test", validation)],
+            Specification(shape=(self.context,), outputs=corpora.tokenizer.size),
+            hashlib.sha256((corpora.digest + joined).encode()).hexdigest(),
+            corpora.tokenizer,
             raw_digest=corpora.raw_digest,
-            digest=hashlib.sha256((corpora.digest + joined).encode()).hexdigest(),
             earlier_digest=hashlib.sha256((corpora.earlier_digest + joined).encode()).hexdigest(),
-            test_is_validation="test" not in held_out,
             couplings=(WINDOWS if is_consecutive else OVERLAP,),
             dropped=(dropped,) if short else (),
             notes=tuple(corpora.notes),
@@ -340,17 +336,13 @@ class TokensConfig:
         if unit == "block":
             meaning = f"{self.context + 1:,} tokens at a fixed place"
         short = len(hashes) - len(kept)
-        return Dataset(
-            name=corpora.name,
-            train=sources[0],
-            validation=validation,
-            test=held_out.get("test", validation),
-            specification=Specification((self.context,), tokenizer.size, ignored=IGNORED),
-            unit="tokens",
-            tokenizer=tokenizer,
+        return dataset_of_splits(
+            corpora.name,
+            [sources[0], validation, held_out.get("test", validation)],
+            Specification((self.context,), tokenizer.size, ignored=IGNORED),
+            Units(unit, "", every).digest,
+            tokenizer,
             raw_digest=corpora.raw_digest,
-            digest=Units(unit, "", every).digest,
-            test_is_validation="test" not in held_out,
             dropped=(f"{short:,} {unit}s have fewer than 2 tokens",) if short else (),
             notes=tuple(notes),
             account=corpora.account(short, f"are alone in their {unit}"),

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 import numpy as np
 
-from research.data.dataset import OF_SITES, SPLITS, DataConfig, Dataset, LabeledArrays
+from research.data.dataset import OF_SITES, SPLITS, DataConfig, Dataset
 from research.data.federated.clients import Clients, CountedClients
 from research.data.federated.federation import FederatedDataset
 from research.data.federated.partition import Natural
@@ -22,11 +22,9 @@ from research.data.shapes import Zeros
 from research.data.source import Example, map_arrays
 from research.data.tables.published import (
     DIAGNOSES,
-    HOSPITAL_COLUMNS,
     TableConfig,
     check_patients,
-    hospital_inputs,
-    hospital_splits,
+    read_hospital,
 )
 from research.data.texts.chat import ChatConfig
 from research.data.texts.text import IGNORED, LEARNED, TextConfig
@@ -155,20 +153,7 @@ def _read_hospital(path: Path, specification: "Specification") -> Dataset:
     except OSError as error:
         raise UserError(f"--data {path} cannot be read ({error.strerror}): check it") from error
     check_patients(content, f"--data {path}")
-    splits = [LabeledArrays(*examples) for examples in hospital_splits(content)]
-    return Dataset(
-        name=path.name,
-        train=splits[0],
-        validation=splits[1],
-        test=splits[2],
-        specification=specification,
-        unit="examples",
-        tokenizer=None,
-        digest=hashlib.sha256(content).hexdigest(),
-        columns=HOSPITAL_COLUMNS,
-        labels=("healthy", "ill"),
-        schema=Schema(hospital_inputs(content), DIAGNOSES),
-    )
+    return read_hospital(path.name, content, specification)
 
 
 def data_of_site(

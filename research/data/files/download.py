@@ -68,7 +68,7 @@ def find(folder: str, files: Sequence[PublishedFile]) -> list[bytes]:
     Decompresses files with `unpacked_sha256`. Raises UserError if a file is not available or its
     digest is wrong.
     """
-    return [_find_one(folder, file) for file in files]
+    return [find_on_disk(folder, file) or _downloaded(folder, file) for file in files]
 
 
 def find_on_disk(folder: str, file: PublishedFile) -> bytes | None:
@@ -92,14 +92,6 @@ def find_on_disk(folder: str, file: PublishedFile) -> bytes | None:
     return _read_verified(path, file) if path.is_file() else None
 
 
-def _find_one(folder: str, file: PublishedFile) -> bytes:
-    if (content := find_on_disk(folder, file)) is not None:
-        return content
-    path = cache_folder() / "data" / folder / file.name
-    _download(path, file)
-    return _read_verified(path, file)
-
-
 def _read_verified(
     path: Path, file: PublishedFile, fix: str = "delete it, so that it is downloaded again"
 ) -> bytes:
@@ -121,8 +113,9 @@ def _read_verified(
     return content
 
 
-def _download(path: Path, file: PublishedFile) -> None:
-    """Downloads a file to `path` atomically. Raises UserError if this fails."""
+def _downloaded(folder: str, file: PublishedFile) -> bytes:
+    """Downloads a file into the cache, and returns its content. Raises UserError if this fails."""
+    path = cache_folder() / "data" / folder / file.name
     fix = f"set RESEARCH_DATA to a folder that contains {path.parent.name}/{file.name}"
     if not file.url:
         raise UserError(f"{file.name} cannot be downloaded separately: {fix}")
@@ -148,6 +141,7 @@ def _download(path: Path, file: PublishedFile) -> None:
                 f"{file.name} is missing and could not be downloaded from {file.url} "
                 f"({_root_cause(error)}): {fix}, or use a machine that can reach this address"
             ) from error
+    return _read_verified(path, file)
 
 
 def _root_cause(error: Exception) -> str:

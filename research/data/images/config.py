@@ -21,7 +21,7 @@ from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, SCHEMA, T
 from research.base.paths import FilePath
 from research.data.arrays import InMemory, kept_function, value_of
 from research.data.class_weights import ClassWeights, with_class_weights
-from research.data.dataset import SPLITS, Dataset, NaturalClients
+from research.data.dataset import SPLITS, Dataset, NaturalClients, dataset_of_splits
 from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import Count, digest_of_files, subfolders
 from research.data.images import folders
@@ -166,16 +166,11 @@ class ImageFolderConfig:
         digest, earlier_digest = self._digests(splits)
         of_sample = digest_of_files([*map(Path, every[:: len(every) // 1000 + 1])])
         files_of_splits = {name: [file for file, _ in own] for name, own in images.splits.items()}
-        return Dataset(
-            name=Path(self.path).name,
-            train=sources[0],
-            validation=sources[1],
-            test=sources[-1],
-            test_is_validation=len(splits) == 2,
-            specification=self._specification(len(names)),
-            unit="examples",
-            tokenizer=None,
-            digest=digest,
+        return dataset_of_splits(
+            Path(self.path).name,
+            sources,
+            self._specification(len(names)),
+            digest,
             earlier_digest=earlier_digest,
             raw_digest=with_file_digests(of_sample, files_of_splits, samples=True),
             labels=tuple(names),

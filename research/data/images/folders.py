@@ -130,21 +130,6 @@ def list_images(
     return images
 
 
-def find_images(
-    folder: Path,
-    known: tuple[str, ...],
-    validation: float,
-    test: float,
-    notes: list[str] | None = None,
-) -> tuple[list[str], list[LabeledFiles]]:
-    """Returns the classes of `list_images`, and its images in splits by a fixed shuffle."""
-    images = list_images(folder, known)
-    if notes is not None:
-        files = images.account["files"]
-        notes += [*images.notes, *([f"files: {files}"] if files.left_out else [])]
-    return images.classes, images.split(validation, test)
-
-
 def _is_image(file: Path) -> bool:
     return file.suffix.lower() in SUFFIXES and file.name[0] != "."
 

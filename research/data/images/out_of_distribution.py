@@ -53,9 +53,6 @@ class PermutedInputs(RowSource):
             )
         self._source = source
 
-    def __len__(self) -> int:
-        return len(self._source)
-
     def rows(self, indexes: np.ndarray) -> Example:
         """Returns several examples. Every leaf is [len(indexes), ...]."""
         examples = read_rows(self._source, indexes)

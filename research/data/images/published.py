@@ -5,12 +5,16 @@ The digits are those of scikit-learn. A small part of CIFAR-10 is a data set too
 Images stay uint8 in memory. Reading returns float32 `[height, width, channels]`, standardized with
 one mean and standard deviation per channel.
 
-The data sets with many classes have these splits:
-
     name        training   validation     test
+    digits         1,437          180      180   by a fixed shuffle
+    mnist         55,000        5,000   10,000
+    cifar10       45,000        5,000   10,000
+    cifar10_5k     4,500          500    1,000
     cifar100      45,000        5,000   10,000
     emnist       101,520       11,280   18,800   the split `balanced`
     femnist         80 %         10 %     10 %   of each writer's images, by a fixed shuffle
+
+Without a shuffle, the last training images are held out for validation.
 """
 
 import gzip
@@ -20,16 +24,23 @@ import os
 import string
 import tarfile
 import zipfile
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
 
 from research.base.configuration import PositiveInt
 from research.base.meanings import HELD_OUT_SHARE, TRAINING, declare
-from research.data.dataset import Dataset, LabeledArrays, NaturalClients, split_by_permutation
+from research.data.dataset import (
+    Dataset,
+    NaturalClients,
+    dataset_of_splits,
+    split_by_permutation,
+)
 from research.data.files.download import PublishedFile, find, find_on_disk, load_from_hub, packaged
+from research.data.images.pixels import standardized
 from research.data.privacy_units import SPLIT
 from research.data.schema import Classes, ImageInputs, Schema
 from research.errors import UserError
@@ -38,20 +49,22 @@ if TYPE_CHECKING:
     from research.models.specification import Specification
 
 
-class DatasetInfo(NamedTuple):
-    """The shape, classes and statistics of a data set, which are known without its files."""
-
-    shape: tuple[int, int, int]
-    classes: int
-    mean: tuple[float, ...]  # the usual values for each channel, of pixels from 0 to 1
-    deviation: tuple[float, ...]
-
-
-LARGER = {
-    "cifar100": DatasetInfo((32, 32, 3), 100, (0.5071, 0.4865, 0.4409), (0.2673, 0.2564, 0.2762)),
-    "emnist": DatasetInfo((28, 28, 1), 47, (0.1751,), (0.3332,)),
-    "femnist": DatasetInfo((28, 28, 1), 62, (0.9637,), (0.1592,)),
+_OF_CIFAR10 = ImageInputs(32, "color", (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616))
+INPUTS = {
+    "digits": ImageInputs(8, "gray", (0.3057,), (0.3767,), white=16.0),
+    "mnist": ImageInputs(28, "gray", (0.1307,), (0.3081,)),
+    "cifar10": _OF_CIFAR10,
+    "cifar10_5k": _OF_CIFAR10,
+    "cifar100": ImageInputs(32, "color", (0.5071, 0.4865, 0.4409), (0.2673, 0.2564, 0.2762)),
+    "emnist": ImageInputs(28, "gray", (0.1751,), (0.3332,)),
+    "femnist": ImageInputs(28, "gray", (0.9637,), (0.1592,)),
 }
+"""The size of the images, and the usual mean and deviation of their channels. Those of digits come
+from its training split."""
+
+MANY_CLASSES = {"cifar100": 100, "emnist": 47, "femnist": 62}
+"""Number of classes of the data sets that have more than 10."""
+
 # Krizhevsky 2009. The binary version, because the Python version is pickle.
 CIFAR100 = PublishedFile(
     "cifar-100-binary.tar.gz",
@@ -79,64 +92,26 @@ class Images(NamedTuple):
     writers: np.ndarray | None = None  # name for each image
 
 
-def load_larger(name: str, hold_out: bool, specification: "Specification") -> Dataset:
-    """Returns one of the `LARGER` data sets. Without `hold_out`, validation uses the test images.
-
-    Raises UserError if it is not available or damaged.
-    """
-    images = {"cifar100": _cifar100, "emnist": _emnist, "femnist": _femnist}[name]()
-    splits, info = images.splits, LARGER[name]
-    if not hold_out:
-        splits = (np.sort(np.concatenate(splits[:2])), splits[2], splits[2])
-    scale = [255 * np.array(values) for values in (info.mean, info.deviation)]
-    train, validation, test = (
-        LabeledArrays(images.pixels[split], images.labels[split], *scale) for split in splits
-    )
-    digest = hashlib.sha256()
-    for array in (images.pixels, images.labels, *splits):
-        digest.update(np.ascontiguousarray(array).data)
-    clients = None
-    if images.writers is not None:
-        names, owners = np.unique(images.writers, return_inverse=True)
-        clients = NaturalClients(tuple(map(str, names)), *(owners[split] for split in splits))
-    color: Any = "gray" if info.shape[2] == 1 else "color"
-    inputs = ImageInputs(info.shape[0], color, info.mean, info.deviation)
-    return Dataset(
-        name=name,
-        train=train,
-        validation=validation,
-        test=test,
-        test_is_validation=not hold_out,
-        specification=specification,
-        unit="examples",
-        tokenizer=None,
-        digest=digest.hexdigest(),
-        clients=clients,
-        couplings=() if clients is None else (SPLIT.within_clients(),),
-        schema=Schema(inputs, Classes("", images.classes)),
-    )
-
-
-def _published_splits(training: int, examples: int) -> tuple[np.ndarray, ...]:
-    """Returns the splits of images whose first ones are for `training`. The last of these are held
-    out."""
-    return tuple(np.split(np.arange(examples), [training - round(HELD_OUT * training), training]))
+def _joined(
+    pixels: Sequence[np.ndarray],
+    labels: Sequence[np.ndarray],
+    classes: Sequence[str],
+    held_out: int | None = None,
+) -> Images:
+    """Returns the images of some parts, the last of which is for the test. Before it, so many are
+    `held_out` (None: a share)."""
+    examples = sum(map(len, labels))
+    training = examples - len(labels[-1])
+    ends = [training - (held_out or round(HELD_OUT * training)), training]
+    splits = tuple(np.split(np.arange(examples), ends))
+    return Images(np.concatenate(pixels), np.concatenate(labels), tuple(classes), splits)
 
 
 def _cifar100() -> Images:
-    """A record has the coarse label, the fine label, and 3 × 32 × 32 bytes."""
-    [archive] = find("cifar100", [CIFAR100])
-    with tarfile.open(fileobj=io.BytesIO(archive)) as members:
-        readers = ((member.name, members.extractfile(member)) for member in members)
-        files = {Path(name).name: reader.read() for name, reader in readers if reader}
-    train, test = (
-        np.frombuffer(files[name], np.uint8).reshape(-1, 2 + 3 * 32 * 32)
-        for name in ("train.bin", "test.bin")
-    )
-    records = np.concatenate([train, test])
-    pixels = records[:, 2:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1)
-    classes = tuple(files["fine_label_names.txt"].decode().split())
-    return Images(pixels, records[:, 1], classes, _published_splits(len(train), len(records)))
+    files = _files_in("cifar100", CIFAR100)
+    parts = [read_cifar(files[name], label_bytes=2) for name in ("train.bin", "test.bin")]
+    pixels, labels = zip(*parts, strict=True)
+    return _joined(pixels, labels, files["fine_label_names.txt"].decode().split())
 
 
 def _emnist() -> Images:
@@ -149,11 +124,9 @@ def _emnist() -> Images:
             names = (f"gzip/emnist-balanced-{split}-{kind}-ubyte.gz" for split in ("train", "test"))
             return [read_idx(gzip.decompress(members.read(name))) for name in names]
 
-        pixels, labels = np.concatenate(read("images-idx3")), read("labels-idx1")
+        pixels = [part.transpose(0, 2, 1)[..., None] for part in read("images-idx3")]
         lines = members.read("gzip/emnist-balanced-mapping.txt").decode().splitlines()
-    classes = tuple(chr(int(line.split()[1])) for line in lines)
-    splits = _published_splits(len(labels[0]), len(pixels))
-    return Images(pixels.transpose(0, 2, 1)[..., None], np.concatenate(labels), classes, splits)
+        return _joined(pixels, read("labels-idx1"), [chr(int(line.split()[1])) for line in lines])
 
 
 def _femnist() -> Images:
@@ -178,14 +151,6 @@ def _femnist() -> Images:
     classes = tuple(string.digits + string.ascii_uppercase + string.ascii_lowercase)
     return Images(pixels, labels, classes, splits, writers.astype(str))
 
-
-# Mean and standard deviation per channel of the training pixels, scaled to 0 to 1. The numbers for
-# MNIST and CIFAR-10 are the usual ones. Those for digits come from the training split below.
-STATISTICS = {
-    "digits": ([0.3057], [0.3767]),
-    "mnist": ([0.1307], [0.3081]),
-    "cifar10": ([0.4914, 0.4822, 0.4465], [0.2470, 0.2435, 0.2616]),
-}
 
 # LeCun, Cortes and Burges. This is PyTorch's mirror, because the original site refuses downloads.
 # The second digest is that of the decompressed file.
@@ -233,9 +198,6 @@ CIFAR10_CLASSES = (
 _DIGITS = ("sklearn", "datasets/data/digits.csv.gz")
 _DIGITS_SHA256 = "09f66e6debdee2cd2b5ae59e0d6abbb73fc2b0e0185d2e1957e9ebb51e23aa22"
 
-Split = tuple[np.ndarray, np.ndarray]
-"""Images uint8 `[examples, height, width, channels]` and labels uint8 `[examples]`."""
-
 
 @dataclass(frozen=True)
 class ImagesConfig:
@@ -257,107 +219,82 @@ class ImagesConfig:
         """Returns the shape and the number of classes, without reading the images."""
         from research.models.specification import Specification  # imports JAX
 
-        if self.name in LARGER:
-            return Specification(LARGER[self.name].shape, LARGER[self.name].classes)
-        shape = {"digits": (8, 8, 1), "mnist": (28, 28, 1)}.get(self.name, (32, 32, 3))
-        return Specification(shape=shape, outputs=10)
+        return Specification(INPUTS[self.name].shape, MANY_CLASSES.get(self.name, 10))
 
     def load(self) -> Dataset:
-        """Returns the images. Raises UserError if they are not available or damaged.
-
-        name         training   validation     test
-        digits          1,437          180      180   by a fixed shuffle
-        mnist          55,000        5,000   10,000
-        cifar10        45,000        5,000   10,000
-        cifar10_5k      4,500          500    1,000
-
-        Except for digits, the last training images are held out for validation. Without `hold_out`,
-        they are used for training.
-        """
-        if self.name in LARGER:
-            return load_larger(self.name, self.hold_out, self.specification())
-        train, validation, test, max_value = {
-            "digits": _digits,
-            "mnist": _mnist,
-            "cifar10": _cifar10,
-            "cifar10_5k": _cifar10_5k,
-        }[self.name]()
-        statistics = STATISTICS["cifar10" if self.name == "cifar10_5k" else self.name]
-        mean, standard_deviation = (np.array(values) * max_value for values in statistics)
+        """Returns the images. Raises UserError if they are not available or damaged."""
+        images, inputs = _READERS[self.name](), INPUTS[self.name]
+        splits = images.splits
         if not self.hold_out:
-            images, labels = map(np.concatenate, zip(train, validation, strict=True))
-            train, validation = (images, labels), test
+            training = np.concatenate(splits[:2])
+            splits = (
+                training if images.writers is None else np.sort(training),
+                splits[2],
+                splits[2],
+            )
+        sources = [standardized(images.pixels[own], images.labels[own], inputs) for own in splits]
+        # Stored runs have two forms of the digest.
+        hashed = [images.pixels, images.labels, *splits]
+        if self.name not in MANY_CLASSES:
+            hashed = [array[own] for own in splits for array in (images.pixels, images.labels)]
         digest = hashlib.sha256()
-        for images, labels in (train, validation, test):
-            digest.update(np.ascontiguousarray(images).data)
-            digest.update(np.ascontiguousarray(labels).data)
-        size, _, channels = self.specification().shape
-        color: Any = "gray" if channels == 1 else "color"
-        means, deviations = map(tuple, statistics)
-        inputs = ImageInputs(size, color, means, deviations, white=float(max_value))
-        classes = CIFAR10_CLASSES if self.name.startswith("cifar10") else tuple("0123456789")
-        return Dataset(
-            name=self.name,
-            train=LabeledArrays(*train, mean, standard_deviation),
-            validation=LabeledArrays(*validation, mean, standard_deviation),
-            test=LabeledArrays(*test, mean, standard_deviation),
-            test_is_validation=not self.hold_out,
-            specification=self.specification(),
-            unit="examples",
-            tokenizer=None,
-            digest=digest.hexdigest(),
-            schema=Schema(inputs, Classes("", classes)),
+        for array in hashed:
+            digest.update(np.ascontiguousarray(array).data)
+        clients = None
+        if images.writers is not None:
+            names, owners = np.unique(images.writers, return_inverse=True)
+            clients = NaturalClients.of(names.tolist(), owners, splits)
+        return dataset_of_splits(
+            self.name,
+            sources if self.hold_out else sources[:2],
+            self.specification(),
+            digest.hexdigest(),
+            clients=clients,
+            couplings=() if clients is None else (SPLIT.within_clients(),),
+            schema=Schema(inputs, Classes("", images.classes)),
         )
 
 
-# Each function returns the training, validation and test split, and the value of a white pixel.
-
-
-def _digits() -> tuple[Split, Split, Split, int]:
+def _digits() -> Images:
     """Returns 1,797 digits of 8 × 8 pixels (Alpaydin and Kaynak 1998, UCI)."""
-    table = np.loadtxt(
-        io.BytesIO(gzip.decompress(packaged(*_DIGITS, _DIGITS_SHA256))), delimiter=","
-    )
-    images = table[:, :-1].astype(np.uint8).reshape(-1, 8, 8, 1)
-    labels = table[:, -1].astype(np.uint8)
-    train, validation, test = split_by_permutation(len(images), validation=0.1, test=0.1)
-    parts = [(images[part], labels[part]) for part in (train, validation, test)]
-    return parts[0], parts[1], parts[2], 16
+    content = gzip.decompress(packaged(*_DIGITS, _DIGITS_SHA256))
+    table = np.loadtxt(io.BytesIO(content), delimiter=",").astype(np.uint8)
+    splits = split_by_permutation(len(table), HELD_OUT, HELD_OUT)
+    return Images(table[:, :-1].reshape(-1, 8, 8, 1), table[:, -1], tuple(string.digits), splits)
 
 
-def _mnist() -> tuple[Split, Split, Split, int]:
-    images, labels, test_images, test_labels = (
-        read_idx(content) for content in find("mnist", MNIST)
-    )
-    train, validation = _split_off_last((images[..., None], labels), 5_000)
-    return train, validation, (test_images[..., None], test_labels), 255
+def _mnist() -> Images:
+    arrays = [read_idx(content) for content in find("mnist", MNIST)]
+    return _joined([part[..., None] for part in arrays[::2]], arrays[1::2], string.digits, 5_000)
 
 
-def _cifar10() -> tuple[Split, Split, Split, int]:
-    [archive] = find("cifar10", [CIFAR10])
-    training = [read_cifar(archive, f"data_batch_{number}.bin") for number in range(1, 6)]
-    images, labels = (np.concatenate(parts) for parts in zip(*training, strict=True))
-    train, validation = _split_off_last((images, labels), 5_000)
-    return train, validation, read_cifar(archive, "test_batch.bin"), 255
+def _cifar10() -> Images:
+    files = _files_in("cifar10", CIFAR10)
+    names = [*(f"data_batch_{number}.bin" for number in range(1, 6)), "test_batch.bin"]
+    pixels, labels = zip(*(read_cifar(files[name]) for name in names), strict=True)
+    return _joined(pixels, labels, CIFAR10_CLASSES)
 
 
-def _cifar10_5k() -> tuple[Split, Split, Split, int]:
+def _cifar10_5k() -> Images:
     if excerpt := find_on_disk("cifar10", CIFAR10_EXCERPT):
         with np.load(io.BytesIO(excerpt), allow_pickle=False) as arrays:
-            images, labels = arrays["x_train"], arrays["y_train"]
-            test_images, test_labels = arrays["x_test"], arrays["y_test"]
+            train, test = ((arrays[f"x_{s}"], arrays[f"y_{s}"]) for s in ("train", "test"))
     else:
-        [archive] = find("cifar10", [CIFAR10])
-        images, labels = read_cifar(archive, "data_batch_1.bin")
-        test_images, test_labels = read_cifar(archive, "test_batch.bin")
-    train, validation = _split_off_last((images[:5_000], labels[:5_000]), 500)
-    return train, validation, (test_images[:1_000], test_labels[:1_000]), 255
+        files = _files_in("cifar10", CIFAR10)
+        train, test = read_cifar(files["data_batch_1.bin"]), read_cifar(files["test_batch.bin"])
+    pixels, labels = ([a[:5_000], b[:1_000]] for a, b in zip(train, test, strict=True))
+    return _joined(pixels, labels, CIFAR10_CLASSES)
 
 
-def _split_off_last(split: Split, count: int) -> tuple[Split, Split]:
-    """Returns all but the last `count` examples, and the last `count` examples."""
-    images, labels = split
-    return (images[:-count], labels[:-count]), (images[-count:], labels[-count:])
+_READERS = {
+    "digits": _digits,
+    "mnist": _mnist,
+    "cifar10": _cifar10,
+    "cifar10_5k": _cifar10_5k,
+    "cifar100": _cifar100,
+    "emnist": _emnist,
+    "femnist": _femnist,
+}
 
 
 def read_idx(content: bytes) -> np.ndarray:
@@ -374,14 +311,18 @@ def read_idx(content: bytes) -> np.ndarray:
     return np.frombuffer(content, np.uint8, offset=header).reshape(shape)
 
 
-def read_cifar(archive: bytes, name: str) -> Split:
-    """Returns the images and labels in a file of CIFAR-10's binary version.
+def _files_in(folder: str, archive: PublishedFile) -> dict[str, bytes]:
+    """Returns the contents of the files in a tar archive, by their names without folders."""
+    with tarfile.open(fileobj=io.BytesIO(*find(folder, [archive]))) as members:
+        readers = ((member.name, members.extractfile(member)) for member in members)
+        return {Path(name).name: reader.read() for name, reader in readers if reader}
 
-    Each record is a label and 3 × 32 × 32 bytes, with the red channel first.
+
+def read_cifar(content: bytes, label_bytes: int = 1) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the images and labels in a file of CIFAR's binary version.
+
+    Each record has its labels, the finest one last, and 3 × 32 × 32 bytes, with red first.
     """
-    with tarfile.open(fileobj=io.BytesIO(archive)) as members:
-        member = members.extractfile(f"cifar-10-batches-bin/{name}")
-        assert member is not None
-        records = np.frombuffer(member.read(), np.uint8).reshape(-1, 1 + 3 * 32 * 32)
-    images = records[:, 1:].reshape(-1, 3, 32, 32)  # [examples, channels, height, width]
-    return np.ascontiguousarray(images.transpose(0, 2, 3, 1)), records[:, 0]
+    records = np.frombuffer(content, np.uint8).reshape(-1, label_bytes + 3 * 32 * 32)
+    images = records[:, label_bytes:].reshape(-1, 3, 32, 32)  # [examples, channels, height, width]
+    return np.ascontiguousarray(images.transpose(0, 2, 3, 1)), records[:, label_bytes - 1]

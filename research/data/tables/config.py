@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from research.base.configuration import nearest, to_json
+from research.base.configuration import to_json
 from research.data.class_weights import with_class_weights
 from research.data.dataset import Dataset
 from research.data.files.file_digests import with_file_digests
@@ -28,6 +28,7 @@ from research.data.schema.stated import (
 from research.data.tables.examples import (
     Rows,
     TableSettings,
+    check_columns,
     dataset_of,
     doubts_about_split,
     private_schema,
@@ -193,26 +194,9 @@ class TableFile(TableSettings):
                 f"--data.target is missing: choose a column of {self.path} to predict, among "
                 f"{', '.join(names)}"
             )
-        single = self.client, self.person, self.group, self.time
-        client, person, group, time = ([name] if name else [] for name in single)
-        options = {
-            "target": targets,
-            "inputs": self.inputs,
-            "ignore": self.ignore,
-            "client": client,
-            "person": person,
-            "group": group,
-            "time": time,
-            "categories": self.categories,
-            "dates": self.dates,
-        }
-        present = set(names)
-        for option, chosen in options.items():
-            for name in chosen:
-                if name not in present:
-                    hint = nearest(name, names)
-                    raise UserError(f"--data.{option}: {self.path} has no column `{name}`: {hint}")
-        others = {*targets, *client, *person, *group, *self.ignore}
+        options = "target", "inputs", "ignore", "client", "person", "group", "time"
+        check_columns(self, (*options, "categories", "dates"), self.path, names)
+        others = {*targets, self.client, self.person, self.group, *self.ignore}
         if repeated := others & set(self.inputs):
             raise UserError(
                 f"--data.inputs has `{min(repeated)}`, which is the target, the client, the "
@@ -224,7 +208,7 @@ class TableFile(TableSettings):
                 f"{self.path} has no column for the inputs beside {', '.join(names)}: add one, or "
                 "learn from free text with --data labeled-text"
             )
-        read = {*inputs, *targets, *client, *person, *group, *time}
+        read = {*inputs, *targets, self.client, self.person, self.group, self.time}
         return [name for name in names if name in read]
 
     def _digests(self, stated: Schema) -> tuple[str, str]:

@@ -7,7 +7,7 @@ If the table has persons, the estimates use one row of each. The same holds for 
 
 import hashlib
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from shlex import quote
@@ -15,12 +15,12 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from research.base.configuration import Decay, InnerShare, PositiveInt
+from research.base.configuration import Decay, InnerShare, PositiveInt, nearest
 from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, SCHEMA, TRAINING, declare
 from research.base.paths import FilePath
 from research.base.plain_text import quoted
 from research.data.class_weights import ClassWeights
-from research.data.dataset import SPLITS, Dataset, LabeledArrays, NaturalClients
+from research.data.dataset import SPLITS, Dataset, LabeledArrays, NaturalClients, dataset_of_splits
 from research.data.files.finder import split_of_name
 from research.data.privacy_units import (
     SCALING,
@@ -228,6 +228,24 @@ class Rows(NamedTuple):
     """Time of each row, or the hash of its group, if one of these decides the split."""
 
 
+def check_columns(config: object, options: Iterable[str], path: str, present: list[str]) -> None:
+    """Raises UserError if one of these `options` names a column that is not `present`."""
+    for option in options:
+        value = getattr(config, option)
+        for name in filter(None, [value] if isinstance(value, str) else value):
+            if name not in present:
+                hint = nearest(name, present)
+                raise UserError(f"--data.{option}: {path} has no column `{name}`: {hint}")
+
+
+def without_rare_classes(table: Table, classes: Classes, dropped: list[str]) -> Table:
+    """Returns the rows that have one of the estimated `classes`. `dropped` counts the others."""
+    is_rare = numbers_of(table.columns[classes.column], classes.names or ()) == UNKNOWN
+    if is_rare.any():
+        dropped.append(f"{is_rare.sum():,} rows {RARE_CLASSES}")
+    return table.without(is_rare, "have a rare class")
+
+
 def usable_rows(table: Table, config: TableSettings, stated: Schema) -> Rows:
     """Returns the rows that `config` keeps. Raises UserError for values that it does not allow."""
     others = {*config.targets, config.client, config.person, config.group, *config.ignore}
@@ -255,10 +273,7 @@ def usable_rows(table: Table, config: TableSettings, stated: Schema) -> Rows:
     if isinstance(targets, Classes) and targets.is_open and config.classes:
         targets = replace(targets, names=config.classes, origin="stated")
     if isinstance(targets, Classes) and targets.origin in ESTIMATED:
-        is_rare = numbers_of(table.columns[targets.column], targets.names or ()) == UNKNOWN
-        if is_rare.any():
-            table = table.without(is_rare, "have a rare class")
-            dropped.append(f"{is_rare.sum():,} rows {RARE_CLASSES}")
+        table = without_rare_classes(table, targets, dropped)
     table, keys = keys_of_split(table, config.time, config.group, config.person, config.date_order)
     return Rows(table, inputs, targets, dropped, keys)
 
@@ -446,7 +461,6 @@ def dataset_of(rows: Rows, config: TableSettings, stated: Schema, digest: str) -
     replaced.add(table, inputs)
     labels = encode_targets(table, targets)
     parts = [LabeledArrays(x, labels[split]) for x, split in zip(encoded, splits, strict=True)]
-    has_test = len(parts[2]) > 0
     # The digest covers files and settings. A resume must also notice what was found in the rows.
     changes = [KEEPS_COPIES] if KEEPS_COPIES in notes else []
     changes += [name for name, reason in table.unread.items() if reason == NUMBERS_ROWS]
@@ -454,26 +468,17 @@ def dataset_of(rows: Rows, config: TableSettings, stated: Schema, digest: str) -
     if changes:
         digest = hashlib.sha256(ascii([digest, changes]).encode()).hexdigest()
     classes = targets.names if isinstance(targets, Classes) else None
-    clients = None
-    if owners is not None:
-        test = splits[2 if has_test else 1]
-        clients = NaturalClients(names, owners[splits[0]], owners[splits[1]], owners[test])
     learned = schema.couplings()
     if config.scaling == "client":
         learned = tuple(c.within_clients() if c == SCALING else c for c in learned)
-    return Dataset(
-        name=Path(config.path).name,
-        train=parts[0],
-        validation=parts[1],
-        test=parts[2] if has_test else parts[1],
-        test_is_validation=not has_test,
-        specification=specification_of(parts[0][0], len(classes) if classes else None),
-        unit="examples",
-        tokenizer=None,
-        digest=digest,
+    return dataset_of_splits(
+        Path(config.path).name,
+        parts,
+        specification_of(parts[0][0], len(classes) if classes else None),
+        digest,
         columns=inputs.features,
         labels=classes or (),
-        clients=clients,
+        clients=NaturalClients.of(names, owners, splits),
         couplings=(
             *learned,
             *couplings,
@@ -515,35 +520,33 @@ def split_rows(
             return split_by_unit(persons_of(table, config.person)[own], validation, test, notes)
         if (keys := rows.keys) is not None:
             shares = config.time, stated.split == "record", validation, test, notes
-            groups = _rows_by_client(clients) if is_by_client and clients is not None else []
-            by_client = [
-                [group[split] for split in split_by_keys(keys[own][group], *shares)]
-                for group in (groups if config.time else []) or [np.arange(len(own))]
-                if len(group)
-            ]
-            return [np.concatenate(split) for split in zip(*by_client, strict=True)]
+            by_client = clients if is_by_client and config.time else None
+            return _split_each(own, by_client, lambda rows: split_by_keys(keys[rows], *shares))
         if stated.split == "record":
             contents = contents_of(table, config.client)[own]
             return split_by_content(contents, validation, test, clients)
 
-        def shuffled(chosen: np.ndarray, clients: np.ndarray | None) -> list[np.ndarray]:
-            columns = comparable_columns(table, chosen, config.client)
-            return draw_with_copies(columns, clients, validation, test, notes)
+        def shuffled(rows: np.ndarray) -> list[np.ndarray]:
+            columns = comparable_columns(table, rows, config.client)
+            mixed_clients = None if is_by_client else clients
+            return draw_with_copies(columns, mixed_clients, validation, test, notes)
 
-        if not is_by_client or clients is None:
-            return shuffled(own, clients)
-        by_client = [
-            [group[split] for split in shuffled(own[group], None)]
-            for group in _rows_by_client(clients)
-            if len(group)
-        ]
-        return [np.concatenate(split) for split in zip(*by_client, strict=True)]
+        return _split_each(own, clients if is_by_client else None, shuffled)
 
     splits = split_by_files(splits_of_files(table), config.validation, config.test, draw)
     if config.person or (stated.split == "record" and not config.time):
         return splits, ()
     is_by_client &= not config.group
     return splits, (SPLIT.within_clients() if is_by_client else SPLIT,)
+
+
+def _split_each(
+    rows: np.ndarray, owners: np.ndarray | None, split: Callable[[np.ndarray], list[np.ndarray]]
+) -> list[np.ndarray]:
+    """Returns the positions of each split among the `rows`, which each of their `owners` splits."""
+    groups = [np.arange(len(rows))] if owners is None else filter(len, _rows_by_client(owners))
+    by_client = [[group[part] for part in split(rows[group])] for group in groups]
+    return [np.concatenate(parts) for parts in zip(*by_client, strict=True)]
 
 
 def comparable_columns(table: Table, rows: np.ndarray, client: str) -> list[np.ndarray]:

@@ -7,10 +7,10 @@ from typing import Any, Literal
 
 import numpy as np
 
-from research.base.configuration import Decay, InnerShare, PositiveInt, nearest
+from research.base.configuration import Decay, InnerShare, PositiveInt
 from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, SCHEMA, TRAINING, declare
 from research.base.paths import FilePath, PretrainedModel
-from research.data.dataset import Dataset, NaturalClients
+from research.data.dataset import Dataset, NaturalClients, dataset_of_splits
 from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import Found, hash_of_bytes
 from research.data.privacy_units import SPLIT, numbered
@@ -27,18 +27,17 @@ from research.data.readers.table import (
 from research.data.schema import Classes, Schema, TextInputs
 from research.data.schema.dates import Order, has_dates
 from research.data.schema.encoding import (
-    UNKNOWN,
     context_for,
     cut_sentence,
     encode_targets,
     encode_texts,
-    numbers_of,
 )
-from research.data.schema.private import RARE_CLASSES, Noise
+from research.data.schema.private import Noise
 from research.data.schema.stated import stated_schema
-from research.data.source import Example, RowSource
 from research.data.splits import draw_with_copies, split_by_files, split_by_unit
 from research.data.tables.examples import (
+    check_columns,
+    clients_of,
     comparable_columns,
     complete_rows,
     contents_of,
@@ -50,11 +49,12 @@ from research.data.tables.examples import (
     split_by_keys,
     splits_of_files,
     units_of,
+    without_rare_classes,
     without_shared_persons,
 )
 from research.data.tables.inference import Problem, infer_targets, open_targets, with_all_options
 from research.data.texts.text import pretrained_tokenizer
-from research.data.user_examples import specification_of
+from research.data.user_examples import ArrayExamples, specification_of
 from research.errors import UserError
 
 
@@ -123,52 +123,37 @@ class LabeledTextConfig:
         table, columns, dropped = with_all_options(self, LabeledTextConfig._rows)
         stated, notes = stated_schema(self), list(table.notes)
         if isinstance(known := stated.targets, Classes) and known.names:
-            is_rare = numbers_of(table.columns[self.target], known.names) == UNKNOWN
-            dropped += [f"{is_rare.sum():,} rows {RARE_CLASSES}"] if is_rare.any() else []
-            table = table.without(is_rare, "have a rare class")
+            table = without_rare_classes(table, known, dropped)
         tokenizer = pretrained_tokenizer(self.tokenizer or "")
         inputs = TextInputs(columns, self.length, tokenizer.to_json(), self.missing)
         tokens, lengths = encode_texts(table, inputs)
         if self.context is None and lengths.max() > self.length:
             return replace(self, context=context_for(int(lengths.max()))).load()
-        names: Any = ()
-        owners = None
-        if self.client:
-            names, owners = np.unique(table.columns[self.client].values, return_inverse=True)
+        names, owners = clients_of(table, self.client)
         splits = self._split(table, owners, stated, notes)
         units = units_of(table, self.client, self.person, stated, splits[0])
-        has_test = len(splits[2]) > 0
-        splits = [*splits[:2], splits[2 if has_test else 1]]
         targets: Any = known or open_targets(table, [self.target], self.problem, self.classes)
         targets = infer_targets(table, targets, splits[0])
         schema = replace(stated, inputs=inputs, targets=targets, client_column=self.client)
         couplings = stated.couplings_of_persons(self.person, self.client)
         couplings = couplings if units and not self.time else (SPLIT,)
         labels = encode_targets(table, targets)
-        train, validation, test = (TokenRows(tokens[split], labels[split]) for split in splits)
+        sources = [ArrayExamples({"inputs": tokens[own], "targets": labels[own]}) for own in splits]
         classes = targets.names or () if isinstance(targets, Classes) else ()
-        order = np.concatenate([[len(split) for split in splits], *splits])
+        used = [*splits[:2], splits[2 if len(splits[2]) else 1]]
+        order = np.concatenate([[len(split) for split in used], *used])
         found = self._found()
-        return Dataset(
-            name=Path(self.path).name,
-            train=train,
-            validation=validation,
-            test=test,
-            test_is_validation=not has_test,
-            specification=specification_of(train[0], len(classes) or None),
-            unit="examples",
-            tokenizer=None,  # the schema has it
-            digest=hashlib.sha256(
-                b"".join(x.tobytes() for x in (tokens, labels, order))
-                + (b"" if units is None else units.digest.encode())
-            ).hexdigest(),
+        content = b"".join(x.tobytes() for x in (tokens, labels, order))
+        return dataset_of_splits(
+            Path(self.path).name,
+            sources,
+            specification_of(sources[0][0], len(classes) or None),
+            hashlib.sha256(content + (b"" if units is None else units.digest.encode())).hexdigest(),
             raw_digest=with_file_digests(
                 hash_of_bytes(found.files).hexdigest(), found.splits(self.file_splits).by_split()
             ),
             labels=classes,
-            clients=None
-            if owners is None
-            else NaturalClients(tuple(names), *(owners[s] for s in splits)),
+            clients=NaturalClients.of(names, owners, splits),
             couplings=(*schema.couplings(), *couplings),
             schema=schema,
             dropped=(*dropped, *cut_sentence(lengths, self.length)),
@@ -239,15 +224,11 @@ class LabeledTextConfig:
         for name in ("path", "target", "tokenizer"):
             if not getattr(self, name):
                 raise UserError(f"--data labeled-text needs --data.{name}: add it")
-        named = {"target": (self.target,), "inputs": self.inputs, "client": (self.client,)}
-        named |= {"person": (self.person,), "group": (self.group,), "time": (self.time,)}
         owners = (self.client, self.person, self.group, self.time)
 
         def choose(present: list[str]) -> list[str]:
-            for option, names in named.items():
-                for name in (name for name in names if name and name not in present):
-                    hint = nearest(name, present)
-                    raise UserError(f"--data.{option}: {self.path} has no column `{name}`: {hint}")
+            options = "target", "inputs", "client", "person", "group", "time"
+            check_columns(self, options, self.path, present)
             used = (self.target, *owners, *self.inputs)
             return [name for name in present if name in used or not self.inputs]
 
@@ -285,17 +266,3 @@ def _has_words(column: Column) -> bool:
     cells = [cell for cell in sample if cell and cell not in MISSING_VALUES]
     words = [cell for cell in cells if not parse_number(cell) and cell not in ("True", "False")]
     return 2 * len(words) > len(cells) and not has_dates(column)
-
-
-class TokenRows(RowSource):
-    """Padded sequences of tokens, with one target each."""
-
-    def __init__(self, inputs: np.ndarray, targets: np.ndarray):
-        self.inputs, self.targets = inputs, targets
-
-    def __len__(self) -> int:
-        return len(self.inputs)
-
-    def rows(self, indexes: np.ndarray) -> Example:
-        """Returns `inputs`, int32 `[rows, context]`, and `targets`."""
-        return {"inputs": self.inputs[indexes], "targets": self.targets[indexes]}

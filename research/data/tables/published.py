@@ -24,17 +24,26 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from research.base.cache import cache_folder
 from research.base.configuration import PositiveInt
 from research.base.meanings import TRAINING, declare
-from research.data.dataset import Dataset, LabeledArrays, NaturalClients, split_by_permutation
+from research.data.dataset import (
+    SPLITS,
+    Dataset,
+    LabeledArrays,
+    NaturalClients,
+    dataset_of_splits,
+    split_by_permutation,
+)
 from research.data.files.download import PublishedFile, find, packaged
 from research.data.privacy_units import SCALING, SPLIT
+from research.data.readers.table import Column, Table
 from research.data.schema import Category, Classes, Number, Schema, TableInputs
+from research.data.schema.encoding import encode_rows
 from research.errors import UserError
 
 if TYPE_CHECKING:
@@ -89,53 +98,44 @@ def hospital_files() -> list[bytes]:
 
 
 def load_hospitals(specification: "Specification") -> Dataset:
-    """Returns the patients, ordered by hospital.
-
-    60 % of the patients are for training, 15 % for validation and 25 % for the test. A fixed
-    shuffle splits each hospital and label separately. Raises UserError if a file is not available.
-    """
+    """Returns the patients, ordered by hospital. Raises UserError if a file is not available."""
     contents = hospital_files()
-    parts: list[list[tuple[np.ndarray, np.ndarray]]] = [[], [], []]  # by split and hospital
-    for content in contents:
-        for part, examples in zip(parts, hospital_splits(content), strict=True):
-            part.append(examples)
-    train, validation, test = (
-        LabeledArrays(*(np.concatenate(arrays) for arrays in zip(*part, strict=True)))
-        for part in parts
-    )
-    owners = [
-        np.repeat(np.arange(len(HOSPITALS)), [len(labels) for _, labels in part]) for part in parts
-    ]
-    return Dataset(
-        name="heart_disease",
-        train=train,
-        validation=validation,
-        test=test,
-        specification=specification,
-        unit="examples",
-        tokenizer=None,
-        digest=hashlib.sha256(b"".join(contents)).hexdigest(),
+    hospitals = [read_hospital("", content, specification) for content in contents]
+    splits = [[getattr(data, split) for data in hospitals] for split in SPLITS]
+    owners = [np.repeat(np.arange(len(own)), [*map(len, own)]) for own in splits]
+    schemas: list[Any] = [data.schema for data in hospitals]
+    by_client = {name: own.inputs for name, own in zip(HOSPITALS, schemas, strict=True)}
+    return dataset_of_splits(
+        "heart_disease",
+        [LabeledArrays.joined(own) for own in splits],
+        specification,
+        hashlib.sha256(b"".join(contents)).hexdigest(),
         columns=HOSPITAL_COLUMNS,
-        labels=("healthy", "ill"),
+        labels=DIAGNOSES.names,
         clients=NaturalClients(tuple(HOSPITALS), *owners),
         couplings=(SCALING.within_clients(), SPLIT.within_clients()),
-        schema=Schema(
-            targets=DIAGNOSES,
-            client_column="hospital",
-            by_client=dict(zip(HOSPITALS, map(hospital_inputs, contents), strict=True)),
-        ),
+        schema=Schema(targets=DIAGNOSES, client_column="hospital", by_client=by_client),
     )
 
 
-def hospital_splits(content: bytes) -> list[tuple[np.ndarray, np.ndarray]]:
-    """Returns the features and labels of one hospital's training, validation and test patients.
+def read_hospital(name: str, content: bytes, specification: "Specification") -> Dataset:
+    """Returns the patients in one hospital's file, which a hospital can prepare alone.
 
-    They depend only on this hospital's file, so a hospital can compute them alone.
+    60 % of the patients are for training, 15 % for validation and 25 % for the test. A fixed
+    shuffle splits each label separately.
     """
     patients, labels = read_patients(content)
     splits = split_by_label(labels)
     features = hospital_features(patients, splits[0])
-    return [(features[chosen], labels[chosen]) for chosen in splits]
+    return dataset_of_splits(
+        name,
+        [LabeledArrays(features[chosen], labels[chosen]) for chosen in splits],
+        specification,
+        hashlib.sha256(content).hexdigest(),
+        columns=HOSPITAL_COLUMNS,
+        labels=DIAGNOSES.names,
+        schema=Schema(_inputs_of(patients[splits[0]]), DIAGNOSES),
+    )
 
 
 def check_patients(content: bytes, file: str) -> None:
@@ -210,19 +210,8 @@ def hospital_features(patients: np.ndarray, train: np.ndarray) -> np.ndarray:
     `patients` is `[patients, 13]`, with NaN for missing values. `train` are the indexes of the
     training patients. The beginning of this file describes the features.
     """
-    from research.data.readers.table import Column, Table
-    from research.data.schema.encoding import (
-        encode_rows,  # the package of tables imports this module
-    )
-
     columns = {name: Column(values) for name, values in zip(FILE_COLUMNS, patients.T, strict=True)}
     return encode_rows(Table("", columns, np.arange(len(patients))), _inputs_of(patients[train]))
-
-
-def hospital_inputs(content: bytes) -> TableInputs:
-    """Returns the encoding of the columns in one hospital's file."""
-    patients, labels = read_patients(content)
-    return _inputs_of(patients[split_by_label(labels)[0]])
 
 
 def _inputs_of(train: np.ndarray) -> TableInputs:
@@ -336,16 +325,11 @@ class TableConfig:
         )
         # Computed in float64, because the mean of some columns is a thousand times their deviation.
         features = ((features - mean) / standard_deviation).astype(np.float32)
-        train, validation, test = (LabeledArrays(features[part], labels[part]) for part in parts)
-        return Dataset(
-            name=self.name,
-            train=train,
-            validation=validation,
-            test=test,
-            specification=self.specification(),
-            unit="examples",
-            tokenizer=None,
-            digest=digest,
+        return dataset_of_splits(
+            self.name,
+            [LabeledArrays(features[part], labels[part]) for part in parts],
+            self.specification(),
+            digest,
             columns=columns,
             labels=names,
             couplings=(SCALING, SPLIT),

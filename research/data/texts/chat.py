@@ -4,8 +4,9 @@ The units of privacy are single conversations, or all conversations of one perso
 """
 
 import hashlib
-from collections.abc import Mapping, Sequence
+import itertools
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from typing import Annotated, Any, Literal, NamedTuple
 
 import numpy as np
@@ -20,11 +21,10 @@ from research.base.meanings import (
     declare,
 )
 from research.base.paths import FilePath, PathOr, PretrainedModel
-from research.data.dataset import SPLITS, Dataset, NaturalClients
+from research.data.dataset import SPLITS, Dataset, NaturalClients, dataset_of_splits
 from research.data.files.download import local_data
 from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import (
-    HELD_OUT,
     Account,
     Count,
     FileSplits,
@@ -56,43 +56,24 @@ from research.data.texts.text import pretrained_tokenizer
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
 
-Tokenized = tuple[np.ndarray, np.ndarray]
-"""The tokens of a conversation, and which of them belong to an answer."""
+
+class Chat(NamedTuple):
+    """A tokenized conversation, and its place in the data."""
+
+    tokens: np.ndarray
+    is_answer: np.ndarray
+    split: str
+    client: str
+    person: str
+
+    @property
+    def last_answer(self) -> int:
+        """The last position of a token of an answer (0: there is nothing to learn)."""
+        return int(np.flatnonzero(self.is_answer).max(initial=0))
 
 
-Groups = dict[str, list[Tokenized]]
-"""The conversations of each client."""
-
-
-class ChatUnits(NamedTuple):
-    """The conversations of each unit. A person has a unit at each client."""
-
-    conversations: list[list[Tokenized]]
-    hashes: np.ndarray  # [units] uint64
-    clients: np.ndarray  # [units] int64
-
-
-def chat_units(
-    groups: Mapping[str, Sequence[Tokenized]], persons: Mapping[int, str] | None
-) -> ChatUnits:
-    """Returns the units of the clients' conversations. `persons` has the name of each
-    conversation's person, by the `id` of its tokens (None: each conversation is a unit)."""
-    owned = [(client, each) for client, own in enumerate(groups.values()) for each in own]
-    if persons is None:
-        names = [ascii(name).encode() for name in groups]
-        contents = (names[client] + b"".join(x.tobytes() for x in each) for client, each in owned)
-        hashes = numbered(hashes_of(contents))
-    else:
-        hashes = hashes_of_persons(persons[id(tokens)] for _, (tokens, _) in owned)
-    units: dict[tuple[int, int], list[Tokenized]] = {}
-    for (client, conversation), unit in zip(owned, hashes.tolist(), strict=True):
-        units.setdefault((client, unit), []).append(conversation)
-    return ChatUnits(
-        list(units.values()),
-        np.array([unit for _, unit in units], np.uint64),
-        np.array([client for client, _ in units], np.int64),
-    )
-
+Groups = list[list[Chat]]
+"""The conversations of each client, or of each unit of privacy."""
 
 IGNORED = -1
 """Target of tokens that are no part of an answer."""
@@ -164,32 +145,36 @@ class ChatConfig:
         found, tokenizer = listing.splits(self.file_splits), self._tokenizer()
         records, dropped = Count(noun="conversations"), list[str]()
         account = {"files": listing.count(found), "records": records}
-        by_split, persons, digest = self._read(found, ChatTemplate(tokenizer), account, dropped)
-        if self.context is None and (needed := _last_answer(by_split)) > self.length:
+        chats, digest = self._read(found, ChatTemplate(tokenizer), account, dropped)
+        if self.context is None and (needed := max(c.last_answer for c in chats)) > self.length:
             return replace(self, context=context_for(needed)).load()
-        by_split = {s: self._with_answers(own, s, records, dropped) for s, own in by_split.items()}
-        dropped += self._drop_shared_persons(by_split, persons, records)
-        records.used = sum(len(own) for groups in by_split.values() for own in groups.values())
-        names = sorted({client for groups in by_split.values() for client in groups})
-        groups, notes, units = by_split["train"], found.notes, None
+        by_split = {
+            split: self._with_answers(own, split, records, dropped)
+            for split in SPLITS
+            if (own := [chat for chat in chats if chat.split == split])
+        }
+        dropped += self._drop_shared_persons(by_split, records)
+        records.used = sum(map(len, by_split.values()))
+        names = sorted({chat.client for own in by_split.values() for chat in own})
+        notes, units = found.notes, None
         fraction = 0.0 if "validation" in by_split else self.validation_fraction
         couplings, clients = [PACKING, SPLIT] if self.pack else [SPLIT], None
         if self.person is None and self.unit is None:
-            train, validation = self._split(list(groups.values()), fraction)
+            groups, held_out = self._split(_by_client(by_split["train"]), fraction)
         else:
-            train, validation, units = self._split_units(groups, persons, fraction, notes)
-            couplings, digest = [], hashlib.sha256(f"{digest} {units.digest}".encode()).hexdigest()
-        numbers = np.flatnonzero([client in groups for client in names])
-        train.owners, validation.owners = numbers[train.owners], numbers[validation.owners]
-        given = {
-            split: PackedConversations(
-                [by_split[split].get(client, []) for client in names], self.length, train.is_packed
-            )
-            for split in HELD_OUT
-            if split in by_split
-        }
-        validation = given.get("validation", validation)
-        test = given.get("test", validation)
+            groups, held_out, hashes = self._split_units(by_split["train"], fraction, notes)
+        is_packed = self.pack and self.unit is None
+        of_files = {split: _by_client(own) for split, own in by_split.items()}
+        parts = [groups, of_files.get("validation", held_out), of_files.get("test", [])]
+        sources = [PackedConversations(own, self.length, is_packed) for own in parts]
+        train = sources[0]
+        if self.person is not None or self.unit is not None:
+            of_sequences, meaning = hashes[train.groups], "a line of the file"
+            units = Units("conversation", meaning, of_sequences)
+            if self.person is not None:
+                units = Units.of_persons(self.person, of_sequences)
+            all_units = f"{digest} {units.digest}"
+            couplings, digest = [], hashlib.sha256(all_units.encode()).hexdigest()
         if units is None and self.batch > len(train):
             raise UserError(
                 f"--data.batch {self.batch} is more than the {len(train)} sequences of "
@@ -198,19 +183,17 @@ class ChatConfig:
             )
         if self.files_are_clients or self.client is not None:
             couplings = [coupling.within_clients() for coupling in couplings]
-            clients = NaturalClients(tuple(names), train.owners, validation.owners, test.owners)
+            owners = [np.searchsorted(names, source.clients) for source in sources]
+            tested = owners[2 if "test" in by_split else 1]
+            clients = NaturalClients(tuple(names), owners[0], owners[1], tested)
         example = dict.fromkeys(train[0], ArrayType((self.length,), "int32"))
-        return Dataset(
-            name=name,
-            train=train,
-            validation=validation,
-            test=test,
-            specification=Specification((self.length,), tokenizer.size, example, IGNORED),
-            unit="tokens",
-            tokenizer=tokenizer,
-            digest=digest,
+        return dataset_of_splits(
+            name,
+            sources,
+            Specification((self.length,), tokenizer.size, example, IGNORED),
+            digest,
+            tokenizer,
             raw_digest=with_file_digests(hash_of_bytes(files).hexdigest(), found.by_split()),
-            test_is_validation=test is validation,
             clients=clients,
             couplings=tuple(couplings),
             dropped=tuple(dropped),
@@ -233,16 +216,14 @@ class ChatConfig:
 
     def _read(
         self, found: FileSplits, template: ChatTemplate, account: Account, dropped: list[str]
-    ) -> tuple[dict[str, Groups], dict[int, str], str]:
-        """Returns the conversations of each split that has files, their persons by the `id` of
-        their tokens, and the digest of the files. Adds to the `account` and to `dropped`."""
-        stated: dict[int, str] = {}  # the field `split`, by the `id` of the tokens
+    ) -> tuple[list[Chat], str]:
+        """Returns the conversations, sorted by file split and client, and the digest of the files.
+        Adds to the `account` and to `dropped`."""
         names = self.client, self.person
         fields, read = dict[str, None](), {*names}
-        by_split: dict[str, Groups] = {}
-        content, persons, files, total = hashlib.sha256(), {}, found.clients(), 0
+        content, chats, files = hashlib.sha256(), list[Chat](), found.clients()
         for split, paths in found.by_split().items():
-            groups: Groups = {}
+            own = []
             content.update(b"" if split == "train" else split.encode())
             for path in paths:
                 file = files[path] if self.files_are_clients else ""
@@ -255,53 +236,41 @@ class ChatConfig:
                         account["records"].leave_out("are empty")
                         continue
                     client = file if self.client is None else self._name_in(row, "client", place)
-                    conversation = template.tokens(record, self.max_bytes)
-                    groups.setdefault(client, []).append(conversation)
-                    if self.file_splits and split == "train":
-                        stated[id(conversation[0])] = split_of_name(str(row.get("split"))) or split
-                    if self.person is not None:
-                        persons[id(conversation[0])] = self._name_in(row, "person", place)
-            if not groups:
+                    person = "" if self.person is None else self._name_in(row, "person", place)
+                    may_state = self.file_splits and split == "train"
+                    stated = split_of_name(str(row.get("split"))) if may_state else None
+                    tokens, is_answer = template.tokens(record, self.max_bytes)
+                    own.append(Chat(tokens, is_answer, stated or split, client, person))
+            if not own:
                 raise UserError(
                     f"{self._place(split)} has no conversations: write one in each line"
                 )
-            by_split[split] = dict(sorted(groups.items()))
-            total += sum(map(len, groups.values()))
-        if divides(stated.values()):
-            by_split = _moved(by_split, stated)
-            read.add("split")
+            if split == "train" and divides(chat.split for chat in own):
+                read.add("split")
+            else:
+                own = [chat._replace(split=split) for chat in own]
+            chats += sorted(own, key=lambda chat: chat.client)
         for kind, count in sorted(template.omitted.items()):
             dropped.append(
-                f"the chat template leaves out {kind} in {count} of {total} conversations: to "
-                "train on them, give another one with --data.template"
+                f"the chat template leaves out {kind} in {count} of {len(chats)} conversations: "
+                "to train on them, give another one with --data.template"
             )
         unread = {name: "are no part of a conversation" for name in fields if name not in read}
         account["fields"] = count_fields(len(fields) - len(unread), unread)
-        return by_split, persons, content.hexdigest()
+        return chats, content.hexdigest()
 
     def _place(self, split: str) -> str:
         return self.source if split == "train" else f"the {split} split of {self.source}"
 
-    def _drop_shared_persons(
-        self, by_split: dict[str, Groups], persons: dict[int, str], records: Count
-    ) -> list[str]:
+    def _drop_shared_persons(self, by_split: dict[str, list[Chat]], records: Count) -> list[str]:
         """Removes the training conversations of held-out persons. Returns a sentence on them."""
         if self.person is None or len(by_split) == 1:
             return []
-        owned = [
-            (SPLITS.index(split), id(tokens))
-            for split, groups in by_split.items()
-            for own in groups.values()
-            for tokens, _ in own
-        ]
-        given, keys = np.array(owned).T
-        is_shared, sentences = shared_persons(given, hashes_of_persons(persons[k] for k in keys))
-        shared = set(keys[is_shared].tolist())
-        records.leave_out("have a held-out person", len(shared))
-        kept = {
-            n: [c for c in own if id(c[0]) not in shared] for n, own in by_split["train"].items()
-        }
-        by_split["train"] = {name: own for name, own in kept.items() if own}
+        chats = [chat for own in by_split.values() for chat in own]  # those for training first
+        given = np.array([SPLITS.index(chat.split) for chat in chats])
+        is_shared, sentences = shared_persons(given, hashes_of_persons(c.person for c in chats))
+        records.leave_out("have a held-out person", is_shared.sum())
+        by_split["train"] = list(itertools.compress(by_split["train"], ~is_shared))
         return sentences
 
     def _name_in(self, row: dict[str, Any], option: str, place: str) -> str:
@@ -314,53 +283,45 @@ class ChatConfig:
         return str(name)
 
     def _with_answers(
-        self, groups: Groups, split: str, records: Count, dropped: list[str]
-    ) -> Groups:
+        self, chats: list[Chat], split: str, records: Count, dropped: list[str]
+    ) -> list[Chat]:
         """Returns the conversations with an answer inside the context, and counts the others."""
-
-        def is_kept(is_answer: np.ndarray) -> bool:
-            return bool(is_answer[1 : self.length + 1].any())
-
-        masks = [is_answer for group in groups.values() for _, is_answer in group]
-        answered = [mask for mask in masks if mask[1:].any()]
+        answered = [chat for chat in chats if chat.last_answer]
         if not answered:
             raise UserError(
                 f"no conversation has an answer in {self._place(split)}: add messages with the "
                 "role assistant, whose `weight` is not 0"
             )
-        longest = max(np.flatnonzero(mask)[-1] for mask in answered)
-        kept = [mask for mask in answered if is_kept(mask)]
+        longest = max(chat.last_answer for chat in answered)
+        kept = [chat for chat in answered if chat.is_answer[1 : self.length + 1].any()]
         if not kept:
             raise UserError(
                 f"no conversation has an answer in its first {self.length} tokens: use a longer "
                 f"--data.context, up to {longest}"
             )
         kind = "conversations" if split == "train" else f"{split} conversations"
-        if count := len(masks) - len(answered):
+        if count := len(chats) - len(answered):
             dropped.append(
-                f"{count} of {len(masks)} {kind} are left out: they have no answer to learn"
+                f"{count} of {len(chats)} {kind} are left out: they have no answer to learn"
             )
         late = len(answered) - len(kept)
-        cut = sum(mask[self.length + 1 :].any() for mask in kept)
+        cut = sum(chat.last_answer > self.length for chat in kept)
         records.leave_out("have no answer to learn", count)
         records.leave_out("have their answers beyond --data.context", late)
         if late or cut:
             dropped.append(
-                f"of {len(masks)} {kind}, {late} are left out and {cut} are cut, because "
+                f"of {len(chats)} {kind}, {late} are left out and {cut} are cut, because "
                 f"answers lie beyond --data.context {self.length}: use {longest} to keep all"
             )
-        groups = {name: [c for c in group if is_kept(c[1])] for name, group in groups.items()}
-        if empty := sum(not group for group in groups.values()):
+        clients = {chat.client for chat in chats}
+        if empty := len(clients - {chat.client for chat in kept}):
             dropped.append(
-                f"{empty} of {len(groups)} clients are left out: they have no conversation left"
+                f"{empty} of {len(clients)} clients are left out: they have no conversation left"
             )
-        return {name: group for name, group in groups.items() if group}
+        return kept
 
-    def _split(
-        self, groups: list[list[Tokenized]], fraction: float
-    ) -> tuple["PackedConversations", "PackedConversations"]:
-        """Returns the training and validation sequences. Each client trains on one conversation or
-        more."""
+    def _split(self, groups: Groups, fraction: float) -> tuple[Groups, Groups]:
+        """Returns the training and validation conversations. Each client trains on one or more."""
         train, validation = [], []
         for group in groups:
             end = max(1, len(group) - max(int(fraction > 0), round(fraction * len(group))))
@@ -372,68 +333,59 @@ class ChatConfig:
                 f"{self.source} has only 1 conversation{each} with an answer, so none is left for "
                 "validation: add more"
             )
-        return (
-            PackedConversations(train, self.length, self.pack),
-            PackedConversations(validation, self.length, self.pack),
-        )
+        return train, validation
 
     def _split_units(
-        self, groups: Groups, persons: dict[int, str], fraction: float, notes: list[str]
-    ) -> tuple["PackedConversations", "PackedConversations", Units]:
-        """Returns the training and validation sequences, and the units of the former."""
+        self, chats: list[Chat], fraction: float, notes: list[str]
+    ) -> tuple[Groups, Groups, np.ndarray]:
+        """Returns the training and validation units, and the hashes of the former. A person has a
+        unit at each client."""
         if self.person is not None and self.unit is not None:
             raise UserError("--data.person and --data.unit both choose the unit: leave one out")
-        found = chat_units(groups, None if self.person is None else persons)
-        pack, sources, hashes = self.pack and self.person is not None, [], []
-        for split in split_by_unit(found.hashes, fraction, 0.0, notes)[:2]:
-            source = PackedConversations([found.conversations[i] for i in split], self.length, pack)
-            hashes.append(found.hashes[split[source.owners]])
-            source.owners = found.clients[split[source.owners]]
-            sources.append(source)
         if self.person is None:
-            return sources[0], sources[1], Units("conversation", "a line of the file", hashes[0])
-        return sources[0], sources[1], Units.of_persons(self.person, hashes[0])
+            contents = (
+                ascii(chat.client).encode() + chat.tokens.tobytes() + chat.is_answer.tobytes()
+                for chat in chats
+            )
+            of_chats = numbered(hashes_of(contents))
+        else:
+            of_chats = hashes_of_persons(chat.person for chat in chats)
+        units: dict[tuple[str, int], list[Chat]] = {}
+        for chat, unit in zip(chats, of_chats.tolist(), strict=True):
+            units.setdefault((chat.client, unit), []).append(chat)
+        groups, hashes = [*units.values()], np.array([unit for _, unit in units], np.uint64)
+        train, validation, _ = split_by_unit(hashes, fraction, 0.0, notes)
+        return [groups[i] for i in train], [groups[i] for i in validation], hashes[train]
 
 
-def _last_answer(by_split: dict[str, Groups]) -> int:
-    """Returns the last position at which any conversation has a token of an answer."""
-    groups = (group for split in by_split.values() for group in split.values())
-    masks = (is_answer for group in groups for _, is_answer in group)
-    return max((int(np.flatnonzero(mask).max(initial=0)) for mask in masks), default=0)
-
-
-def _moved(by_split: dict[str, Groups], stated: Mapping[int, str]) -> dict[str, Groups]:
-    """Returns the conversations in the splits that are `stated` for the `id` of their tokens."""
-    moved: dict[str, Groups] = {split: {} for split in SPLITS}
-    for split, groups in by_split.items():
-        for client, own in groups.items():
-            for each in own:
-                moved[stated.get(id(each[0]), split)].setdefault(client, []).append(each)
-    return {split: groups for split, groups in moved.items() if groups}
+def _by_client(chats: list[Chat]) -> Groups:
+    by_name = attrgetter("client")
+    return [list(own) for _, own in itertools.groupby(sorted(chats, key=by_name), by_name)]
 
 
 class PackedConversations(RowSource):
-    """Sequences of `context` tokens, each with one or more conversations of a single client."""
+    """Sequences of `context` tokens, each with one or more conversations of a single group."""
 
-    def __init__(self, clients: Sequence[Sequence[Tokenized]], context: int, pack: bool = True):
-        """Each conversation goes into the first of its client's last sequences that has room."""
-        rows: list[list[Tokenized]] = []
+    def __init__(self, groups: Groups, context: int, pack: bool = True):
+        """Each conversation goes into the first of its group's last sequences that has room."""
+        rows: list[list[tuple[np.ndarray, np.ndarray]]] = []
         used: list[int] = []
         owners: list[int] = []
-        for client, conversations in enumerate(clients):
+        for group, chats in enumerate(groups):
             first = len(rows)
-            for tokens, is_answer in conversations:
+            for tokens, is_answer, *_ in chats:
                 size = min(len(tokens) - 1, context)
                 recent = range(max(first, len(rows) - OPEN_SEQUENCES * pack), len(rows))
                 row = next((row for row in recent if used[row] + size <= context), len(rows))
                 if row == len(rows):
                     rows.append([])
                     used.append(0)
-                    owners.append(client)
+                    owners.append(group)
                 rows[row].append((tokens[: size + 1], is_answer[: size + 1]))
                 used[row] += size
-        self.owners = np.array(owners, np.int64)
-        """Client of each sequence, `[sequences]`."""
+        self.groups = np.array(owners, np.int64)
+        """Group of each sequence, `[sequences]`."""
+        self.clients = [groups[group][0].client for group in owners]
         self.inputs = np.zeros((len(rows), context), np.int32)
         self.targets = np.full_like(self.inputs, IGNORED)
         self.documents = np.zeros_like(self.inputs)

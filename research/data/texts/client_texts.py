@@ -12,7 +12,7 @@ have at least two speeches (1,230 have at least two lines of verse or prose).
 
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -138,24 +138,14 @@ class ScoredOnce(RowSource):
     """The windows of clients, with `weights` of 0 for the targets that repeat another one."""
 
     def __init__(self, windows: ClientWindows):
-        self._windows = windows
-
-    def __len__(self) -> int:
-        return len(self._windows)
+        self._source = windows
 
     def rows(self, indexes: np.ndarray) -> Example:
         """Returns `inputs`, `targets` and float32 `weights`, `[rows, context]` each."""
-        places = np.arange(self._windows.context)
-        ranges = self._windows.new_targets[indexes]  # [rows, 2]
+        places = np.arange(self._source.context)
+        ranges = self._source.new_targets[indexes]  # [rows, 2]
         is_new = (ranges[:, :1] <= places) & (places < ranges[:, 1:])
-        return self._windows.rows(indexes) | {"weights": is_new.astype(np.float32)}
-
-
-def client_windows(
-    clients: tuple[ClientText, ...], split: str, context: int, encode: Callable[[str], np.ndarray]
-) -> ClientWindows:
-    """Returns the windows of a split, ordered by client."""
-    return ClientWindows([encode(getattr(client, split)) for client in clients], context)
+        return self._source.rows(indexes) | {"weights": is_new.astype(np.float32)}
 
 
 FOLDER = "shakespeare-by-role"

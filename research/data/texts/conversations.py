@@ -398,14 +398,11 @@ def template_text(tokenizer: SubwordTokenizer) -> str:
 
 
 class ChatTemplate:
-    """The chat template of a tokenizer, or that of a file."""
+    """The chat template of a tokenizer."""
 
-    def __init__(self, tokenizer: SubwordTokenizer, path: str | None = None):
-        """Raises UserError if the file cannot be read."""
+    def __init__(self, tokenizer: SubwordTokenizer):
         self._tokenizer = tokenizer
         templates: Any = tokenizer.settings.get("chat_template") or PLAIN_TEMPLATE
-        if path is not None:
-            templates = _read_template(path)
         self._templates = {"default": templates}
         if isinstance(templates, list):
             named = {each["name"]: each["template"] for each in templates}

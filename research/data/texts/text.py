@@ -22,7 +22,7 @@ from research.base.cache import cache_folder, read_cached, save_atomically
 from research.base.configuration import Decay, PositiveInt
 from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, TRAINING, declare
 from research.base.paths import PathOr
-from research.data.dataset import SPLITS, Dataset, NaturalClients
+from research.data.dataset import SPLITS, Dataset, NaturalClients, dataset_of_splits
 from research.data.files import finder
 from research.data.files.download import PublishedFile, find
 from research.data.files.file_contents import ending
@@ -31,9 +31,9 @@ from research.data.files.finder import CARD, HELD_OUT, Account, Count, FileSplit
 from research.data.privacy_units import OVERLAP, VOCABULARY, WINDOWS, Units, hashes_of, numbered
 from research.data.source import Example, RowSource, Source
 from research.data.splits import split_by_files, split_by_unit
-from research.data.texts.client_texts import client_windows, read_speeches, split_texts
+from research.data.texts.client_texts import ClientWindows, read_speeches, split_texts
 from research.data.texts.passages import without_trained_passages
-from research.data.texts.text_files import TABLES, FileText, TextReader
+from research.data.texts.text_files import TABLES, FileText, describe_tables, read_file
 from research.data.tokenizers.tokenizer import (
     ByteTokenizer,
     CharacterTokenizer,
@@ -172,24 +172,6 @@ def _units_of(content: FileText, unit: TextUnit, context: int) -> list[str]:
     return [part for document in content.documents for part in divide(document, unit, context)]
 
 
-def private_settings(
-    config: "TextConfig", texts: Mapping[str, FileText], has_clients: bool
-) -> dict[str, Any]:
-    """Returns a tokenizer that is not learned from the `texts`, and the largest unit of which they
-    have enough for a batch. Like the number of examples, that of units counts as public."""
-    settings: dict[str, Any] = {}
-    if config.tokenizer in LEARNED:
-        settings["tokenizer"] = "byte"
-    if config.unit is not None:
-        return settings
-    units: list[TextUnit] = ["document", "paragraph", "line"]
-    # With clients, each file is one, and has no batches of a given size.
-    needed = 10 * len(texts) if has_clients else max(config.batch, 2)
-    counts = ((unit, sum(len(_units_of(t, unit, 0)) for t in texts.values())) for unit in units)
-    unit = next((unit for unit, count in counts if count >= needed), "block")
-    return settings | {"unit": unit}
-
-
 def dataset_of_units(
     config: "TextConfig",
     texts: Mapping[str, FileText],
@@ -241,8 +223,6 @@ def dataset_of_units(
             "a --data.validation-fraction above 0"
         )
     splits = split_parts(kept, notes)
-    has_test = len(splits[2]) > 0
-    splits[2] = splits[2 if has_test else 1]
     joined = np.concatenate(tokens)
     sources = [UnitWindows(joined, (ends - sizes)[own], ends[own], context) for own in splits]
     units = [own[source.units] for own, source in zip(splits, sources, strict=True)]
@@ -251,19 +231,14 @@ def dataset_of_units(
     meaning = MEANINGS[unit].format(size=context + 1)
     if unit == "document" and has_rows:
         meaning = "a row of a table, or a file of plain text"
-    return Dataset(
-        name=config.source,
-        train=sources[0],
-        validation=sources[1],
-        test=sources[2 if has_test else 1],
-        test_is_validation=not has_test,
-        specification=Specification((context,), tokenizer.size, ignored=IGNORED),
-        unit="tokens",
-        tokenizer=tokenizer,
-        digest=Units(unit, "", hashes + given.astype(np.uint64)).digest,
-        clients=NaturalClients(tuple(clients), *(client_of_part[i] for i in units))
-        if has_clients
-        else None,
+    owner_of_part = client_of_part if has_clients else None
+    return dataset_of_splits(
+        config.source,
+        sources,
+        Specification((context,), tokenizer.size, ignored=IGNORED),
+        Units(unit, "", hashes + given.astype(np.uint64)).digest,
+        tokenizer,
+        clients=NaturalClients.of([*clients], owner_of_part, units),
         couplings=(VOCABULARY,) if config.tokenizer in LEARNED else (),
         dropped=(f"{short:,} {unit}s have fewer than 2 tokens",) if short else (),
         notes=tuple(notes),
@@ -387,22 +362,18 @@ class TextConfig:
             raw = with_file_digests(finder.hash_of_bytes(found.names).hexdigest(), found.by_split())
         notes = data.notes
         if found and self.source not in NAMES:
-            notes += tuple(self._reader.notes(found.names))
+            notes += tuple(describe_tables(found.names, self.column))
         return replace(data, account=account | data.account, raw_digest=raw, notes=notes)
-
-    @property
-    def _reader(self) -> TextReader:
-        return TextReader(self.column)
 
     def _load(self, found: FileSplits | None) -> Dataset:
         if self.unit is not None:
             has_clients = self.files_are_clients or self.source == BY_ROLE
-            contents = _texts_of_files(self.source, found, self._reader)
+            contents = _texts_of_files(self.source, found, self.column)
             return dataset_of_units(self, contents, has_clients, self._tokenizer, found)
         if self.source == BY_ROLE:
             return self._load_clients({"train": read_speeches()}, found)
         if self.files_are_clients:
-            return self._load_clients(_lines_of_files(found, self._reader), found)
+            return self._load_clients(_lines_of_files(found, self.column), found)
         texts = self._texts_of_splits(found)
         text, given = texts["train"], {split: texts[split] for split in HELD_OUT if split in texts}
         validation_fraction = 0.0 if "validation" in given else self.validation_fraction
@@ -431,17 +402,24 @@ class TextConfig:
         test = validation
         if test_fraction or "test" in given:
             test = windows("test", text[validation_end:], stride=self.context)
-        data = self._dataset(texts, found, tokenizer, train, validation, test)
+        data = self._dataset(texts, found, tokenizer, [train, validation, test])
         return without_copies(data) if self.source == CLEAN_STDLIB else data
 
     def private_settings(self, has_clients: bool) -> dict[str, Any]:
-        """Returns the settings that a private run changes, with or without clients."""
-        has_clients &= self.files_are_clients or self.source == BY_ROLE
-        texts = _texts_of_files(self.source, self._found(), self._reader, ("train",))
-        settings = private_settings(self, texts, has_clients)
+        """Returns a tokenizer that is not learned from the texts, and the largest unit of which
+        they have enough for a batch. The number of units counts as public, as that of examples."""
+        settings: dict[str, Any] = {"tokenizer": "byte"} if self.tokenizer in LEARNED else {}
         if self.source == CLEAN_STDLIB:  # which passages it leaves out depends on all files
             settings["source"] = "python_stdlib"
-        return settings
+        if self.unit is not None:
+            return settings
+        texts = _texts_of_files(self.source, self._found(), self.column, ("train",))
+        # With clients, each file is one, and has no batches of a given size.
+        has_clients &= self.files_are_clients or self.source == BY_ROLE
+        needed = 10 * len(texts) if has_clients else max(self.batch, 2)
+        units: list[TextUnit] = ["document", "paragraph", "line"]
+        counts = ((unit, sum(len(_units_of(t, unit, 0)) for t in texts.values())) for unit in units)
+        return settings | {"unit": next((unit for unit, n in counts if n >= needed), "block")}
 
     def _found(self) -> FileSplits | None:
         """Returns the files in the order of their names, or None for a published text."""
@@ -462,9 +440,9 @@ class TextConfig:
         if found is None:
             return {"train": read_corpus(self.source)}
         if not found.is_used:
-            return {"train": _joined(_by_name(list(found.names)), self._reader)}
+            return {"train": _joined(_by_name(list(found.names)), self.column)}
         return {
-            split: _joined({found.names[path]: path for path in files}, self._reader)
+            split: _joined({found.names[path]: path for path in files}, self.column)
             for split, files in found.by_split().items()
         }
 
@@ -476,17 +454,18 @@ class TextConfig:
         owners = split_texts(lines["train"], self.validation_fraction, self.test_fraction, given)
         texts = self._texts_of_splits(found)
         tokenizer = self._tokenizer("".join(texts.values()), "".join(o.train for o in owners))
-        train, validation = (
-            client_windows(owners, split, self.context, tokenizer.encode)
-            for split in ("train", "validation")
-        )
-        test = validation
-        if self.test_fraction or "test" in given:
-            test = client_windows(owners, "test", self.context, tokenizer.encode)
+
+        def windows(split: str) -> ClientWindows:
+            return ClientWindows(
+                [tokenizer.encode(getattr(o, split)) for o in owners], self.context
+            )
+
+        train, validation = windows("train"), windows("validation")
+        test = windows("test") if self.test_fraction or "test" in given else validation
         clients = NaturalClients(
             tuple(owner.name for owner in owners), train.owners, validation.owners, test.owners
         )
-        data = self._dataset(texts, found, tokenizer, train, validation, test, clients)
+        data = self._dataset(texts, found, tokenizer, [train, validation, test], clients)
         trained = sum(bool(owner.train) for owner in owners)
         if found is not None and (short := len(lines["train"]) - trained):
             return replace(data, dropped=(f"{short:,} files have too few lines for all splits",))
@@ -497,9 +476,7 @@ class TextConfig:
         texts: dict[str, str],
         found: FileSplits | None,
         tokenizer: Tokenizer,
-        train: Source,
-        validation: Source,
-        test: Source,
+        splits: Sequence[Source],
         clients: NaturalClients | None = None,
     ) -> Dataset:
         from research.models.specification import Specification  # imports JAX
@@ -507,20 +484,16 @@ class TextConfig:
         digest = hashlib.sha256(texts["train"].encode())
         for split in (split for split in HELD_OUT if split in texts):
             digest.update(f"\0{split}\0{texts[split]}".encode())
-        return Dataset(
-            name=self.source,
-            train=train,
-            validation=validation,
-            test=test,
-            specification=Specification(shape=(self.context,), outputs=tokenizer.size),
-            unit="tokens",
-            tokenizer=tokenizer,
-            digest=digest.hexdigest(),
-            test_is_validation=test is validation,
+        return dataset_of_splits(
+            self.source,
+            splits,
+            Specification(shape=(self.context,), outputs=tokenizer.size),
+            digest.hexdigest(),
+            tokenizer,
             notes=tuple(found.notes if found else ()),
             account={"records": Count(sum(map(len, texts.values())), "characters")},
             clients=clients,
-            couplings=(VOCABULARY,) if self.tokenizer in ("character", "bpe") else (),
+            couplings=(VOCABULARY,) if self.tokenizer in LEARNED else (),
         )
 
     def specification(self) -> "Specification":
@@ -631,21 +604,21 @@ def read_corpus(source: str) -> str:
     if source == BY_ROLE:
         speeches = read_speeches().values()
         return "".join(f"{speech}\n" for role_speeches in speeches for speech in role_speeches)
-    return _joined(_by_name(find_texts(source).files), TextReader())
+    return _joined(_by_name(find_texts(source).files), "text")
 
 
-def _joined(files: dict[str, Path], reader: TextReader) -> str:
+def _joined(files: dict[str, Path], column: str) -> str:
     if len(files) == 1:
         [file] = files.values()
-        return reader.read(file).text
+        return read_file(file, column).text
     parts = []
     for name in sorted(files, key=lambda name: hashlib.sha256(name.encode()).digest()):
-        parts += [f"# {name}\n", reader.read(files[name]).text, "\n"]
+        parts += [f"# {name}\n", read_file(files[name], column).text, "\n"]
     return "".join(parts)
 
 
 def _texts_of_files(
-    source: str, found: FileSplits | None, reader: TextReader, splits: Sequence[str] = SPLITS
+    source: str, found: FileSplits | None, column: str, splits: Sequence[str] = SPLITS
 ) -> dict[str, FileText]:
     """Returns the text of each file of some `splits` of a source, or of each role."""
     if source == BY_ROLE:
@@ -654,12 +627,10 @@ def _texts_of_files(
         return {source: FileText([read_corpus(source)])}
     used = {path for split, own in found.by_split().items() if split in splits for path in own}
     names = found.names if found.is_used else found.clients()
-    return {name: reader.read(path) for path, name in names.items() if path in used}
+    return {name: read_file(path, column) for path, name in names.items() if path in used}
 
 
-def _lines_of_files(
-    found: FileSplits | None, reader: TextReader
-) -> dict[str, dict[str, list[str]]]:
+def _lines_of_files(found: FileSplits | None, column: str) -> dict[str, dict[str, list[str]]]:
     """Returns the lines of each split and client. Raises UserError if there are no files."""
     if found is None:
         raise UserError(
@@ -671,7 +642,7 @@ def _lines_of_files(
     for split, files in found.by_split().items():
         for path in files:
             own = lines.setdefault(split, {}).setdefault(clients[path], [])
-            own += reader.read(path).lines
+            own += read_file(path, column).lines
     return lines
 
 

@@ -5,7 +5,6 @@ Tables are JSON Lines, JSON, Parquet, Arrow, CSV and workbooks, with the reader 
 
 import re
 from collections.abc import Collection
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -39,33 +38,25 @@ class FileText(NamedTuple):
         return "".join(f"{line}\n" for line in self.lines) if self.is_table else self.documents[0]
 
 
-@dataclass(frozen=True)
-class TextReader:
-    """The way in which files become texts."""
+def read_file(path: Path, column: str = "text") -> FileText:
+    """Returns the content of a file, or its `column` if it is a table. Raises UserError if it has
+    no such text."""
+    if not _is_table(path):
+        return FileText([read_text(path)])
+    return FileText(documents_in(path, column, "--data.column"), is_table=True)
 
-    column: str = "text"
-    """Column of a table that has the documents."""
 
-    def read(self, path: Path) -> FileText:
-        """Returns the content of a file. Raises UserError if it has no such text."""
-        if not _is_table(path):
-            return FileText([read_text(path)])
-        documents = documents_in(path, self.column, "--data.column")
-        return FileText(documents, is_table=True)
-
-    def notes(self, files: Collection[Path]) -> list[str]:
-        """Returns sentences that say how the tables among some `files` are read."""
-        tables = [path.name for path in files if _is_table(path)]
-        misnamed = [path.name for path in files if ending(path) in TEXT and _has_json_lines(path)]
-        notes = []
-        if tables:
-            notes.append(f"{listed(tables, 3)}: only `{self.column}` of each row is read")
-        if misnamed:
-            notes.append(
-                f"{listed(misnamed, 3)}: read as plain text, with all fields and the syntax of "
-                "JSON; to read only the documents, let the name end in .jsonl"
-            )
-        return list(map(Public, notes))
+def describe_tables(files: Collection[Path], column: str) -> list[str]:
+    """Returns sentences that say how the tables among some `files` are read."""
+    notes = []
+    if tables := [path.name for path in files if _is_table(path)]:
+        notes.append(f"{listed(tables, 3)}: only `{column}` of each row is read")
+    if misnamed := [path.name for path in files if ending(path) in TEXT and _has_json_lines(path)]:
+        notes.append(
+            f"{listed(misnamed, 3)}: read as plain text, with all fields and the syntax of "
+            "JSON; to read only the documents, let the name end in .jsonl"
+        )
+    return list(map(Public, notes))
 
 
 def _is_table(path: Path) -> bool:

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps
 
-from research.data.images.folders import find_images
+from research.data.images.folders import list_images
 from research.data.images.pixels import read_pixels
 from research.data.new_records import NewRecords
 from research.data.schema import Classes, ImageInputs, Schema
@@ -94,9 +94,10 @@ def find(root, *folders):
         (root / folder).mkdir(parents=True, exist_ok=True)
         for number in range(10):
             (root / folder / f"{number}.PNG").touch()
-    notes = []
-    classes, splits = find_images(root, (), 0.1, 0.1, notes=notes)
-    return classes, [len(split) for split in splits], " ".join(notes)
+    images = list_images(root)
+    files = images.account["files"]
+    notes = [*images.notes, *([f"files: {files}"] if files.left_out else [])]
+    return images.classes, [len(split) for split in images.split(0.1, 0.1)], " ".join(notes)
 
 
 @pytest.mark.parametrize(
@@ -122,7 +123,7 @@ def test_a_train_is_also_a_vehicle(tmp_path):
 def test_a_class_may_have_no_test_images(tmp_path):
     classes, sizes, notes = find(tmp_path, "train/cat", "train/dog", "test/dog")
     assert (classes, sizes) == (["cat", "dog"], [18, 2, 10]) and "no images of cat" in notes
-    assert {label for _, label in find_images(tmp_path, (), 0.1, 0.1)[1][2]} == {1}
+    assert {label for _, label in list_images(tmp_path).split(0.1, 0.1)[2]} == {1}
 
 
 def test_what_is_left_out_is_counted(tmp_path):

@@ -1,8 +1,6 @@
 """Images: the published examples in the documented splits, standardized when read."""
 
-import io
 import os
-import tarfile
 
 import numpy as np
 import pytest
@@ -70,12 +68,7 @@ def test_cifar_images_are_converted_to_channels_last():
     records = np.zeros((2, 3073), np.uint8)
     records[1, 0] = 7  # label
     records[1, 1 + 1024 * 2 + 32 * 3 + 4] = 255  # blue, row 3, column 4
-    archive = io.BytesIO()
-    with tarfile.open(fileobj=archive, mode="w:gz") as members:
-        member = tarfile.TarInfo("cifar-10-batches-bin/test_batch.bin")
-        member.size = records.nbytes
-        members.addfile(member, io.BytesIO(records.tobytes()))
-    images, labels = read_cifar(archive.getvalue(), "test_batch.bin")
+    images, labels = read_cifar(records.tobytes())
     assert images.shape == (2, 32, 32, 3) and labels.tolist() == [0, 7]
     assert np.argwhere(images).tolist() == [[1, 3, 4, 2]]
 

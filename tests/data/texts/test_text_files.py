@@ -16,7 +16,7 @@ from research.data import Dataset, TextConfig, read_rows
 from research.data.federated.one_site import read_site
 from research.data.readers import csv_file
 from research.data.texts.conversations import find_conversations, read_records, to_conversation
-from research.data.texts.text_files import TextReader
+from research.data.texts.text_files import read_file
 from research.errors import UserError
 
 DOCUMENTS = [f'Note {number}:\nthe "café", open.' for number in range(20)]
@@ -118,7 +118,7 @@ def test_every_format_keeps_the_white_space(name: str, tmp_path: Path, monkeypat
     monkeypatch.setattr(csv_file, "EXAMINED_ROWS", 20)  # so that Arrow parses the other lines
     table = pd.DataFrame({"prompt": CODE[::-1], "completion": CODE})
     FORMATS[name](table, path := tmp_path / name)
-    assert TextReader("completion").read(path).documents == CODE
+    assert read_file(path, "completion").documents == CODE
     conversations = [to_conversation(row, place) for place, row, _ in read_records(path)]
     texts = [[message["content"] for message in each.messages] for each in conversations]
     assert texts == table.to_numpy().tolist()
@@ -131,7 +131,7 @@ def test_a_space_after_a_comma_can_belong_to_it(
     header: str, expected: list[str], tmp_path: Path
 ) -> None:
     (path := tmp_path / "typed.csv").write_text(f'{header}\n1, "a, b"\n2, " c "\n3, d\n')
-    assert TextReader().read(path).documents == expected
+    assert read_file(path).documents == expected
 
 
 def test_names_in_a_spreadsheet_of_chats_are_no_texts(tmp_path: Path) -> None:
