@@ -115,9 +115,9 @@ def _stored_values(
     shapes = {files.tensors[key].shape: key for key in unused}
     for name, parameter in module.named_parameters():
         is_new = name in tensors and name not in keys
-        if is_new and parameter.ndim > 1 and (key := shapes.get(tuple(parameter.shape))):
+        if is_new and parameter.ndim > 1 and (other := shapes.get(tuple(parameter.shape))):
             raise UserError(
-                f"{name} would keep its initial values, although {key} in {place} has its shape "
+                f"{name} would keep its initial values, although {other} in {place} has its shape "
                 "and no other use: give both one name, or load the weights with PyTorch"
             )
     if unused:  # such as the head of the pretraining task

@@ -152,3 +152,14 @@ def test_scales_that_noise_hides_must_be_stated(tmp_path, fixed_secrets):
 def test_a_short_table_loses_its_total(tmp_path):
     (tmp_path / "t.csv").write_text("name,a\nx,1.5\ny,2\nTotal,3.5\n")
     assert read_table(tmp_path / "t.csv").columns["a"].values.tolist() == [1.5, 2]
+
+
+def test_a_rising_column_must_not_give_sorted_classes_away(tmp_path):
+    random = np.random.default_rng(0)
+    table = pd.DataFrame({"case": 500 + 3 * np.arange(100), "a": random.normal(size=100)})
+    data = CSVConfig(str(tmp_path / "t.csv"), target="ill", batch=8)
+    table.assign(ill=np.arange(100) // 50).to_csv(data.path, index=False)
+    with pytest.raises(UserError, match="`case` seems only to number.*--data.ignore case"):
+        started(data)
+    table.assign(ill=np.arange(100) % 2).to_csv(data.path, index=False)
+    assert "case" in started(data).data.columns

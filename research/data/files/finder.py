@@ -109,6 +109,10 @@ class Public(str):
     """A note about settings or the names of files only, so that a private run can show it."""
 
 
+class Leak(str):
+    """A note that says why held-out scores are too good, and the fix. It refuses a new run."""
+
+
 def count_fields(used: int, others: Mapping[str, str]) -> Count:
     """Returns the account of fields, given the reason for each of the `others`."""
     count = Count(used)

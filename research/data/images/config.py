@@ -365,7 +365,7 @@ def join_clients(name: str, clients: Mapping[str, Dataset]) -> Dataset:
         units=units,
         schema=schema,
         dropped=tuple(f"{name}: {text}" for name, data in clients.items() for text in data.dropped),
-        notes=tuple(f"{name}: {text}" for name, data in clients.items() for text in data.notes),
+        notes=tuple(type(t)(f"{name}: {t}") for name, data in clients.items() for t in data.notes),
         account={
             subject: sum((data.account.get(subject, Count()) for data in clients.values()), Count())
             for subject in first.account.keys() - {"fields"}

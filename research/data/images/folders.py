@@ -28,6 +28,7 @@ from research.data.files.finder import (
     Account,
     Count,
     Found,
+    Leak,
     count_fields,
     find_files,
     split_folders,
@@ -370,8 +371,6 @@ def _present_classes(folder: Path, classes: list[str], are_named: bool) -> list[
 FOLDER = "folder"
 """Value of --data.person if each person has a folder inside a class: `photos/cat/anna/1.png`."""
 
-SHARED_PERSONS = "persons have training and held-out images"
-
 
 class Persons:
     """A rule that names the person of each image in a folder."""
@@ -413,7 +412,7 @@ class Persons:
         hashes = self.hashes([file for split in held_out for file in split])
         if not (shared := len(np.intersect1d(train.hashes, hashes))):
             return []
-        return [f"{shared:,} {SHARED_PERSONS}"]
+        return [Leak(f"{shared:,} persons have training and held-out images: move them together")]
 
     def _name(self, file: Path) -> str:
         if self._named is not None:

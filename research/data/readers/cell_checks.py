@@ -21,7 +21,7 @@ from research.data.readers.columns import (
     describe,
 )
 from research.data.readers.interface import Reading
-from research.data.readers.table import MISSING_VALUES, Column, Fix, parse_number
+from research.data.readers.table import MISSING_VALUES, SEEMS_TO_NUMBER, Column, Fix, parse_number
 from research.data.schema.dates import has_dates
 
 MANY_DOUBTS = 10
@@ -251,7 +251,7 @@ def suspicions(name: str, column: Column, lines: np.ndarray, reading: Reading) -
         )
     elif len(values) >= MIN_ROWS and is_input and _numbers_rows(name, values, high - low):
         yield (
-            f"column `{name}` seems only to number the rows, which can give away the target of a "
+            f"column `{name}` {SEEMS_TO_NUMBER}, which can give away the target of a "
             f"sorted table: leave it out with --data.ignore {quote(name)}"
         )
     elif len(values) >= MIN_ROWS:

@@ -115,6 +115,8 @@ Choose = Callable[[list[str]], Iterable[str]]
 
 MISSING_VALUES = ("", "NA", "N/A", "n/a", "NaN", "nan", "NULL", "null", "#N/A", "?")
 
+SEEMS_TO_NUMBER = "seems only to number the rows"
+
 
 @dataclass(frozen=True)
 class ReadOptions:

@@ -33,6 +33,7 @@ from research.data.tables.examples import (
     doubts_about_split,
     private_schema,
     usable_rows,
+    with_leaks,
     without_row_numbers,
 )
 from research.data.tables.inference import with_all_options
@@ -80,6 +81,7 @@ class TableFile(TableSettings):
         # In a private run, one row must not decide which columns there are.
         if stated.inputs is None and stated.split != "record":
             rows = without_row_numbers(rows, {*self.inputs, *self.categories, self.time})
+            rows = rows if self.inputs or self.time else with_leaks(rows)
         raw, digest = self._digests(stated)
         data = replace(dataset_of(rows, self._completed(), stated, digest), raw_digest=raw)
         if rows.table.splits is None and not (self.time or self.group or self.person):

@@ -21,7 +21,7 @@ from research.base.paths import FilePath
 from research.base.plain_text import quoted
 from research.data.class_weights import ClassWeights
 from research.data.dataset import SPLITS, Dataset, LabeledArrays, NaturalClients, dataset_of_splits
-from research.data.files.finder import split_of_name
+from research.data.files.finder import Leak, split_of_name
 from research.data.privacy_units import (
     SCALING,
     SPLIT,
@@ -36,6 +36,7 @@ from research.data.privacy_units import (
 )
 from research.data.readers.table import (
     MISSING_VALUES,
+    SEEMS_TO_NUMBER,
     Column,
     Fix,
     NeedsOptions,
@@ -319,6 +320,18 @@ def without_row_numbers(rows: Rows, named: Collection[str]) -> Rows:
         notes=tuple(notes),
     )
     return rows._replace(table=table, inputs=replace(rows.inputs, columns=kept))
+
+
+def with_leaks(rows: Rows) -> Rows:
+    """Returns `rows`, whose note on a column of row numbers is a `Leak` if classes are sorted."""
+    is_suspected = any(SEEMS_TO_NUMBER in note for note in rows.table.notes)
+    if not (is_suspected and isinstance(rows.targets, Classes)):
+        return rows
+    labels = texts_of(rows.table.columns[rows.targets.column])
+    if np.count_nonzero(labels[1:] != labels[:-1]) >= len({*labels}):
+        return rows
+    notes = (Leak(note) if SEEMS_TO_NUMBER in note else note for note in rows.table.notes)
+    return rows._replace(table=replace(rows.table, notes=tuple(notes)))
 
 
 def keys_of_split(

@@ -313,11 +313,9 @@ class FirstRound:
                 "folder that `research federate prepare` has written"
             )
         noise = Noise(secrets.token_bytes(KEY_BYTES), schema_noise(self._algorithm))
-        schema, weak = private_schema(self._config.rows(), self._config._completed(), stated, noise)
+        schema = private_schema(self._config.rows(), self._config._completed(), stated, noise)
         columns = [
-            replace(part, count=0 if part.name in weak else count)
-            if isinstance(part, Number)
-            else part
+            replace(part, count=count) if isinstance(part, Number) and part.count != 0 else part
             for part in columns_of(schema)
         ]
         write_private(file, with_columns(schema, columns).to_text().encode())

@@ -188,7 +188,7 @@ def with_noise_after(run_setup: RunSetup, given: Experiment, step: int) -> RunSe
     """Returns the setup of a run that becomes private after `step`. Unless its noise was `given`,
     the remaining steps spend the whole budget."""
     account = run_setup.training.account
-    if account is None or getattr(_privacy(given), "noise_multiplier", 0) is not None:
+    if account is None or getattr(privacy_of(given), "noise_multiplier", 0) is not None:
         return run_setup
     steps = account.steps_per_round * (given.run.steps - step)
     return _with_noise(run_setup, account.budget.noise_for_rest([], account.event, steps))
@@ -196,21 +196,21 @@ def with_noise_after(run_setup: RunSetup, given: Experiment, step: int) -> RunSe
 
 def shares_ledger(first: Experiment, second: Experiment) -> bool:
     """Returns whether two experiments protect the same unit in the same way, if one is private."""
-    return type(_privacy(first)) is type(_privacy(second))
+    return type(privacy_of(first)) is type(privacy_of(second))
 
 
 def with_privacy_of(source: Experiment, experiment: Experiment, *names: str) -> Experiment:
     """Returns `experiment` with some privacy settings of `source`, such as `epsilon`, if both are
     private in the same way."""
-    private = _privacy(source)
+    private = privacy_of(source)
     if not (hasattr(private, "noise_multiplier") and shares_ledger(source, experiment)):
         return experiment
-    return _with_privacy(experiment, **{name: getattr(private, name) for name in names})
+    return with_privacy(experiment, **{name: getattr(private, name) for name in names})
 
 
 def noise_of(experiment: Experiment) -> float | None:
     """Returns the noise multiplier, or None if it is open or the experiment is not private."""
-    return getattr(_privacy(experiment), "noise_multiplier", None)
+    return getattr(privacy_of(experiment), "noise_multiplier", None)
 
 
 def with_releases_of(parent: Experiment, branch: Experiment) -> Experiment:
@@ -244,12 +244,13 @@ def forget_releases_after(folder: RunFolder, step: int) -> None:
 def _with_noise(run_setup: RunSetup, noise: float | None) -> RunSetup:
     if noise is None:
         return run_setup
-    return run_setup.with_experiment(_with_privacy(run_setup.experiment, noise_multiplier=noise))
+    return run_setup.with_experiment(with_privacy(run_setup.experiment, noise_multiplier=noise))
 
 
-def _with_privacy(experiment: Experiment, **settings: float) -> Experiment:
+def with_privacy(experiment: Experiment, **settings: float) -> Experiment:
+    """Returns `experiment` with other `settings` in its `privacy_of`."""
     algorithm: Any = experiment.algorithm
-    private = replace(_privacy(experiment), **settings)
+    private = replace(privacy_of(experiment), **settings)
     algorithm = replace(algorithm, privacy=private) if _has_clients(experiment) else private
     return replace(experiment, algorithm=algorithm)
 
@@ -257,7 +258,7 @@ def _with_privacy(experiment: Experiment, **settings: float) -> Experiment:
 def _noise_for_rest(
     account: Account, saved: Experiment, changed: Experiment, folder: RunFolder
 ) -> float | None:
-    old, new, branches = _privacy(saved), _privacy(changed), _load(folder)
+    old, new, branches = privacy_of(saved), privacy_of(changed), _load(folder)
     step, size = max(complete_steps(folder.checkpoints), default=0), account.steps_per_round
     if step >= changed.run.steps or not all(hasattr(p, "noise_multiplier") for p in (old, new)):
         return None
@@ -286,7 +287,7 @@ def _has_clients(experiment: Experiment) -> bool:
     return getattr(experiment.algorithm, "privacy", None) is not None
 
 
-def _privacy(experiment: Experiment) -> Any:
+def privacy_of(experiment: Experiment) -> Any:
     """Returns the record with the budget and the noise of a private experiment."""
     return getattr(experiment.algorithm, "privacy", None) or experiment.algorithm
 

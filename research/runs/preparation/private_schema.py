@@ -34,6 +34,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import inform
 from research.privacy.keys import RunSecret, derive
 from research.run_folder.storage.folder import read_json
+from research.runs.preparation.privacy_releases import privacy_of, with_privacy
 
 SHARE_OF_EPSILON = 0.3
 """Share of ε that the estimates would cost alone. Composed with the steps of training, they raise
@@ -204,19 +205,14 @@ def report_choices(given: Any, experiment: Experiment) -> None:
 
 def has_private_preparation(experiment: Experiment) -> bool:
     """Returns whether `experiment` lets a private run prepare its data."""
-    settings = getattr(experiment.algorithm, "privacy", None) or experiment.algorithm
-    return bool(getattr(settings, "private_preparation", True))
+    return bool(getattr(privacy_of(experiment), "private_preparation", True))
 
 
 def without_private_preparation(experiment: Experiment) -> Experiment:
     """Returns `experiment`, whose data are prepared only as their own settings say."""
-    algorithm: Any = experiment.algorithm
-    privacy: Any = getattr(algorithm, "privacy", None)
-    if hasattr(privacy, "private_preparation"):
-        algorithm = replace(algorithm, privacy=replace(privacy, private_preparation=False))
-    elif hasattr(algorithm, "private_preparation"):
-        algorithm = replace(algorithm, private_preparation=False)
-    return replace(experiment, algorithm=algorithm)
+    if not hasattr(privacy_of(experiment), "private_preparation"):
+        return experiment
+    return with_privacy(experiment, private_preparation=False)
 
 
 def _local(config: Any) -> Any:

@@ -4,7 +4,7 @@ import numpy as np
 
 from research.base.plain_text import listed
 from research.base.risks import refuse_unless_accepted
-from research.data.images.folders import SHARED_PERSONS
+from research.data.files.finder import Leak
 from research.data.overlap import held_out_in_training
 from research.data.schema import Category, Number
 from research.data.streams import Stream
@@ -59,21 +59,24 @@ def check_stream(setup: RunSetup) -> None:
 
 
 def check_held_out_copies(setup: RunSetup) -> None:
-    """Raises UserError if training sees held-out examples, or their persons. All processes call."""
+    """Raises UserError if training sees held-out examples, or hints at them. All processes call."""
     data = setup.data
     if setup.needs_secret or not setup.training.has_examples:  # ε would not cover such a count
         return
-    causes = [note for note in data.notes if note.endswith(SHARED_PERSONS)]
-    if setup.experiment.distillation is None:  # a student can train on the validation examples
-        causes += on_process_0(lambda: held_out_in_training(data))
-    if causes:
+    for note in data.notes:
+        if isinstance(note, Leak):
+            cause, _, fix = note.rpartition(": ")
+            refuse_unless_accepted("leaked-validation", cause, fix)
+    if setup.experiment.distillation is not None:  # a student can train on validation examples
+        return
+    for copies in on_process_0(lambda: held_out_in_training(data)):
         fix = "remove them from the training data, or hold out others"
-        refuse_unless_accepted("leaked-validation", f"{causes[0]}, so scores are too good", fix)
+        refuse_unless_accepted("leaked-validation", f"{copies}, so scores are too good", fix)
 
 
 def check_private_estimates(setup: RunSetup) -> None:
     """Raises UserError if noise hides the scale or the categories of a column."""
-    schema = setup.data.schema
+    schema = setup.data.schema if setup.training.has_examples else None
     parts = [part for part in schema.parts() if part.origin == "private"] if schema else []
     if weak := [part.name for part in parts if _is_unknown(part)]:
         cause = f"there are too few records to estimate {listed(weak, 10)} under noise"
