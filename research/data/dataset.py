@@ -88,7 +88,11 @@ class LabeledArrays(RowSource):
         self.targets = to_target_type(targets)
         self.mean, self.standard_deviation = mean, standard_deviation
         self._scaling = Scaling(inputs.shape[1:], mean, standard_deviation)
-        self.scale_of_last_axis = self._scaling.scale_of_last_axis
+
+    @property
+    def scale_of_last_axis(self) -> tuple[tuple[float, ...], tuple[float, ...]] | None:
+        """The mean and the deviation as plain numbers, if they vary along no other axis."""
+        return self._scaling.scale_of_last_axis
 
     @classmethod
     def joined(cls, parts: Sequence["LabeledArrays"]) -> "LabeledArrays":
