@@ -107,7 +107,9 @@ def test_a_stranger_with_the_rendezvous_port_runs_nothing(
 ) -> None:
     """The hosts find a program that answers, and wait for the right one instead. Their standby
     worker is ready, and would create `proof` at its first order."""
-    needs = messages.Requirements(dict.fromkeys(AXES, 1), None, None, 1, 1, 10, 100, "digest")
+    needs = messages.Requirements(
+        dict.fromkeys(AXES, 1), None, 1, snapshot_every=10, digest="digest"
+    )
     report = json.dumps({"declared": dataclasses.asdict(needs)})
     program = [sys.executable, "-c", OBEDIENT_WORKER, str(tmp_path), report]
     stranger = Controller(Options(["train", "x.py"], 1, 1, 1), THEIRS, "127.0.0.1", 0)
@@ -162,14 +164,14 @@ def test_only_snapshots_are_sent(
 ) -> None:
     (tmp_path / "secret").write_text("secret")
     with OURS.connect(("127.0.0.1", server.port)) as channel:
-        host_snapshots._request(channel, host_snapshots.Get(name))
+        channel.send(messages.encode(host_snapshots.Get(name)))
         with pytest.raises(OSError):
             channel.read(8, 10)
 
 
 def test_a_file_larger_than_the_memory_is_refused(server: host_snapshots.CopyServer) -> None:
     with OURS.connect(("127.0.0.1", server.port)) as channel:
-        host_snapshots._request(channel, host_snapshots.Put("g1-s2-r0.snapshot", 2**60))
+        channel.send(messages.encode(host_snapshots.Put("g1-s2-r0.snapshot", 2**60)))
         with pytest.raises(OSError):
             channel.read(1, 10)
 

@@ -13,7 +13,6 @@ from research.base.configuration import NonNegativeFloat, PositiveInt, Range
 from research.base.paths import expand_home
 from research.errors import UserError
 from research.hosts.launcher.launch import COMMANDS, SCRIPT, resumed_folder
-from research.hosts.launcher.launch import launch as launch_processes
 from research.hosts.launcher.program import module_command
 from research.hosts.launcher.watchdog import (
     HANG_SECONDS,
@@ -120,6 +119,8 @@ def launch(command: str, parser: Parser, rest: list[str]) -> int:
         for name in ("rendezvous", "status-file"):
             if vars(options)[name.replace("-", "_")] is not None:
                 raise UserError(f"--{name} needs an elastic launch: add --elastic MIN:MAX")
+        from research.hosts.launcher.launch import launch as launch_processes
+
         return launch_processes(options.processes, words, hang_seconds=options.hang_seconds)
     from research.deployment.elastic import launch_elastic
     from research.deployment.elastic.channel import read_secret

@@ -160,15 +160,19 @@ def data(command: str, parser: Parser, rest: list[str]) -> int:
     if options.agree_with:
         if fields or options.to is None:
             raise UserError("--agree-with needs --to FILE, and no other option")
-        from research.data.schema import Schema
-        from research.data.schema.stated import agreed
-
-        schema = agreed({str(file): Schema.read(file) for file in (target, *options.agree_with)})
+        schema = _agreed([target, *options.agree_with])
     else:
         schema = _show(target, fields)
     if options.to is not None:
         _write(schema, options.to)
     return 0
+
+
+def _agreed(files: list[Path]) -> Any:
+    from research.data.schema import Schema
+    from research.data.schema.stated import agreed
+
+    return agreed({str(file): Schema.read(file) for file in files})
 
 
 def _write(schema: Any, file: Path) -> None:
