@@ -36,6 +36,8 @@ MAX_LENGTH = 64
 MAX_DIGITS = 15
 """Maximum number of digits that float64 holds exactly. A division then rounds as `float` does."""
 
+BY_ITSELF = math.inf
+"""Stands for the divisor of a pattern with an exponent, whose cells are parsed one by one."""
 _OTHERS = bytes(set(range(256)) - set(b"0123456789"))
 
 
@@ -61,7 +63,7 @@ def different_texts(cells: Any, keeps_white_space: bool = False) -> Different:
 def by_patterns(cells: Any) -> tuple[Different, np.ndarray] | None:
     """Returns the patterns of an Arrow array, and its numbers with NaN for other cells.
 
-    Returns None if a cell is long, or if a number has an exponent or many digits.
+    Returns None if a cell is long, or if a number has many digits or is infinite.
     """
     filled = cells.fill_null("") if cells.null_count else cells
     _, ends, data = filled.buffers()
@@ -83,7 +85,11 @@ def by_patterns(cells: Any) -> tuple[Different, np.ndarray] | None:
     np.cumsum(lengths, out=ends[1:])
     is_valid = pa.py_buffer(np.packbits(lengths > 0, bitorder="little"))
     digits = _strings(ends, content.translate(None, _OTHERS), is_valid).cast(pa.int64())
-    return patterns, digits.to_numpy(zero_copy_only=False) / np.take(divisors, patterns.codes)
+    numbers = digits.to_numpy(zero_copy_only=False) / np.take(divisors, patterns.codes)
+    # Programs write a few round numbers as 1e+05, which must not slow all others down.
+    rows = np.flatnonzero(np.take(divisors, patterns.codes) == BY_ITSELF)
+    numbers[rows] = [_meaning(text.strip(), False)[0] for text in cells.take(rows).to_pylist()]
+    return (patterns, numbers) if np.isfinite(numbers[rows]).all() else None
 
 
 @functools.lru_cache(maxsize=2**14)
@@ -93,8 +99,10 @@ def _digits_and_divisor(pattern: str) -> tuple[int, float] | None:
     if number is None or math.isnan(number.value):
         is_plain = pattern.lower() not in ("true", "false") and len(digits) <= 18  # of an int64
         return (len(digits), math.nan) if is_plain else None
-    if not 0 < len(digits) <= MAX_DIGITS or re.search(r"[eE][+-]?\d|(?![01])\d", pattern):
+    if not 0 < len(digits) <= MAX_DIGITS or re.search(r"(?![01])\d", pattern):
         return None
+    if re.search(r"[eE][+-]?\d", pattern):
+        return len(digits), BY_ITSELF
     decimals = round(math.log10(int(digits) / abs(number.value))) if number.value else 0
     return len(digits), math.copysign(10**decimals, number.value)
 

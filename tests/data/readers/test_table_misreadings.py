@@ -39,14 +39,14 @@ def written(folder, cells, separator=";"):
 
 def test_patterns_give_the_numbers_of_single_cells():
     draw = random.Random(0)
-    parts = [*"0012599.,", "000", "123", *"-( )€$%x\u00a0"]
+    parts = [*"0012599.,", "000", "123", "e1 ", "E-2 ", *"-( )€$%x\u00a0"]
     cells = ["".join(draw.choices(parts, k=draw.randint(0, 5))) for _ in range(5000)]
     cells = [None if draw.random() < 0.1 else cell for cell in cells]
     numbers = [cell and parse_number(cell.strip()) for cell in cells]
     expected = [number.value if number else np.nan for number in numbers]
     assert np.isfinite(expected).sum() > 1000
     np.testing.assert_array_equal(by_patterns(pa.array(cells)[7:])[1], expected[7:])
-    for others in ("1e5", "0.1234567890123456", "inf", "\u0663"):
+    for others in ("1e999", "0.1234567890123456", "inf", "\u0663"):
         assert by_patterns(pa.array(["1", others])) is None
 
 
