@@ -521,7 +521,7 @@ def _sample_text(run: ActiveRun) -> None:
     if learner.has_own_objective and not learner.structure.is_model:
         return  # only the user knows how to call this module
     tokenizer, tokens = run.setup.data.tokenizer, run.config.sample_tokens
-    if run.is_finished and tokens and tokenizer is not None:
+    if run.is_finished and run.step and tokens and tokenizer is not None:
         run.progress.enter("sampling")
         key = jax.random.key(run.config.seed)
         try:

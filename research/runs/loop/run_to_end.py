@@ -94,7 +94,7 @@ def _restore(run: ActiveRun, restoring: bool) -> None:
     check_devices(setup.mesh)
     run.restore(
         functions.abstract_state,
-        new_state=partial(new_state, setup, with_step=not restoring),
+        new_state=partial(new_state, setup, with_step=not restoring and run.end > 0),
         restoring=restoring,
         model=lambda: functions.single.descriptions,
         first_state=setup.untrained_state,
@@ -110,9 +110,10 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
     """Compiles the step, and records the settings with which the run continues."""
     training, mesh, experiment = run.training, run.setup.mesh, run.setup.experiment
     run.consumed = opening.move_data(run.setup, run.step)
+    has_steps = run.end > 0  # a run without any only stores a model, and its trace finds mistakes
     report_phase("compiling")
     with spinner("compiling"):
-        run.compile()
+        run.compile() if has_steps else training.lower()
     on_explain(lambda: summary(collectives(training.program_text(), mesh.shape)))
     run.resources.callback(on_explain, None)
     if opening.changes_training(experiment):
@@ -122,9 +123,10 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
         opening.record_start(
             experiment, run.consumed, run.step, repeats_evaluation=run.unlogged is not None
         )
+    if has_steps and is_first():
         with spinner("compiling"), errors_as_warnings("step.json was not written"):
             record_step(run.folder, training, mesh, run.step)
-    print_summary(compiled=f"in {training.compiling_seconds:.1f} s")
+        print_summary(compiled=f"in {training.compiling_seconds:.1f} s")
 
 
 def _start(run: ActiveRun) -> Iterator[bool]:

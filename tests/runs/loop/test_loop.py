@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
+import research
 from research.base.run_config import RunConfig
 from research.errors import RunError
 from research.hosts.group.stopping import StopRequest
@@ -214,3 +215,14 @@ def test_a_state_that_is_not_finite_gets_no_snapshot(run: Run) -> None:
     with pytest.raises(RunError):
         run(RunConfig(steps=20), bad={8: metrics(float("nan"))}, snapshots=snapshots)
     assert snapshots.steps == [4]
+
+
+def test_a_run_without_steps_neither_compiles_a_step_nor_samples(tmp_path, capfd):
+    (tmp_path / "text.txt").write_text("the cat sat on the mat. " * 50)
+    data = research.TextConfig(str(tmp_path / "text.txt"), tokenizer="byte", context=8, batch=4)
+    model = research.TransformerConfig(layers=1, width=8, heads=1)
+    run = research.RunConfig(steps=0, directory=str(tmp_path / "run"))
+    folder = research.train(research.Experiment(model=model, data=data, run=run))
+    assert (folder / "checkpoints" / "0").exists()
+    assert not (folder / "sample.txt").exists()
+    assert "compiled " not in "".join(capfd.readouterr())
