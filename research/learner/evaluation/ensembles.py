@@ -141,29 +141,16 @@ class Reliability(NamedTuple):
 # Out-of-distribution detection --------------------------------------------------------------------
 
 
-def auroc(ood: np.ndarray, test: np.ndarray) -> float:
-    """Returns the area under the ROC curve, given the scores `ood` [n] and `test` [m].
+def detection(ood: np.ndarray, test: np.ndarray) -> dict[str, float]:
+    """Returns how well a higher score tells the examples `ood` [n] from those of `test` [m]."""
+    from sklearn import metrics
 
-    This is the probability that a random score in `ood` is higher than one in `test`.
-    """
-    scores = np.concatenate([test, ood])
-    _, value_of, counts = np.unique(scores, return_inverse=True, return_counts=True)
-    ranks = (np.cumsum(counts) - (counts - 1) / 2)[value_of]  # equal scores share their mean rank
-    pairs = ranks[len(test) :].sum() - len(ood) * (len(ood) + 1) / 2
-    return float(pairs / (len(test) * len(ood)))
-
-
-def aupr(ood: np.ndarray, test: np.ndarray) -> float:
-    """Returns the average precision, given the scores `ood` [n] and `test` [m].
-
-    At every threshold, the precision is weighted by the share of `ood` with exactly this score.
-    """
     scores = np.concatenate([ood, test])
     is_ood = np.arange(len(scores)) < len(ood)
-    values, value_of = np.unique(-scores, return_inverse=True)
-    detected = np.bincount(value_of, weights=is_ood, minlength=len(values))
-    selected = np.cumsum(np.bincount(value_of, minlength=len(values)))
-    return float(np.sum(np.cumsum(detected) / selected * detected) / len(ood))
+    return {
+        "auroc": float(metrics.roc_auc_score(is_ood, scores)),
+        "aupr": float(metrics.average_precision_score(is_ood, scores)),
+    }
 
 
 # Diversity of members -----------------------------------------------------------------------------
@@ -325,8 +312,7 @@ def evaluate_ensemble(
             # Equal votes for other classes must tie, but their sums in float64 round differently.
             ood_entropy = select(ood_scores, key).entropy.astype(np.float32)
             test_entropy = selected.entropy.astype(np.float32)
-            summary["auroc"] = auroc(ood_entropy, test_entropy)
-            summary["aupr"] = aupr(ood_entropy, test_entropy)
+            summary |= detection(ood_entropy, test_entropy)
         return summary
 
     numbers = range(len(scores.members.correct))

@@ -7,8 +7,7 @@ from research.learner.evaluation.combination import mixture_weights, stacked, we
 from research.learner.evaluation.ensembles import (
     Reliability,
     Scores,
-    aupr,
-    auroc,
+    detection,
     disagreement,
     divergence,
 )
@@ -68,13 +67,13 @@ def test_auroc_and_aupr_agree_with_their_definitions() -> None:
     generator = np.random.default_rng(1)
     ood, test = generator.integers(8, size=25) / 2 + 1, generator.integers(8, size=40) / 2
     pairs = [(a > b) + (a == b) / 2 for a in ood for b in test]
-    assert auroc(ood, test) == pytest.approx(np.mean(pairs))
+    assert detection(ood, test)["auroc"] == pytest.approx(np.mean(pairs))
     precision = []  # with the score of each OOD example as the threshold
     for threshold in ood:
         true_positives, false_positives = (ood >= threshold).sum(), (test >= threshold).sum()
         precision.append(true_positives / (true_positives + false_positives))
-    assert aupr(ood, test) == pytest.approx(np.mean(precision))
-    assert auroc(test + 9, test) == aupr(test + 9, test) == 1
+    assert detection(ood, test)["aupr"] == pytest.approx(np.mean(precision))
+    assert detection(test + 9, test) == pytest.approx({"auroc": 1, "aupr": 1})
 
 
 def test_disagreement_and_divergence_are_means_over_ordered_pairs() -> None:
