@@ -544,7 +544,9 @@ class Formulas:
 
         replicated = weights.beside_layers if plan.stage > 1 else weights.beside_experts
         own = trained.shard - replicated.shard
-        messages.sums.append(Message(copies, 2 * summed * own, calls))
+        # XLA's CPU backend combines the all-reduces of all gradients.
+        sum_calls = 1 if self._hardware.is_cpu else calls
+        messages.sums.append(Message(copies, 2 * summed * own, sum_calls))
         messages.sums.append(
             Message(("stage", "expert", *copies), 2 * summed * replicated.shard, 1)
         )
