@@ -8,7 +8,8 @@ two calls, every result must have changed as it has in plain JAX on one device.
 A step may have a `vmap` over examples or models, a `scan` over steps, an inner `jit`, `cond`, a
 second loss, Adam or Muon, `MultiSteps`, clipping and a moving average. Masks may be empty, and
 weights may start at zero. It runs in `sharded.jit`, `jax.jit` or `nnx.jit`. With `--jit`, it is
-written with `research.jit` instead. With `--check`, each step of ours must also pass its `check`.
+written with `research.jit` instead, and gets its batch in one of the Python forms of `ARGUMENTS`.
+With `--check`, each step of ours must also pass its `check`.
 """
 
 import argparse
@@ -16,10 +17,12 @@ import json
 import random
 import traceback
 from collections import Counter
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -156,6 +159,47 @@ AROUND = {
     "jit": jax.jit,
 }
 
+# Arguments: the batch in a Python form, whose method `batch` depends on the rules of the `jit`.
+
+
+class Flagged(NamedTuple):
+    arrays: dict
+    skips: bool = True
+    level: int = 1
+
+    def batch(self):
+        factor = jnp.where(~self.skips, 2, 1) + 2**-self.level  # 1 if traced, and else 2.5
+        return self.arrays | {"x": factor * self.arrays["x"]}
+
+
+class Filtered(eqx.Module):
+    arrays: dict
+    activation: object
+    level: int
+
+    def __init__(self, arrays):
+        self.arrays = arrays
+        self.activation = jnp.tanh
+        self.level = 1
+
+    def batch(self):
+        return self.arrays | {"x": self.activation(self.arrays["x"]) + 2**-self.level}
+
+
+@partial(jax.tree_util.register_dataclass, data_fields=["arrays"], meta_fields=[])
+@dataclass
+class Measured:
+    arrays: dict
+
+    def __post_init__(self):
+        self.width = self.arrays["x"].shape[-1]
+
+    def batch(self):
+        return self.arrays | {"x": self.arrays["x"] / self.width}
+
+
+ARGUMENTS = {"flags": Flagged, "equinox": Filtered, "shapes": Measured}
+
 OPTIMIZERS = {
     "sgd": optax.sgd(0.1, momentum=0.9),
     "adam": optax.adam(0.01, eps=1e-3),  # with a smaller ε, rounding decides the signs of steps
@@ -187,6 +231,8 @@ class Draw(NamedTuple):
     optimizer: str = "sgd"
     habits: tuple[str, ...] = ()
     jit: str = "sharded"
+    arguments: str | None = None
+    """The form of the batch, if the step has `research.jit`."""
 
 
 HABITS = ("scan", "two losses", "MultiSteps", "clipping", "average", "empty mask", "zero weights")
@@ -202,6 +248,7 @@ def draw(seed):
         optimizer=choose.choice([*OPTIMIZERS]),
         habits=tuple(habit for habit in HABITS if choose.random() < 0.35),
         jit=choose.choice(["sharded", "sharded", "jax", "jax", "nnx"]),
+        arguments=choose.choice([None, *ARGUMENTS]),
     )
 
 
@@ -231,11 +278,14 @@ def step_of(case, gradients):
     def of_last_batch(state, batches):
         return update(state, jax.tree.map(lambda array: array[-1], batches))
 
-    return partial(jax.lax.scan, update) if "scan" in case.habits else of_last_batch
+    step = partial(jax.lax.scan, update) if "scan" in case.habits else of_last_batch
+    return (lambda state, form: step(state, form.batch())) if case.arguments else step
 
 
 def difference(case):
     """Returns the first result that differs from plain JAX's, or None. Raises a refusal."""
+    if case.jit != "research":
+        case = case._replace(arguments=None)
     numbers = np.random.default_rng(0)
 
     def new(*shape):
@@ -248,6 +298,8 @@ def difference(case):
     calls = [{"x": 3 * new(2, ROWS, *example), "mask": new(2, ROWS) < 0.2} for _ in range(2)]
     if "empty mask" in case.habits:
         calls[0]["mask"][-1] = False
+    if case.arguments:
+        calls = [*map(ARGUMENTS[case.arguments], calls)]
     losses = [partial(masked_loss, errors)]
     if "two losses" in case.habits:
         losses.append(lambda weights, batch: losses[0](weights, {**batch, "x": -batch["x"]}))
@@ -259,7 +311,8 @@ def difference(case):
         return jax.device_get({"state": state, "values": (first, second)})
 
     plain = step_of(case, [jax.value_and_grad(loss, has_aux=True) for loss in losses])
-    expected = results_of(jax.jit(plain), start)
+    replaced = eqx.filter_jit if case.arguments == "equinox" else jax.jit
+    expected = results_of(replaced(plain), start)
 
     if case.jit == "research":
         gradients = [research.value_and_grad(loss, has_aux=True) for loss in losses]
