@@ -140,27 +140,8 @@ def shard(
         >>> round(float(value), 4), gradients[0].shape
         (0.2628, (16, 16))
     """
-    options = Options(
-        mesh=mesh,
-        rules=rules,
-        zero=zero,
-        shard_over_context=shard_over_context,
-        microbatches=microbatches,
-        blocks=blocks,
-        remat=remat,
-        dtype=dtype,
-        kernels=kernels,
-        bfloat16_attention=bfloat16_attention,
-        schedule=schedule,
-        rounds=rounds,
-        recompute=recompute,
-        skip_idle=skip_idle,
-        independent_examples=independent_examples,
-        memory_gb=memory_gb,
-        optimizer=optimizer,
-        network=network,
-        timed=timed,
-    )
+    given = locals()
+    options = Options(**{field.name: given[field.name] for field in fields(Options)})
     others = others or _key_for(loss)
     # Shapes suffice, and keep no array alive.
     example = Example(loss, has_aux, *jax.tree.map(_as_shape, (parameters, batch, others)))

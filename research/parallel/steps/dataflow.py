@@ -20,20 +20,16 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import Jaxpr, JaxprEqn, Var, get_opaque_trace_state
-from jax.sharding import use_abstract_mesh
 
 from research.base import Tree
 from research.errors import place_of_caller
 from research.parallel.jaxprs.bodies import Body, bodies_of, condition_of
-from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
+from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.library.checking.comparison import Call
-from research.parallel.library.losses.explicit_axes import call_with_explicit_axes
-from research.parallel.library.meshes import as_mesh
 from research.parallel.library.whole_steps.mesh_step import Flat
 from research.parallel.steps.gradient import DIFFERENTIATE, Objective
 from research.parallel.steps.lifting import Origin
-from research.parallel.steps.survey import follow_origins
-from research.parallel.weight_rules.own_meshes import NO_MESH
+from research.parallel.steps.survey import follow_origins, trace_step
 
 Sources = int
 """A set of inputs, in which bit n stands for input n. Sets of Python would be slow: after a clip by
@@ -72,7 +68,13 @@ class Dataflow:
 
     def __init__(self, step: Callable[[Call], Tree], call: Flat):
         self.cuts: dict[Hashable, Cut] = {}
-        self.program, self.results = self._traced(step, call)
+
+        def forward(call: Call) -> Tree:
+            with DIFFERENTIATE(partial(self._forward, get_opaque_trace_state())):
+                return step(call)
+
+        traced, self.results = trace_step(forward, call, differentiate=None)
+        self.program: Jaxpr = traced.jaxpr
 
         count = len(call.leaves)
         self.gradient: Sources = 1 << count
@@ -94,18 +96,6 @@ class Dataflow:
         for number, cut in enumerate(self.cuts.values()):
             of_weights = (marks[_mark(number, n)] for n in range(len(cut.weights)))
             cut.origins = [{origin.leaf for origin in found} for found in of_weights]
-
-    def _traced(self, step: Callable[[Call], Tree], call: Flat) -> tuple[Jaxpr, Tree]:
-        def flat_step(*leaves: jax.Array) -> Tree:
-            with DIFFERENTIATE(partial(self._forward, get_opaque_trace_state())):
-                return step(call.call(leaves))
-
-        explicit = partial(call_with_explicit_axes, flat_step, names=[])
-        mesh = as_mesh({}, jax.local_devices()[:1]).abstract_mesh
-        with use_abstract_mesh(NO_MESH), use_abstract_mesh(mesh):
-            trace = make_jaxpr(lambda *leaves: explicit(leaves), return_shape=True)
-            program, results = trace(*map(abstract_value, call.leaves))
-        return program.jaxpr, results
 
     def _forward(self, trace_of_step: object, objective: Objective, weights: Tree) -> Tree:
         """Is the `Differentiate` of this trace."""

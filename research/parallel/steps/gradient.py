@@ -150,14 +150,9 @@ def grad(
         >>> float(research.grad(lambda x: x**2)(3.0))
         6.0
     """
-    options: dict[str, Tree] = {
-        "has_aux": has_aux,
-        "holomorphic": holomorphic,
-        "allow_int": allow_int,
-    }
     if fun is None:
-        return partial(grad, argnums=argnums, **options)
-    with_value = value_and_grad(fun, argnums, **options)
+        return lambda function: grad(function, argnums, has_aux, holomorphic, allow_int)
+    with_value = value_and_grad(fun, argnums, has_aux, holomorphic, allow_int)
 
     @wraps(fun)
     def differentiated(*arguments: Tree, **named: Tree) -> Tree:

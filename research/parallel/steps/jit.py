@@ -210,7 +210,7 @@ class Jit:
             return self._function(*arguments, **named)
         if OUTERMOST.value.is_reference:
             return built(self._reference((arguments, named))(*arguments, **named))
-        if is_tracing() and _has_our_axes():  # a step or a sharded loss around it plans for both
+        if _has_our_axes() and is_tracing():  # a step or a sharded loss around it plans for both
             return self._run_inside(arguments, named)
         return self._on_either_mesh("__call__", self._run, arguments, named)
 
@@ -502,7 +502,7 @@ def _check_shard_maps(call: PureCall) -> None:
         return
     flat = Flat.of(call.step.hidden((call.arguments, call.named), hide_settings))
     try:
-        program = trace_step(call.step.as_written, flat, mesh, differentiate=None)
+        program, _ = trace_step(call.step.as_written, flat, differentiate=None, mesh=mesh)
     except Exception:  # it may need our axes or static numbers, and a mistake shows again later
         return
     for equation in equations_of(program):
@@ -511,4 +511,5 @@ def _check_shard_maps(call: PureCall) -> None:
 
 
 def _has_our_axes() -> bool:
-    return {*AXES} <= {*jax.sharding.get_abstract_mesh().axis_names}
+    names = jax.sharding.get_abstract_mesh().axis_names
+    return bool(names) and {*AXES} <= {*names}

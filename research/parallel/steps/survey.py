@@ -9,7 +9,6 @@ follows the step's arguments to these marks, past casts, updates and loops:
 
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -60,11 +59,14 @@ class Survey(NamedTuple):
 
     program: Jaxpr
     """The step, in which each loss that can be sharded is left out."""
-    results: list[Form]
     losses: dict[Hashable, Loss]
     """The losses by their `key_of`."""
     leaking_loss: str | None = None
     """The line of the first loss, if one stores an array for the step. JAX differentiates all."""
+
+    @property
+    def results(self) -> list[Form]:
+        return [Form(each.shape, each.dtype) for each in map(shape_of, self.program.outvars)]
 
 
 def key_of(loss: TracedLoss) -> Hashable:
@@ -97,14 +99,13 @@ def obstacle_of(loss: TracedLoss) -> str | None:
 def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Survey:
     """Returns the losses of a `step` for the shapes of a `call`."""
     recorder = _Recorder()
-    traced = partial(trace_step, step, call, mesh)
-    closed = traced(recorder)
+    closed, _ = trace_step(step, call, recorder, mesh)
     if recorder.losses and is_traced(closed.consts) and not is_tracing():
         # An array has escaped from the trace of a loss, as through `batch["x"] = flip(x)`. That is
         # allowed under `jax.grad`, which traces only what depends on the weights.
-        program = traced(None).jaxpr
+        closed, _ = trace_step(step, call, None, mesh)
         first, *_ = recorder.losses.values()
-        return Survey(program, _results_of(program), losses={}, leaking_loss=first.place)
+        return Survey(closed.jaxpr, losses={}, leaking_loss=first.place)
     program = closed.jaxpr
 
     structures: list[Tree] = [*map(jax.tree.structure, call.trees())]
@@ -119,23 +120,29 @@ def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Surv
         marked = (marks.get(_mark(number, n)) for n in range(len(loss.traced.closure)))
         origins = [found[0] if found else None for found in marked]
         loss.closure = Closure(origins, structures)
-    return Survey(program, _results_of(program), recorder.losses)
+    return Survey(program, recorder.losses)
 
 
 def trace_step(
     step: Callable[[Call], Tree],
     call: Flat,
-    mesh: AbstractMesh,
     differentiate: Differentiate | None,
-) -> ClosedJaxpr:
-    """Returns the program of a `step` on a `mesh`, for the shapes of a `call`."""
-    shapes = [
-        jax.ShapeDtypeStruct(form.shape, form.dtype, weak_type=form.weak_type)
-        for form in call.signature.forms
-    ]
+    mesh: AbstractMesh | None = None,
+) -> tuple[ClosedJaxpr, Tree]:
+    """Returns the program of a `step` for the shapes of a `call`, and the shapes of its results.
+
+    Without a `mesh`, it is traced for one device, on which it may name any explicit axes.
+    """
+
+    def of_leaves(*leaves: jax.Array) -> Tree:
+        if mesh is None:
+            return call_with_explicit_axes(step, (call.call(leaves),), names=[])
+        return step(call.call(leaves))
+
+    traced_on = as_mesh({}, jax.local_devices()[:1]).abstract_mesh if mesh is None else mesh
     # A mesh can only replace one of its own size, or none.
-    with use_abstract_mesh(NO_MESH), use_abstract_mesh(mesh), DIFFERENTIATE(differentiate):
-        return make_jaxpr(lambda *leaves: step(call.call(leaves)))(*shapes)
+    with use_abstract_mesh(NO_MESH), use_abstract_mesh(traced_on), DIFFERENTIATE(differentiate):
+        return make_jaxpr(of_leaves, return_shape=True)(*map(abstract_value, call.leaves))
 
 
 def forward_program(step: Callable[[Call], Tree], call: Flat) -> ClosedJaxpr:
@@ -147,11 +154,8 @@ def forward_program(step: Callable[[Call], Tree], call: Flat) -> ClosedJaxpr:
             loss, aux = call_with_explicit_axes(objective, (weights,), names=[])
         return (loss, aux), jax.tree.map(lambda w: w * loss.astype(jnp.result_type(w)), weights)
 
-    return trace_step(step, call, as_mesh({}, jax.local_devices()[:1]).abstract_mesh, as_product)
-
-
-def _results_of(program: Jaxpr) -> list[Form]:
-    return [Form(each.shape, each.dtype) for each in map(shape_of, program.outvars)]
+    program, _ = trace_step(step, call, as_product)
+    return program
 
 
 class _Recorder:

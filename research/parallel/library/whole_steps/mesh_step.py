@@ -299,14 +299,13 @@ class MeshStep:
         hide = hide or self._hide
         arguments, named = call
         static = self._static
+        if not static and _has_only_arrays(call):  # this saves most of the time
+            return call
 
         def hidden(argument: Tree, *places: int | str) -> Tree:
             if not static.isdisjoint(places):
                 return as_static(argument)
-            kinds = {*map(type, jax.tree.leaves(argument))}
-            if all(issubclass(kind, ARRAYS) for kind in kinds):  # this saves most of the time
-                return argument
-            return with_contents(hide(argument))
+            return argument if _has_only_arrays(argument) else with_contents(hide(argument))
 
         count = len(arguments)
         positional = tuple(hidden(each, n, n - count) for n, each in enumerate(arguments))
@@ -431,6 +430,10 @@ class MeshStep:
         """Returns a warning if `donate_argnums` would save the traced `step` much memory."""
         advice = advice_to_donate(step, self._static, plan.shardings.of, LARGE_COPY)
         return advice and f"the step holds its old and its new state at once: {advice}"
+
+
+def _has_only_arrays(tree: Tree) -> bool:
+    return all(issubclass(kind, ARRAYS) for kind in {*map(type, jax.tree.leaves(tree))})
 
 
 def _warn_of_clash(mesh: Mesh) -> None:
