@@ -11,7 +11,7 @@ from functools import cache, partial
 from statistics import fmean
 
 from research.base.step_calls import listening_to_steps
-from research.hosts.group.log import errors_as_warnings, spinner
+from research.hosts.group.log import errors_as_warnings, spinner, warn_of_cost
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first
 from research.hosts.launcher.supervision import GROWTH
 from research.run_folder.lifecycle import OpenRun
@@ -153,7 +153,7 @@ def plan_snapshot(loop: OpenRun, snapshots: Snapshots, agenda: Agenda) -> None:
 
     def take() -> None:
         with loop.goodput.saving():
-            snapshots.save(loop.step, loop.state, loop.warn)
+            snapshots.save(loop.step, loop.state)
 
     if snapshots.due(loop.step) or agenda.stops:
         agenda.tasks += [loop.on_snapshot, take]
@@ -189,7 +189,7 @@ def name_slow_process(run: OpenRun) -> None:
     def slowest(record: Record) -> float | None:
         metrics, warning = pace.measure()
         if warning is not None:
-            run.warn(f"step {record['step']}: {warning}")
+            warn_of_cost(f"step {record['step']}: {warning}")
         return metrics.get("slowest_process")
 
     run.resources.enter_context(listening_to_steps(lambda _: pace.follow_call()))

@@ -51,7 +51,6 @@ from research.hosts.group.log import (
     is_notebook,
     log,
     spinner,
-    warn_of_failure,
 )
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest
@@ -82,7 +81,7 @@ from research.run_folder.storage.arrays.state_checks import (
     Worst,
     examine,
 )
-from research.run_folder.storage.arrays.translation import Descriptions, by_path
+from research.run_folder.storage.arrays.translation import by_path
 from research.run_folder.storage.folder import (
     OUTCOME,
     Outcome,
@@ -97,7 +96,6 @@ from research.run_folder.storage.logs.metrics import Medium, Record, Tracker
 from research.run_folder.storage.memory.snapshots import stream_position
 from research.run_folder.storage.remote_runs import address_in, share, steps_at_address
 from research.run_folder.storage.risk_records import record_risks
-from research.run_folder.storage.saving.checkpoint_reader import FirstState, NoFiniteCheckpoint
 from research.run_folder.storage.saving.checkpoint_writer import Attachments
 from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.run_folder.storage.saving.first_ledger import promises_of
@@ -166,17 +164,8 @@ class OpenRun(Recorder):
 
     # Restoring ----------------------------------------------------------------------------------
 
-    def restore(
-        self,
-        abstract: Tree,
-        new_state: Callable[[], Tree],
-        restoring: bool,
-        model: Descriptions = dict,
-        first_state: FirstState = None,
-    ) -> None:
+    def restore(self, abstract: Tree, new_state: Callable[[], Tree], restoring: bool) -> None:
         """Sets `state` and `step`: from a snapshot, from a checkpoint, or else with `new_state`.
-        `Checkpoints.restore` explains `model` and `first_state`.
-
         Raises UserError if the run had checkpoints, and they are gone. Raises RunError if the
         replicas of a new state differ.
         """
@@ -192,7 +181,7 @@ class OpenRun(Recorder):
         dump_stacks_to(folder.stacks)
         report_phase("restoring")
         with spinner("restoring" if restoring else "initializing"):
-            if restoring and (stored := self._newest_state(abstract, model, first_state)):
+            if restoring and (stored := self._newest_state(abstract)):
                 self._continue_from(*stored)
             else:
                 self.state = new_state()
@@ -206,9 +195,7 @@ class OpenRun(Recorder):
             self.write_checkpoint()
             self.checkpoints.wait()
 
-    def _newest_state(
-        self, abstract: Tree, model: Descriptions, first_state: FirstState
-    ) -> tuple[Tree, int] | None:
+    def _newest_state(self, abstract: Tree) -> tuple[Tree, int] | None:
         latest = self.checkpoints.latest()
         snapshot = from_snapshot(
             self.folder, latest, self.identity, abstract, self.order, self.on_reading
@@ -219,31 +206,13 @@ class OpenRun(Recorder):
             self.folder.check_restart()
             return None
         self.on_reading()
-        step, state = self._newest_checkpoint(abstract, model, first_state)
+        step, state = self._newest_checkpoint(abstract)
         log(f"restored step {step}")
         send_report(restored=step, source="checkpoint")
         return state, step
 
-    def _newest_checkpoint(
-        self, abstract: Tree, model: Descriptions, first_state: FirstState
-    ) -> tuple[int, Tree]:
-        """Returns the newest checkpoint without NaN. Earlier releases may have saved others.
-
-        A resume does not initialize the model, so it does not know which arrays began with an
-        infinity or NaN on purpose. It trusts infinities, and NaN that no checkpoint is free of.
-        """
-        warnings: list[str] = []
-        read = partial(self.checkpoints.restore, abstract, model=model, first_state=first_state)
-        try:
-            return read(warnings.append, find_flaw=_first_nan)
-        except NoFiniteCheckpoint as error:
-            warnings = [f"{error}: unless it began so on purpose, start a new run"]
-            step, state = read(warnings.append)
-            self._step_with_nan = step
-            return step, state
-        finally:
-            for warning in warnings:
-                warn_of_failure(warning)
+    def _newest_checkpoint(self, abstract: Tree) -> tuple[int, Tree]:
+        raise NotImplementedError
 
     def _continue_from(self, state: Tree, step: int) -> None:
         self.state = state
@@ -413,7 +382,8 @@ class OpenRun(Recorder):
         return by_path(self.state)
 
     def _fix_for(self, flaw: NotFinite) -> str:
-        raise NotImplementedError
+        advice = self.folder.how_to_continue()
+        return f"lower the learning rate or look at what updates this array, then {advice}"
 
     # What the user sees -------------------------------------------------------------------------
 
@@ -448,7 +418,8 @@ class OpenRun(Recorder):
         raise NotImplementedError
 
 
-def _first_nan(state: Tree) -> NotFinite | None:
+def first_nan(state: Tree) -> NotFinite | None:
+    """Returns the first array of a state that has NaN."""
     for name, worst in examine(by_path(state)).worst.items():
         if worst is Worst.NAN:
             return NotFinite(name, worst)

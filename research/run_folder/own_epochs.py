@@ -398,7 +398,7 @@ class EpochLoop(OwnLoop):
     def _check_batches(self, first_batch: Marks, next_batch: Marks) -> None:
         """Raises UserError if the epoch has other batches than before, unless they are fresh."""
         cursor = self._cursor
-        if not cursor.next_batch or isinstance(cursor.next_batch, int):  # of an earlier release
+        if not cursor.next_batch:
             return
         # A stream of fresh batches has no length, and never begins as it did before.
         is_fresh = not length_hint(self._loader) and all(

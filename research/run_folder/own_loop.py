@@ -31,10 +31,11 @@ from research.base.run_config import RunConfig
 from research.base.step_calls import ReportingState
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.consistency import check_same_run
-from research.hosts.group.log import inform, log, warn_of_failure
+from research.hosts.group.log import log, warn_of_failure
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
 from research.hosts.launcher.supervision import report_phase
+from research.migrations.own_loops import read_beside_arrays
 from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.creation.tracing import TracedState, traced_state
 from research.run_folder.hooks import (
@@ -54,16 +55,14 @@ from research.run_folder.own_metrics import (
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_plans import keep_plans
 from research.run_folder.own_position import OwnPosition
-from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
+from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded
 from research.run_folder.recorder import Agenda, Dispatched, MetricsLogger
 from research.run_folder.resuming.claims import Claims, Source
 from research.run_folder.resuming.detours import Detours
 from research.run_folder.storage.arrays.state_checks import Arrays, NotFinite, Worst, examine
-from research.run_folder.storage.arrays.translation import Descriptions
 from research.run_folder.storage.folder import Outcome, complete_steps
 from research.run_folder.storage.logs.metrics import Record
 from research.run_folder.storage.saving.checkpoint_reader import (
-    FirstState,
     NoFiniteCheckpoint,
     OtherState,
 )
@@ -190,8 +189,10 @@ class OwnLoop(OpenRun):
     is_in_step = False
     """Whether the user's loop has begun a step, and not recorded it."""
     is_over = False
-    _unrestored = ""
-    """Why the position in the data could not be restored, if it could not."""
+    _is_past_record = False
+    """Whether the data and the objects may have the changes of a step that was never recorded."""
+    _wrong_position: tuple[str, str] | None = None
+    """The cause and the fix, if the position in the data could not be restored."""
     batches_to_skip = 0
     """Number of batches that only the script can leave out."""
     is_skip_known = False
@@ -281,9 +282,7 @@ class OwnLoop(OpenRun):
         if restoring:
             self.guard.allow(examine(self._tree.first_numbers(created)).worst)
 
-    def _newest_checkpoint(
-        self, abstract: Tree, model: Descriptions, first_state: FirstState
-    ) -> tuple[int, Tree]:
+    def _newest_checkpoint(self, abstract: Tree) -> tuple[int, Tree]:
         """Returns the newest checkpoint that a save would accept, unlike earlier releases."""
         try:
             return self.checkpoints.restore(
@@ -322,11 +321,13 @@ class OwnLoop(OpenRun):
             parts["data"] = self._position.saved()
         if self._objects:
             parts["objects"] = self._objects.saved()
+        if self._is_past_record:
+            parts["is_past_record"] = True
         return parts
 
     def _continue_from(self, state: Tree, step: int) -> None:
         self.step = step
-        beside = beside_arrays(self.saved_position())
+        beside = read_beside_arrays(self.saved_position())
         notes = Notes.from_json(beside["state"]) if "state" in beside else None
         self.state = self._tree.restored(state, notes)
         detours = Detours.read(self.folder)
@@ -345,22 +346,27 @@ class OwnLoop(OpenRun):
         self._objects.restore(parts.get("objects", {}))
         anchor = parts.get("anchor", {})
         is_useless = anchor.get("lead") or anchor.get("lacks_buffer")  # so we advise to drop `data`
+        fix = "start it with the `data` that it had"
         if "data" in parts and self._position:
             self._position.resume(parts["data"], anchor)
         elif "data" in parts and not is_useless:
-            self._unrestored = f"step {self.step} has a position in its data, but `data` is missing"
+            cause = f"step {self.step} has a position in its data, but `data` is missing"
+            self._wrong_position = cause, fix
         elif self._position:
-            self._unrestored = f"step {self.step} was saved without a position of `data`"
+            self._wrong_position = f"step {self.step} was saved without a position of `data`", fix
+        if parts.get("is_past_record"):
+            cause = f"step {self.step + 1} was left by `break`, and may have used up a batch"
+            self._wrong_position = cause, "put `break` after `run.record` for a new run"
 
     @contextmanager
     def beginning(self) -> Iterator[None]:
         """Lets the loop take steps, and closes their logs. A resume writes nothing before it has
         passed its checks, so that a refusal leaves the folder as it is."""
         self._start_recording(MetricsLogger(self.unit, 1, self.step, 0.0))  # until logs open
-        self._names = MetricNames(self.config, self.step, self.warn)
+        self._names = MetricNames(self.config, self.step)
         self._rare_steps: set[int] = set()  # that are logged besides every `log_every`-th
         self._failure: BaseException | None = None
-        self._lengths: dict[str, int] | None = {}  # of the registered objects, until a warning
+        self._lengths: dict[str, int] = {}  # of the registered objects, at the last `record`
         self._open_metrics: dict[str, ArrayLike] | None = None  # of a step that is not finished
         self._wants_save = False
         self._recorded_at = time.monotonic()
@@ -426,8 +432,8 @@ class OwnLoop(OpenRun):
         self._claims.training.check_script()
         if self.is_over:
             self._claims.training.check_uncalled(self.recorded.state)
-        elif self._unrestored:
-            refuse_other_examples(self._unrestored, "start it with the `data` that it had")
+        elif self._wrong_position:
+            refuse_other_examples(*self._wrong_position)
         elif self._position:
             self._position.check_resume(is_verified=self._claims.examples.knows_next)
 
@@ -454,8 +460,8 @@ class OwnLoop(OpenRun):
         """Yields the numbers of the remaining steps."""
         self.enter_loop()
         while not self.is_over:
+            self._check_late_change()
             self.begin_step()
-            self._warn_of_late_change()
             yield self.step
             self.check_recorded()
 
@@ -464,13 +470,15 @@ class OwnLoop(OpenRun):
         self.is_in_step = True
         self.before_step()
 
-    def _warn_of_late_change(self) -> None:
-        if self._lengths and self._lengths != (lengths := self._objects.lengths()):
-            name = next(name for name in lengths if lengths[name] != self._lengths[name])
-            self.warn(
-                f"`{name}` has changed after `record`, so a resume may lack that: record last"
-            )
-            self._lengths = None
+    def _check_late_change(self) -> None:
+        """Raises UserError if a registered object has changed between `record` and this step."""
+        for name, length in self._objects.lengths().items():
+            if length != self._lengths.get(name, length):
+                is_saved = count() == 1 and self._save_last_step()
+                raise UserError(
+                    f"`{name}` has changed after `record`, so a resume would lack that: change it "
+                    "before `record`" + (f"; step {self.step} is saved" if is_saved else "")
+                )
 
     def check_recorded(self) -> None:
         """Raises UserError if the loop asks for a step without having recorded the one before."""
@@ -487,8 +495,7 @@ class OwnLoop(OpenRun):
         self.take_results(state, metrics)
         if self._position:
             self._position.follow_step()
-        if self._lengths is not None:
-            self._lengths = self._objects.lengths()
+        self._lengths = self._objects.lengths()
         self.finish_step()
 
     def take_results(self, state: Tree, metrics: dict[str, ArrayLike]) -> None:
@@ -563,14 +570,14 @@ class OwnLoop(OpenRun):
             return False
         if not self.is_over:
             if self.step > self._start and not self._is_intact(error):
-                self.warn(
+                warn_of_failure(
                     f"{reason} has ended step {self.step + 1}, which may have changed the recorded "
                     f"state, so {self._what_is_kept()}"
                 )
                 return False
             self._stop_here(reason)
         if not isinstance(error, Preempted):
-            self.warn(f"after {reason}, the loop has ended with {in_one_line(error)}")
+            warn_of_failure(f"after {reason}, the loop has ended with {in_one_line(error)}")
         return True
 
     def _awaited_signal(self) -> str | None:
@@ -676,14 +683,7 @@ class OwnLoop(OpenRun):
                 f"the loop has ended within step {self.step + 1}, which may have overwritten the "
                 f"recorded state, so {self._what_is_kept()}: put `break` after `run.record`"
             )
-        if self.is_in_step and self._position:
-            inform(
-                f"step {self.step + 1} was not recorded, so a resume skips any batch that it took"
-            )
-        if self.is_in_step and self._objects:
-            inform(
-                f"step {self.step + 1} was not recorded, but registered objects have its changes"
-            )
+        self._is_past_record = self.is_in_step and bool(self._position or self._objects)
         self.save()
         self.stop.signal_name = BY_BREAK
 

@@ -1,6 +1,6 @@
 """Checks the metrics of a user's own loop, and tells its evaluations from its other steps."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from typing import cast
 
@@ -13,7 +13,7 @@ from research.base import Tree
 from research.base.configuration import nearest
 from research.base.run_config import RunConfig
 from research.errors import UserError
-from research.hosts.group.log import inform_once
+from research.hosts.group.log import inform, inform_once
 from research.hosts.group.processes import count, to_host
 from research.run_folder.own_tree import NUMBERS, Array
 from research.run_folder.recorder import as_floats
@@ -136,24 +136,23 @@ def criterion_of(config: RunConfig) -> Criterion | None:
 class MetricNames:
     """The names of the metrics that the steps have had since the script began."""
 
-    def __init__(self, config: RunConfig, start: int, warn: Callable[[str], None]):
+    def __init__(self, config: RunConfig, start: int):
         """The run has had `start` steps before."""
         self._config = config
         self._criterion = criterion_of(config)
         self._start = start
-        self._warn = warn
         self._all: set[str] = set()
         self._first_steps: dict[str, int] = {}  # since which each metric was in every step
 
     def add(self, step: int, names: Collection[str]) -> None:
-        """Takes the names of the next step. Warns at an evaluation whose best step is not kept."""
+        """Takes the names of the next step. Says if the best evaluation will not be kept."""
         self._first_steps = {name: self._first_steps.get(name, step) for name in names}
         if self._all.issuperset(names):
             return
         had_evaluation = any(map(_is_evaluation, self._all))
         is_unused = self._config.keep_best == AUTO and not self._criterion
         if is_unused and "validation_loss" in set(names) - self._all:
-            self._warn(
+            inform(
                 'several processes keep no best step unless you pass keep_best="validation_loss", '
                 "and record this metric in all of them"
             )
@@ -163,19 +162,19 @@ class MetricNames:
             return
         self.check_criterion()
         if self._config.keep_best == AUTO and "validation_loss" not in self._all:
-            self._warn(
+            inform(
                 "without a validation_loss, no best step is kept: pass a metric such as "
                 f"{evaluations[0]} as `keep_best`, or None"
             )
 
     def check_criterion(self) -> None:
-        """Warns if the user has named a metric for the best step that no step has had."""
+        """Says if the user has named a metric for the best step that no step has had."""
         if self._config.keep_best == AUTO or not self._criterion:
             return
         name = self._criterion.name
         if name not in self._all:
             hint = nearest(name, sorted(self._all))
-            self._warn(f"no step has recorded {name}, so `keep_best` has kept none: {hint}")
+            inform(f"no step has recorded {name}, so `keep_best` has kept none: {hint}")
 
     def has_evaluation(self, step: int) -> bool:
         """Returns whether the last `step` has a metric that must be logged whenever it is there.

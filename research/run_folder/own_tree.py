@@ -31,6 +31,7 @@ from research.errors import UserError
 from research.hosts.group.consistency import first_difference
 from research.hosts.group.log import inform, warn_of_failure
 from research.hosts.group.processes import count, to_host
+from research.migrations.own_loops import read_beside_arrays
 from research.parallel.library.losses.trees import names_of
 from research.run_folder.own_constants import is_immutable, is_plain, is_same, watches
 from research.run_folder.own_nodes import Fields, Identities, OwnNodes
@@ -87,12 +88,6 @@ class Notes(NamedTuple):
         """Returns the notes of `to_json`."""
         parts = decoded(content)
         return cls(**parts | {"identities": Identities(**parts["identities"])})
-
-
-def beside_arrays(text: str | None) -> dict[str, Tree]:
-    """Returns the JSON of a checkpoint: the notes as `state`, and the loop's other parts."""
-    content = json.loads(text or "{}")
-    return {"data": content} if isinstance(content, list) else content  # of format 10
 
 
 class _Leaf(NamedTuple):
@@ -410,7 +405,7 @@ def _read(folder: RunFolder, step: Step, tree: OwnTree | None) -> tuple[dict[str
         number, arrays = checkpoints.restore(
             tree.abstract, warn_of_failure, only, is_part=True, check_dtypes=check_dtypes
         )
-    return arrays, beside_arrays(checkpoints.saved_position(number))
+    return arrays, read_beside_arrays(checkpoints.saved_position(number))
 
 
 def _in_outline(arrays: dict[str, np.ndarray], beside: Json) -> Tree:

@@ -22,6 +22,7 @@ from research.base.piecewise import Piecewise
 from research.base.run_config import RunConfig
 from research.errors import Diverged, RunError
 from research.hosts.group import failures
+from research.hosts.group.log import inform
 from research.hosts.group.processes import count
 from research.hosts.launcher.supervision import report_step
 from research.hosts.system.network import widen_send_buffers
@@ -77,7 +78,7 @@ class Recorder:
 
     in_flight = IN_FLIGHT
     counted: Sequence[str] = ()
-    """Metrics that count mishaps. A warning is printed when one grows."""
+    """Metrics that count mishaps. A note is printed when one grows."""
 
     def __init__(self, config: RunConfig):
         self.config = config
@@ -172,10 +173,10 @@ class Recorder:
             raise self._diverged(step, metric, values)
         for name in self.counted:
             if (number := values.get(name, 0)) > self._counts.get(name, number):
-                self.warn(f"step {step}: {name.replace('_', ' ')}: {number:.0f} so far")
+                inform(f"step {step}: {name.replace('_', ' ')}: {number:.0f} so far")
             self._counts[name] = number
         if (warning := self._step_warning(values)) is not None:
-            self._warn_ever_more_rarely(step, warning)
+            self._inform_ever_more_rarely(step, warning)
         self.progress.advance(step)
         report_step(step)
         is_logged = is_evaluated or self._is_logged(step)
@@ -190,18 +191,14 @@ class Recorder:
         ended = dispatched.time if dispatched.time > self._waited_until else None
         return self._logger.measure(step, values | self._step_times(step), ended)
 
-    def warn(self, text: str) -> None:
-        """Prints a warning above the live bar."""
-        self.progress.line(f"warning: {text}")
-
-    def _warn_ever_more_rarely(self, step: int, text: str) -> None:
-        """Prints a warning when it occurs for the 1st, 2nd, 4th, 8th, ... time."""
+    def _inform_ever_more_rarely(self, step: int, text: str) -> None:
+        """Prints a note when it occurs for the 1st, 2nd, 4th, 8th, ... time."""
         self._warned[text] += 1
         times = self._warned[text]
         if times == 1:
-            self.warn(f"step {step}: {text}")
+            inform(f"step {step}: {text}")
         elif times.bit_count() == 1:
-            self.warn(f"step {step} ({times} such steps so far): {text}")
+            inform(f"step {step} ({times} such steps so far): {text}")
 
     def _agenda(self) -> Agenda:
         return Agenda(evaluates=False, saves=False, stops=False, tasks=Hooks())

@@ -131,9 +131,10 @@ def measure(size: int, steps: int, every: int | None) -> dict[str, Any]:
         )
         loop = Loop(training, config, RunFolder(folder), NoCheckpoints(), stop)
         loop.state = state
+        loop.step_function = step
         loop.on_step.append(partial(plan_snapshot, loop, writer))
         began = time.perf_counter()
-        loop.train(step, repeat(None), MetricsLogger("examples", 1, 0, 0.0))
+        list(loop.steps(repeat(None), MetricsLogger("examples", 1, 0, 0.0)))
         writer.wait()
         if stop.signal_name:
             raise SystemExit(f"stopped by {stop.signal_name}")

@@ -120,14 +120,14 @@ def test_a_checkpoint_creates_no_object_that_has_behavior():
         objects.restore({"it": [{"class": "list", "items": [hostile]}]})
 
 
-def test_a_change_after_the_record_is_reported_once(tmp_path, capsys):
-    with open_run(tmp_path, 3) as run:
+def test_a_change_after_the_record_is_refused(tmp_path):
+    refusal = "`history` has changed after `record`.*step 1 is saved"
+    with pytest.raises(UserError, match=refusal), open_run(tmp_path, 3) as run:
         run.restore_or(lambda: 0)
         run.register(history=(history := []))
         for number in run:
             run.record(0)
             history.append(number)
-    assert capsys.readouterr().out.count("`history` has changed after `record`") == 1
 
 
 def test_the_first_item_that_no_save_accepts_is_refused_in_its_step(tmp_path):

@@ -294,6 +294,19 @@ def test_a_caught_error_saves_neither_half_a_step_nor_a_diverged_one(tmp_path):
     assert research.run_table(tmp_path)["state"].tolist() == ["diverged"]
 
 
+def test_a_step_that_took_its_batch_before_a_break_is_refused_at_the_resume(tmp_path):
+    with open_run(tmp_path, 9, data=(data := np.random.default_rng(0))) as run:
+        run.restore_or(lambda: 0)
+        for number in run:
+            data.random()
+            if number == 2:
+                break
+            run.record(number)
+    assert saved(tmp_path) == [2]
+    with pytest.raises(UserError, match="step 3 was left by `break`.*changed-examples"):
+        train(tmp_path, 9, lambda: 0, data=data)
+
+
 def test_a_part_of_any_kept_step_is_read_and_the_folder_stays_as_it_is(tmp_path):
     def files():
         return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
@@ -445,7 +458,7 @@ def test_an_evaluation_whose_best_step_is_not_kept_is_reported(
         run.restore_or(lambda: 0)
         for _ in run:
             run.record(0, val_acc=0.5)
-    assert message in capsys.readouterr().out
+    assert message in capsys.readouterr().err
 
 
 def test_a_loop_can_ask_for_a_save_before_or_after_its_record(tmp_path):

@@ -42,8 +42,10 @@ def run(parent, tmp_path, monkeypatch):
     return research.load(shutil.copytree(parent, tmp_path / "run"))
 
 
-def as_of_version_7(run):
-    (run / "consumed.json").unlink()
+@pytest.fixture
+def as_of_version_7(monkeypatch):
+    monkeypatch.setattr("research.runs.preparation.consumed.FIRST_FORMAT", 99)
+    return lambda run: (run / "consumed.json").unlink()
 
 
 def totals(run, unit="examples"):
@@ -54,7 +56,7 @@ def totals(run, unit="examples"):
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_a_budget_counts_the_batches_that_earlier_steps_had(run, is_old):
+def test_a_budget_counts_the_batches_that_earlier_steps_had(run, is_old, as_of_version_7):
     """With batches of 32 from step 0, the budget would have ended before the branch begins."""
     if is_old:
         as_of_version_7(run)
@@ -127,7 +129,7 @@ def test_no_source_repeats_a_sequence_after_new_weights_a_skip_or_a_new_source(m
     assert np.bincount([source for source, _ in last]).tolist() == [4, 4, 4]
 
 
-def test_a_stored_run_keeps_its_batches_and_can_get_new_weights(mixed):
+def test_a_stored_run_keeps_its_batches_and_can_get_new_weights(mixed, as_of_version_7):
     mixed = mixed.replace(weight_schedule={3: (1, 1)})
     whole, run = sequences(research.Stepper(mixed), 12), research.train(mixed)
     recorded = sequences(research.Stepper(run, weights=(1, 2), weight_schedule={}), 6)
@@ -185,10 +187,12 @@ def test_only_evaluations_of_the_same_examples_compete(batches, is_old, best, ru
     assert 6 in [entry.step for entry in read_entries(folder) if entry.score]
 
 
-def test_a_missing_record_is_named(run, capsys):
+def test_a_missing_record_is_refused_unless_that_is_accepted(run):
     (run / "consumed.json").unlink()
-    Consumed.read(RunFolder(run.path), BASE)
-    assert "consumed.json is missing" in capsys.readouterr().err
+    with pytest.raises(UserError, match="consumed.json is missing.*changed-examples"):
+        research.resume(run, steps=8)
+    research.resume(run, steps=8, accept="changed-examples")
+    assert (run / "consumed.json").exists()
 
 
 def test_a_damaged_record_is_named(run):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from research.errors import Diverged, worded
+from research.errors import Diverged
 from research.run_folder.progress import ProgressReport
 from research.run_folder.storage.logs.metrics import Record, outline
 
@@ -98,9 +98,6 @@ class LiveReport(ProgressReport):
         if "validation_accuracy" in record:
             self._accuracy = f"validation accuracy {100 * record['validation_accuracy']:.2f} %"
         self._draw()
-
-    def line(self, text: str) -> None:
-        super().line(worded(text) if text.startswith("warning: ") else text)
 
     def _draw(self) -> None:
         """Replaces the picture, if it is old enough."""

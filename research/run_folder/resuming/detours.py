@@ -6,8 +6,7 @@ Both commands only prepare a folder, since only the script knows its model and i
 from typing import NamedTuple
 
 from research.base.formats import Json
-from research.errors import UserError
-from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder, checking_types, read_json
 
 
 class Detours(NamedTuple):
@@ -22,11 +21,9 @@ class Detours(NamedTuple):
     def read(cls, folder: RunFolder) -> "Detours":
         """Returns the record of a run. Raises UserError if its file is damaged."""
         stored = read_json(path := folder.path / "detours.json")
-        try:
+        with checking_types(path):
             skips = {int(step): int(count) for step, count in stored.get("skips", {}).items()}
             branch_step = None if stored.get("branch_step") is None else int(stored["branch_step"])
-        except (AttributeError, OverflowError, TypeError, ValueError) as error:
-            raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
         return cls(skips, branch_step)
 
     def write(self, folder: RunFolder) -> None:

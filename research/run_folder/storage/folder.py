@@ -219,6 +219,15 @@ def read_lines(
     return objects
 
 
+@contextlib.contextmanager
+def checking_types(path: Path, fix: str = RESTORE) -> Iterator[None]:
+    """Raises UserError if the code that reads the content of a file meets a wrong type."""
+    try:
+        yield
+    except (AttributeError, OverflowError, TypeError, ValueError) as error:
+        raise UserError(f"{path} is damaged ({error}): {fix}") from None
+
+
 def _text_of(path: Path) -> str | None:
     """Returns the text of a file in any of JSON's encodings, or None if there is no such file."""
     try:
@@ -529,7 +538,7 @@ class RunFolder:
             return []
         content = read_json(path)
         number = formats.RUN.check(content[formats.KEY], path)
-        try:
+        with checking_types(path):
             return [
                 {
                     "before": int(e["before"]),
@@ -537,8 +546,6 @@ class RunFolder:
                 }
                 for e in content["earlier"]
             ]
-        except (TypeError, ValueError) as error:
-            raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
 
     def keep_config(self, config: Json, step: int | None = None) -> None:
         """Keeps the `config` of the steps up to `step` (None: the newest checkpoint). Call it
@@ -588,16 +595,15 @@ class RunFolder:
         history = [*previous.pop("earlier", []), previous]
         self.write("environment", {**environment, "earlier": history})
 
+    def starts(self, key: str, read: Callable[[Json], Parsed]) -> list[Parsed]:
+        """Returns what each start has in environment.json under `key`, if any, oldest first."""
+        last = self.read("environment", missing_ok=True)
+        with checking_types(self.path / "environment.json"):
+            return [read(start[key]) for start in (*last.get("earlier", ()), last) if key in start]
+
     def segments(self) -> list[Segment]:
         """Returns the segments of all resumes, oldest first. Versions up to 0.8 recorded none."""
-        last = self.read("environment", missing_ok=True)
-        try:
-            starts = [*last.get("earlier", ()), last]
-            stored = [start["segment"] for start in starts if "segment" in start]
-            return [Segment(str(segment["name"]), int(segment["after"])) for segment in stored]
-        except (TypeError, ValueError) as error:
-            path = self.path / "environment.json"
-            raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
+        return self.starts("segment", lambda each: Segment(str(each["name"]), int(each["after"])))
 
     def why_abandoned(self, checkpoint: Path) -> str:
         """Returns a reason if the run has left the line of one of its checkpoints."""

@@ -18,8 +18,12 @@ from typing import NamedTuple
 
 from research.base import formats
 from research.base.formats import Json
-from research.errors import UserError
-from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
+from research.run_folder.storage.folder import (
+    RunFolder,
+    checking_types,
+    read_json,
+    write_atomically,
+)
 
 LEDGER = "checkpoints.json"
 
@@ -84,10 +88,8 @@ def read_entries(folder: RunFolder) -> list[Entry] | None:
         return None
     content = read_json(path, fix=REPAIR)
     formats.RUN.check(content[formats.KEY], path)
-    try:
+    with checking_types(path, REPAIR):
         entries = [Entry.from_json(entry) for entry in content["checkpoints"]]
-    except (TypeError, ValueError, AttributeError, OverflowError) as error:
-        raise UserError(f"{path} is damaged ({error}): {REPAIR}") from None
     return [entry for entry in entries if entry.reason is not Reason.NEWEST]
 
 

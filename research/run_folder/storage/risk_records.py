@@ -7,10 +7,9 @@ from typing import NamedTuple
 
 from research.base.formats import Json
 from research.base.risks import Risk, accepting
-from research.errors import UserError
 from research.hosts.group.log import print_summary
 from research.hosts.group.processes import is_first
-from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder, checking_types, read_json
 
 RISKS = "risks.json"
 
@@ -31,11 +30,9 @@ class RiskRecord(NamedTuple):
 def read_risks(folder: Path) -> list[RiskRecord]:
     """Returns the risks of a run or an export. Raises UserError if their file is damaged."""
     path = folder / RISKS
-    try:
+    with checking_types(path):
         entries = read_json(path).get("risks", ())
         return [RiskRecord(each["name"], int(each["step"]), each["cause"]) for each in entries]
-    except (TypeError, ValueError) as error:
-        raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
 
 
 def accepting_in(folder: Path, stated: Iterable[str]) -> AbstractContextManager[list[Risk]]:

@@ -20,10 +20,16 @@ import numpy as np
 from flax import nnx
 
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.base import Tree
 from research.base.formats import Json
 from research.data.streams import StreamBatches
 from research.errors import BudgetReached, UserError, in_one_line
-from research.hosts.group.log import errors_as_warnings, inform
+from research.hosts.group.log import (
+    errors_as_warnings,
+    inform,
+    warn_of_cost,
+    warn_of_failure,
+)
 from research.hosts.group.processes import is_first, on_process_0, to_host
 from research.hosts.group.stopping import BY_CALLBACK, PhaseStopped, StopRequest, stop_point
 from research.learner.objectives import switches_fields
@@ -37,6 +43,7 @@ from research.models.wrapping.sharding_annotations import (
 from research.parallel.spmd.mesh import platform
 from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.hooks import add_metric, attach_folder_features, take_snapshots
+from research.run_folder.lifecycle import first_nan
 from research.run_folder.recorder import Agenda, Hooks, first_not_finite
 from research.run_folder.storage.folder import RunFolder, read_json
 from research.run_folder.storage.logs.kept_steps import AUTO, PREFIX, Criterion
@@ -45,6 +52,7 @@ from research.run_folder.storage.logs.metrics import (
     Record,
     as_result,
 )
+from research.run_folder.storage.saving.checkpoint_reader import NoFiniteCheckpoint
 from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.run_folder.timing.pace import NOTABLE
 from research.run_folder.timing.profiler import Tracer
@@ -93,6 +101,30 @@ class ActiveRun(Loop):
 
         self.on_restore: Hooks[ActiveRun] = Hooks()  # the state is there, and steps are left
 
+    def _newest_checkpoint(self, abstract: Tree) -> tuple[int, Tree]:
+        """Returns the newest checkpoint without NaN. Earlier releases may have saved others.
+
+        A resume does not initialize the model, so it does not know which arrays began with an
+        infinity or NaN on purpose. It trusts infinities, and NaN that no checkpoint is free of.
+        """
+        warnings: list[str] = []
+        read = partial(
+            self.checkpoints.restore,
+            abstract,
+            model=lambda: self.training.functions.single.descriptions,
+            first_state=self.setup.untrained_state,
+        )
+        try:
+            return read(warnings.append, find_flaw=first_nan)
+        except NoFiniteCheckpoint as error:
+            warnings = [f"{error}: unless it began so on purpose, start a new run"]
+            step, state = read(warnings.append)
+            self._step_with_nan = step
+            return step, state
+        finally:
+            for warning in warnings:
+                warn_of_failure(warning)
+
     def compile(self) -> None:
         """Prepares the steps. Raises UserError if the experiment allows none."""
         self.step_function = self.training.compile()
@@ -139,7 +171,7 @@ class ActiveRun(Loop):
 def attach_features(run: ActiveRun) -> None:
     """Attaches the hooks of every run. Those whose feature is off do nothing."""
     run.training.reading = run.config.data_threads, run.config.data_processes
-    run.on_restore += [_continue_format_1, _begin_private_steps]
+    run.on_restore += [lambda _: prepare_to_continue(run.setup, run.folder), _begin_private_steps]
     attach_folder_features(run)
     if is_first():
         run.on_start += [_keep_source, _forget_keys, _call_user]
@@ -149,10 +181,6 @@ def attach_features(run: ActiveRun) -> None:
     run.on_start += [_look_inside, _measure_steps]
     run.on_end += [_record_spent_budget, _sample_text]
     run.on_finish += [_draw_examples, _stop_at_budget]
-
-
-def _continue_format_1(run: ActiveRun) -> None:
-    prepare_to_continue(run.setup, run.folder)
 
 
 # Privacy ------------------------------------------------------------------------------------------
@@ -327,7 +355,9 @@ def _score_tasks(run: ActiveRun) -> None:
             try:
                 scores = task.scores(scorer)
             except Exception as error:
-                run.warn(f"step {run.step}: {task.name} was not scored ({in_one_line(error)})")
+                warn_of_failure(
+                    f"step {run.step}: {task.name} was not scored ({in_one_line(error)})"
+                )
                 if task.reports(criterion):  # an evaluation without this metric would end the run
                     results[criterion] = math.nan
             else:
@@ -430,7 +460,7 @@ def count_skipped(loop: Loop, skipped: SkippedBatches, step: int, values: dict[s
         for name in [name for name in values if not math.isfinite(values[name])]:
             del values[name]
         so_far = f"{len(skipped)} so far (see {SKIPPED})"
-        loop.warn(f"step {step}: skipped a batch that is not finite, {so_far}")
+        inform(f"step {step}: skipped a batch that is not finite, {so_far}")
     if not first_not_finite(values):
         values["batches_skipped"] = len(skipped)
 
@@ -454,7 +484,7 @@ def _follow_stream(run: ActiveRun) -> None:
     def stop_at_end(agenda: Agenda) -> None:
         if batches.end:
             agenda.evaluates = agenda.saves = agenda.stops = True
-            run.warn(
+            inform(
                 f"the stream ends after step {run.step} of {run.end}, and so does the run "
                 f"({batches.end}): --data.epochs reads it several times"
             )
@@ -484,7 +514,7 @@ def _watch_data(run: ActiveRun) -> None:
             has_warned = True
             advice = workers.advice(run.training.batches)
             share = f"{100 * waited / (now - began):.0f} %"
-            run.warn(f"step {run.step}: the run waits for data {share} of its time: {advice}")
+            warn_of_cost(f"step {run.step}: the run waits for data {share} of its time: {advice}")
 
     run.on_step.append(check)
 
@@ -529,7 +559,7 @@ def _sample_text(run: ActiveRun) -> None:
                 stop_point()
                 [text] = texts_of(run.training.functions, run.state, tokenizer, [""], tokens, key)
         except PhaseStopped:
-            run.warn(
+            inform(
                 f"the sample is left out: `research sample "
                 f"{shlex.quote(run.folder.place)}` prints one"
             )

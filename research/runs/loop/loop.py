@@ -11,9 +11,7 @@ Everything else is attached to the loop as a hook (see `research.runs.loop.hooks
 
 import json
 import math
-import shlex
 import time
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -25,13 +23,12 @@ import numpy as np
 from research.algorithms import Training
 from research.base.run_config import RunConfig
 from research.errors import Diverged, RunError, UserError
-from research.hosts.group.log import errors_as_warnings
+from research.hosts.group.log import errors_as_warnings, warn_of_cost
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import PhaseStopped, StopRequest, stop_point
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.run_folder.lifecycle import NOT_FINITE, OpenRun
 from research.run_folder.recorder import Agenda, Hooks, MetricsLogger, Recorder, State, as_floats
-from research.run_folder.storage.arrays.state_checks import NotFinite
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.metrics import Record, kept, remove_records_after
 from research.run_folder.storage.saving.checkpoints import Checkpoints
@@ -39,7 +36,7 @@ from research.run_folder.timing.pace import Pace
 from research.runs.loop.probe import LayerLog, Probe, Sample
 
 COUNTED = ("replicas_dropped", "clients_dropped", "examples_dropped", "members_frozen")
-"""Metrics that count excluded models, clients or examples. A warning is printed when one grows."""
+"""Metrics that count excluded models, clients or examples. A note is printed when one grows."""
 
 StepFunction = Callable[[State, Any], tuple[State, Any]]
 
@@ -99,7 +96,7 @@ class Steps(Recorder):
     def _step_times(self, step: int) -> dict[str, float]:
         step_times, warning = self._pace.measure()
         if warning is not None:
-            self.warn(f"step {step}: {warning}")
+            warn_of_cost(f"step {step}: {warning}")
         return step_times
 
     def _stops_without_batch(self) -> bool:
@@ -128,19 +125,6 @@ class Loop(Steps, OpenRun):
         """An evaluation is logged. Hooks also learn whether its step is saved."""
         self.on_divergence: Hooks[int, dict[str, Any]] = Hooks()
         """A step is not finite. Hooks can add the `layer` and a `finding` to its report."""
-
-    def train(
-        self,
-        step_function: StepFunction,
-        feed: Iterator[Any],
-        logger: MetricsLogger,
-        unlogged: Record | None = None,
-    ) -> None:
-        """Takes all steps until `end`, or until a request to stop."""
-        self.step_function = step_function
-        self.accept_first_state()
-        self.begin(logger, unlogged)
-        deque(self.steps(feed, logger), maxlen=0)
 
     def begin(self, logger: MetricsLogger, unlogged: Record | None) -> None:
         """Completes the current step. `unlogged` is its record, if it still lacks an evaluation."""
@@ -233,14 +217,7 @@ class Loop(Steps, OpenRun):
         return Diverged(
             f"{metric.replace('_', ' ')} is {values[metric]} at step {step}, on the batch of "
             f"examples {examples} (all in {report}); {finding}{self._what_is_kept()}: lower "
-            "the learning rate or look at the examples, then continue with "
-            f"`research resume {shlex.quote(self.folder.place)}`"
-        )
-
-    def _fix_for(self, flaw: NotFinite) -> str:
-        return (
-            "lower the learning rate or look at what updates this array, then continue with "
-            f"`research resume {shlex.quote(self.folder.place)}`"
+            f"the learning rate or look at the examples, then {self.folder.how_to_continue()}"
         )
 
 

@@ -92,13 +92,8 @@ def _restore(run: ActiveRun, restoring: bool) -> None:
     """Gives the run its state."""
     setup, functions = run.setup, run.training.functions
     check_devices(setup.mesh)
-    run.restore(
-        functions.abstract_state,
-        new_state=partial(new_state, setup, with_step=not restoring and run.end > 0),
-        restoring=restoring,
-        model=lambda: functions.single.descriptions,
-        first_state=setup.untrained_state,
-    )
+    create = partial(new_state, setup, with_step=not restoring and run.end > 0)
+    run.restore(functions.abstract_state, create, restoring)
     if restoring:
         run.state = functions.with_settings(run.state)
         with spinner("restoring"):

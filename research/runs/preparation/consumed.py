@@ -8,12 +8,11 @@ import dataclasses
 from typing import Any, NamedTuple
 
 from research.base.piecewise import Piecewise
+from research.base.positions import refuse_other_examples
 from research.data import load_data
 from research.data.corpus.config import Mixture, TokensConfig
-from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import inform_once
-from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
+from research.run_folder.storage.folder import RESTORE, RunFolder, checking_types, read_json
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.parent import Parent
 from research.runs.storage.table import total_parts
@@ -56,17 +55,14 @@ class Consumed(NamedTuple):
     def read(cls, folder: RunFolder, saved: Experiment) -> "Consumed":
         """Returns the record of a run whose settings are `saved`."""
         if stored := read_json(path := folder.path / "consumed.json"):
-            try:
+            with checking_types(path):
                 found = cls(*(stored[name] for name in cls._fields))
                 found.position(0), found.totals(0), dict(found.shares), dict(found.sources)
-            except (TypeError, ValueError) as error:
-                raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
             return found
         if folder.format >= FIRST_FORMAT:
-            inform_once(
-                f"{path} is missing, so the position in the data follows from the present "
-                "settings: if this run has skipped batches, or changed its batch, mixture or data, "
-                f"stop and {RESTORE}"
+            refuse_other_examples(
+                "consumed.json is missing, and the present settings may give another position",
+                RESTORE,
             )
         found, context = cls.planned(saved), _context(saved)  # versions up to 0.7 had other files
         sizes = read_json(folder.path / "batch_sizes.json").get("from_steps", found.batch)

@@ -71,9 +71,6 @@ class _ByHand(Steps):
         del self._batch  # frees its memory on the devices
         return self._record
 
-    def warn(self, text: str) -> None:
-        warn_of_failure(text)
-
     def _skip(self, step: int, values: dict[str, float]) -> None:
         """Removes the metrics of a batch that the optimizer has skipped, or the loop would stop."""
         values.pop(SKIPPED_IN_STEP, None)

@@ -183,15 +183,16 @@ def test_timed_snapshots_cost_a_hundredth_and_few_exchanges(
     assert len(snapshot_files.list_files(tmp_path)) == 2
 
 
-def test_a_full_memory_skips_the_snapshot_with_one_warning(tmp_path, monkeypatch, clock):
+def test_a_full_memory_skips_the_snapshot_with_one_warning(tmp_path, monkeypatch, clock, capsys):
     def fail(*_):
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(snapshots, "_write", fail)
-    writer, lines = TimedSnapshots(tmp_path, IDENTITY, 0, seconds=1, state=np.ones(3), step=0), []
+    writer = TimedSnapshots(tmp_path, IDENTITY, 0, seconds=1, state=np.ones(3), step=0)
     for step in (1, 2):
         clock.now += 5
         assert writer.due(step)
-        writer.save(step, np.ones(3), lines.append)
+        writer.save(step, np.ones(3))
         writer.wait()
+    lines = capsys.readouterr().err.splitlines()
     assert len(lines) == 1 and "No space left" in lines[0] and not list(tmp_path.iterdir())

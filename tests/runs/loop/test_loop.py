@@ -16,7 +16,6 @@ from research.errors import RunError
 from research.hosts.group.stopping import StopRequest
 from research.hosts.launcher.supervision import GROWTH
 from research.run_folder.hooks import plan_snapshot
-from research.run_folder.progress import ProgressReport
 from research.run_folder.recorder import FINITE_METRICS, MetricsLogger
 from research.run_folder.storage.folder import RunFolder
 from research.runs.loop.loop import Loop
@@ -72,17 +71,7 @@ def saved() -> Saved:
 
 
 @pytest.fixture
-def lines() -> list[str]:
-    """The lines that the loop prints."""
-    return []
-
-
-@pytest.fixture
-def run(tmp_path: Path, saved: Saved, lines: list[str]) -> Run:
-    class Lines(ProgressReport):
-        def line(self, text: str) -> None:
-            lines.append(text)
-
+def run(tmp_path: Path, saved: Saved) -> Run:
     def go(
         config: RunConfig,
         start: int = 0,
@@ -94,7 +83,6 @@ def run(tmp_path: Path, saved: Saved, lines: list[str]) -> Run:
         snapshots=None,
     ) -> Ran:
         records = Records()
-        progress = Lines(start, config.steps, "examples", quiet=True)
         with StopRequest() as stop:
 
             def step(state: int, batch: int) -> tuple[int, Metrics]:
@@ -120,11 +108,11 @@ def run(tmp_path: Path, saved: Saved, lines: list[str]) -> Run:
             logger = MetricsLogger("examples", 4, start, 10.0)
             loop = Loop(training, config, RunFolder(tmp_path), saved, stop)
             loop.state = loop.step = start
-            loop.progress = progress
             loop.on_record.append(records.log)
             if snapshots is not None:
                 loop.on_step.append(partial(plan_snapshot, loop, snapshots))
-            loop.train(step, feed(), logger, None)
+            loop.step_function = step
+            list(loop.steps(feed(), logger))
         return Ran(loop.state, loop.step, records.records, saved.steps)
 
     return go
@@ -149,14 +137,14 @@ def test_each_logged_step_is_logged_once_in_order(run: Run) -> None:
 
 @pytest.mark.parametrize("start", [0, 5])
 def test_a_growing_number_of_dropped_replicas_is_a_warning(
-    start: int, run: Run, lines: list[str]
+    start: int, run: Run, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Warnings also appear between logged steps. A resumed run does not repeat earlier ones."""
+    """Notes also appear between logged steps. A resumed run does not repeat earlier ones."""
     counts = {step: metrics() | {"replicas_dropped": 2.0 + (step >= 8)} for step in range(1, 13)}
     counts |= {step: metrics() | {"replicas_dropped": 0.0} for step in range(1, 3)}
     run(RunConfig(steps=12, log_every=6), start=start, bad=counts)
-    told = [f"warning: step {n}: replicas dropped: {c} so far" for n, c in ((3, 2), (8, 3))]
-    assert lines == (told if start == 0 else told[1:])
+    told = [f"note: step {n}: replicas dropped: {c} so far" for n, c in ((3, 2), (8, 3))]
+    assert capsys.readouterr().err.splitlines() == (told if start == 0 else told[1:])
 
 
 def test_with_0_the_run_is_only_evaluated_and_saved_at_the_end(run: Run) -> None:
@@ -198,9 +186,6 @@ def test_a_state_that_is_not_finite_is_never_saved_and_the_error_names_its_examp
 class InMemory(Saved):
     def due(self, step: int) -> bool:
         return step % 4 == 0
-
-    def save(self, step: int, state: Any, warn: Any = None) -> None:
-        super().save(step, state)
 
 
 @pytest.mark.parametrize(("reason", "on_disk"), [("SIGTERM", [5, 6]), (GROWTH, [5])])

@@ -18,7 +18,7 @@ from research.errors import UserError
 from research.experiment import Experiment, RunConfig
 from research.run_folder.pages.html_page import content_of
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.logs.metrics import Curves
+from research.run_folder.storage.logs.metrics import Curves, page_columns
 from research.runs.pages.index_page import write_index
 from research.runs.pages.run_page import RunPage, write_run_page
 from research.runs.pages.server import open_server, write_pages
@@ -98,7 +98,7 @@ def test_long_curves_keep_their_evaluations_and_their_end() -> None:
     records = [{"step": step, "loss": 1 / step} for step in range(1, 100_001)]
     for record in records[999::1000]:
         record["validation_loss"] = record["loss"]
-    columns = Curves(records, 400).columns()
+    columns = page_columns(Curves(records).arrays(), 400)
     assert len(columns["step"]) <= 801
     assert columns["step"][-1] == 100_000 and columns["step"] == sorted(columns["step"])
     assert sum(value is not None for value in columns["validation_loss"]) == 100
@@ -110,7 +110,7 @@ def test_long_curves_are_thinned_evenly_and_keep_their_spikes(max_points):
     for row in (6, 7776, 15_000):
         records[row]["loss"] = 9
     records[1233]["gradient_norm"], records[4320]["loss"] = 50, -1
-    columns = Curves(records, max_points).columns()
+    columns = page_columns(Curves(records).arrays(), max_points)
     steps, losses = columns["step"], dict(zip(columns["step"], columns["loss"], strict=True))
     assert (steps[0], steps[-1]) == (1, 20_000) and len(steps) <= 2 * max_points
     assert max(b - a for a, b in itertools.pairwise(steps)) < 2.1 * 20_000 / max_points

@@ -329,7 +329,7 @@ def test_a_failed_scoring_costs_only_its_scores(
     (tmp_path / "whole_texts.yaml").write_text((tasks / "whole_texts.yaml").read_text())
     options = "--run.tasks failing whole_texts --run.keep-best max:failing/acc"
     run = train(scored(tmp_path, tmp_path, options))
-    assert "warning: step 2: failing was not scored (ZeroDivisionError" in capsys.readouterr().out
+    assert "warning: step 2: failing was not scored (ZeroDivisionError" in capsys.readouterr().err
     first, last = (record for record in metrics(run) if "validation_loss" in record)
     assert math.isnan(first["validation_failing/acc"])
     assert last["validation_failing/acc"] == pytest.approx(sum(1 / n for n in range(1, 7)) / 6)

@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 from research.errors import UserError
 from research.hosts.group.log import inform
 from research.run_folder.storage.disk_errors import matching
-from research.run_folder.storage.folder import RESTORE, RunFolder, complete_steps
+from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.ledger import Entry, Reason, Score, read_entries
 from research.run_folder.storage.logs.metrics import Record, read
 from research.run_folder.storage.remote_runs import fetch_step, steps_at_address
@@ -52,14 +52,7 @@ class Evaluated(NamedTuple):
     @classmethod
     def read(cls, folder: RunFolder) -> list["Evaluated"]:
         """Returns the records of all starts, oldest first. Versions up to 0.9 wrote none."""
-        last = folder.read("environment", missing_ok=True)
-        try:
-            starts = [*last.get("earlier", ()), last]
-            stored = [start["evaluated"] for start in starts if "evaluated" in start]
-            return [cls(int(entry["first_step"]), dict(entry["digests"])) for entry in stored]
-        except (TypeError, ValueError) as error:
-            path = folder.path / "environment.json"
-            raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
+        return folder.starts("evaluated", lambda x: cls(int(x["first_step"]), dict(x["digests"])))
 
 
 def have_same_examples(

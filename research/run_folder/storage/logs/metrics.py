@@ -434,9 +434,7 @@ MAX_POINTS = 600
 class Curves:
     """Collects all records of a run, as a column of numbers for each metric."""
 
-    def __init__(self, records: Iterable[Record] = (), max_points: int | None = MAX_POINTS):
-        """`columns` thins more than twice `max_points` records (None: never)."""
-        self._max_points = max_points
+    def __init__(self, records: Iterable[Record] = ()):
         self._count = 0
         self._columns: dict[str, array[float]] = {}
         self.last: Record = {}
@@ -458,11 +456,6 @@ class Curves:
         """Returns what `read_columns` returns for these records."""
         columns = {name: np.array(column) for name, column in self._columns.items()}
         return columns | {"step": columns.get("step", np.zeros(0)).astype(np.int64)}
-
-    def columns(self, names: Iterable[str] | None = None) -> dict[str, list[float | None]]:
-        """Returns `page_columns` of each metric, or of those in `names`."""
-        chosen = self._columns if names is None else filter(self._columns.__contains__, names)
-        return page_columns({n: np.array(self._columns[n]) for n in chosen}, self._max_points)
 
 
 def page_columns(

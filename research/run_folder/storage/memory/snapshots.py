@@ -27,6 +27,7 @@ import numpy as np
 from research.base import Tree, formats
 from research.base.private_folders import make_private
 from research.hosts.group import processes
+from research.hosts.group.log import warn_of_failure
 from research.hosts.launcher.supervision import report_slow_work, send_report
 from research.hosts.system.cpu import cores
 from research.parallel.layer_stacks.rows import LayerOrder
@@ -94,15 +95,15 @@ class Snapshots:
         """Returns whether a snapshot is taken after `step`."""
         return self.every > 0 and step % self.every == 0
 
-    def save(self, step: int, state: Tree, warn: Callable[[str], None] = lambda line: None) -> None:
+    def save(self, step: int, state: Tree) -> None:
         """Copies this process's part of `state` into memory. The copy is complete at return.
 
-        If the memory is full, or its folder belongs to another user, skips the snapshot, and calls
-        `warn` the first time.
+        If the memory is full, or its folder belongs to another user, skips the snapshot, and warns
+        the first time.
         """
         plan = self._planned(state)
         if plan.writes:
-            self._store(plan, step, map(np.asarray, plan.pieces(state)), warn)
+            self._store(plan, step, map(np.asarray, plan.pieces(state)))
 
     def wait(self) -> None:
         """Waits until the last snapshot is written."""
@@ -117,18 +118,16 @@ class Snapshots:
             self._plan = _Plan(state, self._hosts)
         return self._plan
 
-    def _store(
-        self, plan: "_Plan", step: int, arrays: Iterable[np.ndarray], warn: Callable[[str], None]
-    ) -> None:
+    def _store(self, plan: "_Plan", step: int, arrays: Iterable[np.ndarray]) -> None:
         try:
             make_private(self.folder)
         except OSError as error:
-            self._warn_once(f"there are no snapshots, because {self.folder} {error.strerror}", warn)
+            self._warn_once(f"there are no snapshots, because {self.folder} {error.strerror}")
             return
         part = self.folder / f".g{self._generation}-r{self._rank}.part"
         if len(self._files) >= self._keep and (oldest := self._files.popleft()).exists():
             os.replace(oldest, part)  # reuses memory pages, which is faster than new ones
-        elif not self._has_space(plan, warn):
+        elif not self._has_space(plan):
             return
         header = json.dumps(
             {
@@ -153,26 +152,25 @@ class Snapshots:
             os.replace(part, complete)
         except OSError as error:  # another process has taken the space
             part.unlink(missing_ok=True)
-            self._warn_once(f"a snapshot was not written to {self.folder} ({error.strerror})", warn)
+            self._warn_once(f"a snapshot was not written to {self.folder} ({error.strerror})")
             return
         self._files.append(complete)
         send_report(snapshot=step)
 
-    def _has_space(self, plan: "_Plan", warn: Callable[[str], None]) -> bool:
+    def _has_space(self, plan: "_Plan") -> bool:
         free = shutil.disk_usage(self.folder).free
         if free > plan.bytes * 1.1:
             return True
         self._warn_once(
             f"no space for a snapshot of {plan.bytes / 1e6:.1f} MB in {self.folder} "
             f"({free / 1e6:.1f} MB free)",
-            warn,
         )
         return False
 
-    def _warn_once(self, problem: str, warn: Callable[[str], None]) -> None:
+    def _warn_once(self, problem: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            warn(f"{problem}: a failure loses the steps since the last checkpoint")
+            warn_of_failure(f"{problem}: a failure loses the steps since the last checkpoint")
 
 
 SHARE = 0.01
@@ -231,7 +229,7 @@ class TimedSnapshots(Snapshots):
         self._step_of_decision = step + wait
         return wait == 0
 
-    def save(self, step: int, state: Tree, warn: Callable[[str], None] = lambda line: None) -> None:
+    def save(self, step: int, state: Tree) -> None:
         """Copies this process's part of `state` to the host, and starts to write it."""
         self.wait()
         began = time.monotonic()
@@ -244,7 +242,7 @@ class TimedSnapshots(Snapshots):
         def store() -> None:
             try:
                 if plan.writes:
-                    self._store(plan, step, arrays, warn)
+                    self._store(plan, step, arrays)
             finally:
                 arrays.clear()
                 self._costs.post([step, pause + time.thread_time() * min(load, 1)])
