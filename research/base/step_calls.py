@@ -79,3 +79,6 @@ live_steps: WeakSet[TracedStep] = WeakSet()
 after_traced_step: list[Callable[[TracedStep, object, tuple[Tree, ...], dict[str, Tree]], None]]
 after_traced_step = []
 """The functions that get each such step after its call, with its plan and the user's arguments."""
+
+before_traced_step: list[Callable[[TracedStep, tuple[Tree, ...], dict[str, Tree]], None]] = []
+"""The same before the call, which may then have no plan yet."""

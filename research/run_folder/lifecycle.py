@@ -188,8 +188,6 @@ class OpenRun(Recorder):
                 if restoring:
                     log(f"there is no complete checkpoint: starting again at step {self.step}")
             self.accept_first_state()
-        if restoring:
-            on_process_0(lambda: remove_abandoned(folder))  # `check_restart` has needed them
         if self.step >= self.end and self.step > (self.checkpoints.latest() or 0):
             # It is from a snapshot whose last save has failed, or from the user's own checkpoint.
             self.write_checkpoint()
@@ -237,6 +235,7 @@ class OpenRun(Recorder):
     def taking_steps(self: Self, was_finished: bool) -> Iterator[None]:
         """Opens the logs. After the steps, completes the last checkpoint and stores the outcome."""
         self._segments = shared_segments(self.folder)
+        on_process_0(lambda: remove_abandoned(self.folder))  # only now, since nothing was refused
         self.checkpoints.continue_from(self.step)
         self._record_risks(self.step)
         with _storing_outcome(self, was_finished):

@@ -7,6 +7,7 @@
 import contextlib
 import os
 import shlex
+import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -35,6 +36,7 @@ from research.run_folder.own_plans import read_plans
 from research.run_folder.resuming.detours import Detours
 from research.run_folder.resuming.same_training import refuse_other_training
 from research.run_folder.storage.arrays.orbax_folders import check_name
+from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (
     BRANCHING,
@@ -56,6 +58,9 @@ from research.run_folder.storage.remote_runs import (
     working_folder,
 )
 from research.run_folder.storage.saving.remote_checkpoints import gather_checkpoints
+
+SMALL_FILES_BYTES = 2**26
+"""Space for all that a start writes before its first checkpoint."""
 
 
 class LoopOpening(NamedTuple):
@@ -229,7 +234,9 @@ def locked(folder: RunFolder, place: str | None = None, is_new: bool = False) ->
         locks.enter_context(folder.locked(patience, is_new))
         if not is_new and (folder.path / BRANCHING).exists():
             raise UserError(f"{folder.path} is a branch that has not begun: repeat its command")
-        folder.free_abandoned()
+        folder.free_abandoned(needed=SMALL_FILES_BYTES)
+        for links in matching(folder.path, ".copying-*"):  # to the files of an upload
+            shutil.rmtree(links, ignore_errors=True)
         if is_new and is_first():
             folder.create()  # refuses a run that the last holder of the lock has begun
             if steps := complete_steps(folder.checkpoints):

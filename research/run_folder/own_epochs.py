@@ -20,6 +20,7 @@ import sys
 import zlib
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
+from itertools import chain, islice
 from operator import length_hint
 from typing import TypeVar
 
@@ -44,12 +45,20 @@ from research.run_folder.own_position import of_all_processes
 from research.run_folder.recorder import Agenda
 from research.run_folder.resuming.claims import Source
 from research.run_folder.resuming.detours import Detours
-from research.run_folder.resuming.same_examples import Marks, are_other_examples, marks_of
+from research.run_folder.resuming.same_examples import (
+    Marks,
+    are_other_examples,
+    examples_in,
+    marks_of,
+)
 
 Batch = TypeVar("Batch")
 
 GLOBAL_GENERATORS = ("random", "numpy.random", "torch")
 """The modules with whose random numbers loaders shuffle."""
+
+EXAMPLES = 16
+"""Number of the examples by which a resume tells another order from fresh batches."""
 
 _END = object()
 """Stands for the batch after the last one."""
@@ -74,6 +83,8 @@ class _Cursor:
     """Number of the batches of this epoch that are trained."""
     next_batch: Json | None = None
     """Marks of the batch after them, if the loader has given it."""
+    next_examples: list[str] = dataclasses.field(default_factory=list)
+    """Digests of the first examples in that batch."""
     first_batch: Json | None = None
     """Marks of the first batch of this epoch."""
     first_of_run: Json | None = None
@@ -98,6 +109,7 @@ class EpochLoop(OwnLoop):
         super().__init__(*arguments)
         self.end = sys.maxsize
         self._epochs = epochs
+        self._epochs_at_start = 0  # if the restored step has ended one
         self._planned_steps = 0
         self._cursor = _Cursor()
         self._phase_of_epoch = _Phase.RECORDED
@@ -136,7 +148,8 @@ class EpochLoop(OwnLoop):
         while not self.is_over:
             self._begin_epoch()
             yield self._cursor.epoch
-            self._end_epoch()
+            if not self._is_only_watched:
+                self._end_epoch()
 
     def _begin_epoch(self) -> None:
         if self._resumed is None:
@@ -164,7 +177,7 @@ class EpochLoop(OwnLoop):
         self._prepare(loader)
         iterator = iter(loader)
         if self._resumed:
-            batch = self._skip(iterator)
+            batch, iterator = self._skip(loader, iterator)
         else:
             batch = self._fetch(iterator)
             self._cursor.first_batch = marks_of(batch)
@@ -175,6 +188,7 @@ class EpochLoop(OwnLoop):
                 self._next_batch = batch
                 self.finish_step()
             if self.is_over:
+                yield from self._until_next_call(batch)
                 return
             self.begin_step()
             self._claims.follow_batch(batch)
@@ -301,6 +315,7 @@ class EpochLoop(OwnLoop):
         cursor = dataclasses.replace(self._cursor, next_batch=None)
         if self._next_batch is not _END:
             cursor.next_batch = marks_of(self._next_batch)
+            cursor.next_examples = [*islice(examples_in(self._next_batch), EXAMPLES)]
         parts = {"cursor": of_all_processes(dataclasses.asdict(cursor))}
         if self._resumed:  # the loop has not reached that step again
             return self._resumed | {"at_start": self._at_start} | parts
@@ -318,6 +333,7 @@ class EpochLoop(OwnLoop):
             )
         super()._restore_parts(parts)
         self._cursor = _Cursor(**_own_part(parts["cursor"]))
+        self._epochs_at_start = 0 if self._cursor.batches else self._cursor.epoch
         self._at_start = parts.get("at_start")
         self._resumed = {name: parts[name] for name in ("data", "objects") if name in parts}
         self._resumed["generators"] = parts["generators"]
@@ -341,8 +357,8 @@ class EpochLoop(OwnLoop):
     def _source(self) -> Source:
         return Source.EPOCHS
 
-    def _ends_first_epoch(self) -> bool:
-        return self._cursor.epoch == 1 and self.step == self._cursor.length
+    def _ended_epochs(self) -> int:
+        return self._epochs_at_start
 
     def _start_steps(self) -> None:
         is_first_call = self._steps is not None
@@ -376,40 +392,56 @@ class EpochLoop(OwnLoop):
         if length := length_hint(loader, cursor.length):
             self._plan(length)
 
-    def _skip(self, iterator: Iterator[Batch]) -> Tree:
-        """Returns the first batch that a resumed epoch has not trained."""
+    def _skip(
+        self, loader: Iterable[Batch], iterator: Iterator[Batch]
+    ) -> tuple[Tree, Iterator[Batch]]:
+        """Returns the first batch that a resumed epoch has not trained, and those after it.
+
+        Raises UserError if that is not the batch that was next, unless all batches are fresh.
+        """
         cursor = self._cursor
-        first_batch: Marks = {}
+        first = self._fetch(iterator)
+        iterator = chain([first], iterator)
+        # Fresh batches never begin as they did before. But neither does a data set in a new order.
+        known = cursor.first_batch, cursor.first_of_run
+        is_fresh = all(are_other_examples(marks or {}, marks_of(first)) for marks in known)
+        if is_fresh and isinstance(loader, Iterator):
+            is_fresh = not length_hint(loader)  # it cannot be searched and then read
+        elif is_fresh and length_hint(loader):
+            is_fresh = not _has_examples(iterator, cursor.next_examples)
+            iterator = iter(loader)
         for number in range(cursor.batches):
-            if (skipped := self._fetch(iterator)) is _END:
+            if self._fetch(iterator) is _END:
                 raise UserError(
                     f"epoch {cursor.epoch} has {number} batches, but had more when step "
                     f"{self.step} was saved: give the data with which the run began, or choose "
                     "another directory"
                 )
-            if number == 0:
-                first_batch = marks_of(skipped)
         self._return_to(self._resumed or {})
         batch = self._fetch(iterator)
         self._resumed = None
-        on_process_0(lambda: self._check_batches(first_batch, marks_of(batch)))
-        return batch
+        on_process_0(lambda: None if is_fresh else self._check_next(marks_of(batch)))
+        return batch, iterator
 
-    def _check_batches(self, first_batch: Marks, next_batch: Marks) -> None:
-        """Raises UserError if the epoch has other batches than before, unless they are fresh."""
+    def _check_next(self, marks: Marks) -> None:
         cursor = self._cursor
-        if not cursor.next_batch:
-            return
-        # A stream of fresh batches has no length, and never begins as it did before.
-        is_fresh = not length_hint(self._loader) and all(
-            are_other_examples(known, first_batch)
-            for known in (cursor.first_batch or {}, cursor.first_of_run or {})
-        )
-        if not is_fresh and (not next_batch or are_other_examples(cursor.next_batch, next_batch)):
+        if cursor.next_batch and (not marks or are_other_examples(cursor.next_batch, marks)):
             refuse_other_examples(
                 f"epoch {cursor.epoch} has other batches after step {self.step} than before",
                 "keep the batch size, and give the generator that shuffles to `run.register`",
             )
+
+
+def _has_examples(batches: Iterator[Tree], examples: list[str]) -> bool:
+    """Returns whether the batches have nearly all of these `examples`. Another order may drop one
+    with its last batch, and a new sample from the same data has only some of them."""
+    missing = {*examples}
+    allowed = len(missing) // 8
+    for batch in batches:
+        missing.difference_update(examples_in(batch))
+        if len(missing) <= allowed:
+            return True
+    return False
 
 
 def _own_part(saved: list[Tree]) -> Tree:

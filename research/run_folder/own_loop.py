@@ -6,7 +6,9 @@ run, where `train` lets the run call an algorithm.
 
 import gc
 import json
+import math
 import operator
+import re
 import shlex
 import sys
 import threading
@@ -16,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 from copy import copy
 from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -32,7 +34,13 @@ from research.base.step_calls import ReportingState
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import log, warn_of_failure
-from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
+from research.hosts.group.processes import (
+    broadcast_from_process_0,
+    count,
+    is_first,
+    on_process_0,
+    to_host,
+)
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
 from research.hosts.launcher.supervision import report_phase
 from research.migrations.own_loops import read_beside_arrays
@@ -59,7 +67,13 @@ from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded
 from research.run_folder.recorder import Agenda, Dispatched, MetricsLogger
 from research.run_folder.resuming.claims import Claims, Source
 from research.run_folder.resuming.detours import Detours
-from research.run_folder.storage.arrays.state_checks import Arrays, NotFinite, Worst, examine
+from research.run_folder.storage.arrays.state_checks import (
+    Arrays,
+    NotFinite,
+    Worst,
+    examine,
+    worst_value,
+)
 from research.run_folder.storage.folder import Outcome, complete_steps
 from research.run_folder.storage.logs.metrics import Record
 from research.run_folder.storage.saving.checkpoint_reader import (
@@ -75,6 +89,11 @@ STUCK_SECONDS = 30.0
 
 STUCK_STEPS = 3
 """The same as a multiple of the longest step so far, which may have had an evaluation."""
+
+RATE = re.compile(r"\.hyperparams\.|[._](lr|learning_rate|step_size|weight_decay)$|\.rate$")
+"""The names of the scalars in a state that are hyperparameters. Others may be random or a time."""
+
+Turn = TypeVar("Turn")
 
 FirstStep = int | Callable[[Tree], int]
 """The number of steps that a created state has had, or a function that finds it there."""
@@ -121,6 +140,7 @@ def running(
             # Flax leaves cycles that hold weights.
             loop.on_reading += [first_state.cache_clear, gc.collect]
             loop.first_step = first_step
+            loop.created_rates = _rates_in(first_state(), tree, traced)
             if traced is not None:
                 loop.guard.find_first_values = partial(_first_values, traced, tree)
             loop.restore_tree(tree, position, objects, first_state)
@@ -154,9 +174,25 @@ def running(
 
 
 def _first_values(traced: TracedState, tree: OwnTree, names: Sequence[str]) -> dict[str, Worst]:
-    """Returns the worst value with which these arrays would begin, if they were only traced."""
+    """Returns the worst value with which these arrays would begin, if they were only traced. So a
+    mask that begins with -inf is told from weights that have diverged."""
     name_at = dict(zip(tree.positions(names), names, strict=True))
-    return {name_at[position]: worst for position, worst in traced.worst_values([*name_at]).items()}
+    return {name_at[n]: Worst(int(x)) for n, x in traced.computed([*name_at], worst_value).items()}
+
+
+def _rates_in(created: Tree, tree: OwnTree, traced: TracedState | None) -> dict[str, float]:
+    """Returns the hyperparameters in a created state, as `optax.inject_hyperparams` has them."""
+    names = [
+        name
+        for name, like in tree.abstract.items()
+        if not like.shape and jnp.issubdtype(like.dtype, jnp.floating) and RATE.search(name)
+    ]
+    name_at = dict(zip(tree.positions(names), names, strict=True))
+    values = dict(enumerate(jax.tree.leaves(created)))
+    if traced is not None:
+        values |= traced.computed([*name_at], lambda rate: rate)
+    rates = {name: float(to_host(values[position])) for position, name in name_at.items()}
+    return {name: rate for name, rate in rates.items() if math.isfinite(rate)}
 
 
 def _exit_for(stopped: Preempted, path: Path) -> SystemExit:
@@ -186,9 +222,12 @@ class OwnLoop(OpenRun):
 
     first_step: FirstStep = 0
 
+    created_rates: Json
     is_in_step = False
     """Whether the user's loop has begun a step, and not recorded it."""
     is_over = False
+    _is_only_watched = False
+    """Whether the user's code is in a turn after the stop, of which nothing counts."""
     _is_past_record = False
     """Whether the data and the objects may have the changes of a step that was never recorded."""
     _wrong_position: tuple[str, str] | None = None
@@ -251,7 +290,9 @@ class OwnLoop(OpenRun):
         """The checks of this start. They are first needed when the state is restored."""
         opening = self._opening
         length = opening.epochs or self.config.steps
-        return Claims(self.folder, self._saved_claims, self.step, opening.script, length)
+        return Claims(
+            self.folder, self._saved_claims, self.step, opening.script, length, self.created_rates
+        )
 
     def _started(self, created: Tree) -> Tree:
         """Returns the state of a run without a checkpoint, and sets its step."""
@@ -430,6 +471,7 @@ class OwnLoop(OpenRun):
 
     def _check_script(self) -> None:
         self._claims.training.check_script()
+        self._claims.check_rates()
         if self.is_over:
             self._claims.training.check_uncalled(self.recorded.state)
         elif self._wrong_position:
@@ -442,7 +484,7 @@ class OwnLoop(OpenRun):
         if self.step >= self._start + 2:
             self._claims.end_step()
             return
-        on_process_0(partial(self._claims.check_step, self._source(), self._ends_first_epoch()))
+        on_process_0(partial(self._claims.check_step, self._source(), self._ended_epochs()))
         if self.step == self._start and self._opening.is_new and not self._claims.training.has_step:
             sees_batches = self._claims.has_calls or self._position
             unseen = "model, loss or rate" if sees_batches else "model, loss, rate or batches"
@@ -453,8 +495,8 @@ class OwnLoop(OpenRun):
     def _source(self) -> Source:
         return Source.DATA if self._position else Source.STEPS
 
-    def _ends_first_epoch(self) -> bool:
-        return False
+    def _ended_epochs(self) -> int:
+        return 0
 
     def turns(self) -> Iterator[int]:
         """Yields the numbers of the remaining steps."""
@@ -464,6 +506,20 @@ class OwnLoop(OpenRun):
             self.begin_step()
             yield self.step
             self.check_recorded()
+            if self.is_over:
+                yield from self._until_next_call(self.step)
+
+    def _until_next_call(self, turn: Turn) -> Iterator[Turn]:
+        """Gives a loop that a signal has stopped one more `turn`, if its resume needs to know the
+        arguments of the next call. That call raises Preempted instead of running."""
+        if self.is_finished or is_interactive():  # a notebook keeps its loader for the resume
+            return
+        if on_process_0(lambda: self._claims.lacks_next_call(self._source())):
+            self._is_only_watched = True
+            self.is_exhausted = True
+            self.is_in_step = True
+            self.resources.enter_context(self._claims.stopping_at_call())
+            yield turn
 
     def begin_step(self) -> None:
         """Tells that the user's code begins a step."""
@@ -502,6 +558,8 @@ class OwnLoop(OpenRun):
         """Counts a step, or adds to the results of one that is not finished."""
         if self._failure is not None:
             raise self._failure
+        if self._is_only_watched:  # this turn has had no call
+            raise Preempted
         if self._open_metrics is None:
             with self._failing_for_good():
                 self._check_step()
@@ -558,6 +616,8 @@ class OwnLoop(OpenRun):
     def stops_after(self, error: BaseException) -> bool:
         """Returns whether a signal has caused an `error` in the user's loop, and the last recorded
         step is saved. It may have stopped another run, or killed the workers of a loader."""
+        if self._is_only_watched:
+            return True
         if self._failure is not None or isinstance(error, UserError) or self.is_finished:
             return False
         if count() == 1:  # of several, only some may be here

@@ -117,6 +117,7 @@ def check_disk_space(folder: Path, state: Tree, parts: int = 1, has_begun: bool 
     shared disk, a process needs space for one of several `parts`.
     """
     needed = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(state))
+    RunFolder(folder).free_abandoned(needed / parts)
     free = shutil.disk_usage(folder).free
     host = host_name()
     message = (

@@ -1,7 +1,8 @@
 """The law of resumes, for drawn histories of kills, signals, edits, loaders, batches and devices.
 
 Each history ends as an uninterrupted run does. A harmful edit is refused by name, and is then
-undone. A kill is an exception, which saves nothing either. `tests/chaos` has the real ones.
+undone. Most kills are exceptions, which save nothing either. In a tenth of the histories, the first
+start has a process of its own, and SIGKILL ends it, maybe while it writes a checkpoint.
 """
 
 import contextlib
@@ -9,6 +10,9 @@ import dataclasses
 import itertools
 import random
 import signal
+import subprocess
+import sys
+from pathlib import Path
 
 import grain
 import jax
@@ -20,6 +24,7 @@ import research
 from research.errors import Preempted, UserError
 from research.run_folder.storage.folder import complete_steps
 
+ROOT = Path(__file__).parents[2]
 EXAMPLES = np.random.default_rng(0).normal(size=(400, 4)).astype("float32")
 RATE = 0.05
 BATCH = 8
@@ -154,16 +159,45 @@ def interruption(draw, steps):
     return interrupt
 
 
+def killed_in_a_process(call, step):
+    """Runs a `call` of this module in a new process, where `kill` ends it in the given `step`."""
+    code = (
+        "import os, signal\n"
+        f"from {__name__} import *\n"
+        f"def kill(step): step == {step} and os.kill(os.getpid(), signal.SIGKILL)\n{call}"
+    )
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == -signal.SIGKILL, done.stderr
+
+
+class ExampleFiles:
+    """Keeps the examples of each step in a file, which outlives a kill."""
+
+    def __init__(self, folder):
+        self.folder = Path(folder)
+
+    def __setitem__(self, step, rows):
+        np.save(self.folder / f"{step}.npy", rows)
+
+    def __getitem__(self, step):
+        return np.load(self.folder / f"{step}.npy")
+
+
 @pytest.mark.parametrize("seed", seeds(160, in_ci=5))
 def test_a_history_of_an_own_loop(seed, tmp_path):
     draw = random.Random(seed)
     loaders = ["grain", "counting", "skipping", "epochs", "fresh"]
     script = Script(loaders[seed % len(loaders)], has_plain_jit=draw.random() < 0.25)
     folder = tmp_path / "run"
-    trained = {}
+    trained = ExampleFiles(tmp_path)
     for number in range(2):
-        with contextlib.suppress(Killed, Preempted):
-            start(script, folder, trained, interruption(draw, script.steps))
+        if number == 0 and seed % 50 in (2, 13, 20, 31, 44):  # one for each loader
+            same = f"Script({script.loader!r}, {script.has_plain_jit})"
+            call = f"start({same}, {str(folder)!r}, ExampleFiles({str(tmp_path)!r}), kill)"
+            killed_in_a_process(call, step=draw.randrange(2, script.steps))
+        else:
+            with contextlib.suppress(Killed, Preempted):
+                start(script, folder, trained, interruption(draw, script.steps))
         harmless = [{"steps": script.steps + 3}, {"devices": draw.choice([2, 4])}]
         harmless += [{"has_metric": True}]
         if script.loader == "counting":
@@ -244,9 +278,14 @@ def test_a_history_of_train(seed, tmp_path, uninterrupted, monkeypatch):
     def train(**edit):
         return research.train(experiment_of(has_stream, **settings | edit), if_exists="resume")
 
-    with monkeypatch.context() as patch, contextlib.suppress(Killed, Preempted):
-        patch.setitem(globals(), "INTERRUPT", [interruption(draw, 5)])
-        train()
+    if seed % 20 in (2, 3):  # with a stream, and without one
+        experiment = f"experiment_of({has_stream}, {str(settings['folder'])!r})"
+        call = f"INTERRUPT[0] = kill\nresearch.train({experiment})"
+        killed_in_a_process(call, step=draw.randrange(2, 6))
+    else:
+        with monkeypatch.context() as patch, contextlib.suppress(Killed, Preempted):
+            patch.setitem(globals(), "INTERRUPT", [interruption(draw, 5)])
+            train()
     settings |= {"steps": draw.choice([7, 8]), "devices": draw.choice([1, 2, 4])}
     if draw.random() < 0.3:
         settings["folder"] = settings["folder"].rename(tmp_path / "moved")

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import signal
 
 import jax
 import jax.numpy as jnp
@@ -10,7 +11,7 @@ import pytest
 
 import research
 from research.base.step_calls import StepCall, announce_step
-from research.errors import UserError
+from research.errors import Preempted, UserError
 from research.run_folder.resuming import same_examples
 from tests.run_folder.test_own_run import open_run, prefetch_to_host
 
@@ -125,6 +126,59 @@ def killed_after_checkpoint(folder, batches, **options):
 def test_the_next_batch_shows_a_first_return_to_be_right(tmp_path):
     for _ in range(2):
         killed_after_checkpoint(tmp_path, lambda number: batch(number % 2))
+
+
+@pytest.mark.parametrize("stop", [2, 3], ids=["within the first pass", "at its end"])
+@pytest.mark.parametrize("is_forgetful", [False, True])
+def test_a_signal_notes_whether_the_data_begin_again(stop, is_forgetful, tmp_path):
+    trained = []
+
+    def start():
+        with open_run(tmp_path, 5) as run:
+            run.restore_or(lambda: 0)
+            for since_start, number in enumerate(run):
+                index = (since_start if is_forgetful else number) % 3
+                step(batch(index))
+                if number + 1 == stop:
+                    signal.raise_signal(signal.SIGTERM)
+                run.record(0)
+                trained.append(index)
+
+    with pytest.raises(Preempted):
+        start()
+    if is_forgetful and stop == 2:
+        with pytest.raises(UserError, match="as step 1"):
+            start()
+    else:
+        start()
+        assert trained == [0, 1, 2, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("epoch_of", "is_fresh"),
+    [
+        (lambda generator: list(generator.random((4, 16, 5))), True),
+        (lambda generator: generator.integers(64, size=(4, 16)), True),
+        (lambda generator: generator.permutation(64).reshape(4, 16), False),
+        (lambda generator: generator.permutation(np.arange(320).reshape(4, 16, 5)), False),
+    ],
+    ids=["rollouts", "samples of a data set", "another order", "another order of the batches"],
+)
+def test_an_epoch_with_a_length_may_be_fresh_but_not_in_another_order(epoch_of, is_fresh, tmp_path):
+    def start(seed):
+        with open_run(tmp_path, epochs=1) as run:
+            run.restore_or(lambda: 0)
+            for _ in run:
+                for _ in run.batches(epoch_of(np.random.default_rng(seed))):
+                    if run.step == 1:
+                        signal.raise_signal(signal.SIGTERM)
+                    run.record(0)
+        return run.step
+
+    with pytest.raises(Preempted):
+        start(0)
+    with contextlib.nullcontext() if is_fresh else pytest.raises(UserError, match="other batches"):
+        assert start(1) == 4
 
 
 def test_the_next_batch_shows_a_prefetcher_around_a_generator(tmp_path):

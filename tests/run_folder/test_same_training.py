@@ -3,6 +3,8 @@
 import contextlib
 import json
 import runpy
+import signal
+import time
 
 import jax
 import jax.numpy as jnp
@@ -12,7 +14,7 @@ import pytest
 from flax import nnx
 
 import research
-from research.errors import UserError
+from research.errors import Preempted, UserError
 from research.run_folder.own_config import changes_of_training
 from research.run_folder.own_loop import OwnLoop
 from research.run_folder.resuming.fingerprint import Circumstances, Fingerprint
@@ -47,7 +49,7 @@ def fingerprint(rate=0.003, steps=100, rows=8, schedule="cosine", block=jnp.tanh
     return Fingerprint(*json.loads(stored))
 
 
-SAME = Circumstances(False, False, False)
+SAME = Circumstances(False, False, frozenset())
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
@@ -77,9 +79,57 @@ def test_only_a_change_of_the_weights_is_named(edit, words):
 
 
 def test_other_libraries_may_trace_other_operations_but_no_other_rate():
-    upgraded = SAME._replace(has_other_libraries=True)
+    upgraded = SAME._replace(upgraded={"jax"})
     assert not fingerprint(block=jax.nn.gelu).change_from(fingerprint(), upgraded)
     assert "0.006" in fingerprint(0.006).change_from(fingerprint(), upgraded)
+
+
+def test_an_upgrade_excuses_no_edit_and_only_packages_that_the_step_uses_count():
+    def old(x):
+        return jnp.tanh(x)
+
+    def edited(x):
+        return jnp.sin(x)
+
+    upgraded = SAME._replace(upgraded={"jax"})
+    assert "sin" in fingerprint(block=edited).change_from(fingerprint(block=old), upgraded)
+    for package, is_used in [("optax", True), ("matplotlib", False)]:
+        upgraded = SAME._replace(upgraded={package})
+        assert bool(fingerprint(block=jnp.sin).change_from(fingerprint(), upgraded)) != is_used
+
+
+@pytest.mark.parametrize("has_other_devices", [False, True])
+def test_a_large_array_in_a_closure_may_only_be_rounded_differently(has_other_devices):
+    def with_teacher(teacher):
+        return fingerprint(block=lambda x: x * teacher)
+
+    now = SAME._replace(has_other_devices=has_other_devices)
+    old = with_teacher(X)
+    one_changed = X.copy()
+    one_changed[3, 1] += 1
+    assert not with_teacher(X * np.float32(1 + 1e-6)).change_from(old, now)
+    for other in (X[::-1], one_changed):
+        assert "closes over an array [8, 4]" in with_teacher(other).change_from(old, now)
+
+
+@pytest.mark.parametrize("is_traced", [False, True])
+def test_a_rate_in_the_state_must_be_created_as_before(is_traced, tmp_path):
+    def start(steps, rate):
+        def create():
+            state = optax.inject_hyperparams(optax.sgd)(rate).init(jnp.ones(2)), time.time()
+            return state if is_traced else jax.block_until_ready(state)
+
+        with open_run(tmp_path, steps) as run:
+            state = run.restore_or(create)
+            for _ in run:
+                state[0].hyperparams["learning_rate"] /= 2  # as on a plateau
+                run.record(state)
+
+    start(1, 0.1)
+    start(2, 0.1)
+    for steps in (2, 3):
+        with pytest.raises(UserError, match="learning_rate is created as 0.2 in place of 0.1"):
+            start(steps, 0.2)
 
 
 def train(folder, steps, rate, kill_at=None, **options):
@@ -137,6 +187,30 @@ def test_a_rate_among_the_arguments_may_follow_its_schedule(options, tmp_path):
     descend(tmp_path / "constant", 2, lambda _: 0.1, **options)
     with pytest.raises(UserError, match=r"\[0.2\] in place of \[0.1\]"):
         descend(tmp_path / "constant", 4, lambda _: 0.2, **options)
+
+
+@pytest.mark.parametrize("batches", [None, 2, 3], ids=["steps", "between epochs", "in an epoch"])
+def test_a_signal_may_come_just_before_the_first_change_of_a_rate(batches, tmp_path):
+    def start(rates):
+        step = research.jit(lambda w, rate: w - rate * jnp.sin(w))
+        length = {"epochs": 6 // batches} if batches else {"steps": 6}
+        with open_run(tmp_path, **length) as run:
+            weights = run.restore_or(lambda: jnp.ones(4))
+            for _ in run:
+                for _ in run.batches(range(batches)) if batches else [None]:
+                    weights = step(weights, rates[run.step >= 4])
+                    if run.step == 3:
+                        signal.raise_signal(signal.SIGTERM)
+                    run.record(weights)
+        return weights
+
+    with pytest.raises(Preempted):
+        start([0.1, 0.01])
+    assert saved(tmp_path) == [4]
+    expected = 1.0
+    for rate in [0.1] * 4 + [0.01] * 2:
+        expected -= rate * np.sin(expected)
+    np.testing.assert_allclose(start([0.1, 0.01]), expected, rtol=1e-6)  # of float32
 
 
 SCRIPT = """

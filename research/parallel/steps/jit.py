@@ -14,7 +14,7 @@ from jax.sharding import Mesh
 from jax.stages import Lowered, Traced
 
 from research.base import Tree
-from research.base.step_calls import AsWritten, after_traced_step, live_steps
+from research.base.step_calls import AsWritten, after_traced_step, before_traced_step, live_steps
 from research.errors import UserError, located, place_of_caller, place_of_error
 from research.hosts.group.log import warn_of_cost
 from research.hosts.system.jax_internals import is_tracing
@@ -212,6 +212,8 @@ class Jit:
             return built(self._reference((arguments, named))(*arguments, **named))
         if _has_our_axes() and is_tracing():  # a step or a sharded loss around it plans for both
             return self._run_inside(arguments, named)
+        for listener in before_traced_step:
+            listener(self, arguments, named)
         return self._on_either_mesh("__call__", self._run, arguments, named)
 
     def _on_either_mesh(

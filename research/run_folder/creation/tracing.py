@@ -28,7 +28,6 @@ from research.hosts.group.processes import gather_from_processes, to_host
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.run_folder.creation.placement import Unstated, places_of_results
 from research.run_folder.creation.undoing import Reach, Unknown
-from research.run_folder.storage.arrays.state_checks import Worst
 
 MAX_CONSTANT_BYTES = 2**24
 """Size of the arrays that a trace may hold. It stays in memory for the whole run."""
@@ -79,27 +78,20 @@ class TracedState:
         """Returns the state, once. It may have large NumPy arrays, which the caller frees."""
         return self._state.pop()
 
-    def worst_values(self, positions: Sequence[int]) -> dict[int, Worst]:
-        """Computes the worst value of each traced leaf among those at these `positions`.
+    def computed(
+        self, positions: Sequence[int], summarize: Callable[[jax.Array], jax.Array]
+    ) -> dict[int, np.ndarray]:
+        """Computes a summary of each traced leaf among those at these `positions`.
 
-        So a mask that begins with -inf is told from weights that have diverged. All processes call
-        it. XLA computes only these leaves, and keeps none of them.
+        All processes call it. XLA computes only these leaves, and keeps none of them.
         """
-        traced = [position for position in positions if position in self._positions]
-        if not traced:
-            return {}
 
-        def flags() -> list[tuple[jax.Array, jax.Array]]:
+        def summaries() -> dict[int, jax.Array]:
             leaves = dict(zip(self._positions, jaxpr_as_fun(self._program)(), strict=True))
-            return [(jnp.isnan(leaves[n]).any(), jnp.isinf(leaves[n]).any()) for n in traced]
+            return {position: summarize(leaves[position]) for position in traced}
 
-        worst = dict.fromkeys(traced, Worst.FINITE)
-        for position, (has_nan, has_infinity) in zip(
-            traced, to_host(jax.jit(flags)()), strict=True
-        ):
-            if has_nan or has_infinity:
-                worst[position] = Worst.NAN if has_nan else Worst.INFINITY
-        return worst
+        traced = [position for position in positions if position in self._positions]
+        return to_host(jax.jit(summaries)()) if traced else {}
 
 
 def traced_state(create: Callable[[], Tree]) -> TracedState | None:

@@ -4,10 +4,12 @@ Process 0 follows the calls of the user's steps. All processes learn its verdict
 `record`, before which a resume writes nothing into its folder.
 
 A checkpoint has all that the run knew at its step. `next_steps.json` adds what only the step after
-it could show: its batch, and whether a new phase of the training begins there.
+it could show: its batch, and whether a new phase of the training begins there. A loop that a signal
+stops has no such step. So if a resume would be in doubt, it runs on until it calls its step.
 """
 
 import json
+import math
 import threading
 import uuid
 from collections.abc import Callable, Iterator
@@ -16,14 +18,16 @@ from enum import Enum, auto
 
 from research.base import Tree
 from research.base.formats import Json
+from research.base.risks import refuse_unless_accepted
 from research.base.step_calls import (
     SecretInputs,
     StepCall,
     TracedStep,
     after_traced_step,
+    before_traced_step,
     listening_to_steps,
 )
-from research.errors import UserError
+from research.errors import Preempted, UserError
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import is_first
 from research.run_folder.own_tree import Recorded
@@ -48,8 +52,13 @@ class Source(Enum):
 class Claims:
     """The checks of one start. Only those of process 0 count."""
 
-    def __init__(self, folder: RunFolder, saved: Json, step: int, script: str, length: int):
-        """`saved` is a result of `to_json` from the checkpoint of `step`, or empty."""
+    def __init__(
+        self, folder: RunFolder, saved: Json, step: int, script: str, length: int, rates: Json
+    ):
+        """`saved` is a result of `to_json` from the checkpoint of `step`, or empty. `rates` are the
+        hyperparameters in the state that the script has created."""
+        self._rates = rates
+        self._saved_rates: Json = saved.get("rates", {})
         self._folder = folder
         self._next_steps: Json = {}  # by the id of their checkpoint
         with suppress(UserError, KeyError, TypeError):  # or the checks are those after a stop
@@ -67,7 +76,7 @@ class Claims:
     def to_json(self) -> Json:
         """Returns what a checkpoint or a snapshot of the last step has."""
         content = {"training": self.training.to_json(), "examples": self.examples.to_json()}
-        return content | {"id": self._saved_id, "has_calls": self.has_calls}
+        return content | {"id": self._saved_id, "has_calls": self.has_calls, "rates": self._rates}
 
     def expect_checkpoint(self) -> None:
         """Tells that the last step is about to be saved."""
@@ -101,19 +110,57 @@ class Claims:
         finally:
             after_traced_step.remove(after_call)
 
+    def lacks_next_call(self, source: Source) -> bool:
+        """Returns whether only the call after the last checkpoint can tell a resume from a mistake:
+        the data may be about to begin their second pass, or a rate to change for the first time."""
+        may_start_over = source is Source.STEPS and self.examples.is_in_first_pass
+        return bool(self._saved_id) and (may_start_over or self.training.has_constant_floats)
+
+    @contextmanager
+    def stopping_at_call(self) -> Iterator[None]:
+        """Notes the arguments of this thread's next call, and raises Preempted before it runs."""
+        thread = threading.get_ident()
+
+        def stop(call: StepCall) -> None:
+            if threading.get_ident() == thread:
+                self.end_step()
+                raise Preempted
+
+        before_traced_step.append(self.training.follow_floats)
+        try:
+            with listening_to_steps(stop):
+                yield
+        finally:
+            before_traced_step.remove(self.training.follow_floats)
+
+    def check_rates(self) -> None:
+        """Raises UserError for another rate in the created state. The checkpoint replaces it."""
+        for name in sorted(self._rates.keys() & self._saved_rates.keys()):
+            new, old = self._rates[name], self._saved_rates[name]
+            if not math.isclose(new, old, rel_tol=1e-4):  # other devices may round it differently
+                refuse_unless_accepted(
+                    "changed-training",
+                    f"{name} is created as {new:.6g} in place of {old:.6g}, but a resume takes it "
+                    "from the checkpoint",
+                    "choose another directory for a new run, set it after `restore_or` instead",
+                )
+
     def follow_batch(self, batch: object) -> None:
         """Takes the batch that `run.batches` gives to this step."""
         if self._is_read:
             self.has_calls = True
             self.examples.follow("run.batches", {0: batch}, state=frozenset())
 
-    def check_step(self, source: Source, ends_first_epoch: bool) -> None:
-        """Raises UserError if one of the first two steps contradicts the checkpoint."""
+    def check_step(self, source: Source, ended_epochs: int) -> None:
+        """Raises UserError if one of the first two steps contradicts the checkpoint.
+        `ended_epochs` is the number of epochs so far if the checkpoint ends one, and else 0."""
         is_first_step = self._step == self._start
         self.training.check_calls(is_first_step)
         if is_first_step:
             # Nothing has shown yet whether the loop shuffles or lowers its rate between epochs.
-            if self.examples.knows_next or (self._start > 1 and not ends_first_epoch):
+            ends_first_epoch = ended_epochs == 1
+            may_lower_rate = ends_first_epoch or (ended_epochs and self.training.is_requeued)
+            if self.examples.knows_next or (self._start > 1 and not may_lower_rate):
                 self.training.check_floats()
             self.examples.check_start_over(source is Source.DATA or ends_first_epoch)
             if source is Source.DATA:

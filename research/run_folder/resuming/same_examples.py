@@ -10,6 +10,7 @@ of two such steps, so it finds a cycle of any length.
 """
 
 import math
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import NamedTuple
@@ -81,20 +82,16 @@ def are_other_examples(stored: Json, marks: Marks) -> bool:
     return not all(old.is_like(new) for old, new in pairs if not old.is_key)
 
 
+def examples_in(batch: Tree) -> Iterator[str]:
+    """Yields a digest of each example of a batch, which has a row of each of its arrays."""
+    with suppress(TypeError):  # an object whose content is unknown
+        for rows in zip(*map(_on_host, jax.tree.leaves(batch)), strict=False):
+            yield digest_of_example([_sample(np.asarray(row)) for row in rows]).hex()[:12]
+
+
 def _mark_of(leaf: Tree) -> Mark:
     has_keys = isinstance(leaf, jax.Array) and is_key(leaf)
-    if isinstance(leaf, jax.Array):
-        is_here = not isinstance(leaf, jax.core.Tracer) and not leaf.is_deleted()
-        if not is_here or not leaf.sharding.addressable_devices:
-            raise TypeError("this process has no values")
-        leaf = leaf if leaf.is_fully_addressable else leaf.addressable_data(0)
-        if leaf.nbytes > MAX_BYTES:
-            raise TypeError("this is no batch")
-        with jax.ensure_compile_time_eval():  # a user's own `jit` may have closed over the key
-            leaf = jax.random.key_data(leaf) if has_keys else leaf
-    elif is_tensor(leaf):  # NumPy lacks PyTorch's bfloat16
-        leaf = (leaf.float() if leaf.is_floating_point() else leaf).numpy(force=True)
-    array = np.atleast_1d(leaf)
+    array = _on_host(leaf)
     has_keys |= array.dtype == np.uint32 and array.shape == (2,)  # of `jax.random.PRNGKey`
     whole, first_row = _sample(array), _sample(array[:1])
     return Mark(
@@ -104,6 +101,21 @@ def _mark_of(leaf: Tree) -> Mark:
         is_varied=has_keys or isinstance(leaf, str) or len({*whole.tolist()}) >= MIN_DISTINCT,
         is_key=has_keys,
     )
+
+
+def _on_host(leaf: Tree) -> np.ndarray:
+    if isinstance(leaf, jax.Array):
+        is_here = not isinstance(leaf, jax.core.Tracer) and not leaf.is_deleted()
+        if not is_here or not leaf.sharding.addressable_devices:
+            raise TypeError("this process has no values")
+        leaf = leaf if leaf.is_fully_addressable else leaf.addressable_data(0)
+        if leaf.nbytes > MAX_BYTES:
+            raise TypeError("this is no batch")
+        with jax.ensure_compile_time_eval():  # a user's own `jit` may have closed over the key
+            leaf = jax.random.key_data(leaf) if is_key(leaf) else leaf
+    elif is_tensor(leaf):  # NumPy lacks PyTorch's bfloat16
+        leaf = (leaf.float() if leaf.is_floating_point() else leaf).numpy(force=True)
+    return np.atleast_1d(leaf)
 
 
 def _sample(array: np.ndarray) -> np.ndarray:
@@ -155,6 +167,8 @@ class SameExamples:
         self._marks: Marks = {}  # of the present step
         self._callers: set[str] = set()
         self._has_new_size = False
+        self.is_in_first_pass = False
+        """Whether the batches differ between steps, and none has returned yet."""
 
     def to_json(self) -> Json:
         """Returns what a checkpoint has."""
@@ -180,6 +194,8 @@ class SameExamples:
         for name, mark in self._marks.items():
             self._arguments.setdefault(name, _Argument(step)).note(mark, step)
         marks = {name: x for name, x in self._marks.items() if len(self._arguments[name].steps) > 1}
+        batches = [self._arguments[name] for name, mark in marks.items() if not mark.is_key]
+        self.is_in_first_pass = any(not argument.period for argument in batches)
         self._marks = {}
         self._callers.clear()
         return marks

@@ -19,6 +19,7 @@ import jax
 
 from research.base import Tree
 from research.base.formats import Json
+from research.base.masking import masked_command
 from research.base.positions import digest_of_example
 from research.base.risks import refuse_unless_accepted
 from research.base.step_calls import TracedStep, live_steps
@@ -61,6 +62,7 @@ class SameTraining:
         self._start: Json = {
             "script": os.path.basename(script) if os.path.isfile(script) else "",
             "files": _digests_of_files(script),
+            "command": digest_of_example(masked_command(sys.argv[1:])).hex()[:16],
             "length": length,
             "devices": jax.device_count(),
             "versions": _versions(),
@@ -69,9 +71,9 @@ class SameTraining:
         self.circumstances = Circumstances(
             has_other_length=before["length"] != length,
             has_other_devices=before["devices"] != jax.device_count(),
-            has_other_libraries=_has_changed(before["versions"], self._start["versions"]),
+            upgraded=_changed(before["versions"], self._start["versions"]),
         )
-        self._is_edited = _has_changed(before["files"], self._start["files"])
+        self._is_edited = bool(_changed(before["files"], self._start["files"]))
         self._old = [
             _Program(name, static, Fingerprint(*fingerprint), call)
             for name, static, fingerprint, call in saved.get("programs", ())
@@ -95,25 +97,39 @@ class SameTraining:
         return bool(self._programs)
 
     @property
+    def has_constant_floats(self) -> bool:
+        """Whether a step has had the same floats among its arguments in all calls."""
+        return any(self._floats.values())
+
+    @property
+    def is_requeued(self) -> bool:
+        """Whether this start has the code, the command and the length of the one before."""
+        has_same_command = self._saved.get("command") == self._start["command"]
+        return has_same_command and not (self._is_edited or self.circumstances.has_other_length)
+
+    @property
     def may_differ(self) -> bool:
         """Whether something has changed whose effect on the training no trace can rule out."""
         if self._old:
-            return self.circumstances.has_other_libraries
+            return bool(self.circumstances.upgraded)
         return self._is_edited
 
     def follow(
         self, step: TracedStep, plan: object, call: tuple[tuple[Tree, ...], Json], state: Tree
     ) -> None:
         """Takes a call of a step. It traces only the first one with each `plan`."""
-        arguments, named = call
-        floats = [x for x in (*arguments, *named.values()) if isinstance(x, float)]
-        self._first_floats.setdefault(step._name, floats)
-        if self._floats.setdefault(step._name, floats) != floats:
-            self._floats[step._name] = None
+        self.follow_floats(step, *call)
         if id(plan) not in self._plans and not is_tracing():
             self._plans[id(plan)] = plan
             if program := _program_of(step, call, state):
                 self._unchecked.append(program)
+
+    def follow_floats(self, step: TracedStep, arguments: tuple[Tree, ...], named: Json) -> None:
+        """Takes the floats among the arguments of a call."""
+        floats = [x for x in (*arguments, *named.values()) if isinstance(x, float)]
+        self._first_floats.setdefault(step._name, floats)
+        if self._floats.setdefault(step._name, floats) != floats:
+            self._floats[step._name] = None
 
     def check_script(self) -> None:
         """Raises UserError for another script. One that is only renamed or only edited passes."""
@@ -228,9 +244,9 @@ def _form(tree: Tree) -> object:
     return type(tree), arrays
 
 
-def _has_changed(old: dict[str, str], new: dict[str, str]) -> bool:
-    """Returns whether an entry differs. Which modules are imported by now may differ anyway."""
-    return any(old[name] != new[name] for name in old.keys() & new.keys())
+def _changed(old: dict[str, str], new: dict[str, str]) -> frozenset[str]:
+    """Returns the entries that differ. Which modules are imported by now may differ anyway."""
+    return frozenset(name for name in old.keys() & new.keys() if old[name] != new[name])
 
 
 def _of_modules(attribute: str, is_wanted: Callable[[str, str], bool]) -> dict[str, str]:
@@ -241,7 +257,7 @@ def _of_modules(attribute: str, is_wanted: Callable[[str, str], bool]) -> dict[s
 
 def _versions() -> dict[str, str]:
     packages = _of_modules("__version__", lambda name, _: "." not in name and name != "__main__")
-    return packages | {"": jax.devices()[0].device_kind}
+    return packages | {"jaxlib": f"{packages.get('jaxlib')} {jax.devices()[0].device_kind}"}
 
 
 def _digests_of_files(script: str) -> dict[str, str]:

@@ -461,16 +461,14 @@ class RunFolder:
         if sentence := self.loss():
             raise RunError(sentence)
 
-    def free_abandoned(self) -> None:
-        """Frees the space of the checkpoints that a killed process has not completed. Their empty
-        folders stay, because `check_restart` needs the names. Call it under the lock."""
+    def free_abandoned(self, needed: float) -> None:
+        """Frees the space of the checkpoints that a killed process has not completed, if the disk
+        lacks `needed` bytes. Their empty folders stay, because `check_restart` needs the names."""
         for unnamed in disk_errors.matching(self.checkpoints, "*.orbax-checkpoint-tmp*"):
-            for path in [] if unnamed.is_symlink() else disk_errors.matching(unnamed, "*"):
-                with contextlib.suppress(OSError):
-                    _remove(path)
-        # These are links to the files of an upload.
-        for path in disk_errors.matching(self.path, ".copying-*"):
-            shutil.rmtree(path, ignore_errors=True)
+            if not unnamed.is_symlink() and shutil.disk_usage(self.path).free < needed:
+                for path in disk_errors.matching(unnamed, "*"):
+                    with contextlib.suppress(OSError):
+                        _remove(path)
 
     def remove_copy(self, before: Container[str]) -> None:
         """Removes what a branch has added to the names `before` it. Call it under the lock."""

@@ -383,14 +383,16 @@ def _summarize(shard: jax.Array) -> jax.Array:
         shard = jnp.stack([shard.real, shard.imag])
     if shard.dtype.itemsize < 4:
         shard = shard.astype(jnp.float32)  # holds each narrower number exactly
-    # NaN counts in both terms.
-    worst = (~jnp.isfinite(shard)).any().astype(jnp.uint32)
-    worst += jnp.isnan(shard).any().astype(jnp.uint32)
     # Each word is mixed with its position, so that the sum also tells a permutation.
     words = jax.lax.bitcast_convert_type(shard, jnp.uint32)
     for axis in range(words.ndim):
         words = _mixed(words) + jax.lax.broadcasted_iota(jnp.uint32, words.shape, axis)
-    return jnp.stack([worst, _mixed(words).sum(dtype=jnp.uint32)])
+    return jnp.stack([worst_value(shard), _mixed(words).sum(dtype=jnp.uint32)])
+
+
+def worst_value(array: jax.Array) -> jax.Array:
+    """Returns the number of the `Worst` value in an array. NaN counts in both terms."""
+    return (~jnp.isfinite(array)).any().astype(jnp.uint32) + jnp.isnan(array).any()
 
 
 def _mixed(words: jax.Array) -> jax.Array:
