@@ -7,7 +7,7 @@ before the save finds the broken state.
 
 import math
 import time
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -20,9 +20,8 @@ from jax.typing import ArrayLike
 from research.base import Tree
 from research.base.piecewise import Piecewise
 from research.base.run_config import RunConfig
-from research.errors import Diverged, RunError
+from research.errors import Diverged
 from research.hosts.group import failures
-from research.hosts.group.log import inform
 from research.hosts.group.processes import count
 from research.hosts.launcher.supervision import report_step
 from research.hosts.system.network import widen_send_buffers
@@ -77,8 +76,6 @@ class Recorder:
     """Follows `state` from `step` to `end`, checks the metrics, and calls its hooks on the way."""
 
     in_flight = IN_FLIGHT
-    counted: Sequence[str] = ()
-    """Metrics that count mishaps. A note is printed when one grows."""
 
     def __init__(self, config: RunConfig):
         self.config = config
@@ -102,13 +99,10 @@ class Recorder:
         self.waited_seconds = 0.0
         """The time for which the loop has waited for the metrics of its devices."""
         self.tally = Tally()
-        self._counts: dict[str, float] = {}
-        self._warned: Counter[str] = Counter()
 
     def _start_recording(self, logger: "MetricsLogger") -> None:
         self._logger = logger
         self._start = self.step
-        self._counts = self._counts if self.step else dict.fromkeys(self.counted, 0.0)
         self._pending: deque[Dispatched] = deque()
         self._waited_until = -math.inf
 
@@ -166,17 +160,9 @@ class Recorder:
         if waits_since is not None:
             self._waited_until = time.perf_counter()
             self.waited_seconds += self._waited_until - waits_since
-        if (reason := self._stop_reason(values)) is not None:
-            raise RunError(f"step {step}: {reason}; {self._what_is_kept()}")
         self.on_metrics(step, values)
         if metric := first_not_finite(values):
             raise self._diverged(step, metric, values)
-        for name in self.counted:
-            if (number := values.get(name, 0)) > self._counts.get(name, number):
-                inform(f"step {step}: {name.replace('_', ' ')}: {number:.0f} so far")
-            self._counts[name] = number
-        if (warning := self._step_warning(values)) is not None:
-            self._inform_ever_more_rarely(step, warning)
         self.progress.advance(step)
         report_step(step)
         is_logged = is_evaluated or self._is_logged(step)
@@ -191,15 +177,6 @@ class Recorder:
         ended = dispatched.time if dispatched.time > self._waited_until else None
         return self._logger.measure(step, values | self._step_times(step), ended)
 
-    def _inform_ever_more_rarely(self, step: int, text: str) -> None:
-        """Prints a note when it occurs for the 1st, 2nd, 4th, 8th, ... time."""
-        self._warned[text] += 1
-        times = self._warned[text]
-        if times == 1:
-            inform(f"step {step}: {text}")
-        elif times.bit_count() == 1:
-            inform(f"step {step} ({times} such steps so far): {text}")
-
     def _agenda(self) -> Agenda:
         return Agenda(evaluates=False, saves=False, stops=False, tasks=Hooks())
 
@@ -212,12 +189,6 @@ class Recorder:
     def _tallied(self, metrics: Mapping[str, ArrayLike]) -> Iterable[str]:
         """Returns the names of the metrics whose mean and extremes are logged."""
         return "loss", "gradient_norm"
-
-    def _stop_reason(self, values: dict[str, float]) -> str | None:
-        return None
-
-    def _step_warning(self, values: dict[str, float]) -> str | None:
-        return None
 
     def _step_times(self, step: int) -> dict[str, float]:
         return {}

@@ -45,7 +45,7 @@ from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.hooks import add_metric, attach_folder_features, take_snapshots
 from research.run_folder.lifecycle import first_nan
 from research.run_folder.recorder import Agenda, Hooks, first_not_finite
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import read_json
 from research.run_folder.storage.logs.kept_steps import AUTO, PREFIX, Criterion
 from research.run_folder.storage.logs.metrics import (
     Medium,
@@ -76,17 +76,9 @@ from research.runs.storage.table import BYTES, StoredRun
 class ActiveRun(Loop):
     """The loop of a run, with the events before and after it."""
 
-    def __init__(
-        self,
-        setup: RunSetup,
-        folder: RunFolder,
-        checkpoints: Checkpoints,
-        stop: StopRequest,
-        identity: str,
-        resources: ExitStack,
-    ):
-        config = setup.experiment.run
-        super().__init__(setup.training, config, folder, checkpoints, stop, identity, resources)
+    def __init__(self, setup: RunSetup, *arguments: Tree):
+        """The further `arguments` are those of `OpenRun` after its config."""
+        super().__init__(setup.training, setup.experiment.run, *arguments)
         self.setup, self.unit = setup, setup.data.unit
         if not self.training.has_examples:  # a round at sites has ended when its step returns
             self.in_flight = 0

@@ -12,8 +12,9 @@ Everything else is attached to the loop as a hook (see `research.runs.loop.hooks
 import json
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -21,17 +22,16 @@ import jax
 import numpy as np
 
 from research.algorithms import Training
+from research.base import Tree
 from research.base.run_config import RunConfig
 from research.errors import Diverged, RunError, UserError
-from research.hosts.group.log import errors_as_warnings, warn_of_cost
+from research.hosts.group.log import errors_as_warnings, inform, warn_of_cost
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
-from research.hosts.group.stopping import PhaseStopped, StopRequest, stop_point
+from research.hosts.group.stopping import PhaseStopped, stop_point
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.run_folder.lifecycle import NOT_FINITE, OpenRun
 from research.run_folder.recorder import Agenda, Hooks, MetricsLogger, Recorder, State, as_floats
-from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.metrics import Record, kept, remove_records_after
-from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.run_folder.timing.pace import Pace
 from research.runs.loop.probe import LayerLog, Probe, Sample
 
@@ -51,11 +51,14 @@ class Steps(Recorder):
     """Takes `state` from `step` to `end`, checks the metrics, and calls its hooks on the way."""
 
     step_function: StepFunction
-    counted = COUNTED
 
-    def __init__(self, training: Training, config: RunConfig):
-        super().__init__(config)
+    def __init__(self, training: Training, *arguments: Tree):
+        """The further `arguments` are those of `Recorder`, or in a `Loop` those of `OpenRun`."""
+        super().__init__(*arguments)
         self.training = training
+        self._counts: dict[str, float] = {}
+        self._noted: Counter[str] = Counter()
+        self.on_metrics.append(self._check_algorithm)
 
     def steps(self, feed: Iterator[Any], logger: MetricsLogger) -> Iterator[bool]:
         """Takes a step for each batch of `feed`, and then yields whether it was the last one.
@@ -87,11 +90,22 @@ class Steps(Recorder):
             return metrics | self.training.extra_metrics(step, self.state) | before
         return metrics
 
-    def _stop_reason(self, values: dict[str, float]) -> str | None:
-        return self.training.functions.stop_reason(values)
-
-    def _step_warning(self, values: dict[str, float]) -> str | None:
-        return self.training.functions.step_warning(values)
+    def _check_algorithm(self, step: int, values: dict[str, float]) -> None:
+        """Raises RunError if the algorithm cannot continue, and names the mishaps of a step."""
+        functions = self.training.functions
+        if (reason := functions.stop_reason(values)) is not None:
+            raise RunError(f"step {step}: {reason}; {self._what_is_kept()}")
+        for name in COUNTED:
+            number = values.get(name, 0)
+            if number > self._counts.get(name, number if self._start else 0):
+                inform(f"step {step}: {name.replace('_', ' ')}: {number:.0f} so far")
+            self._counts[name] = number
+        if (note := functions.step_warning(values)) is not None:
+            self._noted[note] += 1
+            times = self._noted[note]
+            if times.bit_count() == 1:  # the 1st, 2nd, 4th, 8th, ... time
+                so_far = f" ({times} such steps so far)" if times > 1 else ""
+                inform(f"step {step}{so_far}: {note}")
 
     def _step_times(self, step: int) -> dict[str, float]:
         step_times, warning = self._pace.measure()
@@ -106,18 +120,8 @@ class Steps(Recorder):
 class Loop(Steps, OpenRun):
     """Steps that evaluate, save, and stop on request. The last state is always saved."""
 
-    def __init__(
-        self,
-        training: Training,
-        config: RunConfig,
-        folder: RunFolder,
-        checkpoints: Checkpoints,
-        stop: StopRequest,
-        identity: str = "",
-        resources: ExitStack | None = None,
-    ):
-        OpenRun.__init__(self, config, folder, checkpoints, stop, identity, resources)
-        self.training = training
+    def __init__(self, *arguments: Tree):
+        super().__init__(*arguments)
         self._has_evaluated = False
         self.on_results: Hooks[dict[str, float], bool] = Hooks()
         """An evaluation is computed. Hooks can add results, and learn whether its step is saved."""

@@ -128,7 +128,8 @@ class CheckpointReader:
             UserError: if there is no checkpoint, or if it belongs to another run or model.
             RunError: for any other failure, because that checkpoint may be intact.
         """
-        steps = sorted(self._list_steps(), reverse=True)
+        # Another host may have only some of the checkpoints of process 0.
+        steps = sorted(processes.on_each_process("steps", self.complete)[0], reverse=True)
         if not steps:
             raise UserError(
                 f"{self.folder} holds no complete checkpoint: start the run again with "
@@ -177,10 +178,6 @@ class CheckpointReader:
             f"none of the checkpoints {', '.join(map(str, steps))} in {self.folder} can be read: "
             "restore the folder from a copy, or start again with `research train`"
         )
-
-    def _list_steps(self) -> Sequence[int]:
-        """Returns the steps that process 0 has. Another host may have only some of them."""
-        return processes.on_each_process("steps", self.complete)[0]
 
     def _note_fetched(self) -> None:
         """Tells a subclass that the folder has got a checkpoint from the run's address."""

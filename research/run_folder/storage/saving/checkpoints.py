@@ -7,7 +7,7 @@ joins them. It clears the way before each save, and writes the ledger before any
 import contextlib
 import shutil
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -73,9 +73,6 @@ class Checkpoints(CheckpointReader):
 
     def _usable(self) -> set[int]:
         return self._writer.steps - self._skipped.keys()
-
-    def _list_steps(self) -> Sequence[int]:
-        return sorted(self._writer.steps)
 
     def _note_fetched(self) -> None:
         self._writer.reload()
