@@ -26,7 +26,13 @@ from research.base import Tree
 from research.base.configuration import check_range, field_types, is_shipped
 from research.base.plain_text import listed
 from research.base.spelling import spelled_as_arguments
-from research.base.step_calls import AsWritten, ReportingState, after_traced_step, live_steps
+from research.base.step_calls import (
+    AsWritten,
+    ReportingState,
+    after_traced_step,
+    before_traced_step,
+    live_steps,
+)
 from research.errors import UserError, located
 from research.hosts.group.log import log
 from research.optimizers import SGD
@@ -209,6 +215,8 @@ class AlgorithmStep:
     @lifting_flags
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
         """Takes a step, and returns what your function returns."""
+        for listener_before in before_traced_step:
+            listener_before(self, arguments, named)
         local, state, inputs = self._call(arguments, named)
         self._before_step(arguments)
         after, outputs = self._programs(local)(state, inputs)
