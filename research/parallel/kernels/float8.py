@@ -10,35 +10,33 @@ same roundings.
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.typing import DTypeLike
+from jax.extend.core import JaxprEqn
 
 from research.errors import UserError
+from research.parallel.jaxprs.rewriting import is_from
 from research.parallel.spmd.compilation import HOPPER, compute_capability
 from research.parallel.spmd.mesh import platform
+from research.parallel.spmd.scaling import Scaled, restored, rounded
 
 SMALLEST = 128
 """Smallest side of a matrix that gets float8."""
 Dot = Callable[..., jax.Array]
 """A product of two arrays that takes the keyword `precision`."""
-EXPONENT_BITS = 0x7F800000
-"""The bits of a float32 that hold its exponent."""
-
-
-class Scaled(NamedTuple):
-    """An array as the product of `values` with 8 bits and one `scale` in float32."""
-
-    values: jax.Array
-    scale: jax.Array
 
 
 def check_float8() -> None:
     """Raises UserError if the accelerators of the current mesh cannot multiply float8."""
     if platform() != "cpu" and (platform() != "gpu" or compute_capability() < HOPPER):
         raise UserError("float8 needs NVIDIA's H100 or a later GPU: use bfloat16 on these devices")
+
+
+def is_float8_matmul(equation: JaxprEqn) -> bool:
+    """Returns whether `equation` is a call of `in_8_bits`."""
+    is_custom = equation.primitive.name == "custom_vjp_call"
+    return is_custom and is_from(equation.params["call_jaxpr"], __file__)
 
 
 def is_large(shape: Sequence[int], summed: Sequence[int]) -> bool:
@@ -56,27 +54,16 @@ def in_8_bits(dot: Dot, left: jax.Array, right: jax.Array) -> jax.Array:
 
 
 def _forward(dot: Dot, *factors: jax.Array) -> tuple[jax.Array, list[Scaled]]:
-    rounded = [_rounded(each, jnp.float8_e4m3fn) for each in factors]
-    return dot(*map(_restored, rounded)), rounded
+    scaled = [rounded(each, jnp.float8_e4m3fn) for each in factors]
+    return dot(*map(restored, scaled)), scaled
 
 
-def _backward(dot: Dot, rounded: list[Scaled], gradient: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _backward(dot: Dot, scaled: list[Scaled], gradient: jax.Array) -> tuple[jax.Array, jax.Array]:
     # With the default precision, cuBLASLt accumulates with fewer bits. That is safe only in the
     # forward pass: the gradient of a weight sums over all tokens.
     precise_dot = partial(dot, precision=(jax.lax.Precision.HIGHEST, jax.lax.Precision.HIGHEST))
-    _, pullback = jax.vjp(precise_dot, *map(_restored, rounded))
-    return pullback(_restored(_rounded(gradient, jnp.float8_e5m2)))
+    _, pullback = jax.vjp(precise_dot, *map(restored, scaled))
+    return pullback(restored(rounded(gradient, jnp.float8_e5m2)))
 
 
 in_8_bits.defvjp(_forward, _backward)
-
-
-def _rounded(x: jax.Array, dtype: DTypeLike) -> Scaled:
-    """Returns `x` with the next power of two above the least scale at which it fits a `dtype`."""
-    least = jnp.maximum(jnp.abs(x).max().astype(jnp.float32) / float(jnp.finfo(dtype).max), 2**-60)
-    scale = 2 * (least.view(jnp.int32) & EXPONENT_BITS).view(jnp.float32)
-    return Scaled((x.astype(jnp.float32) / scale).astype(dtype), scale)
-
-
-def _restored(scaled: Scaled) -> jax.Array:
-    return scaled.values.astype(jnp.bfloat16) * scaled.scale.astype(jnp.bfloat16)

@@ -53,6 +53,7 @@ from research.parallel.jaxprs.rewriting import (
     shape_of,
 )
 from research.parallel.jaxprs.side_effects import PRINTS, unknown_effect, with_effects
+from research.parallel.kernels.float8 import is_float8_matmul
 from research.parallel.layer_stacks.remat import Policy
 from research.parallel.pipelines.flat import reads
 from research.parallel.pipelines.graph import LayerGraph, Operation, inputs_of, needed_operations
@@ -234,7 +235,8 @@ class Cut:
 
     def types_in_use(self) -> tuple[list[DTypeLike], list[DTypeLike]]:
         """Returns the dtypes in which the program computes with the parameters of a layer, and with
-        the `others`. A dtype has 16 bits if every use converts the array first.
+        the `others`. A dtype has 16 bits if every use converts the array first, and 8 bits if only
+        matmuls in float8 read it.
 
         A conversion after a lookup or inside a loop does not count. Moved before them, it would
         sum their gradients in 16 bits.
@@ -250,9 +252,18 @@ class Cut:
                 for reader in readers[variable]:
                     if reader.primitive.name in ("reshape", "transpose"):
                         dtypes.add(dtype_in_use(reader.outvars[0]))
+                    elif is_float8_matmul(reader):
+                        dtypes.add(jnp.dtype(jnp.float8_e4m3fn))
+                    elif reader.params.get("new_dtype") == jnp.bfloat16:
+                        dtypes.add(dtype_in_use(reader.outvars[0]))
                     else:
-                        dtypes.add(reader.params.get("new_dtype", "float32"))
-            return dtypes.pop() if [*dtypes] == [jnp.bfloat16] else shape_of(variables[0]).dtype
+                        dtypes.add(shape_of(variable).dtype)
+            own = shape_of(variables[0]).dtype
+            narrow = {jnp.dtype(jnp.bfloat16), jnp.dtype(jnp.float8_e4m3fn)}
+            # Only these two dtypes hold all values that are rounded to 8 bits.
+            if own in (jnp.float32, jnp.bfloat16) and dtypes and dtypes <= narrow:
+                return max(dtypes, key=lambda dtype: dtype.itemsize)
+            return own
 
         columns = zip(*self.graph.parameters, strict=True)
         of_layers = [dtype_in_use(*column) for column in columns]

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 from jax.core import AbstractValue
 from jax.extend.core import Primitive
 from jax.sharding import NamedSharding, PartitionSpec
@@ -44,6 +45,7 @@ from research.parallel.spmd.layout import (
     sharding_of_array,
     with_embed,
 )
+from research.parallel.spmd.scaling import Scaled, restored, rounded
 from research.parallel.spmd.tables import Lookups, sends_rows
 
 DATA_MOVEMENT = {
@@ -238,6 +240,9 @@ def gather_arrays(
         axes = with_embed(sharding_of_array(like).spec)[like.ndim - array.ndim :]
         if "embed" not in axes or (number in lookups and _stays(array, axes, lookups[number])):
             return array
+        is_scaled = dtype == jnp.float8_e4m3fn and dtype != array.dtype
+        if is_scaled and not are_whole():
+            return _gather_in_8_bits(array.astype(jnp.bfloat16), axes).astype(array.dtype)
         sent = array if are_whole() else jax.lax.optimization_barrier(array.astype(dtype))
         return gather_parameter(sent, axes).astype(array.dtype)
 
@@ -272,6 +277,19 @@ def _backward(axes: Axes, _: None, gradient: jax.Array) -> tuple[jax.Array]:
 
 
 _gather.defvjp(_forward, _backward)
+
+
+@partial(jax.custom_vjp, nondiff_argnums=(1,))
+def _gather_in_8_bits(parameter: jax.Array, axes: Axes) -> jax.Array:
+    """Returns a gathered `parameter` as a matmul in float8 rounds it. Its gradient has 16 bits."""
+    values, scale = rounded(constrain(parameter, *axes), jnp.float8_e4m3fn)
+    # Without the barriers, XLA moves the conversions across the message.
+    shard = jax.lax.optimization_barrier(constrain(values.view(jnp.uint8), *axes))
+    whole = jax.lax.optimization_barrier(_gather(shard, axes))
+    return restored(Scaled(whole.view(values.dtype), scale))
+
+
+_gather_in_8_bits.defvjp(lambda *arguments: (_gather_in_8_bits(*arguments), None), _backward)
 
 
 @partial(jax.custom_vjp, nondiff_argnums=(1,))

@@ -1,6 +1,7 @@
 """float8 rounds as NumPy's types do, takes only large weights, and needs an H100."""
 
 from dataclasses import replace
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -8,13 +9,16 @@ import numpy as np
 import pytest
 from flax import nnx
 
+import research
 from research import ComputeConfig, TransformerConfig
 from research.errors import UserError
 from research.learner.findings import unreached
+from research.parallel.compiling.collectives import collectives
 from research.parallel.jaxprs.rewriting import equations_of, with_rewrites
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.float8 import in_8_bits
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
+from research.parallel.spmd import scaling
 from tests.absent_gpus import on_absent_gpu
 from tests.laws.run import largest_error
 from tests.own_models import gpt
@@ -25,7 +29,7 @@ FLOAT8 = ComputeConfig(dtype="float8")
 
 def rounded(x, dtype):
     x = x.astype(np.float64)
-    scale = 2 ** (np.floor(np.log2(np.abs(x).max() / float(jnp.finfo(dtype).max))) + 1)
+    scale = 2 ** np.ceil(np.log2(np.abs(x).max() / float(jnp.finfo(dtype).max)))
     return (x / scale).astype(dtype).astype(np.float64) * scale
 
 
@@ -78,6 +82,38 @@ def test_a_step_with_remat_on_a_mesh_is_near_that_of_bfloat16():
     assert not [*unreached(narrow)]
     error, _ = largest_error(*(step_of(each, batch).gradients for each in (narrow, wide)))
     assert 2**-7 < error < 2**-2  # between the steps of bfloat16 and those of E5M2
+
+
+def test_rounding_again_changes_nothing():
+    """The largest entries go through all fractions of bfloat16, and the others underflow."""
+    largest = 1 + np.arange(128)[:, None] / 128
+    rows = jnp.asarray(largest * 0.9 ** np.arange(200), jnp.bfloat16)
+    once = jax.jit(jax.vmap(lambda x: scaling.restored(scaling.rounded(x, jnp.float8_e4m3fn))))
+    np.testing.assert_array_equal(once(once(rows)), once(rows))
+
+
+def test_fsdp_gathers_8_bits_of_the_weights_that_only_float8_reads():
+    def loss(weights, x):
+        def block(x, w):
+            return jnp.tanh(x @ w["narrow"]) @ w["wide"] + w["wide"][0], None
+
+        return (jax.lax.scan(block, x, weights["blocks"])[0] @ weights["head"]).var()
+
+    random = np.random.default_rng(0)
+    narrow, wide = np.float32(random.normal(0, 0.1, (2, 2, 128, 128)))
+    weights = {"blocks": {"narrow": narrow, "wide": wide}, "head": wide[0]}
+    x = np.float32(random.normal(size=(2, 128)))
+    shard = partial(research.shard, loss, weights, x, dtype="float8", remat="full")
+    gathering, replicating = shard(mesh={"fsdp": 2}), shard(mesh={"data": 2})
+
+    compiled = gathering.jit(gathering.value_and_grad).lower(weights, x).compile()
+    messages = collectives(compiled.as_text(), gathering.mesh.shape)
+    sent = sum(each.calls * each.payload for each in messages if each.dtypes == ("u8",))
+    assert sent == 2 * narrow.size  # once in each pass
+    assert gathering(weights, x) == pytest.approx(replicating(weights, x), rel=1e-6)
+    gradients = [each.value_and_grad(weights, x)[1] for each in (gathering, replicating)]
+    error, _ = largest_error(*jax.device_get(gradients))
+    assert error < 2**-7  # devices add their terms with 16 bits
 
 
 def test_a_model_without_large_weights_is_told_so():
