@@ -40,7 +40,6 @@ from jax.sharding import AbstractMesh, AxisType, Mesh
 from research.base import Tree
 from research.parallel.kernels.choices import has_fault, run_alone
 from research.parallel.kernels.custom_kernels import difference
-from research.parallel.kernels.grouped_matmul import block_rows
 from research.parallel.layer_stacks.remat import SAVED
 from research.parallel.spmd.mesh import has_global_barriers, platform
 from research.parallel.spmd.side_by_side import is_side_by_side
@@ -446,33 +445,12 @@ def _apply_experts(rows: Tree, groups: jax.Array, weights: Tree, apply: Experts)
     """
     senders, count = groups.shape
     length = _num_rows(rows)
-    max_rows = length // senders
-    block = block_rows()
     ends = jnp.cumsum(groups, axis=1)
-    number = jnp.arange(max_rows)
+    number = jnp.arange(length // senders)
     # [senders, max_rows]; `count` for rows that are not used
     expert_of_row = jnp.sum(number[:, None] >= ends[:, None, :], axis=-1)
-    by_expert = sort_by_expert(expert_of_row.reshape(-1), count)
-
-    # Sort the rows of all senders by expert. Each group begins at a multiple of `block`, so there
-    # are `total` slots for the rows.
-    sizes = -(-by_expert.counts // block) * block  # rounded up
-    starts = jnp.cumsum(sizes) - sizes
-    total = -(-length // block) * block
-    if block > 1:
-        total += count * block  # each group may end with a block that is almost empty
-    # [rows] slot of each row
-    expert_of_row = expert_of_row.reshape(-1)
-    shift = jnp.append(starts - by_expert.starts, 0)[expert_of_row]
-    slot = jnp.where(expert_of_row < count, by_expert.positions + shift, total)
-    # [total] row in each slot
-    number = jnp.arange(total)
-    expert = jnp.minimum(jnp.sum(number[:, None] >= (starts + sizes), axis=-1), count - 1)
-    rank = number - starts[expert]  # within the expert's group
-    position = jnp.clip(by_expert.starts[expert] + rank, 0, length - 1)
-    row = jnp.where(rank < by_expert.counts[expert], by_expert.assignments[position], length)
-
-    if block == 1:  # the kernels of accelerators take all rows, and the unused ones are zero
-        sizes = sizes.at[-1].add(total - jnp.sum(sizes))
-    outputs = apply(_take(rows, row, slot), weights, sizes)
-    return _take(outputs, slot, row)
+    assignments, positions, sizes, _ = sort_by_expert(expert_of_row.reshape(-1), count)
+    if platform() != "cpu":  # the kernels of accelerators take all rows, and unused ones are zero
+        sizes = sizes.at[-1].add(length - jnp.sum(sizes))
+    outputs = apply(_take(rows, assignments, positions), weights, sizes)
+    return _take(outputs, positions, assignments)

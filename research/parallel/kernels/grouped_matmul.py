@@ -1,13 +1,10 @@
 """Grouped matmuls: each group of rows is multiplied by a matrix of its own, such as an expert's.
 
-`batched` needs the same number of rows for every expert, and `grouped` does not. Accelerators use
-`grouped_matmul`. XLA's CPU backend has no kernel for groups: `jax.lax.ragged_dot` multiplies all
-rows by all experts. The method for CPUs takes a quarter of its time for 8 experts. It expects
-groups that are padded to blocks of `BLOCK` rows, and multiplies the used blocks one after another.
+`batched` needs the same number of rows for every expert, and `grouped` does not.
 
-The kernels for accelerators follow MegaBlocks, Gale et al. 2022, arXiv:2211.15841.
-`jax.lax.ragged_dot` is not used, because XLA for GPUs multiplies all rows by all matrices. Each
-kernel here works on tiles of rows, and a tile at the border of two groups is computed twice.
+The kernels follow MegaBlocks, Gale et al. 2022, arXiv:2211.15841.
+`jax.lax.ragged_dot` is not used, because XLA for CPUs and GPUs multiplies all rows by all matrices.
+Each kernel here works on tiles of rows, and a tile at the border of two groups is computed twice.
 
     hopper     JAX's Mosaic kernels for the H100 and H200
     megablox   JAX's Mosaic kernels for TPUs
@@ -46,6 +43,8 @@ Operands = tuple[jax.Array, ...]
 
 LANES = 128
 """Number that divides both sizes of a matrix, if Mosaic is to multiply by it."""
+BLOCK = 64
+"""Rows of a tile on a CPU: enough for a fast matmul, and few enough to need little padding."""
 
 
 class Kernel(NamedTuple):
@@ -57,13 +56,27 @@ class Kernel(NamedTuple):
     """`outer(left, right, sizes)`: leftᵀ · right of each group, [group, in, out]."""
 
 
-def grouped_matmul(
+def batched(rows: jax.Array, weights: jax.Array) -> jax.Array:
+    """Multiplies `rows` [expert, batch, n, in] by `weights` [expert, in, out]."""
+    if platform() != "cpu":
+        return jnp.einsum("ebni,eio->ebno", rows, weights)
+    experts, batch, n, width = rows.shape
+    # One dimension for batch and rows halves the time of the gradient on a CPU.
+    return (rows.reshape(experts, batch * n, width) @ weights).reshape(experts, batch, n, -1)
+
+
+def grouped(
     rows: jax.Array, weights: jax.Array, sizes: jax.Array, choice: Choice = "auto"
 ) -> jax.Array:
     """Multiplies `rows` [n, in] by `weights` [group, in, out], `sizes[i]` rows by matrix i.
 
-    Raises UserError if the `choice` is pallas, but no such kernel applies.
+    Only a CPU allows further rows, which give zeros. Raises UserError if the `choice` is pallas,
+    but no such kernel applies.
     """
+    if OUTERMOST.value.is_counted:
+        return jax.lax.ragged_dot(rows, weights, sizes)
+    if platform() == "cpu" and choice != "pallas":
+        return multiply(TILES, rows, weights, sizes)
     if len(weights) == 1:
         return rows @ weights[0]
     return checkpoint_name(multiply(choose_kernel(choice, weights), rows, weights, sizes), SAVED)
@@ -71,7 +84,7 @@ def grouped_matmul(
 
 def choose_kernel(choice: Choice, weights: jax.Array) -> Kernel:
     """Returns the kernel for `weights` [group, in, out]. Warns once if `auto` falls back."""
-    if choice == "xla" or (choice == "auto" and platform() == "cpu"):  # also a trace without a mesh
+    if choice == "xla":
         return TILES
     if (obstacle := obstacle_to_kernel(weights)) is None:
         return _of_pallas()
@@ -106,7 +119,7 @@ def _of_pallas() -> Kernel:
 
 @partial(jax.custom_vjp, nondiff_argnums=(0,))
 def multiply(kernel: Kernel, rows: jax.Array, weights: jax.Array, sizes: jax.Array) -> jax.Array:
-    """Computes `grouped_matmul` with this `kernel`."""
+    """Computes `grouped` with this `kernel`."""
     return kernel.matmul(rows, weights, sizes, False)
 
 
@@ -128,61 +141,78 @@ multiply.defvjp(_forward, _backward)
 
 
 class _Tile(NamedTuple):
-    """The place of a tile of rows. Before a loop, each field has an entry for each tile."""
+    """The place of a tile of rows."""
 
     group: jax.Array
     first_row: jax.Array
-    rows_left: jax.Array
-    """Number of the group's rows from the first one on. Further rows belong to other groups."""
+    is_own: jax.Array
+    """Whether each of its rows belongs to the group, [height, 1]."""
+
+    def of(self, padded: jax.Array) -> jax.Array:
+        return jax.lax.dynamic_slice_in_dim(padded, self.first_row, len(self.is_own))
 
 
-def _tiles(rows: int, sizes: jax.Array) -> tuple[int, _Tile]:
-    """Returns the height of a tile, and the places of all tiles.
+def _height(rows: jax.Array, sizes: jax.Array) -> int:
+    return BLOCK if platform() == "cpu" else max(len(rows) // (4 * len(sizes)) // 8 * 8, 8)
 
-    A group begins with a new tile. The last tiles may be empty, and begin after all rows.
+
+def _for_each_tile(
+    step: Callable[[jax.Array, _Tile], jax.Array],
+    first: jax.Array,
+    rows: jax.Array,
+    sizes: jax.Array,
+) -> jax.Array:
+    """Returns the result of a `step` after all tiles of some `rows`.
+
+    A group begins with a new tile. The last tiles may be empty, and only a CPU skips them: an
+    accelerator would have to ask its host whether the loop goes on.
     """
     groups = len(sizes)
-    height = max(rows // (4 * groups) // 8 * 8, 8)
+    height = _height(rows, sizes)
     counts = -(-sizes // height)  # tiles of each group, rounded up
-    number = jnp.arange((rows + groups * (height - 1)) // height)
+    number = jnp.arange((len(rows) + groups * (height - 1)) // height)
     group = jnp.minimum(jnp.sum(number[:, None] >= jnp.cumsum(counts), axis=1), groups - 1)
     ends = jnp.cumsum(sizes)[group]
     rank = number - (jnp.cumsum(counts) - counts)[group]  # of a tile within its group
-    first = jnp.minimum(ends - sizes[group] + rank * height, rows)
-    return height, _Tile(group, first_row=first, rows_left=ends - first)
+    starts = jnp.minimum(ends - sizes[group] + rank * height, len(rows))
+
+    def take_tile(n: jax.Array, result: jax.Array) -> jax.Array:
+        is_own = jnp.arange(height)[:, None] < ends[n] - starts[n]
+        return step(result, _Tile(group[n], starts[n], is_own))
+
+    count = counts.sum() if platform() == "cpu" else len(number)
+    return jax.lax.fori_loop(0, count, take_tile, first)
 
 
 def _tiled_matmul(
     rows: jax.Array, weights: jax.Array, sizes: jax.Array, transposed: bool
 ) -> jax.Array:
-    height, tiles = _tiles(len(rows), sizes)
-    padded = jnp.pad(rows, ((0, height), (0, 0)))
+    padded = jnp.pad(rows, ((0, _height(rows, sizes)), (0, 0)))
 
-    def write(results: jax.Array, tile: _Tile) -> tuple[jax.Array, None]:
+    def write(results: jax.Array, tile: _Tile) -> jax.Array:
         matrix = weights[tile.group].T if transposed else weights[tile.group]
-        result = jax.lax.dynamic_slice_in_dim(padded, tile.first_row, height) @ matrix
         # A later tile overwrites the rows of other groups.
-        return jax.lax.dynamic_update_slice_in_dim(results, result, tile.first_row, 0), None
+        result = jnp.where(tile.is_own, tile.of(padded), 0) @ matrix
+        return jax.lax.dynamic_update_slice_in_dim(results, result, tile.first_row, 0)
 
     zeros = jnp.zeros((len(padded), weights.shape[1 if transposed else 2]), rows.dtype)
-    results, _ = jax.lax.scan(write, zeros, tiles)
-    return results[: len(rows)]
+    return _for_each_tile(write, zeros, rows, sizes)[: len(rows)]
 
 
 def _tiled_outer(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
-    height, tiles = _tiles(len(left), sizes)
-    padded = [jnp.pad(each, ((0, height), (0, 0))) for each in (left, right)]
+    padded = [jnp.pad(each, ((0, _height(left, sizes)), (0, 0))) for each in (left, right)]
     wide = jnp.promote_types(left.dtype, jnp.float32)
 
-    def add(sums: jax.Array, tile: _Tile) -> tuple[jax.Array, None]:
-        left, right = (jax.lax.dynamic_slice_in_dim(x, tile.first_row, height) for x in padded)
-        left = jnp.where(jnp.arange(height)[:, None] < tile.rows_left, left, 0)
-        total = sums[tile.group] + jnp.matmul(left.T, right, preferred_element_type=wide)
-        return jax.lax.dynamic_update_index_in_dim(sums, total, tile.group, 0), None
+    def add(sums: jax.Array, tile: _Tile) -> jax.Array:
+        left, right = map(tile.of, padded)
+        columns = jnp.where(tile.is_own, left, 0).T
+        if platform() == "cpu":  # its matmul is slow if XLA merges the transposition into it
+            columns = jax.lax.optimization_barrier(columns)
+        total = sums[tile.group] + jnp.matmul(columns, right, preferred_element_type=wide)
+        return jax.lax.dynamic_update_index_in_dim(sums, total, tile.group, 0)
 
     zeros = jnp.zeros((len(sizes), left.shape[1], right.shape[1]), wide)
-    sums, _ = jax.lax.scan(add, zeros, tiles)
-    return sums.astype(left.dtype)
+    return _for_each_tile(add, zeros, left, sizes).astype(left.dtype)
 
 
 TILES = Kernel(_tiled_matmul, _tiled_outer)
@@ -340,81 +370,3 @@ class GroupedTrial:
 
     def difference(self) -> float:
         return difference_from_numpy(self.kernel)
-
-
-# Matmuls of experts on any device ---------------------------------------------------------------
-
-BLOCK = 64
-"""Rows of a block on a CPU: enough for a fast matmul, and few enough to need little padding."""
-
-
-def block_rows() -> int:
-    """Returns the number that must divide all group sizes of `grouped`."""
-    return BLOCK if platform() == "cpu" else 1
-
-
-def batched(rows: jax.Array, weights: jax.Array) -> jax.Array:
-    """Multiplies `rows` [expert, batch, n, in] by `weights` [expert, in, out]."""
-    if platform() != "cpu":
-        return jnp.einsum("ebni,eio->ebno", rows, weights)
-    experts, batch, n, width = rows.shape
-    # One dimension for batch and rows halves the time of the gradient on a CPU.
-    return (rows.reshape(experts, batch * n, width) @ weights).reshape(experts, batch, n, -1)
-
-
-def grouped(
-    rows: jax.Array, weights: jax.Array, sizes: jax.Array, kernel: Choice = "auto"
-) -> jax.Array:
-    """Multiplies `rows` [n, in] by `weights` [expert, in, out] and returns [n, out].
-
-    The first `sizes[0]` rows belong to expert 0, the next `sizes[1]` to expert 1, and so on. Every
-    size is a multiple of `block_rows()`. Only a CPU allows further rows, which give zeros.
-    """
-    if OUTERMOST.value.is_counted:
-        return jax.lax.ragged_dot(rows, weights, sizes)
-    if platform() == "cpu" and kernel != "pallas":
-        return _grouped(rows, weights, sizes)
-    return grouped_matmul(rows, weights, sizes, kernel)
-
-
-@jax.custom_vjp
-def _grouped(rows: jax.Array, weights: jax.Array, sizes: jax.Array) -> jax.Array:
-    ends = jnp.cumsum(sizes)
-
-    def multiply(number: jax.Array, results: jax.Array) -> jax.Array:
-        block = jax.lax.dynamic_slice_in_dim(rows, number * BLOCK, BLOCK)
-        result = block @ weights[_expert_of(number, ends)]
-        return jax.lax.dynamic_update_slice_in_dim(results, result, number * BLOCK, 0)
-
-    zeros = jnp.zeros((rows.shape[0], weights.shape[-1]), rows.dtype)
-    return jax.lax.fori_loop(0, ends[-1] // BLOCK, multiply, zeros)
-
-
-def _grouped_forward(
-    rows: jax.Array, weights: jax.Array, sizes: jax.Array
-) -> tuple[jax.Array, Operands]:
-    return _grouped(rows, weights, sizes), (rows, weights, sizes)
-
-
-def _grouped_backward(saved: Operands, gradient: jax.Array) -> tuple[jax.Array, jax.Array, None]:
-    rows, weights, sizes = saved
-    ends = jnp.cumsum(sizes)
-
-    def add(number: jax.Array, sums: jax.Array) -> jax.Array:
-        block = jax.lax.dynamic_slice_in_dim(rows, number * BLOCK, BLOCK)
-        block_gradient = jax.lax.dynamic_slice_in_dim(gradient, number * BLOCK, BLOCK)
-        expert = _expert_of(number, ends)
-        updated = sums[expert] + jax.lax.optimization_barrier(block.T) @ block_gradient
-        return jax.lax.dynamic_update_index_in_dim(sums, updated, expert, 0)
-
-    zeros = jnp.zeros_like(weights, jnp.promote_types(weights.dtype, jnp.float32))
-    weights_gradient = jax.lax.fori_loop(0, ends[-1] // BLOCK, add, zeros).astype(weights.dtype)
-    return _grouped(gradient, weights.swapaxes(1, 2), sizes), weights_gradient, None
-
-
-_grouped.defvjp(_grouped_forward, _grouped_backward)
-
-
-def _expert_of(block: jax.Array, ends: jax.Array) -> jax.Array:
-    """Returns the expert of the rows in a block, given the block's number."""
-    return jnp.sum(block * BLOCK >= ends)

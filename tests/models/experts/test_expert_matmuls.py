@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.parallel.kernels.grouped_matmul import BLOCK, _grouped, batched
+from research.parallel.kernels.grouped_matmul import BLOCK, batched, grouped
 
 IN, OUT = 12, 20
 
@@ -19,7 +19,7 @@ def random(*shape: int, seed: int = 0) -> jax.Array:
 @pytest.mark.parametrize("blocks", [[1] * 4, [3, 0, 2, 1], [0, 0, 5, 0], [0] * 4], ids=str)
 def test_matmuls_of_blocks_equal_a_ragged_matmul(blocks: list[int]) -> None:
     """This includes empty groups, and rows after the last group, which give zeros."""
-    sizes = jnp.array(blocks, jnp.int32) * BLOCK
+    sizes = jnp.array(blocks, jnp.int32) * (BLOCK - 3)  # so groups end within tiles
     rows, weights = random(7 * BLOCK, IN), random(len(blocks), IN, OUT, seed=1)
 
     def with_gradients(matmul: Any) -> Any:
@@ -28,10 +28,10 @@ def test_matmuls_of_blocks_equal_a_ragged_matmul(blocks: list[int]) -> None:
         )
         return outputs, backward(random(*outputs.shape, seed=2))
 
-    outputs, gradients = with_gradients(_grouped)
+    outputs, gradients = with_gradients(grouped)
     expected, expected_gradients = with_gradients(jax.lax.ragged_dot)
     np.testing.assert_allclose(outputs, expected, rtol=0, atol=1e-5)
-    assert not np.asarray(outputs[sum(blocks) * BLOCK :]).any()
+    assert not np.asarray(outputs[sizes.sum() :]).any()
     for leaf, other in zip(gradients, expected_gradients, strict=True):
         # Sums of up to 320 products of order one, in blocks of 64.
         np.testing.assert_allclose(leaf, other, rtol=0, atol=1e-4)
