@@ -6,7 +6,7 @@ from research.hosts.system.hardware import BEST_MATMULS, HARDWARE, best_case
 from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.flops import flops_by_pass, matrix_flops
 from research.parallel.compiling.hlo import HloProgram, parse
-from research.parallel.compiling.step_time import SHORTEST, StepTime, step_time, time_at
+from research.parallel.compiling.step_time import SHORTEST, StepTime, _Timeline, step_time
 
 H200 = HARDWARE["h200"]
 SIDE = 8192
@@ -45,7 +45,7 @@ def program(*lines: str) -> str:
 
 
 def at_best(parsed: HloProgram, mesh: dict[str, int]) -> StepTime:
-    return time_at(best_case(H200), parsed, mesh, H200)
+    return _Timeline(best_case(H200), parsed, mesh, H200).of_step(None).result()
 
 
 GATHER = (

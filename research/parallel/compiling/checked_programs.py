@@ -8,7 +8,6 @@ first call with new shapes takes these steps:
 3. If the pipeline refuses the program, the function is traced again, without that promise.
 """
 
-import inspect
 import time
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -202,31 +201,10 @@ class CheckedProgram:
         return skipping
 
     def signature(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Hashable:
-        """Returns a key that is equal for calls that run the same program."""
+        """Returns a key that is equal for calls that run the same program. A step has made its
+        static arguments a part of the structure."""
         leaves, structure = jax.tree.flatten((arguments, named))
-        return (structure, *self._static_arguments(arguments, named), *map(_form_of, leaves))
-
-    def _static_arguments(
-        self, arguments: tuple[Tree, ...], named: dict[str, Tree]
-    ) -> list[Hashable]:
-        """Returns the static arguments, each value of which gives another program."""
-        options = self._jit_options
-        static = jax.tree.leaves([options.get("static_argnums"), options.get("static_argnames")])
-        if not static:
-            return []
-        bound = inspect.signature(self._function).bind(*arguments, **named).arguments
-        by_parameter = [
-            value
-            for number, (name, value) in enumerate(bound.items())
-            if number in static or name in static
-        ]
-        # A number may also point into `*args`, or count from the end.
-        by_position = [
-            value
-            for number, value in enumerate(arguments)
-            if number in static or number - len(arguments) in static
-        ]
-        return by_parameter + by_position
+        return structure, *map(_form_of, leaves)
 
 
 @contextmanager

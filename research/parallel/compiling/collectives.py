@@ -56,7 +56,6 @@ class Collective:
     printed: str = ""  # kind in the program, if it differs
     branches: tuple[str, ...] = ()  # conditional branches around it: it may not run
     is_certain: bool = True  # whether all trip counts around it are known
-    frames: tuple[int, ...] = ()  # the stack frames that have traced it, and its readers
     computation: str = ""  # the names of its place in the program
     instruction: str = ""
     group: tuple[int, ...] = ()  # the devices of its first group; a permute has none
@@ -136,7 +135,6 @@ def collectives_of(
         # It sends no more than its input or its output holds. The others are offsets and sizes.
         arrays = [min(arrays[:2], key=lambda array: array.bytes)]
     of_kind: dict[str, list[Array]] = {}
-    users = visit.computation.users[instruction.name]
     for number, array in enumerate(arrays):
         effective = kind
         if kind == "all-reduce":
@@ -160,7 +158,6 @@ def collectives_of(
             instruction.opcode if effective != kind else "",
             visit.branches,
             visit.is_certain,
-            tuple(int(each.attribute("stack_frame_id") or 0) for each in (instruction, *users)),
             visit.computation.name,
             instruction.name,
             () if is_permute else tuple(groups[0].tolist()),

@@ -200,35 +200,9 @@ def step_time(
     program: HloProgram, mesh: Mapping[str, int], hardware: Hardware, bubble: Bubble | None = None
 ) -> StepTime:
     """Returns the estimated time of a compiled step on the GPUs of `mesh`, and its lower bound."""
-    bound = _timeline(best_case(hardware), program, mesh, hardware, bubble)
-    time = time_at(calibrated(hardware), program, mesh, hardware, bubble)
-    return replace(time, lower_bound=sum(bound.seconds.values()))
-
-
-def time_at(
-    rates: Rates,
-    program: HloProgram,
-    mesh: Mapping[str, int],
-    hardware: Hardware,
-    bubble: Bubble | None = None,
-) -> StepTime:
-    """Returns the time of a compiled step at these `rates`."""
-    return _timeline(rates, program, mesh, hardware, bubble).result()
-
-
-def _timeline(
-    rates: Rates,
-    program: HloProgram,
-    mesh: Mapping[str, int],
-    hardware: Hardware,
-    bubble: Bubble | None,
-) -> "_Timeline":
-    timeline = _Timeline(rates, program, mesh, hardware)
-    timeline.run(program.entry, 1)
-    passes = {name: seconds for name, seconds in timeline.passes.items() if name}
-    if bubble is not None and passes:  # an idle stage waits for a message
-        timeline.seconds["communication"] += sum(passes.values()) * (1 / (1 - bubble(passes)) - 1)
-    return timeline
+    bound = _Timeline(best_case(hardware), program, mesh, hardware).of_step(bubble)
+    timeline = _Timeline(calibrated(hardware), program, mesh, hardware).of_step(bubble)
+    return replace(timeline.result(), lower_bound=sum(bound.seconds.values()))
 
 
 class _Travel(NamedTuple):
@@ -259,6 +233,14 @@ class _Timeline:
         self.kernels: list[_KernelRun] = []
         self.waiting: dict[str, float] = defaultdict(float)  # by mesh axes
         self.passes: dict[str, float] = defaultdict(float)  # seconds of those that stages skip
+
+    def of_step(self, bubble: Bubble | None) -> "_Timeline":
+        """Follows the whole program, and returns this timeline."""
+        self.run(self.program.entry, 1)
+        passes = {name: seconds for name, seconds in self.passes.items() if name}
+        if bubble is not None and passes:  # an idle stage waits for a message
+            self.seconds["communication"] += sum(passes.values()) * (1 / (1 - bubble(passes)) - 1)
+        return self
 
     def result(self) -> StepTime:
         origins = Origins(self.program)

@@ -1,14 +1,14 @@
 """One call for each kernel of attention, on any mesh: cuDNN's, splash, or the blockwise one."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import jax
-import jax.numpy as jnp
 
 from research.base import Tree
 from research.parallel.kernels.attention_choice import NAMES, KernelName
 from research.parallel.kernels.attention_division import Division, attend_divided
-from research.parallel.kernels.attention_inputs import Form, Gathered, Mask, Operands, Terms
+from research.parallel.kernels.attention_inputs import Form, Gathered, Operands, Terms
 from research.parallel.kernels.blockwise_attention import blockwise_attention, splash_attention_with
 from research.parallel.kernels.cudnn_attention import cudnn_attention_with
 from research.parallel.kernels.sharded_attention import attend_locally
@@ -28,7 +28,7 @@ class Kernel:
         if self.division is not None:
             return attend_divided(self.division, self._on_device, operands, terms)
         if self.library == "blocks":
-            return self._in_blocks(operands, terms, None)
+            return self._on_device(operands, terms, None)
 
         def attend(*arrays: Tree) -> jax.Array:
             query, key, value, *terms = arrays
@@ -39,36 +39,12 @@ class Kernel:
         return attend_locally(attend, *operands, terms.mask, terms.documents, of_heads=of_heads)
 
     def _on_device(self, operands: Operands, terms: Terms, gathered: Gathered | None) -> jax.Array:
-        if self.library == "blocks":
-            return self._in_blocks(operands, terms, gathered)
-        attend = cudnn_attention_with if self.library == "cudnn" else splash_attention_with
-        return attend(self.form, operands, terms, gathered)
-
-    def _in_blocks(self, operands: Operands, terms: Terms, gathered: Gathered | None) -> jax.Array:
-        query, key, value = operands
-        scale, band, cap = self.form
-        mask = terms.mask
-        of_queries = of_keys = jnp.arange(key.shape[1])
-        reach = (band.window or key.shape[1]) if band.is_causal else None
-        if gathered is not None:
-            key, value, mask = gathered.key, gathered.value, gathered.terms.mask
-            of_queries = gathered.positions(gathered.own_chunks)
-            of_keys = gathered.positions(gathered.chunks)
-            reach = None  # a loop would have to skip the same keys on all devices
-
-        def visible(rows: jax.Array, mask: Mask | None) -> jax.Array:
-            """Returns which keys the queries in these `rows` see: [batch or 1, 1, rows, keys]."""
-            shown = jnp.ones((1, 1, len(rows), len(of_keys)), bool)
-            if band.is_causal:
-                positions = rows if gathered is None else of_queries[rows]
-                shown &= band.shows(positions[:, None] - of_keys)
-            if mask is not None:
-                shown &= mask.at(rows, None).array(len(rows), len(of_keys))
-            return shown
-
-        return blockwise_attention(
-            query, key, value, visible, mask, scale, reach=reach, cap=cap, sinks=terms.sinks
-        )
+        kernels: dict[str, Callable[..., jax.Array]] = {
+            "blocks": blockwise_attention,
+            "cudnn": cudnn_attention_with,
+            "splash": splash_attention_with,
+        }
+        return kernels[self.library](self.form, operands, terms, gathered)
 
     def describe(self) -> str:
         """Returns the words that follow "attention" in a note."""

@@ -25,12 +25,7 @@ import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
 from research.base import Tree
-from research.parallel.kernels.attention_inputs import (
-    Form,
-    Gathered,
-    Operands,
-    Terms,
-)
+from research.parallel.kernels.attention_inputs import Form, Gathered, Mask, Operands, Terms
 from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.choices import FAILED, has_fault
 from research.parallel.kernels.custom_kernels import stating_work
@@ -47,10 +42,6 @@ MAX_SPANS = 4
 another tenth of the scores."""
 HIDDEN_SCORE = -1e38
 """The addend of a hidden score. The sum stays finite in float32."""
-
-Visible = Callable[[jax.Array, Tree], jax.Array]
-"""`visible(rows, mask_inputs)` says which keys the queries at the positions `rows` attend to,
-bool [batch or 1, 1, rows, keys]."""
 
 
 def xla_attention(
@@ -82,23 +73,33 @@ def xla_attention(
 
 
 def blockwise_attention(
-    query: jax.Array,
-    key: jax.Array,
-    value: jax.Array,
-    visible: Visible,
-    mask_inputs: Tree,
-    scale: float | None = None,
-    *,
-    reach: int | None = None,
-    cap: float | None = None,
-    sinks: jax.Array | None = None,
+    form: Form, operands: Operands, terms: Terms, gathered: Gathered | None = None
 ) -> jax.Array:
-    """Returns the attention of `query` [batch, sequence, heads, head_dim] to the `visible` keys.
+    """Returns the attention of `operands` [batch, sequence, heads, head_dim].
 
-    `mask_inputs` are all arrays that `visible` reads: scalars, or [batch or 1, ...]. Pass `reach`
-    if a query sees at most so many keys, which end with its own. Blocks then skip most other keys,
-    and a query that sees no key gets an arbitrary finite result. `sinks` are [1, heads].
+    The `terms` may have a mask or sinks. Causal blocks skip most of the keys that they do not see,
+    and a query that sees no key gets an arbitrary finite result.
     """
+    query, key, value = operands
+    band = form.band
+    mask = terms.mask
+    of_keys = jnp.arange(key.shape[1])
+    reach = (band.window or key.shape[1]) if band.is_causal else None
+    if gathered is not None:
+        key, value, mask = gathered.key, gathered.value, gathered.terms.mask
+        of_keys = gathered.positions(gathered.chunks)
+        reach = None  # a loop would have to skip the same keys on all devices
+
+    def visible(rows: jax.Array) -> jax.Array:
+        """Returns which keys the queries in these `rows` see: [batch or 1, 1, rows, keys]."""
+        shown = jnp.ones((1, 1, len(rows), len(of_keys)), bool)
+        if band.is_causal:
+            own = rows if gathered is None else gathered.positions(gathered.own_chunks)[rows]
+            shown &= band.shows(own[:, None] - of_keys)
+        if mask is not None:
+            shown &= mask.at(rows, None).array(len(rows), len(of_keys))
+        return shown
+
     batch, length, *rest = query.shape
     count = math.ceil(length / BLOCK)
     query = jnp.pad(query, ((0, 0), (0, -length % count), (0, 0), (0, 0)))
@@ -113,12 +114,12 @@ def blockwise_attention(
     def of_block(read: slice, block: tuple[jax.Array, jax.Array]) -> jax.Array:
         queries, rows = block
         keys, values = (array[:, read].astype(key.dtype) for array in widened)
-        mask = visible(rows, mask_inputs)[..., read]
-        is_plain = cap is None and sinks is None and keys.shape == values.shape
+        shown = visible(rows)[..., read]
+        is_plain = form.cap is None and terms.sinks is None and keys.shape == values.shape
         is_faster = platform() == "cpu" and reach is not None and num_spans(length) > 1
         if is_faster or not is_plain:
-            return _with_added_mask(queries, keys, values, mask, scale, cap, sinks)
-        return xla_attention(queries, keys, values, mask=mask, scale=scale)
+            return _with_added_mask(form, Operands(queries, keys, values), shown, terms.sinks)
+        return xla_attention(queries, keys, values, mask=shown, scale=form.scale)
 
     blocks = query.reshape(batch, count, -1, *rest).swapaxes(0, 1)  # [count, batch, rows, ...]
     by_span = []
@@ -130,19 +131,14 @@ def blockwise_attention(
 
 
 def _with_added_mask(
-    query: jax.Array,
-    key: jax.Array,
-    value: jax.Array,
-    mask: jax.Array,
-    scale: float | None,
-    cap: float | None,
-    sinks: jax.Array | None,
+    form: Form, operands: Operands, mask: jax.Array, sinks: jax.Array | None
 ) -> jax.Array:
     """Returns `xla_attention` for finite scores. Its rows without a key are arbitrary.
 
     On a CPU it takes about a fifth less time. XLA's backend there fuses a matmul with an added mask
     and a plain softmax, but not with a `where`.
     """
+    query, key, value = operands
     batch, rows, _, width = query.shape
     key_heads = key.shape[2]
     # -> [batch, key heads, (heads of a group,) tokens, features]
@@ -150,9 +146,9 @@ def _with_added_mask(
     key = key.swapaxes(1, 2)
     value = value.swapaxes(1, 2)
     scores = jnp.einsum("bhgqd,bhkd->bhgqk", grouped, key, preferred_element_type=jnp.float32)
-    scores *= width**-0.5 if scale is None else scale
-    if cap is not None:
-        scores = cap * jnp.tanh(scores / cap)
+    scores *= form.scale
+    if form.cap is not None:
+        scores = form.cap * jnp.tanh(scores / form.cap)
     scores += jnp.where(mask[:, :, None], 0, jnp.float32(HIDDEN_SCORE))
     highest = jax.lax.stop_gradient(scores.max(-1, keepdims=True))
     if sinks is not None:
@@ -199,14 +195,14 @@ def _spans(length: int, reach: int | None) -> list[_Span]:
     ]
 
 
-def sees_any_key(visible: Visible, mask_inputs: Tree, length: int) -> jax.Array:
-    """Returns whether each of `length` queries has a `visible` key: [batch or 1, length, 1, 1]."""
+def sees_any_key(mask: Mask, num_queries: int, num_keys: int) -> jax.Array:
+    """Returns whether each query sees a key, [batch or 1, queries]. It stores no whole mask."""
 
     def of_block(rows: jax.Array) -> jax.Array:
-        return visible(rows, mask_inputs).any(axis=(1, 3))
+        return mask.at(rows, None).array(len(rows), num_keys).any(axis=(1, 3))
 
-    by_block = jax.lax.map(of_block, _in_blocks(jnp.arange(length)))  # [blocks, batch or 1, rows]
-    return jax.lax.collapse(by_block.swapaxes(0, 1), 1)[:, :length, None, None]
+    by_block = jax.lax.map(of_block, _in_blocks(jnp.arange(num_queries)))  # [blocks, batch, rows]
+    return jax.lax.collapse(by_block.swapaxes(0, 1), 1)[:, :num_queries]
 
 
 # Splash attention ---------------------------------------------------------------------------------
@@ -280,7 +276,7 @@ def splash_attention_with(
     )
     scores = rows * num_keys
     if is_causal:  # the mean of all chunks
-        scores = _computed_blocks(num_keys // block, block, True, window) * block**2 // num_chunks
+        scores = _computed_blocks(num_keys // block, block, window) * block**2 // num_chunks
 
     def attend(kernel: Callable[..., Tree], part: slice) -> jax.Array:
         own = segments and segments._replace(q=segments.q[:, part])
@@ -333,9 +329,7 @@ def splash_in_trial(
     return trial.call(splash_attention_with, Operands(query, key, value), *sinks)
 
 
-def _computed_blocks(count: int, block: int, is_causal: bool, window: int | None) -> int:
-    """Returns how many of the `count` × `count` blocks have a score that is not hidden."""
-    if not is_causal:
-        return count**2
+def _computed_blocks(count: int, block: int, window: int | None) -> int:
+    """Returns how many of the `count` × `count` blocks have a score in a causal band."""
     reach = count if window is None else 1 + math.ceil((window - 1) / block)
     return int(np.minimum(np.arange(1, count + 1), reach).sum())

@@ -56,6 +56,7 @@ import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
+from research.parallel.kernels.attention_inputs import zigzag_chunks
 from research.parallel.spmd.layout import Name, constrain, num_parts, partition_spec
 
 AXES = ("batch", "sequence", "heads", None)
@@ -108,7 +109,7 @@ def _specs_of_masks(mask_inputs: Tree, batch_axes: Name) -> Tree:
 
 def heads_for_all_devices(x: jax.Array) -> jax.Array:
     """Returns keys or values with copies of their heads, if there are fewer heads than devices."""
-    copies = _copies_of_heads(x, num_parts("heads"))
+    copies = math.lcm(x.shape[2], num_parts("heads")) // x.shape[2]
     return x if copies == 1 else constrain(jnp.repeat(x, copies, axis=2), *AXES)
 
 
@@ -117,12 +118,6 @@ def padded(x: jax.Array, axis: int, size: int) -> jax.Array:
     if x.shape[axis] == size:
         return x
     return jnp.pad(x, [(0, size - n if i == axis else 0) for i, n in enumerate(x.shape)])
-
-
-def _copies_of_heads(x: jax.Array, num_devices: int) -> int:
-    """Returns the fewest copies of each head of `x` with which all devices get equally many."""
-    num_heads = x.shape[2]
-    return math.lcm(num_heads, num_devices) // num_heads
 
 
 # Ring attention -------------------------------------------------------------------------------
@@ -149,10 +144,8 @@ def zigzag(length: int, parts: int) -> np.ndarray:
 
     Consecutive parts of the result belong to consecutive devices. `2 · parts` must divide `length`.
     """
-    first = np.arange(parts)
-    chunks = np.stack([first, 2 * parts - 1 - first], axis=1).reshape(-1)
     size = length // (2 * parts)
-    return (chunks[:, None] * size + np.arange(size)).reshape(-1).astype(np.int32)
+    return (zigzag_chunks(parts)[..., None] * size + np.arange(size)).reshape(-1).astype(np.int32)
 
 
 def ring_attention(

@@ -601,11 +601,7 @@ def _attend_with_masks(
 def _sees_any_key(mask: Mask, num_queries: int, num_keys: int) -> jax.Array:
     """Returns whether each query sees a key, [batch or 1, queries]."""
     if platform() == "cpu" and num_queries > LONGEST_WHOLE:  # its compiler would store the mask
-
-        def visible(rows: jax.Array, mask: Mask) -> jax.Array:
-            return mask.at(rows, None).array(len(rows), num_keys)
-
-        return sees_any_key(visible, mask, num_queries)[:, :, 0, 0]
+        return sees_any_key(mask, num_queries, num_keys)
     sees_key = mask.array(num_queries, num_keys).any(axis=(1, 3))
     if is_split("sequence") and num_queries % num_parts("sequence") == 0:
         return jax.lax.with_sharding_constraint(sees_key, jax.P(jax.P.UNCONSTRAINED, "context"))
