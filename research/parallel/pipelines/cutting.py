@@ -262,7 +262,7 @@ class Cut:
             narrow = {jnp.dtype(jnp.bfloat16), jnp.dtype(jnp.float8_e4m3fn)}
             # Only these two dtypes hold all values that are rounded to 8 bits.
             if own in (jnp.float32, jnp.bfloat16) and dtypes and dtypes <= narrow:
-                return max(dtypes, key=lambda dtype: dtype.itemsize)
+                return max(dtypes, key=lambda dtype: jnp.dtype(dtype).itemsize)
             return own
 
         columns = zip(*self.graph.parameters, strict=True)

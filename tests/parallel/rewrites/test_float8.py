@@ -110,7 +110,7 @@ def test_fsdp_gathers_8_bits_of_the_weights_that_only_float8_reads():
     messages = collectives(compiled.as_text(), gathering.mesh.shape)
     sent = sum(each.calls * each.payload for each in messages if each.dtypes == ("u8",))
     assert sent == 2 * narrow.size  # once in each pass
-    assert gathering(weights, x) == pytest.approx(replicating(weights, x), rel=1e-6)
+    np.testing.assert_allclose(gathering(weights, x), replicating(weights, x), rtol=1e-6)
     gradients = [each.value_and_grad(weights, x)[1] for each in (gathering, replicating)]
     error, _ = largest_error(*jax.device_get(gradients))
     assert error < 2**-7  # devices add their terms with 16 bits
