@@ -11,7 +11,7 @@ run has trained so far, and of the steps at which they changed. So two continuat
 the same noise only if they compute the same sums. Otherwise, their difference would be the clipped
 gradients without noise.
 
-Keys are in no config, checkpoint, log or compiled program. `research.runs.secret_file` stores them.
+Keys are in no config, checkpoint, log or compiled program. `secret_file.py` stores them.
 """
 
 import hashlib

@@ -24,11 +24,12 @@ from research.experiment import Experiment
 from research.hosts.group.log import log, print_summary
 from research.hosts.group.processes import is_first, on_process_0
 from research.models.wrapping.compute import shares_settings
+from research.privacy.secret_file import load_secret
 from research.run_folder.storage.folder import RunFolder, read_json
 from research.run_folder.storage.remote_runs import working_folder
 from research.runs.preparation.chosen_plan import before_choice, chooses_plan
 from research.runs.preparation.pretrained_inputs import with_fixed_start
-from research.runs.preparation.privacy_releases import load_secret, noise_of, with_privacy_of
+from research.runs.preparation.privacy_releases import noise_of, with_privacy_of
 from research.runs.preparation.saved_experiment import lost_fields, saved_experiment
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import follow, runs_in

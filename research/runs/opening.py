@@ -38,6 +38,7 @@ from research.hosts.group.processes import (
 from research.models.huggingface import find_model
 from research.parallel.kernels.choices import KernelChoices
 from research.privacy.origins import Origin
+from research.privacy.secret_file import load_secret
 from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.opening import (
     announce,
@@ -100,7 +101,7 @@ from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
 from research.runs.preparation.privacy_faults import check_influence
 from research.runs.preparation.privacy_guarantee import check_guarantee, violations_of_new_run
-from research.runs.preparation.privacy_releases import load_secret, with_noise_for_rest
+from research.runs.preparation.privacy_releases import with_noise_for_rest
 from research.runs.preparation.private_schema import (
     check_no_rare_classes,
     has_private_preparation,

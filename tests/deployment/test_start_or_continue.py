@@ -19,9 +19,9 @@ from research.hosts.launcher.supervision import BEGUN_VARIABLE
 from research.hosts.launcher.watchdog import LOADING, START_SECONDS, Watchdog
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy.keys import RunSecret
+from research.privacy.secret_file import load_secret, write_secret
 from research.run_folder.storage.folder import RunFolder
 from research.runs import opening
-from research.runs.preparation.privacy_releases import load_secret, write_secret
 from research.tools.cli.main import main
 
 CONFIG = """

@@ -23,9 +23,10 @@ from research.experiment import SGD, Experiment, ImagesConfig, LinearConfig, Mes
 from research.privacy import Ledger
 from research.privacy import accounting as ledger
 from research.privacy.keys import NOISE, RunSecret, StepKeys
+from research.privacy.secret_file import SECRET, load_secret, write_secret
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
-from research.runs.preparation.privacy_releases import SECRET, begin, load_secret, write_secret
+from research.runs.preparation.privacy_releases import begin
 from research.runs.train import resume, train
 from tests.laws.run_folders import arrays
 

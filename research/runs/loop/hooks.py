@@ -41,6 +41,7 @@ from research.models.wrapping.sharding_annotations import (
     translating_constraints,
 )
 from research.parallel.spmd.mesh import platform
+from research.privacy.secret_file import write_secret
 from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.hooks import add_metric, attach_folder_features, take_snapshots
 from research.run_folder.lifecycle import first_nan
@@ -64,7 +65,7 @@ from research.runs.plots.run_pictures import draw_data
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.privacy_guarantee import record_guarantee
-from research.runs.preparation.privacy_releases import Forgetting, begin, write_secret
+from research.runs.preparation.privacy_releases import Forgetting, begin
 from research.runs.preparation.saved_experiment import complete_source, resume_command
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import Run, run_at

@@ -1,31 +1,18 @@
-"""Finds the arrays that a user's code brings along. No run knows from which data they were made.
+"""Traces the programs of a run in which the user's code may bring arrays along."""
 
-    def init(key): return {"w": normal(key, (8,))}        computed from the key: the seed
-    def loss(w, x): ... jnp.arange(8) ...                 computed from numbers: a setting
-    def init(key): return {"w": np.load("w.npy")}         a constant of the traced program
-
-The programs of the initialization, the loss, its gradient, `after_step` and the optimizer show such
-arrays as constants, whatever their dtype. A Python number counts as a setting. So does a constant
-that its shape and a setting decide, such as a range or a causal mask.
-"""
-
-import inspect
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import fields
 from functools import cache, partial
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 from flax import nnx
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
 from research.base import Tree
 from research.base.configuration import is_shipped
 from research.base.user_code.source import own_parts
-from research.errors import UserError
 from research.experiment import Experiment
 from research.learner import Batch, Learner
 from research.learner.objectives import totals_of
@@ -33,31 +20,21 @@ from research.learner.state import without_shardings
 from research.losses import Loss
 from research.losses.objective import ROWS, at_step
 from research.models.wrapping.building import ONE_DEVICE, traced_module
-from research.models.wrapping.concrete_values import NeedsValues
 from research.models.wrapping.tracing import Trace, outputs_of
 from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer
-from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.spmd.mesh import on_one_device
-from research.privacy.origins import PUBLIC_WEIGHTS, Origin
+from research.privacy.brought_arrays import (
+    Program,
+    constants_of,
+    origins_in_programs,
+    origins_in_reach,
+)
+from research.privacy.closures import Array
+from research.privacy.origins import Origin
 from research.pytorch.hub.configs import ConvertedImageConfig, ConvertedTextConfig
-from research.runs.origins.closures import Array, arrays_in_reach
 from research.runs.origins.settings import TRACED_CODE, TRANSFORMS, given_arrays
 from research.runs.preparation.setup import RunSetup
-
-MASKED = -1e4
-"""A number that is this low hides a score from a softmax, and carries nothing else."""
-
-MUON_COEFFICIENTS = inspect.signature(optax.contrib.muon).parameters["ns_coeffs"].default
-"""The only array that an optimizer or a schedule of Optax brings along by default."""
-
-
-class Program(NamedTuple):
-    """A part of a run, which JAX can trace."""
-
-    place: str
-    """The name by which a verdict refers to this program."""
-    trace: Callable[[], ClosedJaxpr]
 
 
 def origins_of_code(setup: RunSetup) -> list[Origin]:
@@ -66,62 +43,13 @@ def origins_of_code(setup: RunSetup) -> list[Origin]:
     origins = given_arrays(experiment.to_json())
     programs = _programs(setup, has_given_arrays=bool(origins))
     traced = [getattr(experiment, name) for name in TRACED_CODE]
-    origins += origins_in_programs(programs, traced, experiment, setup.training.functions.single)
+    known = partial(constants_of_libraries, experiment, setup.training.functions.single)
+    origins += origins_in_programs(programs, traced, known)
 
     transforms = [getattr(experiment.data, name, None) for name in TRANSFORMS]
-    origins += _origins_in_reach(transforms, "a transform of the data")
-    origins += _origins_in_reach(experiment.algorithm, "the algorithm")
+    origins += origins_in_reach(transforms, "a transform of the data")
+    origins += origins_in_reach(experiment.algorithm, "the algorithm")
     return origins
-
-
-def origins_in_programs(
-    programs: Iterable[Program], code: object, experiment: Experiment, learner: Learner
-) -> list[Origin]:
-    """Returns the origins of the arrays that some `programs` of the user's `code` close over."""
-    variables = list(arrays_in_reach(code))
-    origins: list[Origin] = []
-    constants: list[tuple[str, Array]] = []
-    for place, trace in programs:
-        try:
-            program = trace()
-        except NeedsValues:  # NumPy has computed a part of it, from whatever source
-            origins.append(_unknown(f"what NumPy computes in {place}"))
-            continue
-        except (UserError, ValueError, TypeError, NotImplementedError) as error:
-            # A run may train without this program. If it needs it, its step reports the error.
-            origins.append(_unknown(f"{place}, whose trace fails with {type(error).__name__}"))
-            continue
-        for array in _constants(program):
-            if not (_looks_like_setting(array) or _is_plain(array)):
-                constants.append((place, array))
-        if _has_callback(program):
-            origins.append(_unknown(f"a callback in {place}"))
-    known = _constants_of_libraries(experiment, learner) if constants else []
-    for place, array in constants:
-        if not any(_has_values_of(array, each) for each in known):
-            names = (name for name, variable in variables if _has_values_of(array, variable))
-            origins.append(_unknown_array(next(names, ""), array, place))
-    for name, array in variables:
-        is_found = any(_has_values_of(constant, array) for _, constant in constants)
-        if _may_be_hidden(array) and not (is_found or _is_plain(array)):
-            origins.append(_unknown(f"the array `{name}` in your code"))
-    return list(dict.fromkeys(origins))
-
-
-def _origins_in_reach(code: object, place: str) -> list[Origin]:
-    """Returns the origins of the arrays that some `code` without a traced program refers to."""
-    variables = arrays_in_reach(code)
-    return [_unknown_array(name, x, place) for name, x in variables if not _is_plain(x)]
-
-
-def _unknown_array(name: str, array: Array, place: str) -> Origin:
-    if name:
-        return _unknown(f"the array `{name}` in {place}")
-    return _unknown(f"an array {array.dtype}[{'×'.join(map(str, array.shape))}] in {place}")
-
-
-def _unknown(name: str) -> Origin:
-    return Origin("arrays", name, "unknown", PUBLIC_WEIGHTS)
 
 
 # The programs -------------------------------------------------------------------------------------
@@ -218,112 +146,13 @@ def _update(optimizer: optax.GradientTransformationExtraArgs, learner: Learner) 
     return program
 
 
-# Their constants ----------------------------------------------------------------------------------
-
-
-def _constants(program: Jaxpr | ClosedJaxpr) -> Iterator[Array]:
-    """Yields the constant arrays of a program and of its calls, except for raw random keys."""
-    jaxpr: Jaxpr = getattr(program, "jaxpr", program)
-    values = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False))
-    readers = [equation for equation in jaxpr.eqns if equation.primitive.name != "random_wrap"]
-    for atom in (*jaxpr.outvars, *(atom for equation in readers for atom in equation.invars)):
-        if isinstance(atom, Literal):
-            if np.ndim(atom.val):
-                yield np.asarray(atom.val)
-        elif atom in values:
-            value = values.pop(atom)
-            yield value if isinstance(value, jax.Array) else np.asarray(value[...])
-    for equation in jaxpr.eqns:
-        for body in jax.tree.leaves(equation.params):
-            if hasattr(body, "eqns"):
-                yield from _constants(body)
-
-
-def _has_callback(program: ClosedJaxpr) -> bool:
-    """Returns whether a program gets values from Python while it runs."""
-    equations = equations_of(program)
-    return any("callback" in each.primitive.name and each.outvars for each in equations)
-
-
-def _constants_of_libraries(experiment: Experiment, learner: Learner) -> list[Array]:
-    """Returns the arrays that Optax, our schedules and a built-in model make from settings."""
-    known: list[Array] = [np.array(MUON_COEFFICIENTS)]
+def constants_of_libraries(experiment: Experiment, learner: Learner) -> list[Array]:
+    """Returns the arrays that our schedules and a built-in model make from settings."""
+    known: list[Array] = []
     schedule = experiment.optimizer.known_learning_rate(experiment.run.steps)
     if schedule is not None and type(experiment.optimizer) is OwnScheduledOptimizer:
-        known += _constants(make_jaxpr(schedule)(0))
+        known += constants_of(make_jaxpr(schedule)(0))
     if _is_built_in(experiment.model):
         for train in (True, False):
-            known += _constants(learner.analysis.traced(partial(outputs_of, train=train)).program)
+            known += constants_of(learner.analysis.traced(partial(outputs_of, train=train)).program)
     return known
-
-
-def _has_values_of(constant: Array, array: Array) -> bool:
-    """Returns whether a `constant` of a program is `array`, which JAX may have narrowed."""
-    if constant is array:
-        return True
-    if constant.shape != array.shape or not (_is_readable(constant) and _is_readable(array)):
-        return False
-    if jax.dtypes.canonicalize_dtype(array.dtype) != jax.dtypes.canonicalize_dtype(constant.dtype):
-        return False
-    return np.array_equal(constant, np.asarray(array).astype(constant.dtype))
-
-
-def _is_readable(array: Array) -> bool:
-    if isinstance(array, jax.Array) and (array.is_deleted() or not array.is_fully_addressable):
-        return False
-    return jnp.issubdtype(array.dtype, jnp.number) or array.dtype == bool
-
-
-def _looks_like_setting(array: Array) -> bool:
-    """Returns whether a program cannot tell an array from a number that Python or JAX has written.
-
-    JAX itself brings an array with one integer along, such as for dropout under `vmap`.
-    """
-    is_numpy_scalar = array.ndim == 0 and not isinstance(array, jax.Array)
-    return is_numpy_scalar or (array.size == 1 and jnp.issubdtype(array.dtype, jnp.integer))
-
-
-def _may_be_hidden(array: Array) -> bool:
-    """Returns whether a program may depend on an array that is not among its constants.
-
-    NumPy computes `np.log(labels.mean())` while JAX traces, which then sees only a number.
-    """
-    return not isinstance(array, jax.Array) or _looks_like_setting(array)
-
-
-def _is_plain(array: Array) -> bool:
-    """Returns whether an array is a random key, or follows from its shape.
-
-    Such arrays are `np.zeros(8)`, `np.arange(0, 8, 2)`, `np.eye(8)` and `np.tri(8) * -1e9`. In
-    contrast, `np.full(8, 0.37)` may hold a mean.
-    """
-    if jnp.issubdtype(array.dtype, jax.dtypes.prng_key):
-        return True
-    if not _is_readable(array):
-        return False
-    values = np.squeeze(np.asarray(array))
-    if values.dtype == np.uint32 and values.shape == (2,) and values[0] == 0:  # `PRNGKey(seed)`
-        return True
-    if values.ndim == 2 and len(values) == len(values.T) > 2:
-        below = np.tri(len(values), k=-1, dtype=bool)
-        return all(map(_is_filled, (values[below], values.diagonal(), values.T[below])))
-    return _is_range(values) or _is_filled(values)
-
-
-def _is_filled(values: np.ndarray) -> bool:
-    """Returns whether all `values` are 0, all are 1, all are -1, or all are one masked score."""
-    if not values.size:
-        return True
-    first = complex(values.flat[0])
-    is_neutral = first in (0, 1, -1) or first.real <= MASKED
-    return is_neutral and bool((values == values.flat[0]).all())
-
-
-def _is_range(values: np.ndarray) -> bool:
-    """Returns whether `values` count from 0 or 1 in whole steps. Two numbers show no step."""
-    if values.ndim != 1 or len(values) < 2 or values.dtype == bool:
-        return False
-    first, second = (complex(value).real for value in values[:2])
-    step = second - first if len(values) > 2 else 1.0
-    is_counted = first in (0, 1) and step.is_integer() and step > 0
-    return is_counted and np.array_equal(values, first + step * np.arange(len(values)))

@@ -10,30 +10,26 @@ their metrics and checkpoints may have been read.
 
 import contextlib
 import json
-import os
-import stat
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
-from research.base.private_folders import write_private
 from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn_of_failure
+from research.hosts.group.log import log
 from research.hosts.group.processes import broadcast_from_process_0, is_first, on_process_0
 from research.privacy import Event
 from research.privacy.accounting import COARSE, Account, Spent, epsilon_of
 from research.privacy.keys import RunSecret, continued
+from research.privacy.secret_file import write_secret
 from research.run_folder.storage.disk_errors import names_in
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.logs.metrics import Record, read
 from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.privacy_records import SECRET
 
 RELEASES = "releases"
 EXAMINED = "is_examined"
@@ -42,61 +38,9 @@ Versions with these faults drop it when they continue a run."""
 ROUNDS = "rounds.jsonl"
 """File of a federation across owners, with a line for each round. The line is written before the
 round's result is sent."""
-_DELETE = "delete the file, and the run continues with new noise"
 
 
 # The secret key -------------------------------------------------------------------------------
-
-
-def load_secret(folder: RunFolder) -> RunSecret:
-    """Returns the secret of a run, the same on all processes, or a new one if it has none.
-
-    Raises UserError if other users can read the file, or if it is damaged.
-    """
-    text = broadcast_from_process_0("run secret", _read_secret(folder.path) if is_first() else "")
-    if not text:
-        return RunSecret.random()
-    return RunSecret.from_text(text)
-
-
-def _read_secret(folder: Path) -> str:
-    path = folder / SECRET
-    try:
-        with open(path, encoding="ascii") as file:
-            _undo_fs_group(file.fileno(), path)
-            mode = os.fstat(file.fileno()).st_mode
-            text = file.read(4096)
-    except FileNotFoundError:
-        return ""
-    except (OSError, UnicodeDecodeError) as error:
-        raise UserError(f"{path} cannot be read ({error}): {_DELETE}") from None
-    if stat.S_IMODE(mode) & 0o077:
-        raise UserError(
-            f"{path} can be read by other users: run `chmod 600 {path}` if nobody has read it; "
-            f"otherwise {_DELETE}"
-        )
-    try:
-        RunSecret.from_text(text)
-    except ValueError:
-        raise UserError(f"{path} is damaged: {_DELETE}") from None
-    return text
-
-
-def _undo_fs_group(descriptor: int, path: Path) -> None:
-    """Closes a key that Kubernetes has opened to the pod's `fsGroup` while it mounted the disk."""
-    status = os.fstat(descriptor)
-    is_in_pod = "KUBERNETES_SERVICE_HOST" in os.environ
-    is_own = status.st_uid == os.geteuid() and status.st_gid in (os.getegid(), *os.getgroups())
-    if is_in_pod and is_own and stat.S_IMODE(status.st_mode) == 0o660:
-        os.fchmod(descriptor, 0o600)
-        warn_of_failure(
-            f"{path} was open to the pod's group, and is private again: set fsGroupChangePolicy"
-        )
-
-
-def write_secret(folder: RunFolder, secret: RunSecret) -> None:
-    """Writes the secret atomically, into a file that only its owner can read."""
-    write_private(folder.path / SECRET, secret.to_text().encode("ascii"))
 
 
 class Forgetting:

@@ -23,6 +23,7 @@ import json
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
@@ -60,6 +61,7 @@ from research.models.wrapping.modes import FLAGS, name_of, wrapped_linen
 from research.models.wrapping.sharding_annotations import call_sharded
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.rows import Layers
+from research.privacy.brought_arrays import Program, origins_in_programs
 from research.privacy.origins import (
     Origin,
     declarations_in,
@@ -79,7 +81,7 @@ from research.run_folder.storage.risk_records import (
     report_risks,
     risks_of_model,
 )
-from research.runs.origins.arrays import Program, origins_in_programs
+from research.runs.origins.arrays import constants_of_libraries
 from research.runs.origins.gathering import examined_if_private
 from research.runs.origins.inheritance import origins_of_model
 from research.runs.origins.settings import EXPORTED_FILES, content_of_file, undeclared_exports
@@ -331,7 +333,8 @@ def _origins_of_function(
     record = jax.tree.map(lambda t: jax.ShapeDtypeStruct((1, *t.shape), t.dtype), types)
     program = Program("the exported function", lambda: make_jaxpr(pure)(shapes, record))
     code = find(function) if isinstance(function, str) and ":" in function else function
-    return origins_in_programs([program], code, experiment, model._functions.single)
+    known = partial(constants_of_libraries, experiment, model._functions.single)
+    return origins_in_programs([program], code, known)
 
 
 def export_site_model(

@@ -9,6 +9,7 @@ from research.base.paths import is_address
 from research.errors import Diverged, UserError
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import is_first, on_process_0
+from research.privacy.secret_file import write_secret
 from research.run_folder.lifecycle import open_checkpoints
 from research.run_folder.storage.arrays.translation import by_path
 from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
@@ -22,7 +23,7 @@ from research.run_folder.timing.goodput import GOODPUT, Times
 from research.runs.opening import New, in_directory, opened
 from research.runs.pages.run_page import RunPage, record_step
 from research.runs.preparation.privacy_guarantee import record_guarantee, report_guarantee
-from research.runs.preparation.privacy_releases import begin, write_secret
+from research.runs.preparation.privacy_releases import begin
 from research.runs.preparation.saved_experiment import own_source, saved_experiment
 from research.runs.results.load import Run, run_at
 from research.runs.stepping.unsaved_run import UnsavedRun

@@ -35,13 +35,13 @@ from research.privacy.accounting import (
     pld_epsilon,
 )
 from research.privacy.origins import Origin, PrivateData, awaits_declaration, violations_of
+from research.privacy.secret_file import SECRET
 from research.privacy.votes import events_of_labels
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.runs.storage.data_names import private_data_of
 from research.runs.storage.origin_list import origins_of
 from research.runs.storage.parent import Parent
 from research.runs.storage.privacy_records import (
-    SECRET,
     chosen_steps,
     distillations_of,
     is_of_server,

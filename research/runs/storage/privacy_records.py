@@ -11,7 +11,6 @@ from research.run_folder.storage.folder import RunFolder, complete_steps, read_j
 
 GUARANTEE = "guarantee"
 """Name of the JSON file that says whether the ε of a run or an export holds."""
-SECRET = "privacy.key"
 
 START = "start.safetensors"
 """File with the initial weights of a federation. The server has it beside its run folder."""
