@@ -52,6 +52,7 @@ from research.parallel.steps.local_step import (
     Selection,
     as_array,
     size_of_replica_axis,
+    state_first,
 )
 from research.parallel.steps.modules import hide_settings, merge_modules, split_modules
 from research.parallel.steps.roles import is_returned
@@ -103,6 +104,8 @@ class AlgorithmStep:
         live_steps.add(self)
         self._copies = copies
         self._steps: LocalSteps | None = None
+        self._positions = [0]
+        """The positions of the state among the arguments of the user's function."""
         self._programs = cache(self._program)
         if is_shipped(type(algorithm)):  # a user's check may read the optimizer of a run
             for name, annotation in field_types(type(algorithm)).items():
@@ -165,7 +168,8 @@ class AlgorithmStep:
             create: a function without arguments that returns the step's first argument, or a tuple
                 of the first few. These must have all that the step changes.
             *arguments: the step's remaining arguments, as arrays or shapes. For clients, give one
-                local batch. For DP-SGD, give a batch of the expected size.
+                local batch. For DP-SGD, give a batch of the expected size. If the state does not
+                come first, put a `...` in the place of each of its arguments.
             **named: the step's keyword arguments.
 
         Returns:
@@ -178,27 +182,33 @@ class AlgorithmStep:
         prepare_own_loop()
         creation = creation_of(with_user_flags(create), as_mesh({}, jax.local_devices()[:1]))
         shapes = creation.shapes
+        self._init_call = (create, *arguments), named
+        marked = [position for position, argument in enumerate(arguments) if argument is ...]
+        arguments = tuple(argument for argument in arguments if argument is not ...)
         is_spread = type(shapes) is tuple and not self._step._binds(shapes, *arguments, **named)
-        if not self._step._binds(*(shapes if is_spread else [shapes]), *arguments, **named):
+        created = shapes if is_spread else (shapes,)
+        self._positions = marked or [*range(len(created))]
+        fits = len(self._positions) == len(created)
+        if not (fits and self._step._binds(*created, *arguments, **named)):
             raise UserError(
                 f"the step takes {inspect.signature(self._step._function)}, which `init` cannot "
-                "fill: let `create` return the first arguments, and pass all others after it"
+                "fill: let `create` return the first arguments and pass all others after it, or "
+                "pass all, with `...` for each one that it returns"
             )
 
         def as_arguments(created: Tree) -> tuple[Tree, ...]:
             return created if is_spread else (created,)
 
         groups = size_of_replica_axis(self._step, self._copies)
-        state = jax.tree.map(_as_shape, as_arguments(shapes))
+        state = jax.tree.map(_as_shape, created)
         with located(), spelled_as_arguments():
-            steps = LocalSteps(self._step, state, self._num_parts(groups), groups)
+            steps = LocalSteps(self._step, state, self._positions, self._num_parts(groups), groups)
             local, _ = steps.for_inputs(arguments, named)
             self._first = local
             self._shapes = jax.eval_shape(lambda x: self._start(local, x), local.state_shapes)
             self._placed = _named(local, self._shardings(local, self._shapes))
         self._expected = _outline(_named(local, self._shapes))
         self._steps = steps
-        self._init_call = (create, *arguments), named
         log(self._summary())
 
         def start() -> State:
@@ -206,6 +216,7 @@ class AlgorithmStep:
             arrays = [*map(as_array, created, (shape.dtype for shape in local.state_shapes))]
             return _named(local, self._start(local, arrays))
 
+        self._create = start
         created = create_on(
             local.mesh, creation.names, start, (), hide_settings, lambda _: self._placed
         )
@@ -218,13 +229,13 @@ class AlgorithmStep:
         for listener_before in before_traced_step:
             listener_before(self, arguments, named)
         local, state, inputs = self._call(arguments, named)
-        self._before_step(arguments)
-        after, outputs = self._programs(local)(state, inputs)
+        after, outputs = self._programs(local)(state, self._used(arguments, inputs))
 
         parts = self._wrapped(after)
         leaves = jax.tree.leaves(local.roles.result, is_leaf=is_returned)
         returned = {leaf.argument for leaf in leaves if is_returned(leaf)}
-        for position, (old, new) in enumerate(zip(arguments, parts, strict=False)):
+        given = state_first(arguments, self._positions)
+        for position, (old, new) in enumerate(zip(given, parts, strict=False)):
             stays_with_caller = position in local.roles.in_place or position not in returned
             if stays_with_caller and isinstance(new, StepState):
                 old.arrays = new.arrays
@@ -234,8 +245,9 @@ class AlgorithmStep:
             listener(self, self._first, arguments, named)
         return local.result(parts, outputs)
 
-    def _before_step(self, arguments: tuple[Tree, ...]) -> None:
-        """Is called before each step, but not by `check` or `lower`."""
+    def _used(self, arguments: tuple[Tree, ...], inputs: Inputs) -> Inputs:
+        """Returns the `inputs` of a step that is about to run. `check` and `lower` only read."""
+        return inputs
 
     @lifting_flags
     def unreplicate(self, state: Tree) -> Tree:
@@ -351,7 +363,8 @@ class AlgorithmStep:
     def _call(
         self, arguments: tuple[Tree, ...], named: dict[str, Tree]
     ) -> tuple[LocalStep, State, Inputs]:
-        count = len(self._steps.state) if self._steps else 1
+        count = len(self._positions)
+        arguments = state_first(arguments, self._positions)
         state = self._whole(arguments[:count])
         with located(), spelled_as_arguments():
             local, inputs = self._inputs(arguments[count:], named)
@@ -561,13 +574,12 @@ def key_of_step(step: jax.Array) -> jax.Array:
     return jax.random.fold_in(jax.random.fold_in(jax.random.key(0), 1), step)
 
 
-def schedule_counters(local: LocalStep) -> list[int]:
-    """Returns the arrays of the state that count the steps of an Optax schedule."""
+def arrays_in(local: LocalStep, is_wanted: Callable[[Tree], bool]) -> list[int]:
+    """Returns the numbers of the state's arrays in some of its nodes, such as `is_schedule`."""
     numbers = local.roles.state
     arguments = sorted({local.roles.arrays[number].argument for number in numbers})
     state = merge_modules([local.user_tree(argument, numbers) for argument in arguments])
-    schedules = filter(is_schedule, jax.tree.leaves(state, is_leaf=is_schedule))
-    return jax.tree.leaves([schedule.count for schedule in schedules])
+    return jax.tree.leaves([*filter(is_wanted, jax.tree.leaves(state, is_leaf=is_wanted))])
 
 
 def is_schedule(node: Tree) -> bool:

@@ -1,5 +1,7 @@
 """`research.jit(algorithm=...)` with clients equals a plain loop over these clients."""
 
+from dataclasses import dataclass
+
 import jax
 import numpy as np
 import optax
@@ -58,6 +60,53 @@ def test_fedavg_renews_the_optimizer_and_the_keys_and_averages_all_else():
     assert_close(step.unreplicate(state), server)
     assert_close(result["loss"], np.mean(losses))
     assert step.metrics(state)["bytes_sent_total"] == 2 * 4 * 2 * 512 * 4  # down and up
+
+
+@pytest.mark.parametrize(
+    "mesh", [{"data": 1}, {"replica": 2, "fsdp": 2}], ids=["one-device", "sharded"]
+)
+def test_a_short_last_batch_has_each_example_once(mesh):
+    function, create = plain_step()
+    rounds = [{0: BATCHES[0, :11], 1: BATCHES[1, :8]}, {0: BATCHES[2, :5], 1: BATCHES[3, :19]}]
+    algorithm = FedAvg(clients_per_round=2, local_epochs=2)
+    step, state, _ = trained(function, create, algorithm, rounds, mesh)
+
+    weights, moments = create()
+    for clients in rounds:
+        results = []
+        for examples in clients.values():
+            own = weights, moments
+            for batch in 2 * np.split(examples, range(8, len(examples), 8)):
+                own, _ = function(own, batch)
+            results.append(own[0])
+        weights = mean(results, weights=[*map(len, clients.values())])
+    assert_close(step.unreplicate(state)[0], weights)
+
+
+def test_a_step_with_a_fixed_batch_size_refuses_a_short_batch():
+    function, create = plain_step()
+    with pytest.raises(UserError, match="fails for a last batch of 3 examples.*multiple of 8"):
+        clients = {0: BATCHES[0, :11]}
+        fixed = lambda state, x: function(state, x.reshape(8, 8))  # noqa: E731
+        trained(fixed, create, FedAvg(clients_per_round=1), [clients])
+
+
+@dataclass(frozen=True)
+class HalfStep(algorithms.LocalStepSettings):
+    """A user's algorithm, whose clients send half of their change."""
+
+    def client_update(self, client):
+        result = client.train(client.parameters)
+        delta = jax.tree.map(lambda a, b: (a - b) / 2, client.parameters, result.parameters)
+        return algorithms.ClientUpdate(result, delta)
+
+
+def test_a_users_own_algorithm_runs_around_a_step():
+    function, create = plain_step()
+    clients = {0: FIRST_BATCH, 1: BATCHES[1, :8]}
+    step, state, _ = trained(function, create, HalfStep(clients_per_round=2), [clients])
+    ends = [function(create(), examples)[0][0] for examples in clients.values()]
+    assert_close(step.unreplicate(state)[0], mean([WEIGHTS, mean(ends)]))
 
 
 POPULATION = {"partition": IID(num_clients=4), "clients_per_round": 4}

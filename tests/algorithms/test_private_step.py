@@ -1,5 +1,7 @@
 """`research.jit(algorithm=DPSGD(...))` clips, adds noise, counts ε, and refuses every leak."""
 
+import shutil
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -76,13 +78,86 @@ def test_a_run_spends_its_budget_across_a_resume(tmp_path):
     assert 2.97 < spent[-1] <= 3  # the search for the noise ends within 0.1 %
 
 
+def random_weights():
+    keys = jax.random.split(jax.random.key(0))
+    return {"blocks": [{"up": jax.random.normal(keys[0], (8, 4)), "down": jnp.ones((4, 8))}]}
+
+
+def descend(weights, x, *others):
+    gradients = research.grad(lambda w: loss(w, x + sum(others)))(weights)
+    return jax.tree.map(jnp.subtract, weights, gradients)
+
+
+def test_a_resume_repeats_the_secret_noise_only_for_the_same_sum(tmp_path):
+    def train(folder, stop, data=DATA):
+        step = research.jit(descend, algorithm=DPSGD(noise_multiplier=9.0), mesh={"data": 2})
+        with research.open_run(tmp_path / folder, stop, tensorboard=False) as run:
+            state = run.restore_or(lambda: step.init(random_weights, DATA[:8]))
+            batches = step.batches(state, data, steps=3)
+            for _ in run:
+                batch = next(batches)
+                assert run.step > 0 or step.check(state, batch)
+                state = step(state, batch)
+                run.record(state)
+        return as_vector(step.unreplicate(state))
+
+    def with_same_key(folder):
+        (tmp_path / folder).mkdir()
+        shutil.copy(tmp_path / "whole" / "privacy.key", tmp_path / folder)
+        return folder
+
+    whole = train("whole", 3)
+    assert (tmp_path / "whole" / "privacy.key").stat().st_mode & 0o077 == 0
+    train(with_same_key("resumed"), 1)
+    np.testing.assert_array_equal(train("resumed", 3), whole)
+    # Two independent noises of three steps differ by √6 · 9 / 8 = 2.8. Equal ones would cancel.
+    assert np.std(train(with_same_key("other"), 3, 1.01 * DATA) - whole) > 1
+
+
+@pytest.mark.parametrize("options", [{"dtype": "bfloat16"}, {"remat": "full"}], ids=str)
+def test_single_examples_get_the_dtype_and_remat(options):
+    programs, results = [], []
+    for stated in ({}, options):
+        algorithm = DPSGD(noise_multiplier=2.0, seed=0)
+        step = research.jit(descend, algorithm=algorithm, mesh={"data": 2}, **stated)
+        state = step.init(lambda: WEIGHTS, DATA[:8])
+        batch = next(step.batches(state, DATA, steps=1, accept="simulated-privacy"))
+        programs.append(step.lower(state, batch).as_text())
+        results.append(step.unreplicate(step(state, batch)))
+    mark = "bf16" if "dtype" in options else "optimization_barrier"
+    assert programs[1].count(mark) > programs[0].count(mark)
+    assert_close(*results, tolerance=0.01 if "dtype" in options else 2e-5)  # bfloat16 has 8 bits
+
+
+MEAN = DATA.mean(0)
+
+
+@pytest.mark.parametrize(
+    ("function", "create", "others", "name"),
+    [
+        (descend, lambda: WEIGHTS, (), "WEIGHTS.* in `create`"),
+        (lambda w, x: descend(w, x - MEAN), random_weights, (), "`MEAN` in the step"),
+        (descend, random_weights, (MEAN,), "argument 2"),
+    ],
+)
+def test_an_array_of_unknown_origin_needs_a_declaration(function, create, others, name):
+    step = research.jit(function, algorithm=DPSGD(noise_multiplier=2.0), mesh={"data": 1})
+    state = step.init(create, DATA[:8], *others)
+    with pytest.raises(UserError, match=f"ε may not hold.*{name}.*public_weights=True"):
+        step.batches(state, DATA, steps=1)
+    step.batches(state, DATA, steps=1, accept="simulated-privacy")
+    assert step.metrics(state)["epsilon_holds"] == 0
+    step.batches(state, DATA, steps=1, public_weights=True)
+    assert "epsilon_holds" not in step.metrics(state)
+
+
 def test_only_drawn_batches_train_and_only_within_the_budget():
     step, state = started(DPSGD(epsilon=2.0, noise_multiplier=2.0), 8, {"data": 1})
     with pytest.raises(UserError, match="only for batches that the step has drawn"):
         step(state, DATA[:8])
     count = 0
     with pytest.raises(BudgetReached, match="would exceed the budget of ε = 2"):
-        for batch in step.batches(state, DATA, steps=100):
+        for batch in step.batches(state, DATA, steps=100, public_weights=True):
             state, _ = step(state, batch)
             count += 1
     # The accountant of Rényi divergences is looser, by less than a fifth here.
@@ -102,7 +177,7 @@ def test_a_print_after_the_gradient_shows_no_single_example():
         return jax.tree.map(jnp.subtract, weights, gradients)
 
     state = step.init(lambda: WEIGHTS, DATA[:8])
-    step(state, next(step.batches(state, DATA, steps=1)))
+    step(state, next(step.batches(state, DATA, steps=1, public_weights=True)))
     jax.effects_barrier()
     assert len(printed) == 1
 
@@ -110,7 +185,7 @@ def test_a_print_after_the_gradient_shows_no_single_example():
 def test_a_seed_is_a_risk_that_must_be_accepted():
     step, state = started(DPSGD(seed=0), 8)
     with pytest.raises(UserError, match=r'ε does not hold.*accept="simulated-privacy"'):
-        step.batches(state, DATA, steps=1)
+        step.batches(state, DATA, steps=1, public_weights=True)
 
 
 def through_a_ref(x):

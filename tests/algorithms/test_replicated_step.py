@@ -1,5 +1,7 @@
 """`research.jit(algorithm=...)` with replicas equals a plain loop over these replicas."""
 
+from dataclasses import dataclass
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -376,3 +378,77 @@ def test_a_state_that_is_not_from_init_is_refused():
     for state in (create(), of_four):
         with pytest.raises(UserError, match="must come from this step's `init`"):
             steps[0](state, BATCHES[0])
+
+
+def with_rate(rate):
+    def function(state, x, *others):
+        weights, count = state
+        gradients = research.grad(loss)(weights, x)
+        return jax.tree.map(
+            lambda w, g: w - rate(count, *others) * g, weights, gradients
+        ), count + 1
+
+    return function
+
+
+@pytest.mark.parametrize(
+    ("rate", "others"), [(lambda count: 0.1 / (1 + count), ()), (lambda count, rate: rate, (0.1,))]
+)
+def test_slowmo_takes_no_changing_rate_for_a_constant(rate, others):
+    step = research.jit(with_rate(rate), algorithm=SlowMo(replicas=2), mesh=ONE_DEVICE)
+    with pytest.raises(UserError, match="needs the schedule of the learning rate"):
+        step.init(lambda: (WEIGHTS, 0), BATCHES[0], *others)
+
+
+def test_slowmo_accepts_the_counters_of_adam_and_of_a_loop():
+    steps = (with_rate(lambda count: 0.1), lambda: (WEIGHTS, 0)), plain_step(optax.adam(0.1))
+    for function, create in steps:
+        research.jit(function, algorithm=SlowMo(replicas=2), mesh=ONE_DEVICE).init(
+            create, BATCHES[0]
+        )
+
+
+@dataclass(frozen=True)
+class Swap(algorithms.ReplicatedAlgorithm):
+    """A user's algorithm, whose replicas pass their weights on after every second step."""
+
+    def rule(self, setup, replicas):
+        def swap(weights, state, context):
+            return jax.tree.map(lambda w: replicas.shift(w, 1), weights), state + 1
+
+        return algorithms.Rule(
+            init=lambda weights: jnp.int32(0),
+            on_gradients=algorithms.unchanged,
+            on_parameters=algorithms.at(algorithms.every(2), swap),
+            scheduled_messages=lambda shapes, replicas: [],
+            metrics=lambda weights, state: {"swaps": state},
+        )
+
+
+def test_a_users_own_algorithm_runs_around_a_step():
+    function, create = plain_step()
+    step, state, _ = trained(function, create, Swap(replicas=2), BATCHES[:3], {"replica": 2})
+    states = [create()] * 2
+    for number, batch in enumerate(BATCHES[:3]):
+        states = [function(*pair)[0] for pair in zip(states, np.split(batch, 2), strict=True)]
+        if number == 1:
+            states = [(states[1 - n][0], states[n][1]) for n in range(2)]
+    assert_close(step.unreplicate(state), mean(states))
+    assert step.metrics(state)["swaps"] == 1
+
+
+def test_the_state_may_be_any_arguments():
+    function, create = plain_step()
+
+    def scattered(x, weights, repeats, moments):
+        for _ in range(repeats):
+            (weights, moments), value = function((weights, moments), x)
+        return value, weights, moments
+
+    algorithm = DiLoCo(replicas=2, period=2)
+    step = research.jit(scattered, algorithm=algorithm, mesh=ONE_DEVICE, static_argnums=2)
+    weights, moments = step.init(create, BATCHES[0], ..., 1, ...)
+    for batch in BATCHES:
+        _, weights, moments = step(batch, weights, 1, moments)
+    usual, state, _ = trained(function, create, algorithm)
+    assert_close(step.unreplicate((weights, moments)), usual.unreplicate(state))

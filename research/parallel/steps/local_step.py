@@ -29,6 +29,7 @@ from research.parallel.layer_stacks.paths import Path, nested
 from research.parallel.library.checking.comparison import Call
 from research.parallel.library.losses.trees import restore_static
 from research.parallel.library.meshes import as_mesh
+from research.parallel.library.whole_steps.around_loss import static_positions
 from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, Signature, StepPlan
 from research.parallel.spmd.mesh import AXES
 from research.parallel.steps.dataflow import Cut, Dataflow, as_sources, key_of_cut
@@ -78,23 +79,44 @@ def size_of_replica_axis(step: Jit, copies: int | None) -> int:
     return len(islands) if len(islands) > 1 else len(devices)
 
 
+def state_first(arguments: Sequence[Tree], positions: Sequence[int]) -> tuple[Tree, ...]:
+    """Returns the `arguments` of a user's call in our order: those at the `positions` lead."""
+    return tuple(
+        arguments[n] for n in sorted(range(len(arguments)), key=lambda n: n not in positions)
+    )
+
+
 class LocalSteps:
-    """The local steps for one `state`: the shapes of a step's first arguments, with split modules.
+    """The local steps for one `state`: the shapes of some arguments of a step, with split modules.
+    The user has these at the `positions`, and all functions here take them first.
 
     Each takes one of so many `parts` of a batch, on one of so many `groups` of devices.
     """
 
-    def __init__(self, step: Jit, state: tuple[Tree, ...], parts: int, groups: int):
+    def __init__(
+        self, step: Jit, state: tuple[Tree, ...], positions: Sequence[int], parts: int, groups: int
+    ):
         @wraps(step._function)
         def pure(*arguments: Tree, **named: Tree) -> Tree:
             merged = merge_modules(arguments[: len(state)])
+            in_order = [*arguments[len(state) :]]
+            for position, argument in zip(positions, merged, strict=True):
+                in_order.insert(position, argument)
             with jax.named_scope(OWN_MODULE):  # lookups beside the loss need guards too
-                result = step._plain(*merged, *arguments[len(state) :], **named)
+                result = step._plain(*in_order, **named)
             return split_modules(merged), split_modules(result)
 
+        options = step._of_jax
+        if positions[-1] >= len(state):  # the user's signature has another order than ours
+            static = static_positions(step._function, options)
+            ours = state_first(range(positions[-1] + 1), positions)
+            numbers = [ours.index(n) if n in ours else n for n in static if isinstance(n, int)]
+            names = [name for name in static if isinstance(name, str)]
+            options = {"static_argnums": numbers, "static_argnames": names}
+            del pure.__wrapped__
         self.state = state
         self.parts = parts
-        self.pure: MeshStep = step._mesh_step(pure, step._of_jax)
+        self.pure: MeshStep = step._mesh_step(pure, options)
         self._step = step
         self._groups = groups
         self._planner: Planner | None = None

@@ -85,7 +85,7 @@ class Roles:
             if flow.program.outvars[output] is not inputs[number]
         ]
         self.weights = self._trained_weights()
-        self.optimizer = [number for number in self.changed if self._steers_update(number)]
+        self.optimizer = [number for number in self.changed if self.steers_update(number)]
         """The arrays from which the step computes its update, such as Adam's moments and count. A
         target network is not among them, since only the loss reads it."""
         self._check_dtypes()
@@ -114,7 +114,8 @@ class Roles:
             ).at(next(iter(cuts)).place)
         return sorted(weights)
 
-    def _steers_update(self, number: int) -> bool:
+    def steers_update(self, number: int) -> bool:
+        """Returns whether the update of the weights reads an array outside of the loss."""
         if number in self.weights or number in self.keys:
             return False
         updates = (self.flow.direct_sources[self.successors[weight]] for weight in self.weights)

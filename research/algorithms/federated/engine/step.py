@@ -9,7 +9,7 @@ The step is the clients' local step. Its state has three parts:
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import NamedTuple, NoReturn
 
 import jax
@@ -23,8 +23,9 @@ from research.algorithms.around_step import (
     AlgorithmStep,
     Inputs,
     State,
+    arrays_in,
+    is_schedule,
     key_of_step,
-    schedule_counters,
 )
 from research.algorithms.federated.engine.aggregation import Aggregation
 from research.algorithms.federated.engine.method import ChangeGradient, FederatedMethod
@@ -33,7 +34,8 @@ from research.algorithms.federated.engine.round import FederatedState, Populatio
 from research.algorithms.functions import with_model_at
 from research.base import Tree
 from research.communication.collective import DEVICE
-from research.errors import UserError
+from research.errors import UserError, in_one_line, place_of_error
+from research.hosts.group.log import warn_of_cost
 from research.learner import Batch, StepMetrics, Sums, TrainState
 from research.learner.stack import check_divides, stack_copies
 from research.losses import Totals
@@ -46,8 +48,15 @@ OF_RUNS = (
     *("fine_tuning_steps", "local_statistics"),
 )
 """The settings for which a run chooses or evaluates the clients itself."""
+MANY_SIZES = 3
+"""Number of different short batches above which their compilation is worth a warning."""
 TINY_GRADIENT = 2.0**-20
 """The entries of a gradient that no optimizer clips."""
+
+
+@jax.tree_util.register_static
+class _ShortSizes(frozenset[int]):
+    """The sizes of the clients' short last batches. The round has a copy of the step for each."""
 
 
 class FederatedStep(AlgorithmStep):
@@ -131,7 +140,14 @@ class FederatedStep(AlgorithmStep):
         clients = [self._examples([each[number] for each in given]) for number in numbers]
         sizes = [len(jax.tree.leaves(examples)[0]) for examples in clients]
         self._check_clients(numbers, sizes)
-        return local, Inputs(shared, self._cohort(local, numbers, clients, sizes))
+        # The sizes of earlier rounds stay, so that the programs stop changing.
+        short = _ShortSizes({size % local.rows for size in self._sizes} - {0})
+        if len(short) > MANY_SIZES:
+            warn_of_cost(
+                "each new size of a client's last batch compiles the round again, with one more "
+                f"copy of the step: give each client a multiple of {local.rows} examples"
+            )
+        return local, Inputs(shared, (*self._cohort(local, numbers, clients, sizes), short))
 
     def _check_clients(self, numbers: Sequence[int], sizes: Sequence[int]) -> None:
         algorithm = self._algorithm
@@ -182,12 +198,12 @@ class FederatedStep(AlgorithmStep):
     def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
         round_ = self._round(local)
         model = round_.model
-        info, examples = inputs.batch
+        info, examples, short = inputs.batch
         before: FederatedState = state.algorithm._replace(
             parameters=local.weights.of(state.arrays), buffers=model.buffers.of(state.arrays)
         )
         # Clients do not read the server's optimizer. They get the step's other arrays in its place.
-        sent = before._replace(optimizer=(state.arrays, inputs.shared), clients=())
+        sent = before._replace(optimizer=(state.arrays, inputs.shared, short), clients=())
         kept = jax.tree.map(lambda table: jnp.take(table, info["client"], axis=0), before.clients)
         results, kept = round_.run_clients(sent, info, kept, examples)
         placed = self._of_server(local, self._shapes.algorithm)
@@ -236,9 +252,7 @@ class _RoundOfStep(Round):
     model: _ModelOfStep
 
     def training(self, state: FederatedState, client: jax.Array) -> "_TrainingOfStep":
-        arrays, shared = state.optimizer
-        name = type(self.algorithm).__name__
-        return _TrainingOfStep(self.model, _Visit(state.step, client), arrays, shared, name)
+        return _TrainingOfStep(self, _Visit(state.step, client), *state.optimizer)
 
 
 class _Visit(NamedTuple):
@@ -252,16 +266,22 @@ class _TrainingOfStep:
     """Is the `ClientTraining` of a step, for the server's `arrays` and the `shared` inputs."""
 
     def __init__(
-        self, model: _ModelOfStep, visit: _Visit, arrays: list[Tree], shared: list[Tree], name: str
+        self,
+        round_: _RoundOfStep,
+        visit: _Visit,
+        arrays: list[Tree],
+        shared: list[Tree],
+        short: _ShortSizes,
     ):
-        self._model = model
-        self._local = local = model.local
+        self._model = round_.model
+        self._local = local = round_.model.local
         self._visit = visit
         self._shared = shared
-        self._method = name
+        self._sizes = [local.rows, *sorted(short)]
+        self._method = type(round_.algorithm).__name__
         self.is_split = local.mesh.size > local.mesh.shape[DEVICE]
         # As in a run, a schedule counts rounds.
-        self._counters = dict.fromkeys(schedule_counters(local), visit.round)
+        self._counters = dict.fromkeys(arrays_in(local, is_schedule), visit.round)
         self._arrays = local.state_with_keys(arrays, *visit)
 
     def start(self, parameters: Tree) -> Tree:
@@ -280,14 +300,41 @@ class _TrainingOfStep:
             assert change is not None
             return fill(change(gradients, weights), jax.tree.map(jnp.zeros_like, gradients))
 
-        examples = {number: batch[str(number)] for number in local.batch_axes}
-        inputs = local.inputs_with(self._shared, examples, *self._visit, before.step)
-        after, outputs = local(self._in_round(arrays), inputs, on_gradients if change else None)
+        def of_first(rows: int) -> tuple[list[jax.Array], list[jax.Array]]:
+            examples = {number: batch[str(number)][:rows] for number in local.batch_axes}
+            inputs = local.inputs_with(self._shared, examples, *self._visit, before.step)
+            return local(self._in_round(arrays), inputs, on_gradients if change else None)
+
+        after, outputs = self._for_size(of_first, jnp.sum(~batch["padding"]))
         averaged = {str(n): outputs[n].astype(jnp.float32) for n in self._model.averaged}
         sums = Sums(
             Totals(loss=jnp.zeros(()), metrics=averaged, targets=jnp.ones(())), Extras({}, {})
         )
         return TrainState(before.step + 1, *(part.of(after) for part in parts)), sums
+
+    def _for_size(self, of_first: Callable[[int], Tree], rows: jax.Array) -> Tree:
+        """Returns `of_first(rows)`. A user's loss has no mask, so it must not get any padding."""
+        full, *others = self._sizes
+        if not others:
+            return of_first(full)
+        shapes = jax.eval_shape(lambda: of_first(full)[1])
+
+        def branch(size: int) -> Tree:
+            try:
+                after, outputs = of_first(size)
+            except (TypeError, ValueError) as error:
+                raise UserError(
+                    f"the step fails for a last batch of {size} examples ({in_one_line(error)}): "
+                    f"give each client a multiple of {full} examples"
+                ).at(place_of_error(error)) from error
+            # An output with a row for each example, such as logits, repeats its rows.
+            pairs = zip(outputs, shapes, strict=True)
+            return after, [x if x.shape == to.shape else jnp.resize(x, to.shape) for x, to in pairs]
+
+        index = jnp.argmax(jnp.array(self._sizes) == rows)
+        if self.is_split and self._local.mesh.shape[DEVICE] > 1:  # for the reason in `Client.loop`
+            return jax.tree.map(partial(jax.lax.select_n, index), *map(branch, self._sizes))
+        return jax.lax.switch(index, [partial(branch, size) for size in self._sizes])
 
     def _in_round(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
         counters = self._counters

@@ -7,9 +7,13 @@ A call runs the step twice:
 
 The step's dataflow proves that the second run carries nothing else from the batch into the state.
 Its other results, such as the loss, are not private.
+
+An open run keeps the secret key, so a resume repeats the lost steps exactly, and they count once.
+The same noise on two different sums would reveal their difference, and a loop can change anything
+between two starts. So the noise of such a step also depends on a checksum of its clipped sum.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple, NoReturn
@@ -17,6 +21,7 @@ from typing import NamedTuple, NoReturn
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -32,17 +37,27 @@ from research.base.risks import accepting, refuse_unless_accepted
 from research.base.step_calls import SecretInputs
 from research.data.user_examples import ArrayExamples
 from research.errors import BudgetReached, UserError, in_one_line, place_of_error
+from research.hosts.group.processes import on_process_0
 from research.learner import Batch, Sums
 from research.losses import Totals
 from research.losses.loss import mean_loss
 from research.models.model import Extras
 from research.optimizers import SGD
+from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
+from research.parallel.library.settings import Settings
+from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig
+from research.parallel.steps.as_written import in_stated_dtype
 from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.local_step import LocalStep
-from research.privacy import Account, Groups, Ledger, StepKeys, accounting
+from research.privacy import Account, Event, Groups, Ledger, StepKeys, accounting
+from research.privacy.brought_arrays import Program, origins_in_programs
+from research.privacy.origins import unknown_reason
+from research.privacy.secret_file import load_secret, write_secret
+from research.run_folder.own_loop import OwnLoop
 
 
 class Spending(NamedTuple):
@@ -59,7 +74,7 @@ class DrawnBatch:
     """A batch of `PrivateStep.batches`. Its examples and its noise are secret, and serve once."""
 
     _gradient: PrivateGradient = field(repr=False)
-    _arrays: Batch | None = field(repr=False)
+    _draw: Callable[[], Batch] | None = field(repr=False)
 
 
 class _DrawnInputs(Inputs, SecretInputs):
@@ -82,6 +97,9 @@ class PrivateStep(AlgorithmStep):
         self._algorithm = algorithm
         self._gradient: PrivateGradient | None = None
         """The clipping and the noise of the latest `batches`."""
+        self._violations: tuple[str, ...] = ()
+        """The reasons why their ε does not hold, which the user has accepted."""
+        self._has_stored_key = False
 
     def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
         algorithm = self._algorithm
@@ -97,7 +115,12 @@ class PrivateStep(AlgorithmStep):
         return State(local.state_shardings, jax.tree.map(lambda _: whole, shapes.algorithm))
 
     def batches(
-        self, state: Tree, *data: Tree, steps: int, accept: str | Sequence[str] = ()
+        self,
+        state: Tree,
+        *data: Tree,
+        steps: int,
+        public_weights: bool = False,
+        accept: str | Sequence[str] = (),
     ) -> Iterator[Tree]:
         """Returns an iterator over Poisson samples of your data, for the steps that remain.
 
@@ -109,18 +132,29 @@ class PrivateStep(AlgorithmStep):
             *data: all training examples, in the form of the step's batch. If that has several
                 arguments, such as inputs and labels, give one array for each, and get tuples.
             steps: the number of steps of the whole training.
-            accept: `simulated-privacy`, if the algorithm has a `seed`.
+            public_weights: whether the arrays that `create` and the step bring along, such as
+                pretrained weights, have never seen the `data`.
+            accept: `simulated-privacy`, to train although ε does not hold, as with a `seed`.
 
         Raises:
-            UserError: if no noise keeps the budget, or if the budget is spent.
+            UserError: if ε may not hold, if no noise keeps the budget, or if the budget is spent.
             BudgetReached: from the iterator, before the step that would exceed the budget.
         """
         algorithm = self._algorithm
-        if algorithm.seed is not None:
-            cause = "with a seed, anybody can repeat the noise, so ε does not hold"
-            with accepting([accept] if isinstance(accept, str) else accept):
-                refuse_unless_accepted("simulated-privacy", cause, "leave out the seed")
         own: Spending = self._whole(state).algorithm
+        fixes = {}  # by their causes
+        if algorithm.seed is not None:
+            fixes["with a seed, anybody can repeat the noise, so ε does not hold"] = (
+                "leave out the seed"
+            )
+        if not public_weights and (unknown := self._unknown_arrays()):
+            fixes[f"ε may not hold, because {unknown_reason(unknown)}"] = (
+                "if they did, give `batches` public_weights=True"
+            )
+        with accepting([accept] if isinstance(accept, str) else accept):
+            for cause, fix in fixes.items():
+                refuse_unless_accepted("simulated-privacy", cause, fix)
+        self._violations = tuple(fixes)
         local = self._first
         examples = self._examples(data)
         source = ArrayExamples(examples)
@@ -130,22 +164,27 @@ class PrivateStep(AlgorithmStep):
         sampler = algorithm.batches(source, plan.event, rows, microbatches, keys)
         gradient = PrivateGradient(algorithm.mechanism(plan, keys), microbatches, _shards(local))
         self._gradient = gradient
+        self._has_stored_key = False
         self._programs.cache_clear()  # they have the noise of earlier batches
 
         account = Account(algorithm.budget, plan.event, lambda own: own.ledger, _with_ledger)
         first = int(own.step)
         last = account.last_step(own, first, steps) if first < steps else steps
 
+        def draw(step: int) -> Batch:
+            self._use_stored_key(keys, plan.event)
+            sample = sampler.rows(step, np.arange(rows))
+            # The step's other results come from as many examples as `init` has seen.
+            shown = np.resize(sampler.indexes(step), local.rows)
+            return {
+                "sample": sample | gradient.extra_inputs(step),
+                "shown": {name: array[shown] for name, array in examples.items()},
+                "is_repeatable": np.uint32(0),
+            }
+
         def drawn() -> Iterator[Tree]:
             for step in range(first, last):
-                sample = sampler.rows(step, np.arange(rows))
-                # The step's other results come from as many examples as `init` has seen.
-                shown = np.resize(sampler.indexes(step), local.rows)
-                arrays = {
-                    "sample": sample | gradient.extra_inputs(step),
-                    "shown": {name: array[shown] for name, array in examples.items()},
-                }
-                batch = DrawnBatch(gradient, arrays)
+                batch = DrawnBatch(gradient, partial(draw, step))
                 yield batch if len(data) == 1 else (batch,) * len(data)
             if last < steps:
                 raise BudgetReached(
@@ -155,20 +194,51 @@ class PrivateStep(AlgorithmStep):
 
         return drawn()
 
+    def _unknown_arrays(self) -> list[str]:
+        """Returns the names of the arrays whose origin ε does not cover, as a run finds them."""
+        local = self._first
+        (create, *_), _ = self._init_call
+        programs = [
+            Program("`create`", lambda: make_jaxpr(self._create)()),
+            Program("the step", lambda: self._as_written((), {}).program),
+        ]
+        names = [x.name for x in origins_in_programs(programs, [create, self._step._function])]
+        size = len(local.state_shapes)
+        for number, array in enumerate(local.roles.arrays[size:]):
+            is_data_or_key = number in local.batch_axes or number + size in local.roles.keys
+            if array.shape and not is_data_or_key:
+                names.append(array.name)
+        return names
+
+    def _use_stored_key(self, keys: StepKeys, event: Event) -> None:
+        """Takes the secret of the open run, if there is one. Exact noise is drawn on the host,
+        where it cannot follow the sum, so it gets a new secret in each start."""
+        algorithm = self._algorithm
+        needs_key = algorithm.seed is None and not algorithm.exact_noise
+        if needs_key and OwnLoop.open_loops and not self._has_stored_key:
+            folder = OwnLoop.open_loops[-1].folder
+            keys.secret = load_secret(folder)
+            keys.history = repr((algorithm, event)).encode()  # one noise must have one scale
+            on_process_0(lambda: write_secret(folder, keys.secret))
+            self._has_stored_key = True
+
     def _inputs(self, others: tuple[Tree, ...], named: dict[str, Tree]) -> tuple[LocalStep, Inputs]:
         local, shared, (batch, *copies) = self._beside_batch(others, named)
         is_ours = isinstance(batch, DrawnBatch) and batch._gradient is self._gradient
-        if not is_ours or batch._arrays is None or any(each is not batch for each in copies):
+        if not is_ours or batch._draw is None or any(each is not batch for each in copies):
             raise UserError(
                 "ε holds only for batches that the step has drawn, each used once: write "
                 "`for batch in step.batches(state, data, steps=...)`"
             )
-        return local, _DrawnInputs(shared, batch._arrays)
+        return local, _DrawnInputs(shared, batch._draw())
 
-    def _before_step(self, arguments: tuple[Tree, ...]) -> None:
+    def _used(self, arguments: tuple[Tree, ...], inputs: Inputs) -> Inputs:
         for argument in arguments:
             if isinstance(argument, DrawnBatch):  # two steps with one noise reveal their difference
-                argument._arrays = None
+                argument._draw = None
+        # The two sums of `check` differ by rounding, and must get the same noise.
+        inputs.batch["is_repeatable"] = np.uint32(self._has_stored_key)
+        return inputs
 
     def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
         _prove_privacy(local)
@@ -184,10 +254,15 @@ class PrivateStep(AlgorithmStep):
         sample, secrets = gradient.split_secrets(inputs.batch["sample"])
         shifts = jax.tree.map(jnp.zeros_like, local.weights.of(state.arrays))
         fixed = jax.tree.map(lambda _: False, shifts)
-        clip = per_example(partial(_loss_of_example, plain), gradient.groups, fixed, gradient.grid)
+        objective = partial(_loss_of_example, plain, self._step._of_shard.settings_on(plain.mesh))
+        clip = per_example(objective, gradient.groups, fixed, gradient.grid)
         model = shifts, (state.arrays, inputs.shared)
         sample = gradient.with_keys(sample, secrets.dropout)
         summed = sum_over_microbatches(clip, model, sample, bounds, gradient.microbatches)
+        checksum = inputs.batch["is_repeatable"] * _checksum(
+            (summed.gradients, summed.within, bounds)
+        )
+        secrets = secrets._replace(noise=secrets.noise ^ checksum)
         noisy, bounds, _ = gradient.release(summed, bounds, (), secrets)
 
         def with_noisy_gradient(objective: Objective, weights: Tree, usual: Differentiate) -> Tree:
@@ -213,12 +288,23 @@ class PrivateStep(AlgorithmStep):
             "delta": delta,
             "clip_norm": np.linalg.norm(jax.device_get(own.bounds)),
             "examples_dropped": own.dropped,
+            **({"epsilon_holds": 0.0} if self._violations else {}),
         }
 
 
 def _shards(local: LocalStep) -> Tree:
     shardings = [NamedSharding(local.mesh, sharding.spec) for sharding in local.state_shardings]
     return local.weights.of(abstract(local.state_shapes, shardings))
+
+
+def _checksum(tree: Tree) -> jax.Array:
+    """Returns the sum of a hash of each number, uint32 []. It is the same in any order."""
+    total = jnp.uint32(0)
+    for leaf in jax.tree.leaves(tree):
+        bits = leaf.astype(jnp.float32).view(jnp.uint32)
+        bits = (bits ^ bits >> 16) * np.uint32(0x85EBCA6B)  # two flipped signs must not cancel
+        total += jnp.sum(bits ^ bits >> 13, dtype=jnp.uint32)
+    return total
 
 
 def _with_ledger(own: Spending, ledger: Ledger) -> Spending:
@@ -247,23 +333,28 @@ class _ReachedLoss(BaseException):
     example. A user's `except Exception` lets it pass."""
 
 
-def _loss_of_example(local: LocalStep, shifts: Tree, others: Tree, batch: Batch) -> Tree:
-    """Is the objective of `per_example`: the step's loss with `shifts` added to its weights.
-
-    These are zeros. So their gradient is the one that the step asks for, also if it has cast its
-    weights, or if the loss reads them a second time as constants.
+def _loss_of_example(
+    local: LocalStep, settings: Settings, shifts: Tree, others: Tree, batch: Batch
+) -> Tree:
+    """Is the objective of `per_example`: the step's loss plus the product of its gradient and the
+    `shifts`. These are zeros like the weights, so their gradient is the one that the step asks for.
     """
     arrays, shared = others
+    example = {number: batch[str(number)] for number in local.batch_axes}
+    policy = REMAT_POLICIES.get(first_policy(settings.remat))
 
     def stop_at_loss(objective: Objective, weights: Tree, usual: Differentiate) -> NoReturn:
-        zeros = jax.tree.map(jnp.zeros_like, weights)
-        shifted = jax.tree.map(jnp.add, weights, local.to_cut(shifts, zeros, weights))
-        with DIFFERENTIATE(None):
-            loss, _ = objective(shifted)
-        raise _ReachedLoss(loss.astype(jnp.float32))
+        def without_aux(weights: Tree) -> tuple[jax.Array, None]:
+            if policy is None:
+                return objective(weights)[0], None
+            remat = Remat(policy, ends_loss=True)
+            return with_remat(lambda: objective(weights)[0], example, remat), None
+
+        (loss, _), gradients = in_stated_dtype(settings, without_aux, weights)
+        gradients = local.from_cut(gradients, [*map(jnp.zeros_like, arrays)], weights)
+        raise _ReachedLoss(loss.astype(jnp.float32) + optax.tree.vdot(gradients, shifts))
 
     secret = jax.random.bits(batch["keys"][0], (2,))  # each example gets its own dropout
-    example = {number: batch[str(number)] for number in local.batch_axes}
     try:
         inputs = local.inputs_with(shared, example, *secret)
         local.run(local.state_with_keys(arrays, *secret), inputs, stop_at_loss)

@@ -4,6 +4,7 @@ Each replica runs the whole step on its consecutive rows, and the rule then exch
 weights. A rule that exchanges gradients does so within the step, at `research.value_and_grad`.
 """
 
+import math
 from collections.abc import Callable
 from functools import cache, partial
 from typing import NamedTuple, NoReturn, cast
@@ -19,8 +20,9 @@ from research.algorithms.around_step import (
     AlgorithmStep,
     Inputs,
     State,
+    arrays_in,
+    is_schedule,
     key_of_step,
-    schedule_counters,
 )
 from research.algorithms.integer_state import mean_of_rows
 from research.algorithms.replicated.engine.functions import (
@@ -242,9 +244,21 @@ class _SetupOfStep:
         self._local = local
 
     def learning_rate_schedule(self) -> optax.Schedule:
-        """Returns a constant. SlowMo's steps are the same for each value of it."""
-        if schedule_counters(self._local):
-            self._refuse("the schedule of the learning rate", "use a constant rate")
+        """Returns a constant. SlowMo's steps are the same for each value of it.
+
+        Any scalar that the update reads beside its gradients may change the rate: a counter, or an
+        argument. Only Optax's counters outside of its schedules are known not to.
+        """
+        local = self._local
+        roles = local.roles
+        of_optax = arrays_in(local, lambda node: type(node).__module__.startswith("optax"))
+        counters = {n for n in of_optax if jnp.issubdtype(roles.arrays[n].dtype, jnp.integer)}
+        counters -= {*arrays_in(local, is_schedule)}
+        for number, array in enumerate(roles.arrays):
+            is_rate = math.prod(array.shape) == 1 and roles.steers_update(number)
+            if is_rate and number not in counters and not roles.follows_gradient(number):
+                fix = f"use a constant rate, and keep {array.name} out of the update"
+                self._refuse("the schedule of the learning rate", fix)
         return optax.constant_schedule(1.0)
 
     @property
