@@ -211,12 +211,14 @@ class AlgorithmStep:
         self._steps = steps
         log(self._summary())
 
-        def start() -> State:
+        def arrays() -> list[jax.Array]:
             created = steps.pure.flat(as_arguments(creation.function()), {}).leaves
-            arrays = [*map(as_array, created, (shape.dtype for shape in local.state_shapes))]
-            return _named(local, self._start(local, arrays))
+            return [*map(as_array, created, (shape.dtype for shape in local.state_shapes))]
 
-        self._create = start
+        def start() -> State:
+            return _named(local, self._start(local, arrays()))
+
+        self._create = arrays
         created = create_on(
             local.mesh, creation.names, start, (), hide_settings, lambda _: self._placed
         )

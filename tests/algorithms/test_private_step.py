@@ -90,7 +90,9 @@ def descend(weights, x, *others):
 
 def test_a_resume_repeats_the_secret_noise_only_for_the_same_sum(tmp_path):
     def train(folder, stop, data=DATA):
-        step = research.jit(descend, algorithm=DPSGD(noise_multiplier=9.0), mesh={"data": 2})
+        step = research.jit(
+            descend, algorithm=DPSGD(noise_multiplier=9.0, clip_norm=2.0), mesh={"data": 2}
+        )
         with research.open_run(tmp_path / folder, stop, tensorboard=False) as run:
             state = run.restore_or(lambda: step.init(random_weights, DATA[:8]))
             batches = step.batches(state, data, steps=3)
