@@ -19,10 +19,11 @@ import numpy as np
 import optax
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
+from research.base.user_code.closures import Array, values_in_reach
+from research.data.arrays import InMemory
 from research.errors import UserError
 from research.models.wrapping.concrete_values import NeedsValues
 from research.parallel.jaxprs.rewriting import equations_of
-from research.privacy.closures import Array, arrays_in_reach
 from research.privacy.origins import PUBLIC_WEIGHTS, Origin
 
 MASKED = -1e4
@@ -45,7 +46,7 @@ def origins_in_programs(
 ) -> list[Origin]:
     """Returns the origins of the arrays that some `programs` of the user's `code` close over.
     `of_libraries()` are further arrays that follow from settings."""
-    variables = list(arrays_in_reach(code))
+    variables = list(_arrays_in_reach(code))
     origins: list[Origin] = []
     constants: list[tuple[str, Array]] = []
     for place, trace in programs:
@@ -77,8 +78,16 @@ def origins_in_programs(
 
 def origins_in_reach(code: object, place: str) -> list[Origin]:
     """Returns the origins of the arrays that some `code` without a traced program refers to."""
-    variables = arrays_in_reach(code)
+    variables = _arrays_in_reach(code)
     return [_unknown_array(name, x, place) for name, x in variables if not _is_plain(x)]
+
+
+def _arrays_in_reach(code: object) -> Iterator[tuple[str, Array]]:
+    def opened(value: object) -> object:
+        """Opens a function without a name. Arrays in memory are reported as settings."""
+        return value.value if isinstance(value, InMemory) and value.size is None else value
+
+    return values_in_reach(code, Array, opened)
 
 
 def _unknown_array(name: str, array: Array, place: str) -> Origin:

@@ -78,18 +78,26 @@ def refuse_overlaps(tensors: Tensors) -> None:
                 marks.fill_(True)
 
 
-def refuse_views_in_numpy(module: torch.nn.Module, arrays: Iterable[np.ndarray]) -> None:
-    """Raises UserError if an update of `module` would change one of the `arrays` that it holds.
-    No copy of the module keeps such a view, so the comparison with PyTorch cannot find it."""
-    for array in arrays:
-        start, end = np.lib.array_utils.byte_bounds(array)
+def refuse_lost_views(
+    module: torch.nn.Module, views: Iterable[tuple[str, np.ndarray | torch.Tensor]]
+) -> None:
+    """Raises UserError if an update of `module` would change one of these named arrays. They follow
+    no copy of the module, so the comparison with PyTorch cannot find them."""
+    for variable, view in views:
+        if isinstance(view, np.ndarray):
+            start, end = np.lib.array_utils.byte_bounds(view)
+        elif type(view) in (torch.Tensor, torch.nn.Parameter) and view.layout == torch.strided:
+            start, end = view.data_ptr(), view.data_ptr() + view.nbytes
+        else:
+            continue
         for name, weight in module.named_parameters():
             if not weight.requires_grad or type(weight.data) is not torch.Tensor:  # a fake one
                 continue
-            if weight.data_ptr() < end and start < weight.data_ptr() + weight.nbytes:
+            if 0 < weight.data_ptr() < end and start < weight.data_ptr() + weight.nbytes:
+                what = f"`{variable}`" if variable else "a NumPy array of the module"
                 raise UserError(
-                    f"a NumPy array of the module shares memory with a trained parameter, `{name}`"
-                    ": give it a `copy()`, or read that parameter in `forward`"
+                    f"{what} shares memory with a trained parameter, `{name}`: give it a copy, or "
+                    "read that parameter in `forward`"
                 )
 
 

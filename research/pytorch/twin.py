@@ -13,8 +13,9 @@ import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 
 from research.base import Tree
+from research.base.user_code.closures import values_in_reach
 from research.errors import UserError, in_one_line
-from research.pytorch.sharing import refuse_views_in_numpy, ties_of
+from research.pytorch.sharing import refuse_lost_views, ties_of
 from research.pytorch.tensors import jax_dtype
 
 Modes = tuple[tuple[str, bool], ...]
@@ -71,7 +72,10 @@ def copy_with(
             "attribute that `copy.deepcopy` refuses, or convert the module before you wrap it"
         ) from error
     originals = cast(list[object], replaced[id(replaced)])  # `deepcopy` keeps them alive there
-    refuse_views_in_numpy(module, [x for x in originals if isinstance(x, np.ndarray)])
+    views = [("", x) for x in originals if isinstance(x, np.ndarray)]
+    code = [(type(submodule), vars(submodule)) for submodule in module.modules()]
+    named = values_in_reach(code, np.ndarray | torch.Tensor)  # such as a global variable
+    refuse_lost_views(module, [(name, x) for name, x in named if id(x) not in replaced] + views)
     return copied
 
 

@@ -262,6 +262,19 @@ def test_a_habit_trains_as_in_pytorch_or_is_refused(name):
         assert_close(exported[key], tensor, err_msg=key)
 
 
+VIEWS = {}
+
+
+@pytest.mark.parametrize("view", [lambda x: x.numpy(), lambda x: x.t()], ids=["NumPy", "tensor"])
+def test_a_global_view_of_a_weight_is_refused(view):
+    module = TwoLayers(Habit(between=lambda self, h: h @ torch.as_tensor(VIEWS["first"])))
+    VIEWS["first"] = view(module.first.weight.detach().clone())
+    research.from_torch(module, BATCHES[0], check=False)
+    VIEWS["first"] = view(module.first.weight.detach())
+    with pytest.raises(UserError, match=f"`VIEWS` {OVERLAP}, `first.weight`"):
+        research.from_torch(module, BATCHES[0], check=False)
+
+
 def test_separate_weights_are_not_written_into_one_memory():
     model = research.from_torch(TwoLayers(Habit()), BATCHES[0], check=False)
     tied = TwoLayers(HABITS["transposed weight"])

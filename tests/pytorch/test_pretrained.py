@@ -1,5 +1,8 @@
 """Models of `transformers`: on a mesh, in a run, from files and back."""
 
+import os
+import subprocess
+import sys
 import warnings
 from dataclasses import dataclass
 from functools import cache, partial
@@ -14,6 +17,7 @@ import research
 from research.errors import UserError
 from research.models.huggingface.tensors import WeightFiles
 from research.parallel.weight_rules.derived_rules import split_dimensions
+from tests.ports import free_port
 
 torch = pytest.importorskip("torch")
 import transformers  # noqa: E402
@@ -122,6 +126,53 @@ def test_files_are_read_without_make_mesh(tmp_path, monkeypatch):
     monkeypatch.delattr(jax, "make_mesh")  # it refuses the GPUs of several hosts
     table = from_file(tmp_path / "weights.safetensors", torch.arange(8.0))
     np.testing.assert_array_equal(table, np.arange(8))
+
+
+ON_TWO_HOSTS = """
+import sys
+from research.hosts.group import processes
+processes.initialize(2)
+import numpy as np, optax, research, torch
+from flax import nnx
+from research.models.huggingface.tensors import WeightFiles
+
+sizes, read = [], WeightFiles.read
+WeightFiles.read = lambda *given: sizes.append((part := read(*given)).size) or part
+batch = np.ones((8, 8), np.float32)
+
+def create():
+    module = torch.nn.Linear(8, 4, bias=False, device="meta")
+    model = research.from_torch(module, batch, safetensors=sys.argv[1], check=False)
+    return model, nnx.Optimizer(model, optax.sgd(1.0), wrt=nnx.Param)
+
+@research.jit(mesh={"fsdp": 4})
+def step(model, optimizer, batch):
+    optimizer.update(model, research.value_and_grad(lambda model: model(batch).mean())(model)[1])
+
+for model, optimizer in (create(), step.init(create, batch)):
+    step(model, optimizer, batch)
+    trained = model.to_torch(torch.nn.Linear(8, 4, bias=False)).weight.detach()
+    np.testing.assert_array_equal(trained, np.arange(32).reshape(4, 8) - 0.25)
+assert sizes == [8] * 4, sizes  # twice a quarter for each of this host's devices
+"""
+
+
+@pytest.mark.distributed
+def test_each_host_reads_only_its_part_of_a_file(tmp_path):
+    save_file({"weight": torch.arange(32.0).reshape(4, 8)}, tmp_path / "model.safetensors")
+    group = {"RESEARCH_COORDINATOR": f"127.0.0.1:{free_port()}", "RESEARCH_PROCESSES": "2"}
+    hosts = [
+        subprocess.Popen(
+            [sys.executable, "-c", ON_TWO_HOSTS, str(tmp_path)],
+            env=os.environ | group | {"RESEARCH_PROCESS": str(number), "JAX_PLATFORMS": "cpu"},
+        )
+        for number in range(2)
+    ]
+    try:
+        assert [host.wait(timeout=120) for host in hosts] == [0, 0]
+    finally:
+        for host in hosts:
+            host.kill()
 
 
 def test_nobody_is_told_to_delete_a_checkpoint_of_another_format(tmp_path):

@@ -12,6 +12,7 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
 from research.base import Tree
 from research.base.configuration import is_shipped
+from research.base.user_code.closures import Array
 from research.base.user_code.source import own_parts
 from research.experiment import Experiment
 from research.learner import Batch, Learner
@@ -30,7 +31,6 @@ from research.privacy.brought_arrays import (
     origins_in_programs,
     origins_in_reach,
 )
-from research.privacy.closures import Array
 from research.privacy.origins import Origin
 from research.pytorch.hub.configs import ConvertedImageConfig, ConvertedTextConfig
 from research.runs.origins.settings import TRACED_CODE, TRANSFORMS, given_arrays

@@ -7,17 +7,16 @@ transform of the data has no traced program at all. But the function holds the a
 import dataclasses
 import dis
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import pairwise
 from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
 
 from research.base.user_code.modules import is_installed
-from research.data.arrays import InMemory
 
 Array = jax.Array | np.ndarray | np.generic
 
@@ -26,30 +25,26 @@ FORM = "shape", "ndim", "dtype"
 _READS = "LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"
 
 
-class Variable(NamedTuple):
-    """A value, and the name by which the code refers to it or to its container."""
-
-    name: str
-    value: object
-
-
-def arrays_in_reach(root: object) -> Iterator[tuple[str, Array]]:
-    """Yields the arrays and NumPy scalars that a setting holds, each with its name.
+def values_in_reach(
+    root: object, kind: Any, opened: Callable[[object], object] = lambda value: value
+) -> Iterator[tuple[str, Any]]:
+    """Yields the instances of `kind` that `root` holds, each with the name by which the code refers
+    to it or to its container. `opened(value)` is searched in place of each value.
 
     It follows containers, attributes, and the variables of the user's functions and classes. It
     does not look into installed libraries.
     """
-    waiting = [Variable("", root)]
+    waiting = [("", root)]
     seen: dict[int, object] = {}  # keeps the values alive, so that no id is used twice
     while waiting:
         name, value = waiting.pop()
-        if id(value) in seen:
+        if id(value := opened(value)) in seen:
             continue
         seen[id(value)] = value
-        if isinstance(value, Array):
+        if isinstance(value, kind):
             yield name, value
         elif not isinstance(value, str | bytes | int | float | None):
-            waiting.extend(Variable(inner or name, part) for inner, part in _parts_of(value))
+            waiting.extend((inner or name, part) for inner, part in _parts_of(value))
 
 
 def _parts_of(value: object) -> Iterator[tuple[str, object]]:
@@ -64,9 +59,6 @@ def _parts_of(value: object) -> Iterator[tuple[str, object]]:
         yield from [("", value.func), ("", value.args), *value.keywords.items()]
     elif isinstance(value, MethodType):
         yield from [("", value.__func__), ("", value.__self__)]
-    elif isinstance(value, InMemory):
-        if value.size is None:  # a function without a name; arrays are reported as settings
-            yield "", value.value
     elif isinstance(value, type):
         for base in filter(_is_of_user, value.__mro__):
             yield from vars(base).items()
