@@ -87,6 +87,9 @@ class _Places:
 class TreeModule(nnx.Module):
     """Holds the arrays of a user's trees."""
 
+    has_no_modes: ClassVar[bool] = True
+    """The user's loss switches its layers as in plain JAX, so a run has nothing to check."""
+
     def __init__(self, trees: dict[str, Tree]):
         """`trees` are the `PARTS`, without static leaves."""
         if not any(map(is_float, jax.tree.leaves(trees["parameters"]))):

@@ -4,7 +4,7 @@ import operator
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import compress
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import jax
 import numpy as np
@@ -20,11 +20,13 @@ from research.learner.state import Batch
 from research.learner.traits import Traits, traits_of
 from research.losses import CrossEntropy, FunctionLoss
 from research.losses.objective import function_name
+from research.models.decoder.mixture import Mixture
 from research.models.model import inputs_of
 from research.models.wrapping import any_module, modes
+from research.models.wrapping.batch_invariance import intercepting
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.compute import types_of
-from research.models.wrapping.effects import place_of_noise
+from research.models.wrapping.effects import layers_of, place_of_noise
 from research.models.wrapping.pipeline_stages import has_pieces, large_lists, staged_list
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
 from research.optimizers.groups import name_of
@@ -74,6 +76,7 @@ def check_module(learner: Learner) -> None:
     check_modes(learner)
     if learner.structure.is_model and not learner.has_own_objective:
         return
+    _check_routers(learner)
     check_collectives(learner.shapes, learner.traits.axis_names)
     for sentence in unreached(learner):
         warn_of_cost(sentence)
@@ -89,6 +92,28 @@ def check_module(learner: Learner) -> None:
             "optimizer and `after_step` change an nnx.Param: move this assignment to `after_step`, "
             "or make it an nnx.Variable"
         )
+
+
+def _check_routers(learner: Learner) -> None:
+    """Raises UserError if an objective calls a `Model`, and so drops the losses of its routers."""
+    mixtures = [layer for layer in layers_of(learner.shapes) if isinstance(layer, Mixture)]
+    has_losses = any(each.config.balance_loss or each.config.router_z_loss for each in mixtures)
+    if not (learner.structure.is_model and has_losses):
+        return
+
+    def call(module: nnx.Module, batch: Batch) -> Tree:
+        with intercepting(module, _refuse_call):
+            return learner.analysis.call(module, batch)
+
+    learner.analysis.traced(call)
+
+
+def _refuse_call(*_: object, **__: object) -> NoReturn:
+    raise UserError(
+        "the objective calls the model, which leaves out the losses of its routers: call its "
+        "method `forward` and add the penalties that it returns, or set --model.balance-loss and "
+        "--model.router-z-loss to 0"
+    )
 
 
 def unreached(learner: Learner) -> Iterator[str]:
@@ -249,9 +274,10 @@ def check_modes(learner: Learner) -> None:
     # The learner's traits leave out the dropout of NNX.
     training = traits_of(learner.analysis.trace(True))
     fix += ", or confirm it by letting `build` return research.with_modes(module)"
-    if training.has_dropout and not training.noise:
+    has_modes = not getattr(module, "has_no_modes", False)
+    if has_modes and training.has_dropout and not training.noise:
         raise UserError(f"{name} has dropout, but trains without it: {fix}")
-    if training.has_batch_norm and not any(jax.tree.leaves(training.changes)):
+    if has_modes and training.has_batch_norm and not any(jax.tree.leaves(training.changes)):
         raise UserError(f"{name} keeps the statistics of BatchNorm frozen in training: {fix}")
     if not training.noise:
         return

@@ -29,11 +29,9 @@ from flax import nnx
 from flax.errors import InvalidRngError, TraceContextError
 
 from research.errors import UserError, in_one_line, place_of_error
-from research.hosts.group.log import inform_once
 from research.hosts.group.stopping import stop_point
 from research.losses.loss import Batch, Objective, Totals, checked_totals, scaled
-from research.models.decoder.mixture import Mixture
-from research.models.model import CALL, Extras, Model, Rows
+from research.models.model import CALL, Extras, Rows
 from research.models.specification import Specification, with_positions
 from research.models.wrapping.any_module import Structure, buffers_of, count_changes, ready_to_call
 from research.models.wrapping.batch_invariance import find_streams
@@ -296,11 +294,6 @@ def traced_objective(
         raise UserError(
             f"the data have `weights`, which the objective {described(function)} does not read: "
             'multiply its losses and its count by batch["weights"]'
-        )
-    if isinstance(module, Model) and any(isinstance(n, Mixture) for _, n in nnx.iter_graph(module)):
-        inform_once(
-            f"a call of {type(module).__name__} leaves out the penalties of its routers: let the "
-            "objective add those that its method `forward` returns"
         )
     return FunctionObjective(function, compares_examples=not is_independent, traits=traits)
 

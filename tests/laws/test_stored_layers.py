@@ -181,8 +181,8 @@ def test_a_stepper_takes_the_state_of_one_with_another_schedule(capsys):
     found = [layer.linear.kernel[...] for layer in second.module.layers]
     np.testing.assert_array_equal(found, kernels(4))
     assert "warning" not in capsys.readouterr().err
-    second.state = jax.device_get(first.state)
-    assert "taken to be in this Stepper's order" in capsys.readouterr().err
+    with pytest.raises(UserError, match="store these in different orders"):
+        second.state = jax.device_get(first.state)
 
 
 def test_a_branch_with_another_algorithm_gets_the_weights_and_the_moments(tmp_path):

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from flax import linen, nnx
 
+import research
 from research import SGD, with_modes
 from research.errors import UserError
 from research.hosts.group.log import forget_printed
@@ -163,3 +164,33 @@ def test_a_wrong_mode_that_a_run_cannot_set_is_refused(case, fit):
 def test_an_intended_mode_passes(case, fit, capsys):
     build, parts = ALLOWED[case]
     assert not warnings_of(fit(build, (X, X), steps=0, **parts), capsys)
+
+
+def test_a_loss_of_from_loss_may_keep_its_layers_in_evaluation_mode():
+    model = linen.Sequential([linen.Dense(4), linen.Dropout(0.5, deterministic=True)])
+    weights = model.init(jax.random.key(0), X)
+
+    def mean(weights, x):
+        return (model.apply(weights, x) ** 2).mean()
+
+    experiment = research.Experiment.from_loss(mean, weights, X, optimizer=SGD(), batch=8)
+    expected = float(mean(weights, X))
+    assert research.Stepper(experiment).step()["loss"] == pytest.approx(expected, rel=1e-5)
+
+
+def test_an_objective_cannot_drop_the_losses_of_routers():
+    def of_logits(model, batch, context):
+        return model(batch["inputs"]).sum(), len(batch["inputs"]), {}
+
+    def of_forward(model, batch, context):
+        logits, extras = model.forward(batch["inputs"])
+        return logits.sum() + sum(extras.penalties.values()), len(logits), {}
+
+    tokens = np.random.default_rng(0).integers(8, size=(16, 4))
+    experiment = research.Experiment(
+        model=research.TransformerConfig(layers=1, width=8, heads=1, experts=2),
+        data=research.ArraysConfig((tokens, tokens), batch=8),
+    )
+    with pytest.raises(UserError, match="leaves out the losses of its routers"):
+        research.Stepper(experiment, objective=of_logits)
+    assert research.Stepper(experiment, objective=of_forward).steps == 0

@@ -11,7 +11,6 @@ import numpy as np
 
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.group.log import inform_once
 from research.learner import Learner
 from research.optimizers.groups import name_of
 from research.parallel.layer_stacks.rows import LayerOrder
@@ -91,8 +90,9 @@ def in_order_of(learner: Learner, placed: Tree, given: Tree) -> Tree:
         reordered = by_path(translation.read(names))
         arrays |= {name: reordered[name] for name in names}
     if unknown & ambiguous:
-        inform_once(
-            "this state has copies of stacked layers, which are taken to be in this Stepper's "
-            "order: assign the state of a Stepper with another schedule before you change it"
+        raise UserError(
+            "this state has copies of stacked layers, and your Steppers store these in different "
+            "orders: assign the state of a Stepper as it is, and delete the other Stepper before "
+            "you change it"
         )
     return jax.tree.unflatten(jax.tree.structure(placed), arrays.values())
