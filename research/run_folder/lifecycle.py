@@ -450,6 +450,8 @@ def life_of_run(
         yield run
         resources.close()  # the logs are complete before they are uploaded
         report_phase("ending")
+        if is_first() and not (folder.loss() or folder.is_read_only):
+            remove_abandoned(folder)  # of a run that had no step left
         if is_stopped := not run.is_finished and not stop.is_end:
             with errors_as_warnings("the end of this run was not copied"):
                 copying.close()  # a scheduler must still learn that the run was stopped
