@@ -163,3 +163,18 @@ def test_a_rising_column_must_not_give_sorted_classes_away(tmp_path):
         started(data)
     table.assign(ill=np.arange(100) % 2).to_csv(data.path, index=False)
     assert "case" in started(data).data.columns
+
+
+def test_a_shuffle_is_refused_for_named_splits_and_for_a_random_walk(tmp_path):
+    def config(**columns):
+        pd.DataFrame({"x": noise[::-1], **columns}).to_csv(tmp_path / "t.csv", index=False)
+        return CSVConfig(str(tmp_path / "t.csv"), "y", batch=8)
+
+    noise = np.random.default_rng(0).normal(size=400).round(4)
+    days = pd.date_range("2020-01-01", periods=400)
+    with pytest.raises(UserError, match="--data.group part, or accept"):
+        started(config(y=noise, part=["train", "test"] * 200))
+    with pytest.raises(UserError, match="--data.time day, or accept"):
+        started(config(y=noise.cumsum(), day=days))
+    started(config(y=noise, day=days))
+    started(config(y=["a"] * 200 + ["b"] * 200, day=days))

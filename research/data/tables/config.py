@@ -88,7 +88,8 @@ class TableFile(TableSettings):
             columns = {n: c for n, c in rows.table.columns.items() if n not in self.targets}
             for part in (part for part in rows.inputs.columns if getattr(part, "date", None)):
                 columns[part.name] = columns[part.name].as_text()
-            doubts = doubts_about_split(columns) or doubts_about_split(self._unread(rows.table))
+            targets = [rows.table.columns[name] for name in self._completed().targets]
+            doubts = doubts_about_split(columns | self._unread(rows.table), targets)
             data = replace(data, notes=(*data.notes, *doubts))
         return with_class_weights(data, self.class_weights)
 

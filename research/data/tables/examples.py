@@ -379,21 +379,28 @@ def split_by_keys(
     return split_in_order(keys, validation, test, "--data.time" if time else "--data.group")
 
 
-def doubts_about_split(columns: Mapping[str, Column]) -> list[str]:
-    """Returns a sentence if one of the `columns` shows that a shuffle should not split the rows."""
+def doubts_about_split(columns: Mapping[str, Column], targets: Iterable[Column] = ()) -> list[str]:
+    """Returns a sentence if one of the `columns` suggests another split than a shuffle."""
     for name, column in columns.items():
         if named_splits(column) is not None:
-            return [
-                f"column `{name}` names splits, but a shuffle splits the rows: use --data.group "
-                f"{quote(name)}"
-            ]
+            cause = f"column `{name}` names splits, but a shuffle would train on rows of each"
+            return [Leak(f"{cause}: use --data.group {quote(name)}")]
     for name, column in columns.items():
         if is_in_order_of_time(name, column):
-            return [
-                f"the rows are in the order of `{name}`, but a shuffle splits them, so results can "
-                f"look too good: --data.time {quote(name)} holds out the latest rows"
-            ]
+            cause = f"the rows are in the order of `{name}`, and a shuffle splits them"
+            fix = f"to score a forecast, hold out the latest rows with --data.time {quote(name)}"
+            if any(map(_follows_neighbors, targets)):
+                return [Leak(f"{cause}, so their neighbors give away held-out targets: {fix}")]
+            return [f"{cause}: {fix}"]
     return []
+
+
+def _follows_neighbors(target: Column) -> bool:
+    """Returns whether the autocorrelation of a `target` exceeds 0.9, as that of a price does."""
+    values = target.texts.codes if target.is_text else target.values
+    steps = np.diff(values)
+    is_sorted_by_class = np.count_nonzero(steps) <= MAX_CLASSES
+    return not is_sorted_by_class and bool(steps.var() < 2 * (1 - 0.9) * values.var())
 
 
 def without_shared_persons(table: Table, person: str, dropped: list[str]) -> Table:
