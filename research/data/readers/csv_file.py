@@ -180,10 +180,11 @@ def _rows(block: str, first: int, text: TextFile, reading: Reading, tabs: int = 
                 )
                 continue
             if done > start + 1 and _has_rows(values, separator):
-                reading.note(
-                    f"a value in quotes runs from line {first + start} to "
-                    f"{first + done - 1} and looks like rows: check its quotes"
-                )
+                cause = f"a value in quotes runs from line {first + start} to {first + done - 1}"
+                if _fits_columns(values, rows[-EXAMINED_ROWS:], separator):
+                    fix = "remove stray quotes, or save the table as Parquet if this is one value"
+                    reading.problem("rows", first + start, f"{cause} and swallows rows: {fix}")
+                reading.note(f"{cause} and is read as one: if these are rows, check its quotes")
             as_written = values
             if reading.options.keeps_white_space:
                 as_written = _with_indentation(values, lines[start:done], separator)
@@ -232,6 +233,20 @@ def _has_rows(values: list[str], separator: str) -> bool:
     """Returns whether each line of a row with several lines has the separators of a whole row."""
     lines = separator.join(values).split("\n")
     return len(values) > 1 and all(line.count(separator) == len(values) - 1 for line in lines)
+
+
+def _fits_columns(values: list[str], earlier: list[_Record], separator: str) -> bool:
+    """Returns whether each line of a row that `_has_rows` has a number or a known value in some
+    column. A text such as an address can have the separators of rows by chance."""
+    if any("\n" in value for row in earlier for value in row.values):
+        return False  # this file has such texts
+    lines = [line.split(separator) for line in separator.join(values).split("\n")]
+    for place, cells in enumerate(zip(*lines, strict=True)):
+        known = {values[place], *(row.values[place] for row in earlier if row.values[place:])}
+        # A space follows the comma of a sentence, as in `May 5, 2020`.
+        if all(cell[:1].strip() and (cell in known or parse_number(cell)) for cell in cells):
+            return True
+    return False
 
 
 class _Parser:
