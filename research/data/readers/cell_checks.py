@@ -75,14 +75,12 @@ def check_cells(column: ColumnReader, reading: Reading) -> None:
             report("unit", seen, what, "remove the unit, or add --data.decimal with , or .")
         reading.note(f"column `{column.name}` has numbers in {usual}, and had no unit in training")
     plain = units.get("") or column.seen.get(("stored", ""))
-    if plain and column.format is not None and column.format.unit in ("%", "‰"):
-        reading.note(
-            f"column `{column.name}` had {usual} in training, so {plain.text} in {reading.place} "
-            f"{plain.line} is read as {plain.text} {usual}: if it is a share of 1, convert it"
-        )
+    if plain and not named and usual in ("%", "‰") and 0 < column.largest <= 1:
+        what = f"{usual} in training, but here only numbers that may be shares of 1, such as"
+        report("unit", plain, what, f"write them with {usual}, as in training")
     if named and plain:
         rare = min(plain, units[named[0]], key=lambda seen: seen.count)
-        if usual in ("%", "‰") and column.format is None:  # 0.5 may be 0.5 % or 50 %
+        if usual in ("%", "‰"):  # 0.5 may be 0.5 % or 50 %
             what = f"numbers with and without {usual}, here"
             report("unit", rare, what, "write all of them in the same way")
         elif column.format is None:

@@ -147,6 +147,8 @@ class ColumnReader:
         with a mark. For speed, the count of `shows` stops when the mark is settled."""
         self.words: dict[str, None] = {}
         """The first few different cells that are no finite numbers."""
+        self.largest = 0.0
+        """The largest magnitude of a number so far."""
         self._reading = reading
         self._is_text = name in reading.text_columns
         self._is_label = name in options.labels
@@ -278,8 +280,9 @@ class ColumnReader:
 
     def _add_numbers(self, numbers: np.ndarray, lines: np.ndarray) -> None:
         self._numbers.append(numbers)
-        if (is_huge := np.abs(numbers) > MAX_NUMBER).any():
-            is_huge &= ~np.isin(numbers, self._reading.missing_numbers)
+        self.largest = np.fmax.reduce(np.abs(numbers), initial=self.largest)
+        if self.largest > MAX_NUMBER:
+            is_huge = (abs(numbers) > MAX_NUMBER) & ~np.isin(numbers, self._reading.missing_numbers)
             self._see("huge", "", is_huge, numbers, lines)
 
     def _add_texts(self, different: Different, lines: np.ndarray, is_typed: bool) -> None:

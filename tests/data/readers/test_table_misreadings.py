@@ -68,8 +68,13 @@ def test_a_number_that_marks_missing_values_does_so_in_every_format(tmp_path, en
 def test_percentages_and_shares(tmp_path):
     with pytest.raises(UserError, match="with and without %"):
         read_table(saved(tmp_path, "xlsx", x=[0.1, 0.2, "15%"], y=[1, 2, 3]))
-    table = read_table({"x": [0.1]}, ReadOptions(numbers={"x": NumberFormat(".", "%")}))
-    assert "is read as 0.1 %" in table.notes[0]
+    trained = ReadOptions(numbers={"x": NumberFormat(".", "%")})
+    with pytest.raises(UserError, match="may be shares of 1"):
+        read_table({"x": [0.35, None]}, trained)
+    with pytest.raises(UserError, match="with and without %"):
+        read_table({"x": ["35%", "0.35"]}, trained)
+    for cells in ([0.5, 35], ["0.5%", "35%"]):
+        assert read_table({"x": cells}, trained).columns["x"].values.tolist() == [0.5, 35]
 
 
 def test_few_odd_cells_do_not_decide_for_thousands_in_silence(tmp_path):
