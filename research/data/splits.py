@@ -14,6 +14,7 @@ import numpy as np
 from research.base.configuration import nearest
 from research.data.copies import originals_of
 from research.data.dataset import SPLITS, NaturalClients, split_by_permutation
+from research.data.files.finder import Leak
 from research.data.privacy_units import numbered
 from research.data.source import Example, Source, map_arrays, read_rows
 from research.data.user_examples import (
@@ -362,7 +363,7 @@ def split_by_unit(
     """Returns the indexes of the training, validation and test examples, ascending.
 
     `hashes` has the hash of each example's unit, which alone decides its split. If no unit is held
-    out for validation, a training unit serves for it too, and `notes` gets a sentence. Raises
+    out for validation, a training unit serves for it too, and `notes` gets a `Leak`. Raises
     UserError if none is left for training.
     """
     train, held_out, tested = _split_by_hash(hashes, validation, test)
@@ -373,9 +374,8 @@ def split_by_unit(
         )
     if validation and not len(held_out):
         held_out = train[hashes[train] == hashes[train].min()]
-        notes.append(
-            f"{NONE_HELD_OUT}, so validation uses {len(held_out):,} of the training examples"
-        )
+        cause = f"{NONE_HELD_OUT}, so validation would use training examples"
+        notes.append(Leak(f"{cause}: use more data, or a larger share for validation"))
     return [train, held_out, tested]
 
 

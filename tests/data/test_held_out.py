@@ -178,3 +178,9 @@ def test_a_shuffle_is_refused_for_named_splits_and_for_a_random_walk(tmp_path):
         started(config(y=noise.cumsum(), day=days))
     started(config(y=noise, day=days))
     started(config(y=["a"] * 200 + ["b"] * 200, day=days))
+
+
+def test_a_private_run_that_holds_out_no_unit_is_refused(fixed_secrets):
+    data = ArraysConfig((X[:12], Y[:12]), validation=0.05, batch=4)
+    with pytest.raises(UserError, match="too few to hold any out.*accept leaked-validation"):
+        started(data, algorithm=DPSGD(epsilon=8), steps=2)

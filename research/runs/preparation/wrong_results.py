@@ -7,6 +7,7 @@ from research.base.risks import refuse_unless_accepted
 from research.data.files.finder import Leak
 from research.data.overlap import held_out_in_training
 from research.data.schema import Category, Number
+from research.data.splits import NONE_HELD_OUT
 from research.data.streams import Stream
 from research.data.user_examples import sample
 from research.errors import UserError
@@ -61,13 +62,15 @@ def check_stream(setup: RunSetup) -> None:
 def check_held_out_copies(setup: RunSetup) -> None:
     """Raises UserError if training sees held-out examples, or hints at them. All processes call."""
     data = setup.data
-    if setup.needs_secret or not setup.training.has_examples:  # ε would not cover such a count
+    if not setup.training.has_examples:
         return
     for note in data.notes:
-        if isinstance(note, Leak):
+        # ε would not cover what the other notes and the search find in the training examples.
+        if isinstance(note, Leak) and (NONE_HELD_OUT in note or not setup.needs_secret):
             cause, _, fix = note.rpartition(": ")
             refuse_unless_accepted("leaked-validation", cause, fix)
-    if setup.experiment.distillation is not None:  # a student can train on validation examples
+    is_student = setup.experiment.distillation is not None  # it can train on validation examples
+    if setup.needs_secret or is_student:
         return
     for copies in on_process_0(lambda: held_out_in_training(data)):
         fix = "remove them from the training data, or hold out others"
