@@ -40,7 +40,7 @@ from research.base.positions import (
     has_shuffle_buffer,
     refuse_other_examples,
 )
-from research.base.risks import acceptance
+from research.base.risks import acceptance, refuse_unless_accepted
 from research.data.dataset import Scaling
 from research.data.sampling.batches import PREFETCHED_STEPS, read_ahead
 from research.data.source import (
@@ -773,7 +773,7 @@ class StreamBatches:
 
     def _start_of(self, part: int, parts: int) -> dict[str, Any]:
         """Returns the position at which a part continues, unless that repeats or skips examples."""
-        from research.hosts.group.log import inform, log
+        from research.hosts.group.log import log
 
         saved = self._saved["parts"]
         if len(saved) == parts:
@@ -788,10 +788,9 @@ class StreamBatches:
                 )
                 refuse_other_examples(cause, "start as many hosts as before")
         if self.source.held_out and start["count"] and "held_out" not in start:
-            inform(
-                "an earlier version began this run, and did not skip copies of held-out examples: "
-                "if the stream has repeated so far, start a new run for true validation scores"
-            )
+            cause = "an earlier version began this run, and trained on any held-out examples that"
+            fix = "start a new run if it has repeated so far"
+            refuse_unless_accepted("leaked-validation", f"{cause} the stream has repeated", fix)
         if start["count"] and start.get("state") is None:
             log(f"reading the stream up to its position, {start['count']:,} examples")
         return start

@@ -262,7 +262,7 @@ def test_a_stream_of_only_held_out_examples_does_not_hang(monkeypatch):
         inputs_of(batches_of(stream, validation=0.1), 225, 1)
 
 
-def test_a_run_that_held_out_places_resumes_without_new_validation_examples(capfd):
+def test_a_run_that_held_out_places_resumes_without_new_validation_examples():
     data = own_dataset(cycle(1500), validation=0.1)
     assert data.digest.startswith("105e4c62520ab5bd")  # as commit ad0cfcf8 stored it
     held_out = {*numbers_in(data.validation)}
@@ -270,8 +270,10 @@ def test_a_run_that_held_out_places_resumes_without_new_validation_examples(capf
     batches, parts = StreamBatches(data.train, 100, 5, 1000), [{"epoch": 0, "count": 3000}]
     saved = {"digest": data.train.fingerprint.digest, "examples": 2800, "parts": parts}
     batches.restore(json.dumps(saved), 28)
-    assert [*inputs_of(batches, 28, 1)[:, 0]] == sorted({*range(1500)} - held_out)[:100]
-    assert "an earlier version began this run" in capfd.readouterr().err
+    with pytest.raises(UserError, match="an earlier version began.*accept leaked-validation"):
+        inputs_of(batches, 28, 1)
+    with accepting(["leaked-validation"]):
+        assert [*inputs_of(batches, 28, 1)[:, 0]] == sorted({*range(1500)} - held_out)[:100]
 
 
 def test_only_a_long_iterator_is_a_stream(monkeypatch):
