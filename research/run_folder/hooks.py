@@ -11,7 +11,7 @@ from functools import cache, partial
 from statistics import fmean
 
 from research.base.step_calls import listening_to_steps
-from research.hosts.group.log import errors_as_warnings, spinner, warn_of_cost
+from research.hosts.group.log import spinner, warn_of_cost
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first
 from research.hosts.launcher.supervision import GROWTH
 from research.run_folder.lifecycle import OpenRun
@@ -44,6 +44,7 @@ def open_logs(run: OpenRun) -> None:
     lines = JsonLines(run.folder.metrics)
     run.track(lines)
     run.on_snapshot.append(lines.flush)  # a resume from memory would skip the records that wait
+    run.on_finish.append(lambda _: lines.complete())  # the last checkpoint is safe by then
     run.on_media.append(MediaFiles(run.folder.path, run.step).show)
     run.track(run.new_page())
 
@@ -52,9 +53,8 @@ def keep_tally(run: OpenRun) -> None:
     """Continues the tally of the restored step, and writes the present one before each save."""
     path = run.folder.path / TALLIES
     if path.exists():
-        with errors_as_warnings("means, extremes and totals may be inexact after this resume"):
-            saved = {line["step"]: line for line in remove_records_after(path, run.step)}
-            run.tally = Tally(saved.get(run.step))
+        saved = {line["step"]: line for line in remove_records_after(path, run.step)}
+        run.tally = Tally(saved.get(run.step))
 
     def write() -> None:
         if (run.tally.spreads or any(run.tally.totals.values())) and not run.folder.loss():

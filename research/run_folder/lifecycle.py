@@ -18,8 +18,8 @@ program begins no further run. A run whose folder is moved, deleted or replaced 
 record or save, and changes nothing in the folder that now has its path.
 
 A run continues or saves without output if that has no reader, as after Ctrl-C in `2>&1 | tee log`.
-If metrics that the disk has refused still wait at the end, the run prints their number. An elastic
-launch ends with status 1 instead, before a snapshot gets ahead of the metrics.
+If metrics that the disk has refused still wait at the end, the run fails after its last save. An
+elastic launch fails earlier, before a snapshot gets ahead of the metrics.
 """
 
 import importlib

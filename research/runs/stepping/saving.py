@@ -102,6 +102,7 @@ def _write_results(
     with closing(JsonLines(folder.metrics)) as lines:
         for record in records:
             lines.log(record)
+        lines.complete()
     parent = run.parent_folder
     if parent is not None and (earlier := parent.read("step", missing_ok=True)):
         folder.write("step", earlier)  # describes the steps that the parent has taken

@@ -240,9 +240,18 @@ def test_logs_without_room_cost_no_checkpoint(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(
         metrics, "io", SimpleNamespace(FileIO=lambda *_: io.FileIO("/dev/full", "a"))
     )
-    run = train(experiment_in(tmp_path / "run", tensorboard=True))
+    run = tmp_path / "run"
+    with pytest.raises(RunError, match="is saved, but .*metrics.jsonl is incomplete"):
+        train(experiment_in(run, tensorboard=True))
     assert complete_steps(run / "checkpoints") == [4]
     assert "metrics.jsonl lacks its last 4 entries" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("line", ["?", '{"step": 6, "totals": {}}'])
+def test_a_damaged_tally_is_not_taken_for_an_empty_one(run, line):
+    (run / "tallies.jsonl").write_text(f"{line}\n")
+    with pytest.raises(UserError, match="tallies.jsonl"):
+        resume(run, steps=7)
 
 
 def test_what_a_crash_has_left_blocks_no_resume(run, monkeypatch):

@@ -30,7 +30,7 @@ import numpy as np
 
 from research.base.formats import Json
 from research.base.optional_packages import install_command
-from research.errors import UserError
+from research.errors import RunError, UserError
 from research.hosts.group.log import errors_as_warnings, warn_of_failure
 from research.hosts.group.processes import is_first, on_process_0
 from research.run_folder.storage.disk_errors import matching
@@ -73,6 +73,12 @@ class LogFile:
             self._waiting[0] = self._waiting[0][self._file.write(self._waiting[0]) :]
             if not self._waiting[0]:
                 self._waiting.popleft()
+
+    def complete(self) -> None:
+        """Writes the entries that wait. Raises RunError if they are lost."""
+        self.append(b"")
+        if self._waiting:
+            raise RunError(f"the run is saved, but {self._path} is incomplete: check its disk")
 
     def close(self) -> None:
         if self._file is not None:
