@@ -57,7 +57,6 @@ from research.errors import (
 )
 from research.experiment import Experiment
 from research.hosts.group.locks import Lock, try_lock
-from research.hosts.group.log import inform_once
 from research.hosts.group.processes import count, stay_alone
 from research.hosts.launcher.child import Child
 from research.hosts.launcher.launch import last_error
@@ -352,17 +351,9 @@ def _say(line: str) -> None:
 
 
 def check_settings(jobs: Sequence[Job]) -> None:
-    """Raises UserError for a setting that a run cannot store. Warns of runs that differ only in
-    what their folders will not show."""
-    first: dict[str, Job] = {}
+    """Raises UserError for a setting that a run cannot store."""
     for job in jobs:
-        check_storable(config := job.experiment.to_json(), f"{job.name}: experiment")
-        other = first.setdefault(text := json.dumps(config), job)
-        if other is not job and re.search("<locals>|<lambda>", text):
-            inform_once(
-                f"{other.name} and {job.name} store the same settings, so --best cannot tell them "
-                "apart: make the numbers inside your functions fields of a frozen dataclass"
-            )
+        check_storable(job.experiment.to_json(), f"{job.name}: experiment")
 
 
 def claim_missing(

@@ -20,7 +20,6 @@ from research.runs.results.compare_runs import compare_runs
 from research.runs.storage.table import run_table
 from research.runs.sweep import (
     Job,
-    check_settings,
     combinations,
     record_settings,
     sweep,
@@ -212,15 +211,23 @@ def test_a_setting_that_cannot_be_stored_is_refused_before_any_run(algorithm, ca
     assert not [*tmp_path.iterdir()]
 
 
-def test_a_setting_that_cannot_be_swept_names_the_way_to_it(capsys):
+def test_a_setting_that_cannot_be_swept_names_the_way_to_it():
     with pytest.raises(UserError, match="--algorithm.extra holds a set.*`variants`"):
         override(BASE.replace(algorithm=WithAnything(extra={1})), ["--algorithm.extra", "1"], "")
     own = Experiment.from_loss(lambda w, x, scale=1: scale * (x @ w).mean(), np.ones(2), np.eye(2))
     with pytest.raises(UserError, match="`scale`: make it a field of a frozen dataclass"):
         own.replace(scale=2)
-    hidden = [BASE.replace(algorithm=WithAnything(extra=optax.sgd(rate))) for rate in (1, 2)]
-    check_settings([Job("slow", hidden[0]), Job("fast", hidden[1])])
-    assert "slow and fast store the same settings" in capsys.readouterr().err
+
+
+def test_methods_that_differ_only_inside_functions_each_have_a_best_run(tmp_path):
+    for name, rate in (("slow", 1), ("fast", 2)):
+        method = BASE.replace(algorithm=WithAnything(extra=optax.sgd(rate)))
+        for steps in (1, 2):
+            research.train(
+                method.replace(steps=steps), directory=tmp_path / f"{name},steps-{steps}"
+            )
+    table = str(compare_runs(tmp_path, best="run.steps"))
+    assert table.count("slow") == table.count("fast") == 1
 
 
 def fail_once(record):

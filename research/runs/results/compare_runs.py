@@ -295,8 +295,12 @@ def tuned_methods(settings: Sequence[str], groups: Sequence[RunGroup]) -> list[T
         return is_broken, _mean_cost(group, criterion)
 
     names, grids = apart_from(settings, groups), defaultdict(list)
+    stored = [json.dumps(group.settings, sort_keys=True) for group in groups]
+    # Runs do not store the numbers inside a function, so only names tell such methods apart.
+    has_twins = any(re.search("<locals>|<lambda>", t) for t, n in Counter(stored).items() if n > 1)
     for group in groups:
-        grids[describe(group, names)].append(group)
+        name = without_values(group.name, group) if has_twins else ""
+        grids[describe(group, names), name].append(group)
     methods = [Tuned(min(tried, key=rank), tried, settings) for tried in grids.values()]
     for method in methods:
         for setting, end in method.edges.items():
