@@ -27,7 +27,7 @@ from research.learner import Batch, StepMetrics, num_rows
 from research.learner.evaluation.totals import Sums, evaluate, sums_of
 from research.learner.objectives import parts_of_evaluation
 from research.losses import CrossEntropy
-from research.losses.loss import TargetLoss
+from research.losses.loss import Loss, TargetLoss
 from research.losses.objective import FunctionObjective
 from research.optimizers import logged_learning_rate
 from research.parallel.compiling.excess_traffic import warn_of_traffic
@@ -242,9 +242,9 @@ class Training:
         """Returns `source` as evaluations read it: each token of a client's text counts once."""
         if not isinstance(source, ClientWindows):
             return source
-        if isinstance(self.setup.loss, TargetLoss):
-            return ScoredOnce(source)
-        if source.repeated_targets:  # a user's function expects no weights for single targets
+        if isinstance(self.setup.loss, Loss):  # a user's one expects no weights for single targets
+            return ScoredOnce(source, by_window=not isinstance(self.setup.loss, TargetLoss))
+        if source.repeated_targets:  # an objective gets no weights
             inform_once(
                 f"your loss gets no mask, so {source.repeated_targets:,} of the "
                 f"{len(source) * source.context:,} targets of an evaluation repeat others, where a "

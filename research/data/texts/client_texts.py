@@ -137,15 +137,18 @@ class ClientWindows(RowSource):
 class ScoredOnce(RowSource):
     """The windows of clients, with `weights` of 0 for the targets that repeat another one."""
 
-    def __init__(self, windows: ClientWindows):
+    def __init__(self, windows: ClientWindows, by_window: bool = False):
+        """`by_window` gives each window one weight instead: the share of its new targets."""
         self._source = windows
+        self._by_window = by_window
 
     def rows(self, indexes: np.ndarray) -> Example:
-        """Returns `inputs`, `targets` and float32 `weights`, `[rows, context]` each."""
+        """Returns `inputs`, `targets` and float32 `weights`, `[rows, context]` or `[rows]`."""
         places = np.arange(self._source.context)
         ranges = self._source.new_targets[indexes]  # [rows, 2]
         is_new = (ranges[:, :1] <= places) & (places < ranges[:, 1:])
-        return self._source.rows(indexes) | {"weights": is_new.astype(np.float32)}
+        weights = is_new.mean(axis=1) if self._by_window else is_new
+        return self._source.rows(indexes) | {"weights": weights.astype(np.float32)}
 
 
 FOLDER = "shakespeare-by-role"

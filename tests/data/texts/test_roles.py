@@ -5,6 +5,7 @@ import os
 import numpy as np
 import pytest
 
+import research
 from research.data.texts.client_texts import ClientWindows, ScoredOnce, read_speeches, split_texts
 from research.data.texts.text import TextConfig
 from research.errors import UserError
@@ -93,6 +94,21 @@ def test_an_evaluation_counts_every_token_except_the_first_once():
     expected = np.concatenate([text[1:] for text in texts])
     np.testing.assert_array_equal(rows["targets"][rows["weights"] == 1], expected)
     assert windows.repeated_targets == np.sum(rows["weights"] == 0) > 0
+
+
+def test_a_loss_function_weighs_each_client_by_its_number_of_targets(tmp_path):
+    def token(outputs, batch):
+        targets = batch["targets"]
+        return 0 * outputs.sum() + (targets == letter).sum(), targets.size, {}
+
+    (tmp_path / "long.txt").write_text(("a" * 31 + "\n") * 10)
+    (tmp_path / "short.txt").write_text("b\n" * 10)
+    data = TextConfig(str(tmp_path), context=31, files_are_clients=True, batch=2)
+    [letter] = data.load().tokenizer.encode("a")
+    model = research.TransformerConfig(width=8, layers=1, heads=1)
+    stepper = research.Stepper(research.Experiment(model=model, data=data, loss=token))
+    # The held-out lines have 30 targets `a`, and a line feed each.
+    assert stepper.evaluate()["validation_loss"] == pytest.approx(30 / 32)
 
 
 def test_a_window_contains_a_single_role_and_short_texts_are_repeated():
