@@ -150,7 +150,6 @@ class OpenRun(Recorder):
         self.guard = StateGuard()
         self._segments: list[Segment] | None = None  # that a new checkpoint names
         self._is_checked = False  # whether the state of the last recorded step has passed
-        self._step_with_nan: int | None = None  # of a checkpoint that was restored all the same
         self.on_start = Hooks()
         self.on_end = Hooks()
         self.on_saved = Hooks()
@@ -329,8 +328,6 @@ class OpenRun(Recorder):
     def _what_is_kept(self) -> str:
         if (latest := self.checkpoints.latest()) is None:
             return "no checkpoint was saved before it"
-        if latest == self._step_with_nan:
-            return f"the last checkpoint is {latest}, which has NaN already"
         return f"the last good checkpoint is {latest}"
 
     @contextmanager
@@ -417,12 +414,10 @@ class OpenRun(Recorder):
         raise NotImplementedError
 
 
-def first_nan(state: Tree) -> NotFinite | None:
-    """Returns the first array of a state that has NaN."""
-    for name, worst in examine(by_path(state)).worst.items():
-        if worst is Worst.NAN:
-            return NotFinite(name, worst)
-    return None
+def arrays_with_nan(state: Tree) -> list[NotFinite]:
+    """Returns the arrays of a state that have NaN."""
+    found = examine(by_path(state)).worst
+    return [NotFinite(name, worst) for name, worst in found.items() if worst is Worst.NAN]
 
 
 def load_run(path: Path) -> object:

@@ -126,7 +126,7 @@ def test_weights_with_nan_are_neither_saved_again_nor_called_good(monkeypatch, t
     assert not (tmp_path / "new").exists()
     with pytest.raises(Diverged, match="the Stepper has saved nothing"):
         research.Stepper(diverged).save("new")
-    with pytest.raises(Diverged, match="the last checkpoint is 0, which has NaN already"):
+    with pytest.raises(Diverged, match="no checkpoint in .* is finite.*start a new run"):
         research.resume(diverged)
 
 

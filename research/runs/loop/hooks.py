@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import jax
@@ -23,7 +23,7 @@ from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
 from research.base.formats import Json
 from research.data.streams import StreamBatches
-from research.errors import BudgetReached, UserError, in_one_line
+from research.errors import BudgetReached, Diverged, UserError, in_one_line
 from research.hosts.group.log import (
     errors_as_warnings,
     inform,
@@ -44,8 +44,9 @@ from research.parallel.spmd.mesh import platform
 from research.privacy.secret_file import write_secret
 from research.run_folder.best_checkpoint import BestCheckpoint
 from research.run_folder.hooks import add_metric, attach_folder_features, take_snapshots
-from research.run_folder.lifecycle import first_nan
+from research.run_folder.lifecycle import arrays_with_nan
 from research.run_folder.recorder import Agenda, Hooks, first_not_finite
+from research.run_folder.storage.arrays.state_checks import NotFinite
 from research.run_folder.storage.folder import read_json
 from research.run_folder.storage.logs.kept_steps import AUTO, PREFIX, Criterion
 from research.run_folder.storage.logs.metrics import (
@@ -97,26 +98,25 @@ class ActiveRun(Loop):
     def _newest_checkpoint(self, abstract: Tree) -> tuple[int, Tree]:
         """Returns the newest checkpoint without NaN. Earlier releases may have saved others.
 
-        A resume does not initialize the model, so it does not know which arrays began with an
-        infinity or NaN on purpose. It trusts infinities, and NaN that no checkpoint is free of.
+        An array may begin with an infinity or NaN on purpose. A resume trusts infinities, and
+        initializes the model only if it finds NaN.
         """
-        warnings: list[str] = []
-        read = partial(
-            self.checkpoints.restore,
-            abstract,
-            model=lambda: self.training.functions.single.descriptions,
-            first_state=self.setup.untrained_state,
-        )
+        with_nan_at_first = cache(lambda: arrays_with_nan(self.setup.untrained_state()))
+
+        def new_nan(state: Tree) -> NotFinite | None:
+            flaws = (flaw for flaw in arrays_with_nan(state) if flaw not in with_nan_at_first())
+            return next(flaws, None)
+
         try:
-            return read(warnings.append, find_flaw=first_nan)
+            return self.checkpoints.restore(
+                abstract,
+                warn_of_failure,
+                model=lambda: self.training.functions.single.descriptions,
+                find_flaw=new_nan,
+                first_state=self.setup.untrained_state,
+            )
         except NoFiniteCheckpoint as error:
-            warnings = [f"{error}: unless it began so on purpose, start a new run"]
-            step, state = read(warnings.append)
-            self._step_with_nan = step
-            return step, state
-        finally:
-            for warning in warnings:
-                warn_of_failure(warning)
+            raise Diverged(f"{error}: start a new run") from None
 
     def compile(self) -> None:
         """Prepares the steps. Raises UserError if the experiment allows none."""
