@@ -11,12 +11,14 @@ from functools import cache, partial
 from statistics import fmean
 
 from research.base.step_calls import listening_to_steps
+from research.errors import UserError
 from research.hosts.group.log import spinner, warn_of_cost
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first
 from research.hosts.launcher.supervision import GROWTH
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.recorder import Agenda
 from research.run_folder.restoring import shared_segments
+from research.run_folder.storage.folder import RESTORE
 from research.run_folder.storage.logs.metrics import (
     JsonLines,
     MediaFiles,
@@ -54,7 +56,10 @@ def keep_tally(run: OpenRun) -> None:
     path = run.folder.path / TALLIES
     if path.exists():
         saved = {line["step"]: line for line in remove_records_after(path, run.step)}
-        run.tally = Tally(saved.get(run.step))
+        try:
+            run.tally = Tally(saved.get(run.step))
+        except (KeyError, TypeError) as error:
+            raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
 
     def write() -> None:
         if (run.tally.spreads or any(run.tally.totals.values())) and not run.folder.loss():
