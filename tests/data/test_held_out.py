@@ -181,6 +181,6 @@ def test_a_shuffle_is_refused_for_named_splits_and_for_a_random_walk(tmp_path):
 
 
 def test_a_private_run_that_holds_out_no_unit_is_refused(fixed_secrets):
-    data = ArraysConfig((X[:12], Y[:12]), validation=0.05, batch=4)
+    data = ArraysConfig((X, Y), validation=0.05, persons=np.arange(60) % 4, batch=2)
     with pytest.raises(UserError, match="too few to hold any out.*accept leaked-validation"):
         started(data, algorithm=DPSGD(epsilon=8), steps=2)

@@ -103,12 +103,12 @@ def test_a_loss_function_weighs_each_client_by_its_number_of_targets(tmp_path):
 
     (tmp_path / "long.txt").write_text(("a" * 31 + "\n") * 10)
     (tmp_path / "short.txt").write_text("b\n" * 10)
-    data = TextConfig(str(tmp_path), context=31, files_are_clients=True, batch=2)
+    data = TextConfig(str(tmp_path), context=31, files_are_clients=True, batch=8)
     [letter] = data.load().tokenizer.encode("a")
     model = research.TransformerConfig(width=8, layers=1, heads=1)
     stepper = research.Stepper(research.Experiment(model=model, data=data, loss=token))
     # The held-out lines have 30 targets `a`, and a line feed each.
-    assert stepper.evaluate()["validation_loss"] == pytest.approx(30 / 32)
+    assert stepper.evaluate()["loss"] == pytest.approx(30 / 32)
 
 
 def test_a_window_contains_a_single_role_and_short_texts_are_repeated():
