@@ -5,15 +5,19 @@ The step's own arguments may exist already too, but they are a part of the step'
 """
 
 import math
+import os
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import jax
 
 from research.base import Tree
+from research.hosts.system.hardware import USABLE
 
 NEGLIGIBLE = 0.01
 """Share of a device's memory up to which other arrays are ignored, such as keys or a batch."""
+PINNED_LIMIT = "XLA_PJRT_GPU_HOST_MEMORY_LIMIT_GB"
+"""The variable with the GiB that XLA pins for each GPU at most. Its default is 64."""
 PARTS = 20
 """Number of equal parts of a device's memory. A step gets only whole parts."""
 
@@ -47,6 +51,14 @@ def smallest_limit(devices: Iterable[jax.Device]) -> float:
     It is infinite if the memory is unknown, as on CPUs and on absent devices.
     """
     return min((memory.limit for memory in _read(devices).values()), default=math.inf)
+
+
+def pinned_limit(platform: str) -> float:
+    """Returns the bytes of the host's memory that each device of this process may pin."""
+    of_host = USABLE * os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    stated = os.environ.get(PINNED_LIMIT, "")
+    allowed = 2**30 * (int(stated) if stated.isdecimal() else 64)
+    return min(of_host / jax.local_device_count(), allowed if platform == "gpu" else math.inf)
 
 
 def fullest_device(

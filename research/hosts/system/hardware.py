@@ -240,6 +240,8 @@ MEMORY = 0.8
 """Share of the memory bandwidth that kernels reach."""
 NETWORK = 0.75
 """Share of the bandwidth that collective operations reach."""
+HOST_LINK = 25e9
+"""Bytes per second between a device and its host's memory, as 16 lanes of PCIe 4 reach them."""
 HOP = 2e-6
 """Seconds until a message reaches the next device of a ring."""
 CPU_HOP = 2e-5

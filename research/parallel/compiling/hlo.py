@@ -46,6 +46,7 @@ class Instruction:
     operands: tuple[str, ...]
     attributes: str  # the text after the operands
     is_root: bool = False
+    touches_host: bool = False  # whether its type has an array in the host's memory
 
     def attribute(self, name: str) -> str | None:
         """Returns the value of an attribute without brackets, such as `body` of a loop."""
@@ -282,6 +283,7 @@ def _instruction(line: str) -> Instruction | None:
     close = _closing(line, opcode.end() - 1)
     arguments = line[opcode.end() : close]
     kind, shape = re.sub(f"^{_PARALLEL}-done$", "bitcast", opcode[1]), line[head.end() : end]
+    touches_host = "S(5)" in shape  # XLA's number for that memory
     if parallel := re.fullmatch(f"{_PARALLEL}-start", kind):
         kind, shape = parallel[1], shape[_closing(shape, 1) + 1 :].lstrip(", ")
         shape = shape[: _end_of_shape(shape, 0)]  # of ((operands), result, context)
@@ -292,7 +294,7 @@ def _instruction(line: str) -> Instruction | None:
     # Constants and parameters have a value or a number instead of operands.
     operands = tuple(_OPERAND.findall(arguments))
     attributes = line[close + 1 :] if operands else line[opcode.end() - 1 :]
-    return Instruction(head[2], kind, arrays, operands, attributes, bool(head[1]))
+    return Instruction(head[2], kind, arrays, operands, attributes, bool(head[1]), touches_host)
 
 
 def _end_of_shape(line: str, start: int) -> int:

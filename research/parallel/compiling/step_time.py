@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.profiler import ProfileData
 
-from research.hosts.system.hardware import Hardware, Rates, best_case, calibrated
+from research.hosts.system.hardware import HOST_LINK, Hardware, Rates, best_case, calibrated
 from research.parallel.compiling.collectives import KINDS, Collective, collectives_of
 from research.parallel.compiling.flops import flops_of, is_attention, scores_of
 from research.parallel.compiling.hlo import (
@@ -324,6 +324,9 @@ class _Timeline:
     def _compute(self, visit: Visit) -> float:
         kernel = kernel_of(visit.instruction, visit.computation, self.program)
         matmuls, memory = kernel.seconds(self.rates)
+        if visit.instruction.touches_host and visit.instruction.opcode != "custom-call":
+            is_copy = visit.instruction.opcode == "copy-start"  # its result lists both arrays
+            memory = kernel.bytes / (3 if is_copy else 2) / HOST_LINK
         self.seconds["matmuls"] += matmuls * visit.times
         self.seconds["memory"] += memory * visit.times
         self.kernels.append(_KernelRun(visit, kernel, matmuls, memory))

@@ -18,7 +18,7 @@ from research.parallel.gradients.planned import ALONE
 from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.library.choice.choosing import Choice, Problem
 from research.parallel.library.choice.machine import Machine
-from research.parallel.library.choice.plans import Plan
+from research.parallel.library.choice.plans import OFFLOADS, Plan
 from research.parallel.library.choice.ranking import Estimate
 from research.parallel.library.choice.timing import (
     TIMED,
@@ -110,6 +110,8 @@ def _digest_of(problem: Problem, devices: Sequence[jax.Device], is_timed: bool) 
     text = repr((shapes, machine, allowed, stated, settings.rules))
     if settings.network:
         text += f", network {settings.network}"
+    if values.offload != OFFLOADS:
+        text += f", offload {values.offload}"
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
@@ -120,7 +122,8 @@ def _as_plan(fields: object) -> Plan | None:
     plan = Plan(**fields)
     sizes = [size for size, default in zip(plan, Plan(), strict=True) if type(default) is int]
     has_sizes = all(type(size) is int and size > 0 for size in sizes)
-    return plan if has_sizes and isinstance(plan.remat, str | None) else None
+    has_names = isinstance(plan.remat, str | None) and plan.offload in OFFLOADS
+    return plan if has_sizes and has_names else None
 
 
 def _with_stored_plan(
@@ -153,6 +156,7 @@ def with_plan(
         shard_over_context=plan.context > 1,
         microbatches=plan.microbatches,
         remat=plan.remat,
+        offload=plan.offload,
         is_chosen=True,
         keeps_results=problem.values.microbatches is None or plan.stage > 1,
     )

@@ -63,7 +63,7 @@ def moved(tree: Tree, source: Mesh, target: Mesh) -> Tree:
         sharding = None if is_traced(leaf) else getattr(leaf, "sharding", None)
         if not isinstance(sharding, NamedSharding) or sharding.mesh != source:
             return leaf
-        return jax.device_put(leaf, NamedSharding(target, sharding.spec))
+        return jax.device_put(leaf, sharding.update(mesh=target))
 
     return tree if source == target else jax.tree.map(move, tree)
 
@@ -93,8 +93,8 @@ def create_on(
     arguments = moved(arguments, mesh, named)
     with phase("initializing"), mesh_context(named):
         program, shapes = make_jaxpr(create, return_shape=True)(*arguments)
-        specs = [sharding.spec for sharding in jax.tree.leaves(shardings_of(shapes))]
-        shardings = [NamedSharding(named, spec) for spec in specs]
+        shardings = [each.update(mesh=named) for each in jax.tree.leaves(shardings_of(shapes))]
+        specs = [sharding.spec for sharding in shardings]
         leaves = jax.tree.leaves(arguments)
         if is_tracing():  # a loop over replicas reads the shardings from constraints
             arrays = jax.jit(jaxpr_as_fun(program), out_shardings=shardings)(*leaves)

@@ -18,7 +18,7 @@ from research.parallel.compiling.phases import phase
 from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.library.choice.choosing import ADAM_STATE, Optimizer, Problem
-from research.parallel.library.choice.plans import REMATS, Open
+from research.parallel.library.choice.plans import OFFLOADS, REMATS, Open
 from research.parallel.library.chosen import with_chosen_plan
 from research.parallel.library.losses.user_loss import UserLoss
 from research.parallel.library.meshes import as_mesh
@@ -26,6 +26,7 @@ from research.parallel.library.settings import Settings, check_choice
 from research.parallel.library.sharded import Sharded
 from research.parallel.pipelines.orders import Order
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.rewrites.offload import OFFLOADED, Offload
 from research.parallel.spmd.layout import Axes, zero_stage
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
 
@@ -83,6 +84,7 @@ class Options:
     skip_idle: bool | None
     independent_examples: bool | None
     memory_gb: float | None
+    offload: Offload | Literal[False] | None
     optimizer: Optimizer | None
     network: float | None
     timed: bool
@@ -94,6 +96,7 @@ class Options:
         if self.timed and self.mesh is not None:
             raise UserError("timed=True chooses the mesh, but one is given: leave one of them out")
         check_choice("zero", self.zero, [1, 2, 3])
+        check_choice("offload", self.offload, [None, False, *OFFLOADED])
 
     @property
     def takes_all_devices(self) -> bool:
@@ -124,6 +127,7 @@ class Options:
             independent_examples=self.independent_examples,
             memory_gb=self.memory_gb,
             network=self.network,
+            offload=self.offload or None,
         )
 
     def problem(self, example: Example, device: jax.Device) -> Problem:
@@ -133,6 +137,7 @@ class Options:
             zero=Open().zero if self.zero is ANY_ZERO else [self.zero],
             remat=REMATS if self.remat is None else [self._policy],
             microbatches=self.microbatches,
+            offload=OFFLOADS if self.offload is None else [self.offload or None],
             axes=axes | dict(example.axes),
             may_be_uneven=not is_elastic(),
             needs_all_devices="data" in example.axes,

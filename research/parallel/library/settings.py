@@ -18,6 +18,7 @@ from research.parallel.layer_stacks.remat import (
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.logits import MAX_LOGITS
+from research.parallel.rewrites.offload import Offload
 from research.parallel.rewrites.order import RewriteSettings
 from research.parallel.spmd.layout import Axes
 
@@ -42,6 +43,7 @@ class Settings:
     memory_gb: float | None = None
     network: float | None = None
     shard_over_context: bool = False
+    offload: Offload | None = None
     is_chosen: bool = False
     """Whether Reigen has chosen the mesh, and so has weighed what it leaves replicated."""
     keeps_results: bool = False

@@ -18,6 +18,7 @@ from research.parallel.library.losses.user_loss import KEY_NAMES
 from research.parallel.library.options import ANY_ZERO, Example, Options
 from research.parallel.library.sharded import Sharded
 from research.parallel.pipelines.orders import Order
+from research.parallel.rewrites.offload import Offload
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.layout import Axes
 
@@ -44,6 +45,7 @@ def shard(
     skip_idle: bool | None = None,
     independent_examples: bool | None = None,
     memory_gb: float | None = None,
+    offload: Offload | Literal[False] | None = None,
     optimizer: Optimizer | None = None,
     network: float | None = None,
     timed: bool = False,
@@ -112,6 +114,10 @@ def shard(
             `research.jit` and `Sharded.jit`, the step gets the policy with the least recomputation
             that fits. Under any other `jit`, it gets `full`. Without a `mesh`, the chosen plan has
             to fit this budget instead of the devices' free memory.
+        offload: the arrays that stay in the host's pinned memory, from which a step fetches them
+            in pieces: `optimizer` for the optimizer state, or `all` for the weights and the saved
+            activations too. By default, a chosen plan offloads only if no other one fits the
+            devices, and False forbids that. It needs `research.jit` or `Sharded.jit`.
         optimizer: your Optax optimizer, so that a chosen plan leaves room for its state. By
             default, `shard` assumes Adam, and `research.jit` looks at the step's arguments.
         network: the bandwidth between hosts for which Reigen chooses the plan, in Gbit/s for each

@@ -74,6 +74,7 @@ from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages, check_enough_layers
 from research.parallel.pipelines.work import Estimate, PieceShare
+from research.parallel.rewrites.offload import OFFLOADED
 from research.parallel.rewrites.order import agree_on_kernels, types_of_weights
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like
@@ -145,7 +146,9 @@ class Sharded:
         shardings = placement.shardings()
         self._derived_rules = placement.derived
         rounded = _rounded_weights(loss, example, settings) if settings.zero == 1 else []
-        self._trees = TreeShardings(loss, weights, shardings, self.mesh, settings.zero, rounded)
+        self._trees = TreeShardings(
+            loss, weights, shardings, self.mesh, settings.zero, rounded, settings.offload
+        )
         if not settings.is_chosen:
             self._warn_of_replicated_weights()
         if any(self.mesh.shape[axis] > 1 for axis in LAYOUT["batch"].mesh_axes):
@@ -254,6 +257,8 @@ class Sharded:
                 lines["blocks"] += f" on {settings.stages} stages, by {stages.schedule.name}"
             if self._last.remat is not None:
                 lines["blocks"] += f", with remat {self._last.remat}"
+        if settings.offload is not None:
+            lines["on the host"] = OFFLOADED[settings.offload]
         if settings.memory_gb is not None:
             lines["budget"] = f"{settings.memory_gb:g} GB, with remat={self._last.remat!r}"
         lines |= {name: line for name, (line, _) in self._estimates().items() if line}

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import partial, update_wrapper, wraps
 from types import MethodType
 from typing import NamedTuple, Protocol, cast, runtime_checkable
@@ -123,6 +123,10 @@ def jit(
             f"algorithm={algorithm!r} is no algorithm: pass one with its settings, such as "
             "`research.algorithms.DiLoCo(replicas=4)`"
         )
+    if algorithm is not None:
+        if of_shard.offload:
+            raise UserError("an algorithm keeps its state on the devices: leave out `offload`")
+        of_shard = replace(of_shard, offload=False)
     if fun is None:
         return partial(jit, algorithm=algorithm, **options)  # type: ignore[return-value]
     stated = {name: options[name] for name in options if name in replaced_jits.OPTIONS}

@@ -16,6 +16,7 @@ from research.base.configuration import divisors, multiples_near
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
 from research.hosts.group.log import log, warn_of_cost
+from research.hosts.system.device_memory import PINNED_LIMIT
 from research.hosts.system.hardware import peak_flops
 from research.parallel.gradients.batch_sums import BatchSums
 from research.parallel.layer_stacks.remat import ByLayer
@@ -31,6 +32,7 @@ from research.parallel.microbatches import phases
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.rewrites.offload import Offload
 
 ADAM_STATE = 2
 """Bytes of Adam's state for each byte of the weights."""
@@ -110,7 +112,10 @@ class Choice:
             size=self._usable(machine), memory_gb=settings.memory_gb or machine.memory_gb
         )
         """The devices that work, with the user's budget in the place of their memory."""
-        self.ranking = self._ranked()
+        offload, *further = self._values.offload
+        self._offloads = [] if self._hardware.is_cpu else further  # a CPU has only one memory
+        self.ranking = self._ranked(offload)
+        self._offload_until_it_fits()
         self.refused: dict[Plan, str] = {}
         """The reason why the loss cannot have a plan, nor others of its kind."""
         self._check_state()
@@ -130,9 +135,20 @@ class Choice:
         pipeline = pipeline or self._problem.settings.pipeline
         return Formulas(counts, self._hardware, self._state_factor, repeats_forward, pipeline)
 
-    def _ranked(self) -> list[Estimate]:
+    def _offload_until_it_fits(self) -> None:
+        """Activations are rough estimates, so a ranking also stays if its state alone has room."""
+        for offload in self._offloads:
+            if any(self._keeps_results(each.plan) for each in filter(self.fits, self.ranking)):
+                return
+            ranking = self._ranked(offload)
+            gains_room = any(map(self._has_room, ranking)) > any(map(self._has_room, self.ranking))
+            if gains_room or any(map(self.fits, ranking)):
+                self.ranking = ranking
+
+    def _ranked(self, offload: Offload | None) -> list[Estimate]:
         """The proof takes seconds, so it runs only if a plan with microbatches would win."""
-        plans = [*plans_for(self.counts, self.machine.size, self._values)]
+        usual = plans_for(self.counts, self.machine.size, self._values)
+        plans = [plan._replace(offload=offload) for plan in usual]
         ranking = self.formulas.ranked(plans)
         best = next(filter(self.fits, ranking), ranking[0])
         if best.plan.microbatches > 1 and self._parts.run_twice:
@@ -150,8 +166,9 @@ class Choice:
             return
         alike = defaultdict[Plan, list[Estimate]](list)
         for estimate in ranking:
-            if estimate.plan.stage == 1 and estimate.plan.remat is not None:
-                alike[estimate.plan._replace(remat=None)].append(estimate)
+            plan = estimate.plan
+            if plan.stage == 1 and plan.remat is not None and plan.offload is None:
+                alike[plan._replace(remat=None)].append(estimate)
         for estimates in alike.values():
             too_large = [*takewhile(lambda each: not self.fits(each), estimates)]
             pairs = product(filter(self.fits, estimates), too_large)
@@ -247,14 +264,23 @@ class Choice:
         return count
 
     def _check_state(self) -> None:
-        least = min(self.ranking, key=lambda estimate: estimate.state_bytes)
-        if self.machine.memory_gb is None or least.state_bytes <= self._room:
+        if self.machine.memory_gb is None or any(map(self._has_room, self.ranking)):
             return
+        usual = (self.formulas.estimate(each.plan._replace(offload=None)) for each in self.ranking)
+        least = min(usual, key=lambda estimate: estimate.state_bytes)
         count = self.machine.size
         needs = (
             f"at least {least.state_bytes / 1e9:.3g} GB on each of {count} devices, which have "
             f"{self.machine.memory_gb:.3g} GB"
         )
+        if offload := [self._values.offload[0], *self._offloads][-1]:
+            offloaded = min(self._ranked(offload), key=lambda estimate: estimate.state_bytes)
+            needs += (
+                f", and with {setting('compute.offload', offload)} "
+                f"{offloaded.state_bytes / 1e9:.3g} GB there and "
+                f"{offloaded.host_bytes / 1e9:.3g} GB on the host, which gives each "
+                f"{self.machine.host_gb:.3g} GB (for a GPU at most {PINNED_LIMIT})"
+            )
         replicated = self.counts.untrained_bytes("nothing")
         fix = "more devices do not help, so"
         if replicated < self._room:
@@ -356,7 +382,12 @@ class Choice:
 
     def fits(self, estimate: Estimate) -> bool:
         """Returns whether the formulas find room for a plan."""
-        return estimate.bytes <= self._room
+        return estimate.bytes <= self._room and self._has_room(estimate)
+
+    def _has_room(self, estimate: Estimate) -> bool:
+        """Returns whether the devices hold the state of a plan, and the host what it offloads."""
+        fits_host = estimate.host_bytes <= self.machine.host_gb * 1e9
+        return estimate.state_bytes <= self._room and fits_host
 
     def ever_smaller(self) -> Iterator[Estimate]:
         """Yields the best plan, and then those on any mesh that take over if its compiled step does
@@ -457,6 +488,11 @@ class Choice:
         reason = f"by estimate the fastest of {count:,} plans"
         if chosen is not self.ranking[0]:
             reason += f" that fits {self._room / 1e9:.3g} GB and keeps the results"
+        if chosen.plan.offload and self._offloads:
+            reason += (
+                f"; none fits the devices alone, so each keeps {chosen.host_bytes / 1e9:.3g} GB in "
+                "the host's memory, and a large batch pays best for these transfers"
+            )
         if trade := self._trade_for_start(chosen):
             reason += f"; {trade}"
         if not (self._hardware.is_cpu or peak_flops(self.machine.kind)):

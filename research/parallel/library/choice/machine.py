@@ -11,9 +11,12 @@ from research.base import Tree
 from research.base.spelling import setting
 from research.hosts.group.log import log
 from research.hosts.group.processes import gather_from_processes
-from research.hosts.system.device_memory import DeviceMemory, fullest_device
+from research.hosts.system.device_memory import DeviceMemory, fullest_device, pinned_limit
 from research.hosts.system.hardware import BETWEEN_SLICES, GPUS, Hardware, hardware_like
 from research.parallel.spmd.compilation import AMPERE
+
+ABSENT_HOST_GB = 250.0
+"""The host's memory for each absent device: an eighth of that of a DGX H100."""
 
 
 class Machine(NamedTuple):
@@ -31,6 +34,8 @@ class Machine(NamedTuple):
     chips of a TPU form no slice."""
     rounded_off_gb: float = 0.0
     """The free memory beyond `memory_gb`. A plan that an earlier start has chosen may use it."""
+    host_gb: float = ABSENT_HOST_GB
+    """The memory of its host that a device may pin."""
 
     @classmethod
     def of(
@@ -52,7 +57,10 @@ class Machine(NamedTuple):
         )
         if hardware.is_cpu:
             return machine
-        memory = _memory(hardware, fullest_device(devices, arguments, arrays))
+        local = fullest_device(devices, arguments, arrays)
+        if local is not None:
+            machine = machine._replace(host_gb=pinned_limit(first.platform) / 1e9)
+        memory = _memory(hardware, local)
         rounded_off = memory.free - memory.usable
         return machine._replace(memory_gb=memory.usable / 1e9, rounded_off_gb=rounded_off / 1e9)
 

@@ -9,6 +9,7 @@ from research.base import Tree
 from research.base.configuration import divisors
 from research.parallel.layer_stacks.remat import ByLayer
 from research.parallel.library.choice.counts import Counts
+from research.parallel.rewrites.offload import Offload
 from research.parallel.spmd.mesh import AXES
 
 MODEL_AXES = "stage", "expert", "context", "tensor"
@@ -16,6 +17,8 @@ MODEL_AXES = "stage", "expert", "context", "tensor"
 LARGEST_TENSOR = 16
 REMATS = None, "dots", "narrow_dots", "attention_output", "full"
 """The values of `remat` among which a plan chooses."""
+OFFLOADS: tuple[Offload | None, ...] = None, "optimizer", "all"
+"""Those of `offload`. A later one is tried only if no plan with an earlier one fits."""
 
 
 class Plan(NamedTuple):
@@ -35,6 +38,7 @@ class Plan(NamedTuple):
     two exchanges of DiLoCo. Only an estimate has several."""
     shard_over_context: bool = True
     """Whether ZeRO shards the weights over `context` too, if there is such an axis."""
+    offload: Offload | None = None
 
     @property
     def mesh(self) -> dict[str, int]:
@@ -63,7 +67,7 @@ class Plan(NamedTuple):
         arguments: dict[str, Tree] = {"mesh": self.mesh}
         if self.context > 1:
             arguments["shard_over_context"] = self.shard_over_context
-        for name in ("zero", "microbatches", "remat"):
+        for name in ("zero", "microbatches", "remat", "offload"):
             if getattr(self, name) != self._field_defaults[name]:
                 arguments[name] = getattr(self, name)
         return arguments
@@ -80,6 +84,7 @@ class Open(NamedTuple):
     remat: Sequence[str | None] = REMATS
     microbatches: int | None = None
     """Number of microbatches (None: any that divides the rows of a device)."""
+    offload: Sequence[Offload | None] = (None,)
     axes: Mapping[str, int] = {}
     """The stated sizes of mesh axes."""
     rows: int | None = None

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from jax.sharding import AbstractMesh
 
 from research.errors import UserError
-from research.hosts.system.hardware import Hardware, best_case, calibrated
+from research.hosts.system.hardware import HOST_LINK, Hardware, best_case, calibrated
 from research.parallel.kernels.expert_exchange import sent_share
 from research.parallel.layer_stacks.remat import REPEATS_MLP, REPEATS_PROJECTIONS, ByLayer
 from research.parallel.library.choice.counts import Activations, Counts, Flops
@@ -66,6 +66,8 @@ COMPILING_A_MATMUL = 0.05
 COMPILING_A_SCAN = 4.0
 """The same for a scan, with the stacks of its weights. Both are read from `first_step.py`. For a
 GPU, a scan over listed layers compiles no sooner: the updates of their weights stay unrolled."""
+LAYERS_ON_DEVICE = 2
+"""Number of layers whose arrays a device holds at once, if the others are on the host."""
 USUAL_STEPS = 1000
 """Number of steps over which the order of the plans spreads the time of a start."""
 
@@ -103,6 +105,8 @@ class Estimate(NamedTuple):
     work: Work
     delay: float = 0.0
     """The seconds by which its first step comes later than with the layers in a scan."""
+    host_bytes: float = 0.0
+    """The arrays that the device keeps in its host's memory."""
 
     @property
     def seconds(self) -> float:
@@ -204,6 +208,8 @@ class Formulas:
 
     def estimate(self, plan: Plan) -> Estimate:
         """Returns the cost of one `plan`."""
+        if plan.offload:
+            return self._offloaded(plan, self.estimate(plan._replace(offload=None)))
         if by_layer := ByLayer.of(plan.remat):
             first = self.estimate(plan._replace(remat=by_layer.first))
             rest = self.estimate(plan._replace(remat=by_layer.rest))
@@ -247,6 +253,36 @@ class Formulas:
             ),
             delay=self._delay(plan, activations),
         )
+
+    def _offloaded(self, plan: Plan, usual: Estimate) -> Estimate:
+        """Returns the `usual` estimate with the arrays on the host that a `plan` keeps there."""
+        counts = self._counts
+        weights = self._weights(self._placement(plan))
+        on_host = usual.optimizer_bytes
+        transferred = 2 * on_host
+        estimate = usual._replace(plan=plan, optimizer_bytes=0.0)
+        if plan.offload == "all":
+            stored = weights.trained.shard + weights.frozen.shard
+            on_host += stored
+            transferred += 2 * stored + 2 * weights.trained.shard  # in both passes, and the update
+        # A loop over microbatches, and a gather for the whole step, fetch all weights at once.
+        is_by_layer = (plan.microbatches, plan.stage, plan.zero) == (1, 1, 3) and counts.in_layers
+        if plan.offload == "all" and is_by_layer:
+            of_layers = weights.trained.shard - weights.beside_layers.shard
+            elsewhere = 1 - LAYERS_ON_DEVICE / max(counts.num_blocks, LAYERS_ON_DEVICE)
+            saved = 0.0
+            if counts.lists[0].is_stacked:  # only a scan stores its activations on the host
+                saved = self._saved_bytes(plan, self._activations(plan.remat))
+            on_host += saved
+            transferred += 2 * saved
+            estimate = estimate._replace(
+                weight_bytes=usual.weight_bytes - elsewhere * (of_layers + weights.frozen.shard),
+                gradient_bytes=usual.gradient_bytes - elsewhere * of_layers,
+                activation_bytes=usual.activation_bytes - elsewhere * saved,
+            )
+        waiting = usual.parts.communication + transferred / HOST_LINK
+        parts = usual.parts._replace(communication=waiting)
+        return estimate._replace(parts=parts, host_bytes=on_host)
 
     def _delay(self, plan: Plan, activations: Activations) -> float:
         if not self._hardware.is_cpu or activations.is_in_loop or plan.stage > 1:
@@ -307,8 +343,8 @@ class Formulas:
     def _placement(self, plan: Plan) -> Plan:
         """Returns the part of a `plan` that decides where weights lie, and which ones travel."""
         if self._counts.tables:
-            return plan._replace(remat=None)
-        return plan._replace(data=1, zero=3, microbatches=1, remat=None)
+            return plan._replace(remat=None, offload=None)
+        return plan._replace(data=1, zero=3, microbatches=1, remat=None, offload=None)
 
     def _weights_on_device(self, plan: Plan) -> _Weights:
         counts = self._counts

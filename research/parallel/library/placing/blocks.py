@@ -125,6 +125,8 @@ def _layers_or_pieces(
     devices = settings.mesh.size
     # On other meshes, a device copies only its shards.
     is_costly = devices == settings.mesh.shape["data"] and work.is_costly_to_stack(layers, devices)
+    if settings.offload and not layers.is_stacked and not staging:
+        is_costly = True  # a device that has to offload has no room for a stacked copy
     if name is None and work.prefers_pieces(layers, staging, settings.remat, is_costly):
         if staging and work.fit_on_stages(layers, staging):
             return in_pieces._replace(staging=staging._replace(may_differ=False), fallback=layers)

@@ -5,7 +5,7 @@ other carried arrays, such as a key      by rows if they have one for each examp
 a model that no loss reads               whole, if it lies nowhere yet
 all others, such as a batch              where they are, or where XLA wants them
 
-An array in pinned host memory gets its sharding there.
+An array in pinned host memory stays there, whether the plan or the script has put it there.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,6 +20,7 @@ from jax.tree_util import KeyPath
 from research.base import Tree
 from research.parallel.library.losses.trees import names_of, shapes_of
 from research.parallel.library.placing.tree_shardings import TreeShardings
+from research.parallel.rewrites.offload import PINNED_HOST, on_host
 from research.parallel.spmd.layout import partition_spec
 
 LARGE = 8
@@ -27,8 +28,6 @@ LARGE = 8
 and may have to be placed at each call."""
 SMALL_VECTOR = 2**14
 """Number of entries up to which a vector is replicated, in case a step carries it."""
-PINNED_HOST = "pinned_host"
-"""The kind of memory to which a script offloads arrays, such as the optimizer's state."""
 
 
 class Form(NamedTuple):
@@ -130,13 +129,16 @@ class StepShardings:
         present = getattr(leaf, "sharding", None) if is_placed else None
         if present is None or present.memory_kind != PINNED_HOST:
             return self._needed(leaf, present, target)
-        needed = self._needed(leaf, present, target and target.with_memory_kind(PINNED_HOST))
-        return needed and needed.with_memory_kind(PINNED_HOST)
+        needed = self._needed(leaf, present, target and on_host(target))
+        return needed and on_host(needed)
 
     def _needed(
         self, leaf: Tree, present: Sharding | None, target: NamedSharding | None
     ) -> NamedSharding | None:
         if present is None:
+            return target
+        is_offloaded = target is not None and target.memory_kind == PINNED_HOST
+        if is_offloaded and present.memory_kind != PINNED_HOST:
             return target
         if isinstance(present, NamedSharding) and present.mesh == self.mesh:
             # Only a traced step is known to return its weights. A sampler may get gathered ones.

@@ -16,6 +16,7 @@ from research.parallel.layer_stacks.paths import Path, ends_of
 from research.parallel.library.losses.trees import ARRAYS, names_of, shapes_of
 from research.parallel.library.losses.user_loss import Others, UserLoss
 from research.parallel.library.placing.frozen_weights import Leaf, Shape, Weights, known_end
+from research.parallel.rewrites.offload import Offload, on_host
 from research.parallel.spmd.fsdp import placed_like, without_fsdp
 from research.parallel.spmd.layout import abstract, path_text
 from research.parallel.weight_rules.optimizer_sharding import state_shardings
@@ -38,7 +39,9 @@ class TreeShardings:
         mesh: Mesh,
         zero: int,
         rounded: list[int],
+        offload: Offload | None,
     ):
+        self._offload = offload
         self._loss = loss
         self._weights = weights
         self._zero = zero
@@ -116,11 +119,21 @@ class TreeShardings:
         if end is not None:
             weight = end, array.shape
             if weight not in self._shard_at:  # it is frozen
-                return self._stored_at[weight].sharding
+                return self._in_memory(array, self._stored_at[weight].sharding, is_weight=True)
             if shard is self.unknown:  # a module of NNX has other keys than its optimizer's state
                 shard = self._shard_at[weight].sharding
                 stored = self._stored_at[weight].sharding
-        return stored if self.is_parameter(path) else shard
+        is_weight = self.is_parameter(path)
+        return self._in_memory(array, stored if is_weight else shard, is_weight)
+
+    def _in_memory(
+        self, array: jax.ShapeDtypeStruct, sharding: NamedSharding, is_weight: bool
+    ) -> NamedSharding:
+        """Returns a `sharding` on the host if the plan offloads this array. Vectors are small."""
+        is_offloaded = self._offload == "all" or (self._offload == "optimizer" and not is_weight)
+        if is_offloaded and array.ndim > 1 and sharding is not self.unknown:
+            return on_host(sharding)
+        return sharding
 
     def is_parameter(self, path: Path) -> bool:
         """Returns whether `path` leads to a parameter itself, rather than to one of its moments."""

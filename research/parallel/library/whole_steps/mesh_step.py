@@ -65,7 +65,7 @@ from research.parallel.library.meshes import (
     onto_devices,
 )
 from research.parallel.library.placing.placed_copies import PlacedCopies
-from research.parallel.library.placing.step_shardings import PINNED_HOST, Form, StepShardings
+from research.parallel.library.placing.step_shardings import Form, StepShardings
 from research.parallel.library.whole_steps.around_loss import (
     LARGE_COPY,
     Variables,
@@ -74,6 +74,7 @@ from research.parallel.library.whole_steps.around_loss import (
 )
 from research.parallel.library.whole_steps.shortcuts import Shortcuts
 from research.parallel.rewrites.locality.matrix_owners import with_owners
+from research.parallel.rewrites.offload import PINNED_HOST, fetched, is_on_host, with_streaming
 from research.parallel.rewrites.sparse_update import with_sparse_updates
 from research.parallel.spmd.mesh import describe
 
@@ -388,7 +389,7 @@ class MeshStep:
         shards = [shard for loss in shardings.losses for shard in loss.shards]
 
         def constrained(call: Call) -> Tree:
-            result = plan.trace(self.as_written, call)
+            result = plan.trace(self.as_written, jax.tree.map(fetched, call))
             self._has_static_results |= has_static(result)
             leaves, structure = jax.tree.flatten(result)
             return jax.tree.unflatten(
@@ -400,9 +401,9 @@ class MeshStep:
             self._calls_python |= not names.isdisjoint(CALLBACKS)
             constants = [_without_other_mesh(array, plan.mesh) for array in program.consts]
             program = ClosedJaxpr(program.jaxpr, constants)
-            if OUTERMOST.value.is_guarded:  # or a derivative may follow, which reads all rows
-                program = with_sparse_updates(program)
-            return with_owners(shards, program)
+            if not OUTERMOST.value.is_guarded:  # a derivative may follow, which reads all rows
+                return with_owners(shards, program)
+            return with_streaming(with_owners(shards, with_sparse_updates(program)))
 
         @wraps(self._function)
         def traced(*arguments: Tree, **named: Tree) -> Tree:
@@ -461,8 +462,9 @@ def _without_other_mesh(constant: Tree, mesh: Mesh) -> Tree:
 def _constrained(array: jax.Array, sharding: NamedSharding | None) -> jax.Array:
     if sharding is None:  # XLA chooses, as for per-example outputs
         return array
-    if jax.typeof(array).memory_space == jax.memory.Space.Host:
-        return jax.device_put(array, sharding.with_memory_kind(PINNED_HOST))
+    if sharding.memory_kind == PINNED_HOST or is_on_host(array):
+        array = jax.lax.with_sharding_constraint(fetched(array), sharding.spec)
+        return jax.device_put(array, jax.memory.Space.Host)
     return jax.lax.with_sharding_constraint(array, sharding)
 
 
