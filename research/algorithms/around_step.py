@@ -517,7 +517,8 @@ class AlgorithmStep:
     def _not_from_init(self) -> UserError:
         return UserError(
             f"with {self._method}, the whole state must come from this step's `init`: write "
-            "`state = step.init(create, batch)`, and then pass what the step returns"
+            "`state = step.init(create, batch)`, and then pass what the step returns, as a tuple "
+            "if `metrics` or `batches` takes a state of several arguments"
         )
 
 

@@ -45,6 +45,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from research.base.spelling import setting
 from research.data.sampling.poisson import TAIL, padded_batch_size
 from research.errors import BudgetSpent, UserError
 
@@ -435,7 +436,7 @@ class Account:
             raise BudgetSpent(
                 f"{self.summary(state)}: one more step with noise {self.event.noise_multiplier:.3g}"
                 f" would exceed the budget of ε = {self.budget.epsilon:g}: use a larger "
-                "--algorithm.noise-multiplier or --algorithm.epsilon"
+                f"{setting('algorithm.noise_multiplier')} or {setting('algorithm.epsilon')}"
             )
         allowed, too_many = step + 1, steps
         while too_many - allowed > 1:

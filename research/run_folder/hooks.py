@@ -85,6 +85,7 @@ def open_wandb(run: OpenRun) -> None:
         wandb = WeightsAndBiases(project, run.folder.path, run.settings())
         run.track(wandb)
         run.on_media.append(wandb.show)
+        run.on_private.append(wandb.keep_private)
 
 
 def watch_saves(run: OpenRun) -> None:

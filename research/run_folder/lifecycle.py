@@ -157,6 +157,7 @@ class OpenRun(Recorder):
         self.on_reading: Hooks[[]] = Hooks()  # a stored state is about to take its memory
         self.on_checkpoint: Hooks[[]] = Hooks()  # the state is about to be written
         self.on_snapshot: Hooks[[]] = Hooks()  # the state is about to be copied into host memory
+        self.on_private: Hooks[[]] = Hooks()  # a user's step is about to read private data
         self.on_media: Hooks[int, str, Medium] = Hooks()  # an evaluation has an image or a text
         self.on_record.append(lambda _: folder.check_owned())
         self.on_media.append(lambda *_: folder.check_owned())

@@ -76,6 +76,7 @@ from research.run_folder.storage.arrays.state_checks import (
 )
 from research.run_folder.storage.folder import Outcome, complete_steps
 from research.run_folder.storage.logs.metrics import Record
+from research.run_folder.storage.private_runs import close_run
 from research.run_folder.storage.saving.checkpoint_reader import (
     NoFiniteCheckpoint,
     OtherState,
@@ -226,6 +227,7 @@ class OwnLoop(OpenRun):
     is_in_step = False
     """Whether the user's loop has begun a step, and not recorded it."""
     is_over = False
+    _is_private = False
     _is_only_watched = False
     """Whether the user's code is in a turn after the stop, of which nothing counts."""
     _is_past_record = False
@@ -251,6 +253,13 @@ class OwnLoop(OpenRun):
         self._saved_claims: Json = {}
         self._steps: ExitStack | None = None  # that `_start_steps` has yet to fill
         self._arrays_at_start: dict[str, Array] = {}
+
+    def keep_private(self) -> None:
+        """Closes the folder, because the user's step is about to read private data."""
+        if not self._is_private:
+            close_run(self.folder)
+            self.on_private()
+            self._is_private = True
 
     @property
     def state(self) -> dict[str, Array]:

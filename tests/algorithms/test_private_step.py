@@ -12,6 +12,7 @@ import research
 from research.algorithms import DPSGD
 from research.errors import BudgetReached, UserError
 from research.privacy import Event, rdp_epsilon
+from research.run_folder.storage.private_runs import content_for_bucket
 from tests.algorithms.own_steps import (
     BATCHES,
     WEIGHTS,
@@ -21,6 +22,7 @@ from tests.algorithms.own_steps import (
     plain_step,
     step_with_target,
 )
+from tests.run_folder.storage.test_wandb_ids import wandb  # noqa: F401
 
 DATA = BATCHES[0]
 
@@ -76,6 +78,27 @@ def test_a_run_spends_its_budget_across_a_resume(tmp_path):
     spent = research.load(tmp_path / "resumed").metrics["epsilon"]
     assert np.all(np.diff(spent) > 0)
     assert 2.97 < spent[-1] <= 3  # the search for the noise ends within 0.1 %
+
+
+@pytest.mark.usefixtures("wandb")
+def test_the_folder_of_a_private_step_is_closed(tmp_path):
+    def on_pairs(weights, x, y):
+        return descend(weights, x + y)
+
+    folder = tmp_path / "run"
+    folder.mkdir(mode=0o755)
+    with research.open_run(folder, 2, log_every=1, tensorboard=False, wandb_project="p") as run:
+        step = research.jit(on_pairs, algorithm=DPSGD(epsilon=3.0), mesh={"data": 1})
+        state = run.restore_or(lambda: step.init(random_weights, DATA[:8], DATA[:8]))
+        batches = step.batches(state, (DATA, DATA), steps=2)
+        for _ in run:
+            state = step(state, *next(batches))
+            run.record(state, loss_of_records=0.25)
+    assert folder.stat().st_mode & 0o077 == 0
+    sent = b"".join(file.read_bytes() for file in folder.glob("wandb/*/*.wandb"))
+    for content in (sent, content_for_bucket(folder, "metrics.jsonl")):
+        assert b"epsilon" in content
+        assert b"loss_of_records" not in content
 
 
 def random_weights():

@@ -27,6 +27,7 @@ FOR_RESUME = (
     *("data.json", "schema.json", "tokenizer.json", "clients.json", "frozen.json"),
     *("consumed.json", "releases.json", "guarantee.json", "origins.json", "risks.json"),
     *("approved.json", "retired.json", "source/"),
+    *("plans.json", "next_steps.json", "detours.json"),
 )
 """The files that a bucket gets as they are, beside the checkpoints."""
 

@@ -34,6 +34,7 @@ from research.algorithms.private.engine.clipping import (
 )
 from research.base import Tree
 from research.base.risks import accepting, refuse_unless_accepted
+from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import SecretInputs
 from research.data.user_examples import ArrayExamples
 from research.errors import BudgetReached, UserError, in_one_line, place_of_error
@@ -156,6 +157,8 @@ class PrivateStep(AlgorithmStep):
                 refuse_unless_accepted("simulated-privacy", cause, fix)
         self._violations = tuple(fixes)
         local = self._first
+        if len(data) == 1 and type(data[0]) is tuple and len(self._batch_arguments) > 1:
+            data = data[0]
         examples = self._examples(data)
         source = ArrayExamples(examples)
         plan = algorithm.budget.plan(len(source), local.rows, steps, algorithm.noise_multiplier)
@@ -169,9 +172,12 @@ class PrivateStep(AlgorithmStep):
 
         account = Account(algorithm.budget, plan.event, lambda own: own.ledger, _with_ledger)
         first = int(own.step)
-        last = account.last_step(own, first, steps) if first < steps else steps
+        with spelled_as_arguments():
+            last = account.last_step(own, first, steps) if first < steps else steps
 
         def draw(step: int) -> Batch:
+            for loop in OwnLoop.open_loops:
+                loop.keep_private()
             self._use_stored_key(keys, plan.event)
             sample = sampler.rows(step, np.arange(rows))
             # The step's other results come from as many examples as `init` has seen.

@@ -22,6 +22,7 @@ from array import array
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Protocol
@@ -247,6 +248,10 @@ class WeightsAndBiases:
     data, it sends only the budget."""
 
     def __init__(self, project: str, folder: Path, config: Json):
+        self._connect = partial(self._start, project, folder, config)
+        self._connect()
+
+    def _start(self, project: str, folder: Path, config: Json) -> None:
         try:
             import wandb
         except ImportError:
@@ -268,6 +273,12 @@ class WeightsAndBiases:
         )
         # Its own steps must rise, so it would drop those that a resume repeats.
         self._run.define_metric("*", step_metric="step")
+
+    def keep_private(self) -> None:
+        """Connects again after the folder was closed, because a client's settings are fixed."""
+        if not self._is_private:
+            self.close()
+            self._connect()
 
     def log(self, record: Record) -> None:
         self._run.log(public_part(record) if self._is_private else dict(record))
