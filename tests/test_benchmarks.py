@@ -22,6 +22,7 @@ PRINTED = {
     "host_time": r"median ratio ([\d.]+)",
     "own_loss": r"ratio ([\d.]+)",
     "own_loop": r"median ratio ([\d.]+)",
+    "padding": r"Reigen: ([\d.]+) ms",
     "sparse_rows": r"Reigen: ([\d.]+) ms",
     "state_checks": r"alone they take ([\d.]+) %",
     "slow_worker": r"one slow: ([\d.]+) gradients/s",

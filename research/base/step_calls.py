@@ -57,6 +57,11 @@ def listening_to_steps(listener: Callable[[StepCall], None]) -> Iterator[None]:
         _listeners.remove(listener)
 
 
+paddings_of_runs: list[dict[str, str]] = []
+"""For each open run, the padding that its steps skip, by their names and shapes. A first batch
+decides that, and it changes the rounding. So a resume must not decide again."""
+
+
 class TracedStep(Protocol):
     """A step of `research.jit`."""
 

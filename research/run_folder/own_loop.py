@@ -30,7 +30,7 @@ from research.base.formats import Json
 from research.base.masking import masked_command
 from research.base.positions import refuse_other_examples
 from research.base.run_config import RunConfig
-from research.base.step_calls import ReportingState
+from research.base.step_calls import ReportingState, paddings_of_runs
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import log, warn_of_failure
@@ -426,6 +426,8 @@ class OwnLoop(OpenRun):
         self._thread = threading.current_thread()
         self.open_loops.append(self)
         self.resources.callback(self.open_loops.remove, self)
+        paddings_of_runs.append(self._claims.paddings)
+        self.resources.callback(paddings_of_runs.remove, self._claims.paddings)
         if is_first():
             following = self._claims.following(lambda: self.recorded if self.is_in_step else None)
             self.resources.enter_context(following)

@@ -43,7 +43,7 @@ def _positions_of_rows(shape: Shape, axis: int, rows: jax.Array) -> tuple[jax.Ar
         indexes = jax.lax.broadcasted_iota(jnp.uint32, part_shape, dimension)
         within_row = within_row * jnp.uint32(shape[dimension]) + indexes
     low = flat_rows * jnp.uint32(row_size) + within_row
-    high = jnp.zeros_like(low)
+    high = low * 0  # under a `vmap`, JAX's Threefry for CPUs needs both words mapped
     if math.prod(shape) > 2**32:  # the masks of attention in a large batch have that many entries
         high = _high_word(flat_rows, row_size) + (low < within_row)  # with the carry of the sum
     return high, low

@@ -6,7 +6,7 @@ instead, once after the last microbatch. `scattered_once` is for stages 1 and 2 
 each device a shard of any such sum.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import compress
 
@@ -41,19 +41,21 @@ Gradient = tuple[Tree, Tree]
 GradientFunction = Callable[[Tree, Batch], Gradient]
 """`gradient(parameters, batch)`."""
 
+BRANCH = "branch"
+"""The entry of a batch that chooses among several objectives. It is equal within a microbatch."""
 LARGEST_IN_BUCKET = 2**18
 """Number of values above which copying an array costs more than a message of its own."""
 
 
 def accumulated_gradient(
-    objective: Objective,
+    objectives: Sequence[Objective],
     parameters: Tree,
     batch: Batch,
     microbatches: int,
     by_device: bool,
     in_bucket: bool = False,
 ) -> Gradient:
-    """Returns the gradient of the `objective` and its report, with the memory of one microbatch.
+    """Returns the gradient of an objective and its report, with the memory of one microbatch.
 
     XLA's partitioner would reduce the gradients of every microbatch over `data`. To reduce them
     only once, after the last microbatch, the loop is manual over `data` if `by_device` is true. It
@@ -62,8 +64,8 @@ def accumulated_gradient(
     """
 
     def over_microbatches(parameters: Tree, batch: Batch) -> Gradient:
-        gradient = partial(jax.grad(objective, has_aux=True), parameters)
-        return _accumulated(gradient, batch, microbatches)
+        gradients = [partial(jax.grad(each, has_aux=True), parameters) for each in objectives]
+        return _accumulated(gradients, batch, microbatches)
 
     def of_device(*arguments: Tree) -> Tree:
         gradients, report = over_microbatches(*arguments)
@@ -99,21 +101,31 @@ def bucketed_sum(tree: Tree, axis: str) -> Tree:
     )
 
 
+def chosen(branches: Sequence[Callable[[Batch], Tree]], part: Batch) -> Tree:
+    """Returns the result of the one among the `branches` that a microbatch asks for."""
+    if len(branches) == 1:
+        return branches[0](part)
+    return jax.lax.switch(part[BRANCH][0], branches, part)
+
+
 def _accumulated(
-    gradient: Callable[[Batch], Gradient], batch: Batch, microbatches: int
+    branches: Sequence[Callable[[Batch], Gradient]], batch: Batch, microbatches: int
 ) -> Gradient:
-    """Returns the sums of `gradient(rows)` over the microbatches."""
+    """Returns the sums of the microbatches' gradients, each from one of the `branches`."""
     if microbatches == 1:
-        return gradient(batch)
+        return chosen(branches, batch)
     split_batch = jax.tree.map(lambda rows: into_microbatches(rows, microbatches), batch)
-    shapes, report = jax.eval_shape(gradient, at(split_batch, 0))
+    shapes, report = jax.eval_shape(branches[0], at(split_batch, 0))
     sums, _ = sums_and_rows(report)
 
-    def accumulate(total: Tree, part: Batch) -> tuple[Tree, Tree]:
+    def add(gradient: Callable[[Batch], Gradient], total: Tree, part: Batch) -> tuple[Tree, Tree]:
         gradients, report = gradient(part)
         sums, rows = sums_and_rows(report)
         with jax.named_scope("accumulation"):
             return jax.tree.map_with_path(add_gradient, total, (gradients, sums)), rows
+
+    def accumulate(total: Tree, part: Batch) -> tuple[Tree, Tree]:
+        return chosen([partial(add, gradient, total) for gradient in branches], part)
 
     start = empty_sums(shapes), zeros(sums)
     (gradients, sums), rows = jax.lax.scan(accumulate, start, split_batch)
@@ -122,7 +134,7 @@ def _accumulated(
 
 
 def scattered_gradient(
-    objective: Objective,
+    objectives: Sequence[Objective],
     parameters: Tree,
     batch: Batch,
     microbatches: int,
@@ -133,13 +145,13 @@ def scattered_gradient(
     within `scattered_once`."""
     is_local = "fsdp" in jax.sharding.get_abstract_mesh().manual_axes
 
-    def gradient(rows: Batch) -> Gradient:
+    def gradient(objective: Objective, rows: Batch) -> Gradient:
         with whole_parameters():
             gradients, report = jax.grad(objective, has_aux=True)(parameters, rows)
         gradients = gradients if is_local else placed_like(gradients, shards)
         return jax.tree.map(lambda g, shard: g.astype(shard.dtype), gradients, shards), report
 
-    return _accumulated(gradient, batch, microbatches)
+    return _accumulated([partial(gradient, each) for each in objectives], batch, microbatches)
 
 
 def scattered_once(

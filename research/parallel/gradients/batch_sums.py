@@ -9,7 +9,7 @@ advance if the loss is linear in the shares, and otherwise after a first forward
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import compress
@@ -22,7 +22,14 @@ from research.base import Tree
 from research.parallel.dimensions.execution import keeps_its_mesh, run
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
-from research.parallel.dimensions.steps import Fact, Part, variables, whole_program, with_derivative
+from research.parallel.dimensions.steps import (
+    Fact,
+    Part,
+    Program,
+    variables,
+    whole_program,
+    with_derivative,
+)
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import Note, place_of, pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -32,6 +39,8 @@ from research.parallel.pipelines.pipeline import ByExample, on_current_mesh
 from research.parallel.spmd.layout import constrain_only, num_parts
 
 Arrays = list[jax.Array]
+RunPart = Callable[[Arrays], Arrays]
+"""Computes the outputs of the plan's `parts` from their inputs."""
 EXTREMES = {Reduction.MAX: jnp.max, Reduction.MIN: jnp.min}
 WORTH_A_NOTE = 2**20
 """Number of bytes from which an assembled value gets a note."""
@@ -161,17 +170,23 @@ class BatchSums:
         ]
         return ForParts.of(arranged, forms)
 
-    def of_part(
-        self, weights: Tree, others: Tree, given: ForParts, cotangents: ForParts, rows: jax.Array
-    ) -> tuple[Arrays, list[jax.Array | ByExample]]:
-        """Returns the terms to differentiate for these `rows`, and the terms of the totals."""
-        count = self._plan.count
+    def inputs(self, weights: Tree, others: Tree, given: ForParts) -> Arrays:
+        """Returns the inputs of a part that has some rows of the `given` arrays."""
         inputs = jax.tree.leaves((weights, others))
         for array, (atom, form) in zip(given.joined(), self._given, strict=True):
             if array is not None and isinstance(form, Split):
-                array = rows_in_place(array, form, shape(atom), count)
+                array = rows_in_place(array, form, shape(atom), self._plan.count)
             inputs.append(array)
-        values = run(self._plan_here().parts, inputs, Part(len(rows), count, rows))
+        return inputs
+
+    def of_part(
+        self, inputs: Arrays, cotangents: ForParts, rows: jax.Array, run_part: RunPart | None
+    ) -> tuple[Arrays, list[jax.Array | ByExample]]:
+        """Returns the terms to differentiate for these `rows`, and the terms of the totals."""
+        if run_part is None:
+            values = run(self.parts_here(), inputs, Part(len(rows), self._plan.count, rows))
+        else:
+            values = run_part(inputs)
 
         objective = []
         terms: list[jax.Array | ByExample] = []
@@ -183,8 +198,8 @@ class BatchSums:
                 objective.append(jnp.sum(cotangent * term).real)
         return objective, terms
 
-    def _plan_here(self) -> Plan:
-        """Returns the plan for the current mesh, whose stages and devices may be manual."""
+    def parts_here(self) -> Program:
+        """Returns the `parts` for the current mesh, whose stages and devices may be manual."""
         mesh = jax.sharding.get_abstract_mesh()
         if mesh not in self._plans:
             plan = plan_for(self._request) if keeps_its_mesh(self._plan.parts) else self._plan
@@ -196,7 +211,7 @@ class BatchSums:
             variable: on_current_mesh(value) if isinstance(value, jax.core.Tracer) else value
             for variable, value in plan.parts.constants.items()
         }
-        return replace(plan, parts=replace(plan.parts, constants=constants))
+        return replace(plan.parts, constants=constants)
 
     def zeros(self) -> Arrays:
         """Returns the totals of no examples."""

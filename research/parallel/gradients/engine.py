@@ -10,12 +10,13 @@ Each way states the work of a part as an `OfPart`. `_summed` hands that to `step
 it, cuts it into layers, and runs it over the batch.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 
 from research.base import Tree
 from research.parallel.gradients.planned import (
@@ -25,6 +26,7 @@ from research.parallel.gradients.planned import (
     examples_of_stage,
     with_row_numbers,
 )
+from research.parallel.gradients.shortened import ShortenedLoss
 from research.parallel.gradients.step import (
     Division,
     SummedFunction,
@@ -76,12 +78,23 @@ class Engine:
         """Returns the results of the loss, and after a `backward` pass its gradient."""
         add_up = partial(self._summed, call, way)
         if way.proven is None:
-            result, gradients = add_up(partial(_as_written, call.loss), _numbered(call), backward)
+            as_written = partial(_as_written, call.loss)
+            result, gradients = add_up([as_written], _numbered(call), backward)
             return Differentiated(result, gradients, direct=None)
-        planned = PlannedLoss(*way.proven, add_up, self.notes)
+        if way.windows is None:
+            planned = PlannedLoss(*way.proven, add_up, self.notes)
+        else:
+            planned = ShortenedLoss(*way.proven, add_up, self.notes, *way.windows)
         if backward:
             return planned.result_and_gradients()
         return Differentiated(planned.result(), through_parts=None, direct=None)
+
+    def saved_shares(self, call: LossCall, way: Way) -> jax.Array:
+        """Returns the shares of the tokens that a shortened `way` saves: at the ends of the
+        examples, and at both sides."""
+        assert way.proven is not None and way.windows is not None
+        loss = ShortenedLoss(*way.proven, partial(self._summed, call, way), [], *way.windows)
+        return jnp.stack([loss.saved_share(cuts_start=False), loss.saved_share(cuts_start=True)])
 
     def at_once(self, call: LossCall) -> Tree:
         """Returns the results of the loss after the rewrites, for a caller that differentiates it
@@ -111,7 +124,7 @@ class Engine:
         )
 
     def _summed(
-        self, call: LossCall, way: Way, of_part: OfPart, batch: Batch, backward: bool
+        self, call: LossCall, way: Way, branches: Sequence[OfPart], batch: Batch, backward: bool
     ) -> tuple[Tree, Tree]:
         """Is an `AddUp`: the sum of the reports over the parts, and the gradient of the terms."""
         division = replace(
@@ -128,17 +141,19 @@ class Engine:
                 # Gradients leave a device only as float32 sums, so a pass needs no wide stacks.
                 layers = replace(layers, are_rounded=True)
                 division = replace(division, scanned=layers.stack.path)
-        model = self._function(call, of_part, layers)
+        models = [self._function(call, of_part, layers) for of_part in branches]
 
         on_stages = None
         if self.stages is not None:
+            [model] = models
             on_stages = partial(
                 model.on_stages, self.stages, by_device=way.is_separable, backward=backward
             )
         parameters = call.stored.trained
         if not backward:
-            return summed_forward(model, on_stages, division, parameters, batch), None
-        gradients, report = summed_gradient(model.objective, on_stages, division, parameters, batch)
+            return summed_forward(models, on_stages, division, parameters, batch), None
+        objectives = [model.objective for model in models]
+        gradients, report = summed_gradient(objectives, on_stages, division, parameters, batch)
         return report, gradients
 
 

@@ -14,8 +14,9 @@ cotangent. It is known in advance here, since the loss is linear in the total. O
 contrastive loss, it takes a first forward pass.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -26,7 +27,7 @@ from research.base import Tree
 from research.base.spelling import setting
 from research.hosts.group.log import warn_of_cost
 from research.parallel.compiling.excess_traffic import SMALL_STEP
-from research.parallel.gradients.batch_sums import BatchSums, ForParts
+from research.parallel.gradients.batch_sums import BatchSums, ForParts, RunPart
 from research.parallel.gradients.step import add_notes
 from research.parallel.jaxprs.rewriting import Note, place_of
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
@@ -46,9 +47,9 @@ OfPart = Callable[[Tree, Batch, Tree], tuple[Tree, Tree]]
 """`of_part(weights, part, others)` returns the terms to differentiate, and a report. Both are
 summed over the parts. A part has its `examples`, and the numbers of their `rows` in the batch."""
 
-AddUp = Callable[[OfPart, Batch, bool], tuple[Tree, Tree]]
-"""`add_up(of_part, batch, backward)` returns the sum of the reports over the parts, and after a
-`backward` pass the gradient of the terms. The engine does this by `step.py`."""
+AddUp = Callable[[Sequence[OfPart], Batch, bool], tuple[Tree, Tree]]
+"""`add_up(branches, batch, backward)` returns the sum of the reports over the parts, and after a
+`backward` pass the gradient of the terms. Of several `branches`, each microbatch chooses one."""
 
 
 class Differentiated(NamedTuple):
@@ -109,26 +110,29 @@ class PlannedLoss:
 
     def _over_parts(self, cotangents: ForParts, backward: bool) -> tuple[list[jax.Array], Tree]:
         """Returns the totals of the parts, and the gradient of totals · `cotangents`."""
-
-        def of_part(weights: Tree, part: Batch, others: Tree) -> tuple[Tree, Tree]:
-            examples: Tree = part["examples"]  # its rows of `by_row` below
-            given_rows, cotangent_rows = examples
-            # This scope marks the user's code, whose lookups `whole_tables` may rewrite.
-            with jax.named_scope(OWN_MODULE):
-                return self._sums.of_part(
-                    weights,
-                    jax.tree.map(on_current_mesh, others),
-                    replace(self._given, by_row=given_rows),
-                    replace(cotangents, by_row=cotangent_rows),
-                    part["rows"],
-                )
-
         # The arrays `by_row`, such as the inputs and the mask, take the place of the user's batch,
         # so each part gets its own rows. It closes over the rest, such as the count.
         by_row = jax.tree.map(sharded_as_batch, (self._given.by_row, cotangents.by_row))
         batch = with_row_numbers(by_row, self._num_rows)
-        report, gradients = self._add_up(of_part, batch, backward)
+        report, gradients = self._add_up([partial(self._of_part, cotangents)], batch, backward)
         return jax.tree.leaves(report), gradients
+
+    def _of_part(
+        self,
+        cotangents: ForParts,
+        weights: Tree,
+        part: Batch,
+        others: Tree,
+        run_part: RunPart | None = None,
+    ) -> tuple[Tree, Tree]:
+        examples: Tree = part["examples"]  # its rows of the arrays `by_row`
+        given_rows, cotangent_rows = examples
+        # This scope marks the user's code, whose lookups `whole_tables` may rewrite.
+        with jax.named_scope(OWN_MODULE):
+            others = jax.tree.map(on_current_mesh, others)
+            inputs = self._sums.inputs(weights, others, replace(self._given, by_row=given_rows))
+            cotangents = replace(cotangents, by_row=cotangent_rows)
+            return self._sums.of_part(inputs, cotangents, part["rows"], run_part)
 
 
 def with_row_numbers(examples: Tree, num_rows: int) -> Batch:

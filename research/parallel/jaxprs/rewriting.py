@@ -44,6 +44,8 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 
 JAX = jax.__path__[0] + os.sep
 """The folder of JAX's source files."""
+SOFTMAX = f"_softmax at {JAX}"
+"""The source of the custom derivative of `jax.nn.softmax`."""
 PACKAGE = str(paths.PACKAGE) + os.sep
 """The folder of this package's source files."""
 

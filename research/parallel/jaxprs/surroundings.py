@@ -1,5 +1,6 @@
 """The transformations around the layer that is being traced. Its arrays do not show them."""
 
+from enum import Enum
 from typing import NamedTuple
 
 import jax
@@ -37,6 +38,16 @@ class Budget(NamedTuple):
     attempt: Attempt
 
 
+class Padding(Enum):
+    """What a loss does with the tokens that reach no result."""
+
+    COMPUTED = "computed"
+    PROBED = "probed"
+    """It only reports their share, in a trace that never runs as a whole."""
+    AT_END = "skipped at the end"
+    AT_BOTH_SIDES = "skipped at both sides"
+
+
 class Outermost(NamedTuple):
     """The decisions of the outermost `jit`. The defaults hold for a user's `jax.jit`."""
 
@@ -45,6 +56,7 @@ class Outermost(NamedTuple):
     pipeline: object = None
     """The `Stages` that may skip idle passes, because the compiled program will be checked."""
     budget: Budget | None = None
+    padding: Padding = Padding.COMPUTED
     is_deterministic: bool = False
     """Whether XLA will get deterministic kernels, for which we choose other ones."""
     is_reference: bool = False

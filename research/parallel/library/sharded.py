@@ -70,6 +70,7 @@ from research.parallel.library.whole_steps.mesh_step import (
     agrees,
     report_slow_batch,
 )
+from research.parallel.library.whole_steps.padding_probe import is_worth_probing
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages, check_enough_layers
@@ -133,6 +134,7 @@ class Sharded:
         self._usual_rows = settings.usual_rows or rows
         jaxpr = loss.jaxpr(example, self.mesh)
         self._tolerance = tolerance_of(jaxpr, settings)
+        self._may_skip_padding = is_worth_probing(jaxpr, example.batch, settings)
         if loss.explicit_axes:
             text = f"XLA chooses the shardings that the model states for {loss.explicit_axes}"
             self.notes.append(Note(text, "its `out_sharding` and `reshard`", False))
@@ -218,6 +220,7 @@ class Sharded:
             mixing=self._mixing(),
             usual_rows=self._usual_rows,
             on_whole_batch=self._note_whole_batch,
+            may_skip_padding=self._may_skip_padding,
         )
 
     def _mixing(self) -> Mixing:
@@ -564,6 +567,7 @@ class Sharded:
             limit=self._limit,
             needs=self._needs,
             notes=self.notes,
+            may_skip_padding=self._may_skip_padding,
         )
 
     def check(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> bool:

@@ -24,6 +24,7 @@ from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
     JAX,
+    SOFTMAX,
     CostlyNote,
     Nesting,
     Note,
@@ -40,8 +41,6 @@ from research.parallel.rewrites.roles import RoleFinder, Roles
 ELEMENTWISE = {"add", "sub", "mul", "div", "neg", "abs", "sign", "max", "exp", "log", "tanh"}
 ELEMENTWISE |= {"and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "select_n", "is_finite"}
 ELEMENTWISE |= {"convert_element_type", "stop_gradient"}
-
-SOFTMAX = f"_softmax at {JAX}"
 
 AS_WRITTEN = "as_written"
 """The `jax.named_scope` of a layer that chooses its own kernel and sharding. No pattern begins in

@@ -72,11 +72,18 @@ class Claims:
         self._is_read = True  # whether the arguments of this step are needed
         self.has_calls = bool(saved.get("has_calls"))
         """Whether the run has seen a batch. It sees no call of a plain `jax.jit`."""
+        self.paddings: dict[str, str] = dict(saved.get("paddings", {}))
+        """The run's entry in `paddings_of_runs`, which all processes need."""
 
     def to_json(self) -> Json:
         """Returns what a checkpoint or a snapshot of the last step has."""
         content = {"training": self.training.to_json(), "examples": self.examples.to_json()}
-        return content | {"id": self._saved_id, "has_calls": self.has_calls, "rates": self._rates}
+        return content | {
+            "id": self._saved_id,
+            "has_calls": self.has_calls,
+            "rates": self._rates,
+            "paddings": self.paddings,
+        }
 
     def expect_checkpoint(self) -> None:
         """Tells that the last step is about to be saved."""

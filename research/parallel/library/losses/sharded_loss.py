@@ -16,9 +16,9 @@ from research.base.configuration import divisors
 from research.parallel.gradients.engine import Engine, LossCall
 from research.parallel.gradients.planned import sharded_as_batch
 from research.parallel.gradients.step import Division, SummedFunction, Weights
-from research.parallel.gradients.ways import Mixing, warn_of_whole_batch, way_of
+from research.parallel.gradients.ways import Mixing, Way, shortened_way, warn_of_whole_batch, way_of
 from research.parallel.jaxprs.rewriting import Note
-from research.parallel.jaxprs.surroundings import Attempt
+from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Padding
 from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.layer_stacks.stacks import (
     is_below,
@@ -30,6 +30,7 @@ from research.parallel.layer_stacks.stacks import (
 from research.parallel.library.losses.frozen_layers import FrozenLayers
 from research.parallel.library.losses.trees import LAYERS, Nesting
 from research.parallel.library.losses.user_loss import Arguments, Others, UserLoss
+from research.parallel.library.whole_steps.padding_probe import mark_saved_shares
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch
@@ -72,6 +73,7 @@ class ShardedLoss:
     """The size of the batch for which the microbatches were stated or chosen."""
     on_whole_batch: Callable[[], None]
     """Called by a traced gradient that drops its microbatches, and with them any pipeline."""
+    may_skip_padding: bool
     fallback: "ShardedLoss | None" = None
     """The same loss cut at equal blocks, for a trace in which stages cannot run unequal pieces."""
 
@@ -135,7 +137,12 @@ class ShardedLoss:
     def _run(self, arguments: Arguments, backward: bool) -> Outcome:
         paths = enumerate(self.nesting.paths)
         blocks = frozenset(number for number, path in paths if is_below(path, LAYERS))
-        way = way_of(self.loss, arguments, self.division.microbatches, blocks, self.mixing)
+        way = self._shortened(arguments, blocks)
+        if OUTERMOST.value.padding is Padding.PROBED:
+            if way is not None and backward:
+                mark_saved_shares(self._engine(None).saved_shares(self._call(arguments), way))
+            return Outcome(self.loss(*arguments), arguments.weights)  # of the right types
+        way = way or way_of(self.loss, arguments, self.division.microbatches, blocks, self.mixing)
         stages = self.stages
         if way.obstacle is not None:
             warn_of_whole_batch(way.obstacle, has_stages=stages is not None)
@@ -150,8 +157,7 @@ class ShardedLoss:
         ):
             return self.fallback(backward, *arguments)
 
-        engine = Engine(self.division, self.rewrites, self.remat, self.notes, self.layers, stages)
-        result, stacked, direct = engine(self._call(arguments), way, backward)
+        result, stacked, direct = self._engine(stages)(self._call(arguments), way, backward)
         if not backward:
             return Outcome(result, [])
         stacked = placed_like(stacked, self.division.shards)
@@ -159,6 +165,17 @@ class ShardedLoss:
         if direct is not None:
             gradients = jax.tree.map(jnp.add, gradients, direct)
         return Outcome(result, gradients)
+
+    def _shortened(self, arguments: Arguments, blocks: frozenset[int]) -> Way | None:
+        """Returns the way that skips padding, if the step asks for it and it is proven."""
+        padding = OUTERMOST.value.padding
+        if padding is Padding.COMPUTED or not self.may_skip_padding:
+            return None
+        cuts_start = padding is Padding.AT_BOTH_SIDES
+        return shortened_way(self.loss, arguments, self.division.microbatches, blocks, cuts_start)
+
+    def _engine(self, stages: Stages | None) -> Engine:
+        return Engine(self.division, self.rewrites, self.remat, self.notes, self.layers, stages)
 
     def _call(self, arguments: Arguments) -> LossCall:
         frozen = self.frozen_layers(arguments.others)

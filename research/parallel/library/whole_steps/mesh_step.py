@@ -5,6 +5,7 @@ That program has the guards and the owners of matrices, and is checked for deadl
 A call like an earlier one takes a shortcut.
 """
 
+import zlib
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial, update_wrapper, wraps
@@ -22,8 +23,8 @@ from research.base import Tree
 from research.base.plain_text import listed
 from research.base.scoped import Scoped
 from research.base.spelling import spelled_as_arguments
-from research.base.step_calls import StepCall, announce_step
-from research.errors import RunError
+from research.base.step_calls import StepCall, announce_step, paddings_of_runs
+from research.errors import RunError, UserError
 from research.hosts.group.log import inform, warn_of_cost
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import (
@@ -42,7 +43,7 @@ from research.parallel.gradients.step import guards
 from research.parallel.jaxprs.rewriting import Note, call_rewritten, equations_of
 from research.parallel.jaxprs.side_effects import CALLBACKS
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags
-from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost
+from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost, Padding
 from research.parallel.library.checking.comparison import (
     Call,
     Function,
@@ -72,6 +73,7 @@ from research.parallel.library.whole_steps.around_loss import (
     advice_to_donate,
     static_positions,
 )
+from research.parallel.library.whole_steps.padding_probe import Saving, probed_saving
 from research.parallel.library.whole_steps.shortcuts import Shortcuts
 from research.parallel.rewrites.locality.matrix_owners import with_owners
 from research.parallel.rewrites.offload import PINNED_HOST, fetched, is_on_host, with_streaming
@@ -137,6 +139,7 @@ class StepPlan:
     notes: list[Note] = field(default_factory=list)
     trace: Callable[[Callable[[Call], Tree], Call], Tree] = _as_it_is
     """`trace(function, call)` runs the user's code, in whatever context the plan needs."""
+    may_skip_padding: bool = False
 
     @property
     def mesh(self) -> Mesh:
@@ -165,6 +168,8 @@ class _Prepared(NamedTuple):
     program: CheckedProgram | BudgetedProgram
     targets: list[NamedSharding | None]
     """The sharding of each argument's leaves."""
+    padding: Padding | None = None
+    """The decision of the first call, if the plan `may_skip_padding`."""
 
 
 class MeshStep:
@@ -251,9 +256,11 @@ class MeshStep:
 
     def _run(self, flat: Flat, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         prepared = self._prepared(flat)
-        plan, program, targets = prepared
-        self._announce((arguments, named), prepared)
         is_in_trace = is_inner(flat.leaves)
+        if prepared.plan.may_skip_padding and prepared.padding is None and not is_in_trace:
+            prepared = self._known[flat.signature] = self._with_padding(prepared, flat)
+        plan, program, targets, _ = prepared
+        self._announce((arguments, named), prepared)
         if is_in_trace:
             call = onto_devices(flat.call(), plan.mesh)
         else:
@@ -266,6 +273,33 @@ class MeshStep:
         if program.last_dispatch and not (is_in_trace or is_slow or self._calls_python):
             self._shortcuts.add((arguments, named), call, prepared, program.last_dispatch)
         return restore_static(result) if self._has_static_results else result
+
+    def _with_padding(self, prepared: _Prepared, flat: Flat) -> _Prepared:
+        """Returns the program that skips padding, if the batch of a first call has enough."""
+        plan = prepared.plan
+        moves = map(plan.shardings.needed_by, flat.leaves, prepared.targets)
+        call = flat.call(self._copies.placed(flat.leaves, moves))
+        shapes = str([form.shape for form in flat.signature.forms])
+        name = f"{getattr(self, '__name__', 'step')} {zlib.crc32(shapes.encode())}"
+        decided = paddings_of_runs[-1] if paddings_of_runs else {}
+        try:
+            if name in decided:
+                padding, share = Saving(Padding(decided[name]))
+            else:
+                with spelled_as_arguments(), mesh_context(plan.mesh), plan.compilation.tracing():
+                    padding, share = probed_saving(partial(plan.trace, self.as_written), call)
+            if padding is not Padding.COMPUTED:
+                program = self._program_of(plan, padding)
+                _on_mesh(plan.mesh, program.trace, call)
+                prepared = prepared._replace(program=program)
+        except UserError:
+            # Microbatches refuse a loss with effects, and their sums may exceed the memory. The
+            # usual program raises any error that is the user's.
+            padding, share = Saving(Padding.COMPUTED)
+        if share:
+            inform(f"the step skips padding: {share:.0%} of the tokens in its first batch")
+        decided[name] = padding.value
+        return prepared._replace(padding=padding)
 
     @lifting_flags
     def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
@@ -360,13 +394,15 @@ class MeshStep:
 
     # The program --------------------------------------------------------------------------------
 
-    def _program(self, plan: StepPlan) -> CheckedProgram | BudgetedProgram:
+    def _program(
+        self, plan: StepPlan, padding: Padding = Padding.COMPUTED
+    ) -> CheckedProgram | BudgetedProgram:
         function = self._with_sharded_results(plan)
         check_cost = partial(self._warn_of_cost, plan)
 
         def program_with(attempt: Attempt | None) -> CheckedProgram:
             budget = None if attempt is None else Budget(plan.compilation, attempt)
-            outermost = Outermost(is_guarded=True, budget=budget)
+            outermost = Outermost(is_guarded=True, budget=budget, padding=padding)
             options = {**self.options}
             return CheckedProgram(plan.compilation, function, options, check_cost, outermost)
 

@@ -1,0 +1,324 @@
+"""Computes how many tokens at each end of an example reach no result.
+
+It walks backward through the program, and marks the entries whose values are needed:
+
+    total = (loss * mask).sum()       needs the losses where the mask is not zero
+    y = probabilities @ values        needs the keys whose probability for a needed query is not 0
+
+A window changes a value only where an equation reduces the tokens, or needs them whole. So it must
+hold all entries that such an equation needs. The other entries may then have any finite values.
+
+An entry that is known to be zero has to stay zero inside of the window. So a second mark says where
+only the bounds of a value are needed. A hidden score needs no query and no key for that, but the
+maximum of its row must still be that of a visible score.
+"""
+
+from collections.abc import Sequence
+from functools import partial, reduce
+from itertools import compress
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import Var
+
+from research.base import Tree
+from research.parallel.dimensions.derivatives import differentiable
+from research.parallel.dimensions.execution import bind
+from research.parallel.dimensions.rules import RULES, Atom, shape
+from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.rewriting import is_float
+from research.parallel.padding.axes import LOOKUPS, Flow, Node, Place, Places, is_move, shifted
+from research.parallel.padding.bounds import (
+    PRODUCTS,
+    Bounds,
+    Intervals,
+    aligned,
+    by_token,
+    has_rule,
+)
+from research.parallel.padding.windows import Window
+
+Marks = jax.Array | np.bool_
+"""Booleans with one axis for each axis of tokens. A size of 1 or a scalar holds for all tokens."""
+ALL = np.True_
+NONE = np.False_
+NO_LIMIT = np.array([2**20, 2**20], np.int32)
+
+
+class Need(NamedTuple):
+    """The entries of an activation on which the results rest."""
+
+    exact: Marks
+    bounded: Marks = NONE
+    """Further entries, of which only the bounds must hold."""
+
+    def aligned(self, old: Sequence[Place | None], new: Sequence[Place | None]) -> "Need":
+        return Need(*(aligned(marks, old, new, jnp.any) for marks in self))
+
+
+def margins_of(flow: Flow, inputs: Sequence[jax.Array]) -> jax.Array:
+    """Returns how many first and how many last tokens a window may leave out."""
+    liveness = _Liveness(flow, inputs)
+    for atom in flow.traced.outputs:
+        if isinstance(atom, Var) and not flow.fact(atom).is_data:
+            places = flow.places(atom)
+            if flow.long(places):  # it gets zeros around the window
+                liveness.keep(jnp.logical_not(liveness.bounds.of(atom).is_zero), places, places)
+            liveness.mark(atom, Need(ALL), places)
+    liveness.walk()
+    return jnp.asarray(liveness.margins)
+
+
+class _Liveness:
+    """The needs of one program. It reads only those `inputs` that are known."""
+
+    def __init__(self, flow: Flow, inputs: Sequence[jax.Array | None]):
+        self._flow = flow
+        self._data = Window(flow)
+        for variable, array in zip(flow.traced.inputs, inputs, strict=True):
+            if array is not None:
+                self._data.write(variable, (), array)
+        self._needs: dict[Var, Need] = {}
+        self.bounds = Intervals(flow, self._data)
+        self.margins: jax.Array | np.ndarray = NO_LIMIT
+
+    def mark(self, atom: Atom, need: Need, names: Sequence[Place | None]) -> None:
+        """Adds a `need` whose axes are these places of `atom`. Data are exact anyway."""
+        if isinstance(atom, Var) and not self._flow.fact(atom).is_data:
+            need = need.aligned(names, self._flow.places(atom))
+            self._needs[atom] = _joined(self._needs.get(atom, Need(NONE)), need)
+
+    def keep(self, marks: Marks, names: Sequence[Place | None], along: Places) -> None:
+        """Makes the window hold the marked entries `along` some places, among the axes' `names`."""
+        for place in self._flow.long(along):
+            tokens = aligned(marks, names, [place], jnp.any)
+            self.margins = _narrowed(self.margins, tokens, place.length)
+
+    def walk(self) -> None:
+        for node in reversed(self._flow.nodes):
+            results = node.equation.outvars
+            if not results or self._flow.fact(results[0]).is_data:
+                continue
+            needs = [*map(self._need_of, results)]
+            operands = range(len(node.equation.invars))
+            if node.bodies:
+                self._through_bodies(node, [need.exact for need in needs])
+            elif node.equation.primitive.name not in RULES:
+                self._mark_all(node)  # a custom derivative may add a gradient, whatever is read
+            elif not any(self._is_read_whole(node, number) for number in operands):
+                self._through_links(node, needs)
+            elif is_move(node.equation, self._flow):
+                self._through_move(node, [need.exact for need in needs])
+            else:
+                self._mark_all(node)
+
+    def _need_of(self, variable: Var) -> Need:
+        """Returns all needs of a value. Where it is zero, its bounds say all."""
+        need = self._needs.get(variable, Need(NONE))
+        bounds = self.bounds.computed.get(variable)
+        if bounds is None or isinstance(bounds.low, float):
+            return need
+        return _without_zeros(need, bounds)
+
+    def _is_read_whole(self, node: Node, number: int) -> bool:
+        is_data = self._flow.fact(node.equation.invars[number]).is_data
+        return not is_data and bool(self._flow.unlinked(node, number))
+
+    def _mark_all(self, node: Node) -> None:
+        for operand in node.equation.invars:
+            places = self._flow.places(operand)
+            if not self._flow.fact(operand).is_data:
+                self.keep(ALL, places, places)
+            self.mark(operand, Need(ALL), places)
+
+    # Primitives -----------------------------------------------------------------------------------
+
+    def _through_links(self, node: Node, needs: list[Need]) -> None:
+        equation = node.equation
+        name = equation.primitive.name
+        need = Need(NONE)
+        for number, (result, own) in enumerate(zip(equation.outvars, needs, strict=True)):
+            need = _joined(need, own.aligned(self._flow.places(result), node.of_result(number)))
+        if not has_rule(node, self._flow):
+            need = Need(need.exact)
+
+        of_operands = [need] * len(equation.invars)
+        has_bounds = equation.outvars[0] in self.bounds.computed and has_rule(node, self._flow)
+        if any(link.is_reduced for link in node.links):
+            of_operands = self._through_reduction(node, need)
+        elif has_bounds and name in PRODUCTS:
+            of_operands = self._through_product(node, need)
+        elif has_bounds and name == "select_n":
+            condition, *_ = self.bounds.of_operands(node)
+            of_operands[1] = _unless(condition.low > 0, need)
+            of_operands[2] = _unless(condition.is_zero, need)
+        elif name == "slice":
+            of_operands = [Need(*(_before_shift(node, marks) for marks in need))]
+        for number, (operand, own) in enumerate(zip(equation.invars, of_operands, strict=True)):
+            self.mark(operand, own, node.of_operand(number))
+
+    def _through_product(self, node: Node, need: Need) -> list[Need]:
+        """A factor has no effect where the other is zero. Of two zeros, one must stay zero."""
+        zeros = [bounds.is_zero for bounds in self.bounds.of_operands(node)]
+        needs = []
+        for own, other in (0, 1), (1, 0):
+            is_idle = zeros[other]
+            if not self._flow.fact(node.equation.invars[other]).is_data:
+                is_idle = is_idle & jnp.logical_not(zeros[own])
+            needs.append(_unless(is_idle, need))
+        return needs
+
+    def _through_reduction(self, node: Node, need: Need) -> list[Need]:
+        operands = self.bounds.of_operands(node)
+        axes = [axis for axis, link in enumerate(node.links) if link.is_reduced]
+        if node.equation.primitive.name == "reduce_max":
+            [(low, high)] = operands
+            least = jnp.max(low, axes, keepdims=True) if jnp.ndim(low) else low
+            is_read = _either(*need)
+            terms = jnp.logical_and(is_read, jnp.logical_not(high < least))
+            needs = [Need(terms, is_read)]
+        else:
+            has_zero = reduce(jnp.logical_or, [bounds.is_zero for bounds in operands])
+            terms = jnp.logical_and(need.exact, jnp.logical_not(has_zero))
+            needs = self._through_product(node, need) if len(operands) == 2 else [need]
+        # Two links may have equal places in different operands, so their numbers tell them apart.
+        names = [Place(axis, 1, link.length) for axis, link in enumerate(node.links)]
+        self.keep(terms, names, tuple(names[axis] for axis in axes))
+        return needs
+
+    def _through_move(self, node: Node, needs: list[Marks]) -> None:
+        """The transpose of the equation carries ones back to the entries that it has read."""
+        equation = node.equation
+        flow = self._flow
+        moved = equation.invars[:1] if equation.primitive.name in LOOKUPS else equation.invars
+        indices = [*map(self._data.read, equation.invars[len(moved) :])]
+        parameters = dict(equation.params)
+        if "mode" in parameters:  # a gather may clip an index that its transpose would drop
+            parameters |= {"mode": jax.lax.GatherScatterMode.CLIP, "fill_value": None}
+
+        def ones_at(marks: Marks, result: Var) -> jax.Array:
+            sizes, names = by_token(shape(result), flow.places(result))
+            marks = aligned(marks, flow.places(result), names, jnp.any)
+            return jnp.broadcast_to(marks, sizes).reshape(shape(result)).astype(jnp.float32)
+
+        zeros = [jnp.zeros(shape(operand), jnp.float32) for operand in moved]
+        _, transpose = jax.vjp(lambda *x: [*bind(equation, [*x, *indices], parameters)], *zeros)
+        counts = transpose([*map(ones_at, needs, equation.outvars)])
+        for number, (operand, count) in enumerate(zip(moved, counts, strict=True)):
+            if not flow.fact(operand).is_data:
+                places = flow.places(operand)
+                sizes, names = by_token(shape(operand), places)
+                marks = aligned(count.reshape(sizes) > 0, names, places, jnp.any)
+                self.keep(marks, places, flow.unlinked(node, number))
+                self.mark(operand, Need(marks), places)
+
+    # Equations with bodies ------------------------------------------------------------------------
+
+    def _through_bodies(self, node: Node, needs: list[Marks]) -> None:
+        equation = node.equation
+        body, *rules = node.bodies
+        operands = equation.invars
+        if equation.primitive.name == "scan":
+            self._through_scan(node, needs)
+        else:
+            self._through_call(body, operands, needs)
+        for rule in rules:  # a tangent is needed where its value is
+            varying = compress(operands, differentiable(equation))
+            of_floats = compress(needs, map(is_float, equation.outvars))
+            self._through_call(rule, [*operands, *varying], [*needs, *of_floats])
+
+    def _through_call(self, body: Flow, operands: Sequence[Atom], needs: list[Marks]) -> None:
+        marks, margins = _of_body(body, self._known(body, operands), needs)
+        self.margins = jnp.minimum(self.margins, margins)
+        for operand, own in zip(operands, marks, strict=True):
+            self.mark(operand, Need(own), self._flow.places(operand))
+
+    def _known(self, body: Flow, operands: Sequence[Atom]) -> list[jax.Array | None]:
+        pairs = zip(body.traced.inputs, operands, strict=True)
+        return [self._data.read(atom) if body.fact(own).is_known else None for own, atom in pairs]
+
+    def _through_scan(self, node: Node, needs: list[Marks]) -> None:
+        """Walks backward through the iterations, and collects the needs of all."""
+        equation = node.equation
+        [body] = node.bodies
+        places = [*map(body.places, body.traced.inputs)]
+        fixed, carry, rows = scan_inputs(equation, places)
+        carried = slice(len(fixed), len(fixed) + len(carry))
+        known = self._known(body, equation.invars)
+
+        def in_full(marks: Marks, own: Places) -> jax.Array:
+            return jnp.broadcast_to(marks, [place.length for place in own])
+
+        def iteration(later: list[jax.Array], _: None) -> tuple[list[jax.Array], Tree]:
+            marks, margins = _of_body(body, known, [*later, *needs[len(carry) :]])
+            inputs = [*map(in_full, marks, places)]
+            return inputs[carried], (inputs, margins)
+
+        last = [*map(in_full, needs, carry)]
+        first, (inputs, margins) = jax.lax.scan(iteration, last, length=equation.params["length"])
+        self.margins = jnp.minimum(self.margins, margins.min(0, initial=NO_LIMIT[0]))
+        marks = [each.any(0) for each in inputs]
+        marks[carried] = first
+        names = [*fixed, *carry, *(shifted(own, 1) for own in rows)]
+        for operand, own, own_names in zip(equation.invars, marks, names, strict=True):
+            self.mark(operand, Need(own), own_names)
+
+    def of_inputs(self) -> list[Marks]:
+        return [
+            self._needs.get(variable, Need(NONE)).exact for variable in self._flow.traced.inputs
+        ]
+
+
+def _of_body(
+    body: Flow, known: Sequence[jax.Array | None], needs: Sequence[Marks]
+) -> tuple[list[Marks], jax.Array | np.ndarray]:
+    """Returns the needs of a body's inputs, and its margins. No bounds pass in or out."""
+    liveness = _Liveness(body, known)
+    for atom, marks, places in zip(body.traced.outputs, needs, body.results, strict=True):
+        liveness.mark(atom, Need(marks), places)
+    liveness.walk()
+    return liveness.of_inputs(), liveness.margins
+
+
+def _either(first: Marks, second: Marks) -> Marks:
+    """Most equations hand their marks on unchanged, so most unions need no operation."""
+    if first is second or second is NONE:
+        return first
+    return second if first is NONE else first | second
+
+
+def _joined(first: Need, second: Need) -> Need:
+    return Need(*map(_either, first, second))
+
+
+def _unless(is_idle: jax.Array | bool, need: Need) -> Need:
+    if is_idle is False:
+        return need
+    return Need(*(marks if marks is NONE else marks & jnp.logical_not(is_idle) for marks in need))
+
+
+@jax.jit
+def _without_zeros(need: Need, bounds: Bounds) -> Need:
+    return Need(need.exact & jnp.logical_not(bounds.is_zero), need.exact | need.bounded)
+
+
+def _before_shift(node: Node, marks: Marks) -> Marks:
+    """Returns the marks of a slice's operand."""
+    for axis, link in enumerate(node.links):
+        [place] = link.operands
+        if place and link.forms is None and jnp.ndim(marks) and marks.shape[axis] > 1:
+            start = node.equation.params["start_indices"][place.axis]
+            widths = [(0, 0)] * marks.ndim
+            widths[axis] = start, link.length - start - marks.shape[axis]
+            marks = jnp.pad(marks, widths)
+    return marks
+
+
+@partial(jax.jit, static_argnames="length")
+def _narrowed(margins: jax.Array, tokens: Marks, length: int) -> jax.Array:
+    """Returns the `margins` that leave out none of the marked `tokens`."""
+    before = jnp.arange(length, dtype=jnp.int32)
+    distances = jnp.stack([before, length - 1 - before])
+    return jnp.minimum(margins, jnp.where(tokens, distances, NO_LIMIT[0]).min(1))

@@ -1,0 +1,167 @@
+"""The rewrite law for padding: a step that skips it has the results of plain JAX, on any batch."""
+
+from functools import partial
+from itertools import cycle, starmap
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax.experimental import io_callback
+
+import research
+from research.parallel.gradients import shortened
+from research.parallel.jaxprs.surroundings import Padding
+from research.parallel.library.whole_steps import mesh_step, padding_probe
+from research.parallel.library.whole_steps.padding_probe import Saving
+from research.parallel.padding import examples
+from tests.laws.padded_losses import (
+    FORMS,
+    HIDING_ATTENTIONS,
+    HIDING_HEADS,
+    HIDING_MIXERS,
+    LOOPS,
+    PaddedLoss,
+    batch_of,
+    weights_of,
+)
+from tests.run_folder.test_own_run import open_run
+
+
+@pytest.fixture(autouse=True)
+def _small_steps_skip_padding(monkeypatch):
+    monkeypatch.setattr(padding_probe, "LEAST_WORK", 0)
+    monkeypatch.setattr(shortened, "FEWEST_TOKENS_ON_CPUS", 1)  # each example has its own window
+    monkeypatch.setattr(examples, "EIGHTHS", (2,))  # which compiles faster
+
+
+def step_of(loss, **options):
+    gradient = research.value_and_grad(loss, has_aux=True)
+    return research.jit(lambda *arguments: gradient(*arguments), **{"mesh": {}} | options)
+
+
+def exhaustive_after(count, cases):
+    return [*cases[:count], *(pytest.param(c, marks=pytest.mark.exhaustive) for c in cases[count:])]
+
+
+def assert_same_results(loss, forms=FORMS, **options):
+    plain = jax.jit(jax.value_and_grad(loss, has_aux=True))
+    step = step_of(loss, **options)
+    for seed, form in enumerate(forms):
+        arguments = weights_of(seed), batch_of(form, seed), jax.random.key(seed)
+        pairs = zip(*map(jax.tree.leaves, (step(*arguments), plain(*arguments))), strict=True)
+        for actual, expected in pairs:
+            # Microbatches add in another order, and float32 has seven digits.
+            tolerance = 2e-5 * np.abs(np.nan_to_num(expected)).max() + 1e-7
+            compare = partial(np.testing.assert_allclose, rtol=0, atol=tolerance)
+            compare(actual, expected, err_msg=f"{loss} with padding: {form}")
+
+
+@pytest.mark.parametrize("seed", exhaustive_after(2, range(300)))
+def test_a_random_loss_with_masks_keeps_its_results(monkeypatch, seed):
+    """The step skips all that the proof allows, whatever its first batch has."""
+    padding = Padding.AT_BOTH_SIDES if seed % 3 else Padding.AT_END
+    monkeypatch.setattr(mesh_step, "probed_saving", lambda *_: Saving(padding, 1))
+    assert_same_results(PaddedLoss.drawn(seed))
+
+
+HIDING = zip(cycle(HIDING_ATTENTIONS), cycle(HIDING_MIXERS), HIDING_HEADS, cycle(LOOPS))
+SKIPS = "skips padding"
+
+
+@pytest.mark.parametrize("loss", exhaustive_after(1, [*starmap(PaddedLoss, HIDING)]), ids=str)
+def test_every_part_that_hides_its_padding_lets_the_step_skip_it(loss, capsys):
+    assert_same_results(loss, ["right", "holes"])
+    assert SKIPS in capsys.readouterr().err
+
+
+def test_the_first_batch_decides_and_other_batches_compile_nothing(capsys):
+    step = step_of(PaddedLoss("added causal", "rotated", "shifted"))
+    weights, key = weights_of(0), jax.random.key(0)
+    step(weights, batch_of("left"), key)
+    # Six of the eight examples fit into a quarter of the length.
+    assert "56% of the tokens" in capsys.readouterr().err
+    with jax.no_tracing(True):
+        step(weights, batch_of("full"), key)
+
+
+@pytest.mark.parametrize(("head", "form"), [("tokens", "full"), ("logits", "right")])
+def test_a_step_that_would_save_nothing_keeps_its_program(head, form):
+    step = step_of(PaddedLoss(head=head))
+    arguments = weights_of(0), batch_of(form), jax.random.key(0)
+    before = step.lower(*arguments).as_text()
+    step(*arguments)
+    assert step.lower(*arguments).as_text() == before
+
+
+PLANS = [
+    {"mesh": {"data": 2, "fsdp": 2}, "remat": "full"},
+    {"mesh": {"data": 4}},
+    {"mesh": {"fsdp": 2, "tensor": 2}, "microbatches": 2},
+    {"mesh": {"data": 2, "fsdp": 2}, "zero": 1},
+    {"mesh": {"data": 8}},
+]
+
+
+@pytest.mark.parametrize("options", exhaustive_after(1, PLANS), ids=str)
+def test_devices_skip_padding_together(monkeypatch, options, capsys):
+    monkeypatch.setattr(examples, "EIGHTHS", (4,))
+    assert_same_results(PaddedLoss("causal keys", "dropout", "preference"), FORMS[1:], **options)
+    assert SKIPS in capsys.readouterr().err
+
+
+@pytest.mark.exhaustive
+def test_a_sharded_loss_skips_padding_and_passes_its_check(capsys):
+    arguments = weights_of(0), batch_of("left"), jax.random.key(0)
+    loss = PaddedLoss("added", "dropout", "pooled")
+    assert research.shard(loss, *arguments, has_aux=True, mesh={"fsdp": 2}).check(*arguments)
+    assert SKIPS in capsys.readouterr().err
+
+
+def test_a_nan_in_the_padding_of_the_data_spreads_as_in_plain_jax(capsys):
+    def loss(w, x, mask):
+        return jnp.where(mask, jnp.tanh(x @ w).sum(-1), 0).sum(), ()
+
+    step = step_of(loss)
+    x, mask = np.ones((8, 64, 4), np.float32), batch_of("right")["mask"] > 0
+    assert np.isfinite(step(jnp.eye(4), x, mask)[1]).all() and SKIPS in capsys.readouterr().err
+    x[mask.sum(1).argmin(), -1] = np.nan
+    assert np.isnan(step(jnp.eye(4), x, mask)[1]).all()
+
+
+def test_a_loss_with_an_effect_runs_once_and_as_written():
+    calls = []
+
+    def loss(weights, batch, key):
+        io_callback(calls.append, None, batch["end"])
+        return PaddedLoss()(weights, batch, key)
+
+    jax.block_until_ready(step_of(loss)(weights_of(0), batch_of("right"), jax.random.key(0)))
+    jax.effects_barrier()
+    assert len(calls) == 1
+
+
+def test_a_nan_that_only_the_window_has_reaches_no_result():
+    assert_same_results(PaddedLoss("last key"), ["right"])
+
+
+@pytest.mark.parametrize("forms", exhaustive_after(1, [("right", "full"), ("full", "right")]))
+def test_a_resume_skips_what_its_run_has_skipped(tmp_path, forms):
+    def train(folder, steps):
+        gradient = research.grad(PaddedLoss(), has_aux=True)
+
+        @research.jit(mesh={})
+        def step(weights, batch, key):
+            return jax.tree.map(jnp.subtract, weights, gradient(weights, batch, key)[0])
+
+        with open_run(folder, steps) as run:
+            weights = run.restore_or(lambda: weights_of(0))
+            for number in run:
+                batch = batch_of(forms[number % 2], number)
+                weights = step(weights, batch, jax.random.key(number))
+                run.record(weights)
+        return weights
+
+    train(tmp_path / "stopped", 1)
+    resumed = train(tmp_path / "stopped", 3)
+    jax.tree.map(np.testing.assert_array_equal, resumed, train(tmp_path / "whole", 3))
