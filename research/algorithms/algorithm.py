@@ -10,7 +10,7 @@ algorithms. They call three methods:
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal, Self
+from typing import Any, ClassVar, Literal, NoReturn, Self
 
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
@@ -24,6 +24,15 @@ from research.parallel.steps.jit import Jit
 PrivacyNeeds = Literal["none", "units", "units of clients", "clients", "votes"]
 """Names the data that the preparation of a user's files must keep apart: units, units within their
 clients, whole clients, or the records behind the votes of PATE."""
+
+AS_TWO_PARTS = "store its real and its imaginary part as two parameters"
+
+
+def refuse_complex(name: str) -> NoReturn:
+    raise UserError(
+        f"{name} is complex, but private noise, compression and robust rules are for real "
+        f"numbers: {AS_TWO_PARTS}"
+    )
 
 
 @dataclass(frozen=True)
@@ -71,6 +80,10 @@ class Algorithm:
     def uses_length(cls, settings: dict[str, Any]) -> bool:
         """Returns whether its steps depend on `--run.steps`, given its stored `settings`."""
         return False
+
+    def takes_complex_weights(self) -> bool:
+        """Returns whether it neither rounds, sorts nor disturbs the entries of an update."""
+        return self.privacy_needs() in ("none", "votes")
 
     def obstacle_to_mup(self) -> str | None:
         """Returns what it does against the rules of μP, or None if it can follow them."""

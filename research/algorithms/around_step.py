@@ -21,7 +21,7 @@ import optax
 from jax.sharding import NamedSharding
 from jax.stages import Lowered
 
-from research.algorithms.algorithm import Algorithm
+from research.algorithms.algorithm import Algorithm, refuse_complex
 from research.base import Tree
 from research.base.configuration import check_range, field_types, is_shipped
 from research.base.plain_text import listed
@@ -98,6 +98,7 @@ class AlgorithmStep:
         update_wrapper(self, step._function, updated=())
         self._step = step
         self._around = algorithm.around
+        self._takes_complex = algorithm.takes_complex_weights()
         self._method = type(algorithm).__name__
         self._name = step._name
         live_steps.discard(step)  # only this object takes the user's state
@@ -205,6 +206,9 @@ class AlgorithmStep:
             steps = LocalSteps(self._step, state, self._positions, self._num_parts(groups), groups)
             local, _ = steps.for_inputs(arguments, named)
             self._first = local
+            for number in () if self._takes_complex else local.roles.weights:
+                if local.state_shapes[number].dtype.kind == "c":
+                    refuse_complex(local.roles.arrays[number].name)
             self._shapes = jax.eval_shape(lambda x: self._start(local, x), local.state_shapes)
             self._placed = _named(local, self._shardings(local, self._shapes))
         self._expected = _outline(_named(local, self._shapes))

@@ -298,7 +298,7 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
         print_summary(new_data=f"{data.name}, from the first batch of each new source")
     state = None
     if _has_other_state(run_setup, folder, saved, step) or (is_new_data and data.num_clients):
-        check_trainable(training)
+        check_trainable(training, experiment.algorithm)
         state = _translated(loaded_beside(experiment, folder, step), run_setup, is_new_data)
         _check_first_state(state, str(parent.run), step)
     has_same_clients = saved.algorithm == experiment.algorithm or _has_clients_of(folder, data)

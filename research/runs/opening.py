@@ -424,7 +424,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
         setup = prepare(as_new_run(with_fixed_start(experiment)))
     choose_kernels(setup)
     check_no_rare_classes(setup.data)
-    check_trainable(setup.training)
+    check_trainable(setup.training, setup.experiment.algorithm)
     check_evaluation(setup)
     check_ignored_label(setup)
     check_weights_of_loss(setup)

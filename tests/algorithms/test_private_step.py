@@ -101,6 +101,15 @@ def test_the_folder_of_a_private_step_is_closed(tmp_path):
         assert b"loss_of_records" not in content
 
 
+def test_complex_weights_are_refused():
+    def descend(w, x):
+        return w - research.grad(lambda w: jnp.abs(x * w).mean())(w).conj()
+
+    step = research.jit(descend, algorithm=DPSGD(epsilon=3.0))
+    with pytest.raises(UserError, match="argument 0 is complex"):
+        step.init(lambda: jnp.ones(8, jnp.complex64), DATA[:8])
+
+
 def random_weights():
     keys = jax.random.split(jax.random.key(0))
     return {"blocks": [{"up": jax.random.normal(keys[0], (8, 4)), "down": jnp.ones((4, 8))}]}

@@ -15,6 +15,9 @@ from PIL import Image
 
 import research
 from research import SGD, Adam, Experiment, MeshConfig, Turn, algorithms
+from research.aggregation.robust import Median
+from research.algorithms import DiLoCo, FedAvg
+from research.communication import TopK
 from research.data import IID
 from research.errors import UserError
 from research.layers import Blocks, MixtureOfExperts
@@ -478,6 +481,11 @@ def test_a_complex_parameter_descends_like_its_two_parts(fit):
     assert_equal(np.concatenate([found.real, found.imag]), -gradient)
     with pytest.raises(UserError, match="factor is complex"):
         check_trainable(fit(Factor, (x, x), steps=0, algorithm=FAMILIES["private"]).training)
+    training = fit(Factor, (x, x), steps=0).training
+    check_trainable(training, DiLoCo())
+    for algorithm in DiLoCo(exchange=TopK()), FedAvg(aggregate=(Median(),)):
+        with pytest.raises(UserError, match="factor is complex"):
+            check_trainable(training, algorithm)
 
 
 # Run folders --------------------------------------------------------------------------------------

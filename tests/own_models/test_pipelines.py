@@ -337,7 +337,17 @@ class Caching(Shift):
         return super().__call__(x)
 
 
+class Sowing(Shift):
+    def __call__(self, x):
+        self.sow(nnx.Intermediate, "penalty", jnp.sum(x))
+        return super().__call__(x)
+
+
 MISTAKES = {
+    "sow": (
+        {"make": lambda rngs, _: Sowing(rngs), "run": lambda m, x, *_: at_once(m, x)},
+        "creates the variable penalty",
+    ),
     "shapes": (
         {"make": lambda rngs, number: Mixer(rngs, WIDTH + (number == 2))},
         r"unequal: blocks.2.linear.\w+ is float32\[.*9\], but blocks.0.linear",

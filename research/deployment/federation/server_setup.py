@@ -80,7 +80,7 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
         check_tokenizer(base, setup.data)
         _check_base(base, training.functions.single)
     with jax.set_mesh(setup.mesh):
-        check_trainable(training)
+        check_trainable(training, experiment.algorithm)
         if mixes_conversations(training.functions.single):
             raise UserError(
                 "the model reads no `documents`, so packed conversations would see each other: "

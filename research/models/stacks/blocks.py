@@ -396,6 +396,11 @@ def run_blocks(blocks: Blocks, x: Tree, arguments: Arguments, only: int | None =
             y, extras = y[0], add_extras(extras, y[1])
         _check_result(settings.name, x, y)
         after = variable_values(block)
+        if created := [path for path in after if path not in before]:
+            raise UserError(
+                f"a block of {settings.name} creates the variable {path_text(created[0])}, as "
+                f"`sow` does, and a scan would lose it: create it in `__init__`, or {AS_LIST}"
+            )
         changed = {path: after[path] for path in before if after.get(path) is not before[path]}
         return y, (extras, changed)
 

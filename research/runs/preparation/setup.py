@@ -20,6 +20,7 @@ import optax
 from flax import nnx
 
 from research.algorithms import Algorithm, Setup, Training
+from research.algorithms.algorithm import AS_TWO_PARTS, refuse_complex
 from research.algorithms.own_batches import report_short_batches
 from research.algorithms.own_loss import (
     SummedLoss,
@@ -42,7 +43,6 @@ from research.data.privacy_units import UnitExamples
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group import processes
-from research.hosts.group.log import inform_once
 from research.hosts.system.cpu import keep_freed_memory, run_in_calling_thread
 from research.learner import Batch, Learner, ModelConfig, TrainState
 from research.learner.findings import check_module
@@ -291,7 +291,7 @@ def mixes_conversations(learner: Learner) -> bool:
     return not learner.analysis.trace(True).used().batch["documents"]
 
 
-def check_trainable(training: Training) -> None:
+def check_trainable(training: Training, algorithm: Algorithm | None = None) -> None:
     """Raises UserError for a model that would train wrongly without a sign of it. A stored run with
     such a model still opens."""
     learner, optimizer = training.functions.single, training.setup.optimizer
@@ -311,18 +311,12 @@ def check_trainable(training: Training) -> None:
     parameters = jax.tree.leaves_with_path(learner.abstract_state.parameters)
     if not (names := [learner.lists.names(p)[0] for p, w in parameters if w.dtype.kind == "c"]):
         return
-    fix = "store its real and its imaginary part as two parameters"
-    if training.account is not None:
-        raise UserError(f"{names[0]} is complex, but private noise is for real numbers: {fix}")
+    if training.account is not None or (algorithm and not algorithm.takes_complex_weights()):
+        refuse_complex(names[0])
     if isinstance(optimizer, Muon | Shampoo | SOAP | Adagrad):
         raise UserError(
             f"{names[0]} is complex, but --optimizer {option_name(optimizer)} is for real "
-            f"numbers: use adamw, or {fix}"
-        )
-    if not isinstance(training.functions, SynchronousFunctions):
-        inform_once(
-            f"{names[0]} is complex: means of it are right, but for compression or robust "
-            f"aggregation, {fix}"
+            f"numbers: use adamw, or {AS_TWO_PARTS}"
         )
 
 

@@ -255,6 +255,9 @@ class AggregationSettings(FederatedAlgorithm):
     ) -> tuple[StageFunctions, ...]:
         return build_chain(self.aggregate, attack)
 
+    def takes_complex_weights(self) -> bool:
+        return super().takes_complex_weights() and not self.aggregate
+
     def check(self, mesh: MeshConfig, optimizer: Optimizer, batch_size: int) -> None:
         super().check(mesh, optimizer, batch_size)
         senders = Senders(self.clients_per_round)

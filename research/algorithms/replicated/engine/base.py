@@ -182,6 +182,9 @@ class AveragingAlgorithm(ReplicatedAlgorithm):
             )
         return rule.collective(replicas)
 
+    def takes_complex_weights(self) -> bool:
+        return self.averages_parameters
+
     def _sends_everything(self) -> bool:
         # An attack draws its noise for the whole model, so that stacked layers get the same noise.
         return self.attack is not None
