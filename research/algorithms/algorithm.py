@@ -29,6 +29,7 @@ AS_TWO_PARTS = "store its real and its imaginary part as two parameters"
 
 
 def refuse_complex(name: str) -> NoReturn:
+    """Raises UserError for the complex weight with this `name`."""
     raise UserError(
         f"{name} is complex, but private noise, compression and robust rules are for real "
         f"numbers: {AS_TWO_PARTS}"

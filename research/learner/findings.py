@@ -77,6 +77,11 @@ def check_module(learner: Learner) -> None:
     if learner.structure.is_model and not learner.has_own_objective:
         return
     _check_routers(learner)
+    if place := types_of(learner.shapes).rounded_positions:
+        raise UserError(
+            f"with --compute.dtype, {place} computes positions or angles in bfloat16, which counts "
+            "only to 256: compute them in jnp.float32, and convert the result"
+        )
     check_collectives(learner.shapes, learner.traits.axis_names)
     for sentence in unreached(learner):
         warn_of_cost(sentence)
@@ -164,11 +169,6 @@ def _unexpected_dtypes(learner: Learner) -> Iterator[str]:
             f"--compute.dtype {learner.compute.dtype} overrides the float32 that the model states "
             f"for {listed(types.overridden, LISTED, 'layers')}: to keep it in some layers, give "
             "the others the dtype bfloat16"
-        )
-    if types.rounded_positions:
-        yield (
-            f"{types.rounded_positions} computes positions or angles in bfloat16, which counts "
-            "only to 256: compute them in jnp.float32, and convert the result"
         )
 
 

@@ -10,7 +10,9 @@ import pytest
 from flax import linen, nnx
 
 from research import ComputeConfig
-from research.learner.findings import findings, unreached
+from research.errors import UserError
+from research.learner.findings import check_module, findings, unreached
+from research.models.wrapping.effects import place_of_rounded_positions
 from research.models.wrapping.tracing import outputs_of
 from research.parallel.jaxprs.rewriting import equations_of
 from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch, trace
@@ -122,10 +124,24 @@ class WithKernel(linen.Module):
         return linen.Dense(VOCABULARY)(x + jnp.arange(300, dtype=x.dtype)[-WIDTH:])
 
 
-def test_a_model_that_needs_16_bits_runs_and_its_rounded_positions_are_named():
+def test_a_model_that_needs_16_bits_traces_and_its_rounded_positions_are_refused():
     trace(learner := mixed(lambda _: WithKernel()), token_batch())
-    [sentence] = unreached(learner)
-    assert "test_stated_types.py" in sentence and "positions or angles in bfloat16" in sentence
+    with pytest.raises(UserError, match=r"test_stated_types\.py.* positions or angles in bfloat16"):
+        check_module(learner)
+
+
+@pytest.mark.parametrize(
+    ("function", "is_rounded"),
+    [
+        (lambda x: jnp.cos(jnp.einsum("i,j->ij", jnp.arange(8, dtype=x.dtype), x[0])), True),
+        (lambda x: jnp.cos(jnp.outer(jnp.arange(8.0), x[0])).astype(x.dtype), False),
+        (lambda x: jnp.sin(x @ x), False),
+        (lambda x: jax.lax.broadcasted_iota(x.dtype, (64, 64), 0), False),
+    ],
+)
+def test_only_rounded_positions_and_their_angles_count(function, is_rounded):
+    program = jax.make_jaxpr(function)(jnp.ones((8, 8), jnp.bfloat16))
+    assert bool(place_of_rounded_positions([*equations_of(program.jaxpr)])) == is_rounded
 
 
 class Projection(nnx.Module):

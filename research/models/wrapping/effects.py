@@ -12,9 +12,11 @@ from flax import linen, nnx
 
 from research.errors import user_place
 from research.hosts.system.jax_internals import frames_of
+from research.parallel.jaxprs.primitives import RESHAPES, SLICES
 from research.parallel.jaxprs.rewriting import JAX, equations_of, place_of, pruned
 
 FLAX = flax.__path__[0] + os.sep
+KEEP_POSITIONS = *RESHAPES, *SLICES, "convert_element_type", "concatenate", "add", "mul", "div"
 
 
 def count_draws(jaxpr: Any) -> int:
@@ -78,14 +80,22 @@ def mapped_axes(equations: list[Any]) -> frozenset[str] | None:
 
 
 def place_of_rounded_positions(equations: list[Any]) -> str | None:
-    """Returns the user's line of an angle in bfloat16, or of a range that bfloat16 cannot count."""
-    iotas = (each.outvars[0] for each in equations if each.primitive.name == "iota")
-    ranges = {id(each) for each in iotas if each.aval.size > 256}
+    """Returns the user's line of a range that bfloat16 cannot count, or of an angle in bfloat16
+    that follows from a range. The sine of an activation, as in a SIREN, is no such angle."""
+    ranges: set[int] = set()
+    long_ranges: set[int] = set()
     for each in equations:
-        name, results = each.primitive.name, each.outvars
-        values = map(id, (*each.invars, *results))
-        is_range = name in ("iota", "convert_element_type") and not ranges.isdisjoint(values)
-        if (is_range or name in ("sin", "cos")) and results[0].aval.dtype == "bfloat16":
+        name = each.primitive.name
+        results = {*map(id, each.outvars)}
+        operands = {*map(id, each.invars)}
+        if name == "iota" and each.params["shape"][each.params["dimension"]] > 256:
+            long_ranges |= results
+        is_outer = name == "dot_general" and not each.params["dimension_numbers"][0][0]
+        if name == "iota" or ((is_outer or name in KEEP_POSITIONS) and operands & ranges):
+            ranges |= results
+        is_count = name in ("iota", "convert_element_type") and (operands | results) & long_ranges
+        is_angle = name in ("sin", "cos") and operands & ranges
+        if (is_count or is_angle) and each.outvars[0].aval.dtype == "bfloat16":
             return place_of(each) or "a library"
     return None
 
