@@ -11,6 +11,7 @@ from collections.abc import Mapping
 import jax
 import numpy as np
 
+from research.algorithms.own_loss import is_sum_of_examples
 from research.algorithms.training import Training
 from research.base import Tree
 from research.base.plain_text import listed
@@ -27,7 +28,9 @@ def report_short_batches(training: Training, sizes: np.ndarray) -> None:
     """Says if clients with these `sizes` fill a last batch by repeating only some examples."""
     batch = training.batches.batch
     rest = sizes % batch
-    if training.setup.loss.compares_examples and (batch % rest[rest > 0]).any():
+    loss = training.setup.loss
+    may_mix = loss.compares_examples and not is_sum_of_examples(loss)
+    if may_mix and (batch % rest[rest > 0]).any():
         inform_once(
             f"a client fills its last batch of {batch} by repeating examples, so some count more "
             "than others: if your loss is a mean of single examples, state "

@@ -102,8 +102,8 @@ class ObjectiveTraits(NamedTuple):
     """Streams of its Linen modules, in evaluation and in training."""
     switches: tuple[bool, bool] = (False, False)
     """Whether flags in the module's fields are switched, in evaluation and in training."""
-    evaluates_single_examples: bool = False
-    """Whether its sums in evaluation are proven to be those of single examples."""
+    sums_single_examples: tuple[bool, bool] = False, False
+    """Whether its sums are proven to be those of single examples, in evaluation and in training."""
     has_unknown_count: bool = False
     """Whether the losses of batches do not give the loss of all, as with a root of a mean."""
 
@@ -132,7 +132,7 @@ class FunctionObjective(Objective):
             return self._of_each(module, batch, context)
         if self.traits.reads_weights or "weights" not in batch:
             return self._call(module, batch, context)
-        is_proven = not context.training and self.traits.evaluates_single_examples
+        is_proven = self.traits.sums_single_examples[context.training]
         may_compare = self.compares_examples and not is_proven
         if may_compare or (context.training and self.traits.changes_buffers):
             return self._without_padding(module, batch, context)

@@ -112,14 +112,19 @@ def _stored_values(
                 f"{tensors[name].dtype}{list(shape)}: use the config of these weights"
             )
     unused = sorted(files.tensors.keys() - used)
-    shapes = {files.tensors[key].shape: key for key in unused}
-    for name, parameter in module.named_parameters():
-        is_new = name in tensors and name not in keys
-        if is_new and parameter.ndim > 1 and (other := shapes.get(tuple(parameter.shape))):
+    new = [name for name, _ in module.named_parameters() if name in tensors and name not in keys]
+    for name in new:
+        shape = tuple(tensors[name].shape)
+        layers = {key.rpartition(".")[0] for key in _keys_in_files(module, name)}
+        # Many vectors have one shape, so only those of the same layer count, such as `gamma`.
+        related = [key for key in unused if len(shape) > 1 or key.rpartition(".")[0] in layers]
+        if other := next((key for key in related if files.tensors[key].shape == shape), None):
             raise UserError(
                 f"{name} would keep its initial values, although {other} in {place} has its shape "
                 "and no other use: give both one name, or load the weights with PyTorch"
             )
+    if new:  # such as the head of a new task
+        inform(f"{place} lacks {_some(new)}, so the module keeps its own values there")
     if unused:  # such as the head of the pretraining task
         inform(f"the module has no place for {_some(unused)} in {place}")
     return {name: _read(files, key, tensors[name]) for name, key in keys.items()}

@@ -3,7 +3,7 @@
 The model is linear least squares, whose gradients NumPy computes by the formula.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import NamedTuple
 
@@ -16,7 +16,16 @@ from flax import nnx
 
 import research
 from research import SGD, Experiment, Stepper
-from research.algorithms import DPSGD, DeepEnsemble, DiLoCo, Ditto, LocalSGD, Scaffold, Synchronous
+from research.algorithms import (
+    DPSGD,
+    DeepEnsemble,
+    DiLoCo,
+    Ditto,
+    FedAvg,
+    LocalSGD,
+    Scaffold,
+    Synchronous,
+)
 from research.data import Natural, arrays, trees
 from research.errors import UserError
 from research.hosts.group.log import forget_printed
@@ -101,14 +110,24 @@ def test_scaffold_keeps_the_state_of_each_given_client():
     close(weights_of(scaffold()), w)
 
 
-def test_a_client_that_repeats_only_some_examples_gets_a_warning(capsys):
-    algorithm = Scaffold(clients_per_round=1)
-    for batch, warns in (4, False), (5, True):
-        experiment = experiment_of(
-            examples=None, clients=[(X, Y)], algorithm=algorithm, batch=batch
-        )
-        check_trainable(research.prepare(experiment).training)
-        assert ("by repeating examples" in capsys.readouterr().err) == warns
+def test_a_short_last_batch_weighs_its_examples_equally(capsys):
+    def mean(w, x):
+        return jnp.mean((w - x) ** 2) / 2
+
+    def mixing(w, x):
+        return mean(w, x - x.mean(0))
+
+    def experiment(loss):
+        plain = Experiment.from_loss(loss, lambda _: jnp.zeros(4), clients=[X], batch=5)
+        return replace(plain, algorithm=FedAvg(clients_per_round=1), optimizer=PLAIN)
+
+    stepper = Stepper(experiment(mean), mesh=research.MeshConfig(data=1))
+    stepper.step({0: X})
+    first = RATE * X[:5].mean(0) / 4
+    close(stepper.trees()[0], first - RATE * (first - X[5:].mean(0)) / 4)
+    assert "by repeating examples" not in capsys.readouterr().err
+    check_trainable(research.prepare(experiment(mixing)).training)
+    assert "by repeating examples" in capsys.readouterr().err
 
 
 def test_dp_sgd_states_an_epsilon_only_for_its_own_batches(capsys):

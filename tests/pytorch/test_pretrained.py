@@ -343,3 +343,6 @@ def test_a_weight_under_another_name_is_refused(tmp_path):
     save_file({"body.weight": torch.ones(2, 3)}, tmp_path / "model.safetensors")
     with pytest.raises(UserError, match="weight would keep its initial values, although body"):
         research.from_torch(torch.nn.Linear(3, 2), torch.ones(3), safetensors=tmp_path)
+    save_file({"gamma": torch.ones(3), "beta": torch.ones(3)}, tmp_path / "model.safetensors")
+    with pytest.raises(UserError, match="weight would keep its initial values, although beta"):
+        research.from_torch(torch.nn.LayerNorm(3), torch.ones(3), safetensors=tmp_path)

@@ -6,6 +6,7 @@ import random
 import signal
 from functools import partial
 
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
@@ -62,6 +63,36 @@ def test_a_shuffled_loop_resumes_within_an_epoch_and_at_its_end(tmp_path, capsys
     assert start(tmp_path / "parts", 3) == whole and whole[0] == 9
     assert logged(tmp_path / "parts") == logged(tmp_path / "whole")
     assert "warning" not in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("ending", ["signal", "crash"])
+@pytest.mark.parametrize("place", ["epoch", "batch", "copy"])
+def test_a_change_at_the_start_of_an_epoch_never_counts_twice(tmp_path, place, ending):
+    step = research.jit(
+        lambda w, x: w - 0.1 * research.grad(lambda w: ((w - x) ** 2).mean())(w), mesh={"data": 1}
+    )
+
+    def start(folder, stop=None):
+        with open_run(tmp_path / folder, epochs=2, checkpoint_every=1) as run:
+            w = run.restore_or(lambda: jnp.ones(2))
+            for _ in run:
+                w = {"epoch": w / 2, "copy": jnp.copy(w)}.get(place, w)
+                for x in run.batches(np.arange(48.0).reshape(3, 8, 2)):
+                    w = step(w / 2 if place == "batch" else w, x)
+                    if ending == "crash" and run.step == stop:
+                        raise KeyError
+                    run.record(w)
+                    if ending == "signal" and run.step == stop:
+                        signal.raise_signal(signal.SIGTERM)
+        return w
+
+    with contextlib.suppress(KeyError, Preempted):
+        start("parts", stop=4)
+    if place == "epoch":
+        with pytest.raises(UserError, match="changed it a second time"):
+            start("parts")
+    else:
+        np.testing.assert_array_equal(start("parts"), start("whole"))
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")

@@ -252,7 +252,7 @@ def test_an_epoch_may_repeat_its_batches_but_not_its_keys(forgets_key, tmp_path)
 
 def test_most_steps_read_no_argument_and_none_reads_the_state(tmp_path, monkeypatch):
     reads = []
-    mark_of = same_examples._mark_of
+    mark_of = same_examples.mark_of
     weights = batch(0)
     with open_run(tmp_path, 200) as run:
         run.restore_or(lambda: weights)
@@ -262,7 +262,7 @@ def test_most_steps_read_no_argument_and_none_reads_the_state(tmp_path, monkeypa
             reads.append(run.step)
             return mark_of(array)
 
-        monkeypatch.setattr(same_examples, "_mark_of", read)
+        monkeypatch.setattr(same_examples, "mark_of", read)
         for number in run:
             step(weights, batch(number))
             run.record(weights)

@@ -238,11 +238,12 @@ def _has_rows(values: list[str], separator: str) -> bool:
 def _fits_columns(values: list[str], earlier: list[_Record], separator: str) -> bool:
     """Returns whether each line of a row that `_has_rows` has a number or a known value in some
     column. A text such as an address can have the separators of rows by chance."""
-    if any("\n" in value for row in earlier for value in row.values):
-        return False  # this file has such texts
+    has_such_texts = any("\n" in value for row in earlier for value in row.values)
     lines = [line.split(separator) for line in separator.join(values).split("\n")]
     for place, cells in enumerate(zip(*lines, strict=True)):
         known = {values[place], *(row.values[place] for row in earlier if row.values[place:])}
+        if has_such_texts:  # then only a column of numbers tells
+            known = set()
         # A space follows the comma of a sentence, as in `May 5, 2020`.
         if all(cell[:1].strip() and (cell in known or parse_number(cell)) for cell in cells):
             return True

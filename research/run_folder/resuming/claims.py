@@ -32,6 +32,7 @@ from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import is_first
 from research.run_folder.own_tree import Recorded
 from research.run_folder.resuming.same_examples import SameExamples
+from research.run_folder.resuming.same_state import SameState
 from research.run_folder.resuming.same_training import SameTraining
 from research.run_folder.storage.folder import RunFolder, read_json
 
@@ -68,6 +69,7 @@ class Claims:
         self._start = self._step = step
         self.training = SameTraining(script, length, saved.get("training", {}))
         self.examples = SameExamples(saved.get("examples", {}), step)
+        self._state = SameState(saved.get("passed", ()))
         self._saved_id: str | None = None  # of a checkpoint whose next step is this one
         self._is_read = True  # whether the arguments of this step are needed
         self.has_calls = bool(saved.get("has_calls"))
@@ -103,6 +105,9 @@ class Claims:
                 name = getattr(call.function, "__name__", type(call.function).__name__)
                 arguments = dict[object, Tree](enumerate(call.arguments)) | dict(call.named)
                 self.examples.follow(name, arguments, state=frozenset(map(id, last.leaves)))
+                is_after_save = self._saved_id or self._step == self._start
+                if is_after_save and self._state.follow((call.arguments, call.named), last):
+                    self._note_next_step({})  # the process may die in this call
 
         def after_call(
             step: TracedStep, plan: object, arguments: tuple[Tree, ...], named: Json
@@ -119,9 +124,12 @@ class Claims:
 
     def lacks_next_call(self, source: Source) -> bool:
         """Returns whether only the call after the last checkpoint can tell a resume from a mistake:
-        the data may be about to begin their second pass, or a rate to change for the first time."""
+        the data may be about to begin their second pass, a rate to change for the first time, or a
+        replayed epoch to change the state."""
         may_start_over = source is Source.STEPS and self.examples.is_in_first_pass
-        return bool(self._saved_id) and (may_start_over or self.training.has_constant_floats)
+        is_replayed = source is Source.EPOCHS and self.training.has_step
+        is_in_doubt = may_start_over or is_replayed or self.training.has_constant_floats
+        return bool(self._saved_id) and is_in_doubt
 
     @contextmanager
     def stopping_at_call(self) -> Iterator[None]:
@@ -172,6 +180,8 @@ class Claims:
             self.examples.check_start_over(source is Source.DATA or ends_first_epoch)
             if source is Source.DATA:
                 self.examples.check_next(FIX_FOR_DATA)
+            if source is Source.EPOCHS and not ended_epochs:
+                self._state.check()
         # A batch that follows the devices must not stop a job that has lost some of them.
         may_follow = self.training.circumstances.has_other_devices
         if source is Source.STEPS and not may_follow:
@@ -183,15 +193,20 @@ class Claims:
         self.training.check_calls(is_first_step=False)
         self._step += 1
         marks = self.examples.end_step(self._step) if self._is_read else {}
-        if self._saved_id and self.has_calls and is_first():
-            after = {
-                "training": self.training.to_json(),
-                "examples": self.examples.to_json() | {"next": marks},
-            }
-            # The checkpoint before is still needed, since this one may be incomplete.
-            kept = [*self._next_steps.items()][-1:]
-            self._next_steps = dict(kept) | {self._saved_id: json.loads(json.dumps(after))}
-            with errors_as_warnings(f"{NEXT_STEPS}.json was not written"):
-                self._folder.write(NEXT_STEPS, self._next_steps)
+        if self._saved_id and self.has_calls:
+            examples = self.examples.to_json() | {"next": marks}
+            self._note_next_step({"training": self.training.to_json(), "examples": examples})
         self._saved_id = None
+        self._state = SameState()
         self._is_read = self.examples.is_read(self._step)
+
+    def _note_next_step(self, after: Json) -> None:
+        """Stores what the step after the last checkpoint has shown so far."""
+        if not (self._saved_id and is_first()):
+            return
+        after = after | {"passed": sorted(self._state.passed)}
+        # The checkpoint before is still needed, since this one may be incomplete.
+        kept = [pair for pair in self._next_steps.items() if pair[0] != self._saved_id][-1:]
+        self._next_steps = dict(kept) | {self._saved_id: json.loads(json.dumps(after))}
+        with errors_as_warnings(f"{NEXT_STEPS}.json was not written"):
+            self._folder.write(NEXT_STEPS, self._next_steps)

@@ -68,7 +68,7 @@ def marks_of(batch: Tree, state: frozenset[int] = frozenset()) -> Marks:
     marks = {}
     for path, leaf in leaves[:MAX_ARRAYS]:
         with suppress(TypeError):  # an object whose content is unknown
-            marks[jax.tree_util.keystr(path)] = _mark_of(leaf)
+            marks[jax.tree_util.keystr(path)] = mark_of(leaf)
     return marks
 
 
@@ -89,7 +89,8 @@ def examples_in(batch: Tree) -> Iterator[str]:
             yield digest_of_example([_sample(np.asarray(row)) for row in rows]).hex()[:12]
 
 
-def _mark_of(leaf: Tree) -> Mark:
+def mark_of(leaf: Tree) -> Mark:
+    """Returns the mark of one array or text. Raises TypeError if its content cannot be read."""
     has_keys = isinstance(leaf, jax.Array) and is_key(leaf)
     array = _on_host(leaf)
     has_keys |= array.dtype == np.uint32 and array.shape == (2,)  # of `jax.random.PRNGKey`

@@ -271,9 +271,8 @@ def objective_of(experiment: Experiment, model: Any, specification: Specificatio
             return fitting_objective(function, model, specification, bool(stated))
         summed = SummedLoss(function)
         objective = fitting_objective(summed, model, specification, bool(stated))
-        is_proven = summed.is_separable(training=False)
         traits = objective.traits._replace(
-            evaluates_single_examples=is_proven,
+            sums_single_examples=(summed.is_separable(False), summed.is_separable(True)),
             has_unknown_count=Count.UNKNOWN in summed.kinds_of_count,
         )
         return replace(objective, traits=traits)

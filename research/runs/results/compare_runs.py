@@ -27,6 +27,7 @@ from rich.table import Table
 
 from research.base.configuration import nearest
 from research.base.destinations import writing
+from research.base.formats import Json
 from research.base.paths import expand_home, shown_path
 from research.base.plain_text import clock, csv_cell, markdown_table, printable
 from research.errors import UserError
@@ -425,6 +426,8 @@ def compare_runs(
     if metrics:
         metrics = [metrics] if isinstance(metrics, str) else metrics
         columns = [_column(name.replace("-", "_"), prefix, known) for name in metrics]
+    if split == "test" and any(map(_is_tested_elsewhere, runs)):
+        columns.append("test_step")  # or old scores would pass for those of the finished run
     if any(run["privacy_warning"] for run in runs) and "epsilon" not in " ".join(columns):
         columns.append("epsilon")  # or the settings would show a budget without its verdict
     for group in groups if any(column.endswith("epsilon") for column in columns) else ():
@@ -494,7 +497,7 @@ def _column(metric: str, prefix: str, known: list[str]) -> str:
 
 
 def _check_tested(runs: list[dict[str, Any]], folder: Any) -> None:
-    """Says which runs lack test scores, or have old ones. Raises UserError if all lack them."""
+    """Says which runs lack test scores. Raises UserError if all lack them."""
     untested = [run for run in runs if "test_loss" not in run["scores"]]
     if untested:
         path = untested[0].get("path") or Path(folder, untested[0]["name"])
@@ -505,10 +508,12 @@ def _check_tested(runs: list[dict[str, Any]], folder: Any) -> None:
         if len(untested) == len(runs):
             raise UserError(problem)
         inform(problem)
-    for run in runs:
-        step = run["scores"].get("test_step", run["step"])
-        if step not in (run["step"], run["scores"].get("validation_step")):
-            inform(f"{run['name']} is at step {run['step']}, but was tested at step {step}")
+
+
+def _is_tested_elsewhere(run: Json) -> bool:
+    """Returns whether the test scores of a run are neither from its last nor its best step."""
+    step = run["scores"].get("test_step", run["step"])
+    return step not in (run["step"], run["scores"].get("validation_step"))
 
 
 def _goal(target: float | Mapping[str, float], prefix: str) -> tuple[str, float, int]:

@@ -97,6 +97,7 @@ def test_missing_values(tmp_path: Path) -> None:
         ("a,b\n$1,x\n$2,x\n3 €,x\n", ["line 4", "numbers in $", "'3 €'"]),
         ('a,b\n"x,1\ny,2\nz",3\n', ["line 2 to 4", "swallows rows"]),
         ('a,b\nw,bad\n"x,bad\nz",good\n', ["line 3 to 4", "swallows rows"]),
+        ('a,b\n1,"two\nlines"\n2,"big\n3,x\n4,12"\n', ["line 4 to 6", "swallows rows"]),
         ("a,b\n5%,x\n7%,x\n0.5,x\n", ["line 4", "with and without %"]),
         ("a;b\n9,50 €;x\n8,50 €;x\nfree;x\n", ["line 4", "'free'"]),
         ("a,b\n1,x\n1,y\n1,7\n", ["line 4", "`b`", "the number '7'"]),

@@ -179,6 +179,14 @@ def test_methods_with_other_code_have_their_names_in_the_legend(make_run):
     assert {line.get_label() for line in axes.lines} == {"Ours", "Base"}
 
 
+def test_a_table_has_the_step_of_test_scores_that_are_out_of_date(make_run):
+    experiment = Experiment().replace(steps=20)
+    for step, shows_step in (3, True), (20, False):
+        test = json.dumps({"step": step, "loss": 1.0})
+        folder = make_run(f"tested at {step}", experiment, 2.0, evaluation_json=test)
+        assert ("test_step" in compare_runs([folder], split="test").to_pandas()) == shows_step
+
+
 def test_a_study_has_each_method_over_a_setting_and_at_its_best_rate(make_run, capsys):
     """The loss is 2.5 + seed + 32 / width, plus the distance from the method's best rate."""
     for name, width, rate, seed in itertools.product(("plain", "local"), (16, 32), (1, 2), (0, 1)):
