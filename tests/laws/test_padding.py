@@ -129,6 +129,17 @@ def test_a_nan_in_the_padding_of_the_data_spreads_as_in_plain_jax(capsys):
     assert np.isnan(step(jnp.eye(4), x, mask)[1]).all()
 
 
+def test_a_mask_may_follow_from_a_longer_chain_than_python_can_recurse(capsys):
+    def loss(w, x, mask):
+        for _ in range(400):
+            mask = jax.lax.abs(mask)
+        return ((x @ w).sum(-1) * mask).sum(), ()
+
+    x, mask = np.ones((8, 64, 4), np.float32), np.float32(batch_of("right")["mask"])
+    assert (step_of(loss)(jnp.eye(4), x, mask)[1] == mask.sum()).all()
+    assert SKIPS in capsys.readouterr().err
+
+
 def test_a_loss_with_an_effect_runs_once_and_as_written():
     calls = []
 

@@ -67,9 +67,12 @@ class Window:
         """Returns a value that is cut along these `places`, and whole along all other axes."""
         if isinstance(atom, Literal):
             return self._recut(atom.val, (), places)
-        arrays = self._values.setdefault(atom, {})
-        if places not in arrays and self._flow.fact(atom).is_data and atom in self._flow.sources:
-            self._compute_data(atom, places)
+        pending = [(atom, places)]  # a recursion would be as deep as a chain of random keys
+        while pending:
+            last = pending.pop()
+            if self._lacks(*last) and (first := self._compute_data(*last)):
+                pending += [last, *first]
+        arrays = self._values[atom]
         if places not in arrays:
             own = () if self._flow.fact(atom).is_data else next(iter(arrays))
             arrays[places] = self._recut(arrays[own], own, places)
@@ -85,15 +88,31 @@ class Window:
                 links = [link for link in node.links if link.length >= self._flow.shortest]
                 self._run_primitive(node.equation, links)
 
-    def _compute_data(self, variable: Var, places: Places) -> None:
-        """Computes data in the window if their equation allows that, and else whole."""
+    def _lacks(self, variable: Var, places: Places) -> bool:
+        """Returns whether these are data that an equation has yet to compute."""
+        is_computed = self._flow.fact(variable).is_data and variable in self._flow.sources
+        return is_computed and places not in self._values.get(variable, ())
+
+    def _compute_data(self, variable: Var, places: Places) -> list[tuple[Var, Places]]:
+        """Computes data in the window if their equation allows that, and else whole. If it needs
+        other data first, it only returns those."""
         equation = self._flow.sources[variable].equation
         if equation.primitive.name == "iota":
             self.write(variable, places, self._positions(equation, places))
-        elif places and (links := links_to(equation, variable, places)):
+        elif (links := links_to(equation, variable, places)) is not None:
+            reads = self._reads(Node(equation, links))
+            if first := [(v, at) for v, at in reads if isinstance(v, Var) and self._lacks(v, at)]:
+                return first
             self._run_primitive(equation, links)
-        elif () not in self._values[variable]:
-            self._run_primitive(equation, [])
+        elif self._lacks(variable, ()):
+            return [(variable, ())]
+        else:
+            self.write(variable, places, self._recut(self._values[variable][()], (), places))
+        return []
+
+    def _reads(self, node: Node) -> list[tuple[Atom, Places]]:
+        operands = enumerate(node.equation.invars)
+        return [(atom, self._flow.long(node.of_operand(number))) for number, atom in operands]
 
     def _positions(self, iota: JaxprEqn, places: Places) -> jax.Array:
         sizes = iota.params["shape"]
@@ -111,10 +130,7 @@ class Window:
     def _run_primitive(self, equation: JaxprEqn, links: Sequence[Link]) -> None:
         node = Node(equation, links)
         long = self._flow.long
-        operands = [
-            self.read(operand, long(node.of_operand(number)))
-            for number, operand in enumerate(equation.invars)
-        ]
+        operands = [self.read(*each) for each in self._reads(node)]
         for link in links:
             equation = equation.replace(params=self._parameters(equation, link))
         with jax_internals.traced_like(equation, jax.sharding.get_abstract_mesh()):
