@@ -94,6 +94,15 @@ def test_a_step_that_would_save_nothing_keeps_its_program(head, form):
     assert step.lower(*arguments).as_text() == before
 
 
+def test_the_patches_of_an_image_are_no_padding(capsys):
+    def loss(w, images):
+        patches = images.reshape(8, 8, 4, 8, 4).swapaxes(2, 3).reshape(8, 64, 16)
+        return jnp.tanh(patches @ w).mean(), ()
+
+    step_of(loss)(jnp.eye(16), np.ones((8, 32, 32), np.float32))
+    assert SKIPS not in capsys.readouterr().err
+
+
 PLANS = [
     {"mesh": {"data": 2, "fsdp": 2}, "remat": "full"},
     {"mesh": {"data": 4}},

@@ -19,6 +19,7 @@ from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Split, shape_of_part
 from research.parallel.dimensions.steps import Part, Program, Value, all_steps
 from research.parallel.dimensions.tokens import find_tokens
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import (
     SOFTMAX,
     Nesting,
@@ -37,6 +38,8 @@ LENGTHS = range(32, 4096 + 1)
 """The numbers of tokens that are worth a proof. Its masks have the square of that many entries."""
 EIGHTHS = 6, 4, 2, 1
 """The lengths of the windows, in eighths of the example. Each one is compiled."""
+LEAST_CUT = 0.5
+"""Share of the multiplications that must shrink with the window."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +75,7 @@ class Example:
         pairs = zip(program.jaxpr.invars, parts.inputs, strict=False)
         batch = [variable for variable, value in pairs if isinstance(value.form, Split)]
         tokens = find_tokens(program.jaxpr, batch)
-        if tokens is None or tokens.share < 0.5 or tokens.length not in LENGTHS:
+        if tokens is None or tokens.share < LEAST_CUT or tokens.length not in LENGTHS:
             return None
 
         def described(variable: Var) -> Input:
@@ -88,6 +91,11 @@ class Example:
             # A shift drops a few tokens, and the shortest window must still have some.
             flow = flow_of(program, inputs, shortest=tokens.length - tokens.length // 16)
         except NoWindow:
+            return None
+        # `find_tokens` also follows axes that no window cuts, as from an image to its patches.
+        equations = flow.traced.equations
+        cut = [each for each in equations if any(flow.long(flow.places(x)) for x in each.invars)]
+        if sum(map(work_of, cut)) < LEAST_CUT * sum(map(work_of, equations)):
             return None
         return cls(flow, tokens.length)
 
