@@ -100,11 +100,16 @@ def _other_settings(
     resolved = before_choice(prepare(first, secret=load_secret(folder)).experiment)
     resolved = with_privacy_of(given, resolved, "epsilon", "delta")
 
+    first_given = read_json(folder.path / "identity.json").get("given", {})
+    first_rules = first_given.get("sharding", {}).get("rules", ())
+
     def differences(stored: Experiment) -> list[str]:
         compared = resolved
+        if {*given.sharding.rules} == {*first_rules}:  # the run has added those that it derived
+            compared = compared.replace({"sharding.rules": stored.sharding.rules})
         # A resume plans the noise for the rest of the budget, which no new start can repeat.
         if noise_of(given) is None and noise_of(stored) != noise_of(earliest):
-            compared = with_privacy_of(stored, resolved, "noise_multiplier")
+            compared = with_privacy_of(stored, compared, "noise_multiplier")
         return _differences(compared.to_json(), stored.to_json())
 
     return min(map(differences, versions), key=len)

@@ -121,6 +121,23 @@ def test_a_repeated_command_applies_a_change_or_refuses_it(tmp_path, monkeypatch
     assert run.read("config")["run"]["log_every"] == 7
 
 
+def test_derived_rules_are_no_other_settings(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rows = "".join(f"{number % 7},{number % 3},{number % 2}\n" for number in range(40))
+    Path("pumps.csv").write_text("age,load,broken\n" + rows)
+    forget_modules()
+    Path("pumps.py").write_text(OWN_MODEL)
+    words = ["train", "pumps.py", "--run.directory", "run", "--resume"]
+    assert main([*words, "--mesh.tensor", "2"]) == 0
+    assert RunFolder(Path("run")).read("config")["sharding"]["rules"]
+    assert main(["resume", "run", "--run.steps", "2", "--optimizer.learning-rate", "0.5"]) == 0
+    forget_modules()
+    Path("pumps.py").write_text(
+        OWN_MODEL.replace("tensorboard=False", "tensorboard=False, log_every=7")
+    )
+    assert main([*words, "--run.steps", "3"]) == 0
+
+
 def test_resume_needs_a_folder(mistake):
     assert "add --run.directory RUN" in mistake("train", "digits", "--resume")
 
