@@ -71,7 +71,9 @@ class Links:
         if to_next and neighbors < devices:  # one adapter carries the whole message
             neighbors = 1
         links = self._hardware.across_hosts(devices, neighbors, to_all)
-        return _Route(self._rates.network * links, latency=devices * self._rates.hop)
+        # Virtual devices share their cores, so a message waits for the threads of all groups.
+        hops = math.prod(sizes.values()) if self._hardware.is_cpu else devices
+        return _Route(self._rates.network * links, latency=hops * self._rates.hop)
 
     def _neighbors(self, sizes: Mapping[str, int], axes: tuple[str, ...]) -> int:
         """Returns how many of the devices along these `axes` share a host."""
