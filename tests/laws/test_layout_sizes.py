@@ -86,7 +86,7 @@ def test_replicas_for_an_algorithm_of_one_model_are_refused() -> None:
 def test_layers_that_do_not_divide_over_stages_are_named() -> None:
     case, mesh = deep("gpt2"), MeshConfig(stage=4, data=2)
     six = case.with_model(layers=6)
-    with pytest.raises(UserError, match="too few blocks, 6, for stage 4 × 2 rounds = 8: use 8"):
+    with pytest.raises(UserError, match="has 6 blocks, too few for 4 stages × 2 rounds: use 8"):
         Run(six, mesh, microbatches=4, pipeline=PipelineConfig("interleaved", 2))
     with pytest.raises(UserError, match="2 microbatches are fewer than the 4 stages"):
         Run(case, mesh, microbatches=2)

@@ -167,7 +167,8 @@ MIXING = {
 
 class Mixes(nnx.Module):
     def __init__(self, rngs, kind):
-        self.norm = nnx.BatchNorm(8, momentum=0.5, rngs=rngs)
+        if kind in ("BatchNorm", "statistics that it reads"):
+            self.norm = nnx.BatchNorm(8, momentum=0.5, rngs=rngs)
         self.linear = nnx.Linear(8, 8, rngs=rngs)
         self.kind = kind
 

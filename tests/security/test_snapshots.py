@@ -67,7 +67,7 @@ def test_snapshots_that_others_could_change_are_ignored(tmp_path: Path, place: s
 
 
 @as_root
-def test_nothing_is_written_into_a_folder_of_another_user(tmp_path: Path, memory: Path) -> None:
+def test_nothing_is_written_into_a_folder_of_another_user(tmp_path, memory, capsys):
     """Also not through a link, with which a stranger could choose where files are replaced."""
     target = tmp_path / "home"
     target.mkdir()
@@ -75,12 +75,11 @@ def test_nothing_is_written_into_a_folder_of_another_user(tmp_path: Path, memory
         path = memory / name
         path.mkdir() if name == "folder" else path.symlink_to(target)
         os.chown(path, STRANGER, STRANGER, follow_symlinks=False)
-        warnings: list[str] = []
         writer = Snapshots(path, "identity", 5)
         for step in (5, 10):
-            writer.save(step, {"kernel": np.ones(8, np.float32)}, warnings.append)
+            writer.save(step, {"kernel": np.ones(8, np.float32)})
         assert not list(path.iterdir())
-        assert len(warnings) == 1 and "belongs to another user" in warnings[0]
+        assert capsys.readouterr().err.count("belongs to another user") == 1
 
 
 def test_a_copied_run_folder_has_its_own_snapshots(
