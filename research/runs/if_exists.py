@@ -55,7 +55,7 @@ def as_repeated(
     # Usually nothing has changed, which shows without reading the data.
     first_given = read_json(folder.path / "identity.json").get("given", {})
     may_have_changed = _differences(with_absolute_paths(given).to_json(), first_given)
-    if may_have_changed and (found := _other_settings(given, prepare, saved, folder)):
+    if may_have_changed and (found := _other_settings(given, first_given, prepare, saved, folder)):
         raise UserError(
             f"{given.run.directory} holds a run with other settings, {listed(found, 4)}: {fix}"
         )
@@ -68,7 +68,11 @@ def as_repeated(
 
 
 def _other_settings(
-    given: Experiment, prepare: Callable[..., RunSetup], saved: Experiment, folder: RunFolder
+    given: Experiment,
+    first_given: Json,
+    prepare: Callable[..., RunSetup],
+    saved: Experiment,
+    folder: RunFolder,
 ) -> list[str]:
     """Returns the `_differences` from the nearest settings that the run has had."""
     steps = [entry["before"] - 1 for entry in folder.earlier_configs()]
@@ -100,7 +104,6 @@ def _other_settings(
     resolved = before_choice(prepare(first, secret=load_secret(folder)).experiment)
     resolved = with_privacy_of(given, resolved, "epsilon", "delta")
 
-    first_given = read_json(folder.path / "identity.json").get("given", {})
     first_rules = first_given.get("sharding", {}).get("rules", ())
 
     def differences(stored: Experiment) -> list[str]:
