@@ -101,7 +101,8 @@ def _copied_examples(sources: list[Any]) -> list[Copies]:
         if is_copy.any() and parts[0].ndim == 2:  # whole examples, which can be equal by chance
             is_copy &= originals_of([np.concatenate(train + parts)])[len(trained) :] < len(trained)
         # A sample of the training examples has only a part of the originals.
-        distinct, size = len(np.unique(hashes[is_copy])), size_of(sources[0]) or 0
+        distinct = len(np.unique(hashes[is_copy]))
+        size = size_of(sources[0]) or 0
         unseen = distinct * max(size / len(trained) - 1, 0) if distinct > 2 else 0.0
         found.append(Copies(int(is_copy.sum()), len(hashes), "examples", unseen))
     return found

@@ -63,7 +63,7 @@ ADAM = "adam"
 
 
 class _Known(NamedTuple):
-    """What the optimizer that is running knows about its parameters."""
+    """The known facts about the parameters of the running optimizer."""
 
     forms: Mapping[str, str] = {}
     ranks: Mapping[tuple[Any, ...], int] = {}

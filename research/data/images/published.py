@@ -223,7 +223,8 @@ class ImagesConfig:
 
     def load(self) -> Dataset:
         """Returns the images. Raises UserError if they are not available or damaged."""
-        images, inputs = _READERS[self.name](), INPUTS[self.name]
+        images = _READERS[self.name]()
+        inputs = INPUTS[self.name]
         splits = images.splits
         if not self.hold_out:
             training = np.concatenate(splits[:2])

@@ -221,7 +221,9 @@ class ChatConfig:
         Adds to the `account` and to `dropped`."""
         names = self.client, self.person
         fields, read = dict[str, None](), {*names}
-        content, chats, files = hashlib.sha256(), list[Chat](), found.clients()
+        content = hashlib.sha256()
+        chats: list[Chat] = []
+        files = found.clients()
         for split, paths in found.by_split().items():
             own = []
             content.update(b"" if split == "train" else split.encode())

@@ -39,11 +39,11 @@ class Budget(NamedTuple):
 
 
 class Padding(Enum):
-    """What a loss does with the tokens that reach no result."""
+    """A loss's treatment of the tokens that reach no result."""
 
     COMPUTED = "computed"
     PROBED = "probed"
-    """It only reports their share, in a trace that never runs as a whole."""
+    """The loss only reports the share of such tokens, in a trace that never runs as a whole."""
     AT_END = "skipped at the end"
     AT_BOTH_SIDES = "skipped at both sides"
 

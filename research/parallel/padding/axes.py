@@ -72,7 +72,7 @@ class Link(NamedTuple):
 
 
 class Input(NamedTuple):
-    """What a program knows about one of its inputs."""
+    """The known facts about one input of a program."""
 
     places: Places = ()
     is_data: bool = False

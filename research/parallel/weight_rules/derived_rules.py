@@ -116,7 +116,7 @@ def _tensor_dimensions(
 
 
 class Use(NamedTuple):
-    """What the program says about the dimension in which `fsdp` may split a weight."""
+    """The program's use of a weight, which tells the dimension that `fsdp` may split."""
 
     window: tuple[int, ...]
     """The dimensions that must stay whole, counted from the end."""

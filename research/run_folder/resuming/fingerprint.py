@@ -194,7 +194,7 @@ class _Value:
     wiring: str = ""
     equation: JaxprEqn | None = None
     array: np.ndarray | None = None
-    """Its values, if it is a large constant."""
+    """The values of a large constant."""
 
 
 def _follow(jaxpr: Jaxpr, constants: Sequence[_Value], inputs: Sequence[_Value]) -> list[_Value]:

@@ -202,7 +202,9 @@ def with_privacy(experiment: Experiment, **settings: float) -> Experiment:
 def _noise_for_rest(
     account: Account, saved: Experiment, changed: Experiment, folder: RunFolder
 ) -> float | None:
-    old, new, branches = privacy_of(saved), privacy_of(changed), _load(folder)
+    old = privacy_of(saved)
+    new = privacy_of(changed)
+    branches = _load(folder)
     step, size = max(complete_steps(folder.checkpoints), default=0), account.steps_per_round
     if step >= changed.run.steps or not all(hasattr(p, "noise_multiplier") for p in (old, new)):
         return None

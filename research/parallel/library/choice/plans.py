@@ -18,7 +18,7 @@ LARGEST_TENSOR = 16
 REMATS = None, "dots", "narrow_dots", "attention_output", "full"
 """The values of `remat` among which a plan chooses."""
 OFFLOADS: tuple[Offload | None, ...] = None, "optimizer", "all"
-"""Those of `offload`. A later one is tried only if no plan with an earlier one fits."""
+"""The values of `offload`. A later one is tried only if no plan with an earlier one fits."""
 
 
 class Plan(NamedTuple):
