@@ -9,7 +9,7 @@ document. The tokens of a document follow each other.
 """
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Annotated, Any, ClassVar, NamedTuple
 
@@ -99,8 +99,6 @@ class Call(NamedTuple):
     dropout_rate: jax.Array | None = None  # [] in the place of the model's rate
     collector: "Collector | None" = None
     axis_names: set[str] | None = None  # receives those that the model's constraints use
-    # While a run looks for the cause of a NaN, it receives each condition [] that a model checks.
-    on_check: Callable[[jax.Array, str], None] | None = None
 
 
 CALL = Scoped(Call())

@@ -1,8 +1,7 @@
 """Checks in every call what PyTorch checks: the model's own guards, and the range of indices.
 
-Outside of a compiled step, a failed check raises UserError. A compiled step cannot raise without a
-callback, which a pipeline would also call with its dummy values. So the result becomes NaN there,
-and a run stops before it saves that. It then repeats the call with callbacks, to get the message.
+Outside of a compiled step, a failed check raises UserError. In a compiled step, the result becomes
+NaN, and `model_checks.py` says how the user still gets the message.
 
     embedding(weight, ids)          embedding(weight, checked_index(ids))       NaN in that row
     return loss                     return guarded(loss, holds)                 NaN in all outputs

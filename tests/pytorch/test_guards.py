@@ -1,17 +1,18 @@
-"""Inputs that PyTorch refuses give an error, or NaN in a compiled step. Others train as usual."""
+"""Inputs that PyTorch refuses give an error, or NaN under plain `jit`. Others train as usual."""
 
 import json
 from dataclasses import dataclass
 
 import jax
 import numpy as np
+import optax
 import pytest
 from flax import nnx
 
 import research
 from research.errors import Diverged, UserError
 from research.run_folder.lifecycle import NOT_FINITE
-from research.run_folder.storage.folder import complete_steps
+from research.run_folder.storage.folder import Outcome, complete_steps
 from research.runs.loop import loop
 
 torch = pytest.importorskip("torch")
@@ -117,8 +118,63 @@ def test_a_guard_holds_for_microbatches_on_stages(function):
     expected = module.layers[0].weight.grad
     # Both sides sum a few dozen float32 numbers below 1.
     np.testing.assert_allclose(gradients.layers[0].weight[...], expected, atol=1e-6)
-    loss, gradients = step(model, X, with_label(-1))
-    assert np.isnan(loss) and np.isnan(jax.tree.leaves(gradients)[0]).all()
+    with pytest.raises(UserError, match="refuses its inputs|gets an index"):
+        step(model, X, with_label(-1))
+
+
+def refuses_large_activations(h, labels):
+    if h.abs().max() > 100:
+        raise ValueError("the activations {h} are too large")
+    return h
+
+
+@pytest.mark.parametrize(
+    ("function", "x", "labels", "message", "donated"),
+    [
+        (raises, X, with_label(4), r"labels must be classes\): correct the inputs", ()),
+        (raises, X, LABELS + np.int64(2**32), "beyond 32 bits", (0, 1)),
+        (refuses_large_activations, 1e4 * X, LABELS, "activations {h} are too large", ()),
+        (refuses_large_activations, 1e4 * X, LABELS, "activations {h} are too large", (0, 1)),
+    ],
+    ids=["label", "int64", "activation", "donated"],
+)
+def test_a_step_raises_the_message_and_keeps_its_state(function, x, labels, message, donated):
+    model = research.from_torch(Loss(function), X, LABELS, check=False)
+    optimizer = nnx.Optimizer(model, optax.sgd(0.1), wrt=nnx.Param)
+    losses = []
+
+    @research.jit(mesh={"fsdp": -1}, donate_argnums=donated)
+    def step(model, optimizer, x, labels):
+        loss, gradients = research.value_and_grad(nnx.jit(lambda model: model(x, labels)))(model)
+        optimizer.update(model, gradients)
+        jax.debug.callback(losses.append, loss)
+
+    for _ in range(3):
+        step(model, optimizer, X, LABELS)
+    jax.effects_barrier()
+    assert len(losses) == 3
+    weight = np.array(model.layers[0].weight[...])
+    with pytest.raises(UserError, match=message):
+        step(model, optimizer, x, labels)
+    np.testing.assert_array_equal(model.layers[0].weight[...], weight)
+
+
+def test_an_own_loop_ends_with_the_message_of_a_guard(tmp_path):
+    @research.jit
+    def step(model, batches):
+        def add(total, labels):
+            return total + research.value_and_grad(lambda m: m(X, labels))(nnx.clone(model))[0], ()
+
+        return jax.lax.scan(add, 0.0, batches)[0]
+
+    converted = research.from_torch(Loss(raises), X, LABELS, check=False)
+    opened = research.open_run(tmp_path, steps=4, checkpoint_every=1)
+    with pytest.raises(UserError, match="labels must be classes"), opened as run:
+        model = run.restore_or(lambda: converted)
+        for number in run:
+            run.record(model, loss=step(model, np.stack([LABELS, with_label(2 + number)])))
+    assert max(complete_steps(tmp_path / "checkpoints")) == 2
+    assert "labels must be classes" in Outcome.read(tmp_path).error
 
 
 @pytest.mark.parametrize("reduction", ["mean", "sum", "none"])

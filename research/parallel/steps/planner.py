@@ -36,6 +36,7 @@ from research.parallel.library.options import Example, Options
 from research.parallel.library.placing.step_shardings import Form, StepShardings
 from research.parallel.library.sharded import Sharded
 from research.parallel.library.whole_steps.mesh_step import Flat, Signature, StepPlan
+from research.parallel.library.whole_steps.model_checks import has_checks
 from research.parallel.spmd.layout import constrain_only, path_text
 from research.parallel.spmd.mesh import AXES
 from research.parallel.steps.as_written import (
@@ -144,7 +145,9 @@ class Planner:
                 f"{place}: a gradient from JAX gets no kernels, microbatches, remat, dtype or "
                 "stages: use `research.value_and_grad` or `research.grad` in the step"
             )
-        return planned
+        programs = found.program, *(loss.traced.jaxpr for loss in found.losses.values())
+        plan = replace(planned.plan, has_checks=any(map(has_checks, programs)))
+        return planned._replace(plan=plan)
 
     # Steps with losses --------------------------------------------------------------------------
 

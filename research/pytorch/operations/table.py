@@ -23,7 +23,7 @@ import numpy as np
 from research.base import Tree
 from research.base.scoped import Scoped
 from research.errors import UserError
-from research.models.model import CALL
+from research.parallel.library.whole_steps.model_checks import report_check
 
 Rule = Callable[..., Tree]
 Array = jax.Array
@@ -76,11 +76,10 @@ def require(condition: object, feature: str) -> None:
 def raise_unless(holds: Array, complaint: str) -> None:
     """Raises UserError if any element is false. A trace can only report the condition."""
     problem = f"{RUNNING.now.origin} {complaint}"
-    if not isinstance(holds, jax.core.Tracer):
-        if not np.all(holds):
-            raise UserError(f"{problem}: correct the inputs of this call")
-    elif CALL.now.on_check is not None:
-        CALL.now.on_check(holds.all(), problem)
+    if isinstance(holds, jax.core.Tracer):
+        report_check(holds, problem)
+    elif not np.all(holds):
+        raise UserError(f"{problem}: correct the inputs of this call")
 
 
 def cast(value: Operand, dtype: np.dtype | type) -> Array:

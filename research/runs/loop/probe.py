@@ -40,11 +40,12 @@ from research.learner import Batch, TrainState
 from research.learner.objectives import totals_of
 from research.losses.loss import divisor
 from research.losses.objective import at_step
-from research.models.model import CALL, Extras, Model, inputs_of
+from research.models.model import Extras, Model, inputs_of
 from research.models.stacks.blocks import change_settings, find_blocks, settings_of
 from research.models.wrapping.any_module import forward
 from research.models.wrapping.modes import wrapped_linen
 from research.optimizers.groups import first_match, name_of
+from research.parallel.library.whole_steps.model_checks import ON_CHECK
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import axes_of_dimension, bytes_per_device, path_text
 
@@ -411,7 +412,7 @@ class Probe:
 
         def call(module: Any, batch: Batch) -> None:
             keys = jax.vmap(partial(jax.random.fold_in, learner.key(jnp.int32(step))))
-            with CALL.changed(on_check=on_check):
+            with ON_CHECK(on_check):
                 totals_of(learner.loss, module, batch | {"keys": keys(batch["keys"])}, train=True)
 
         def first_bad_call(seen: list[Any]) -> float:

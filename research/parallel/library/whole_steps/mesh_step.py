@@ -73,6 +73,7 @@ from research.parallel.library.whole_steps.around_loss import (
     advice_to_donate,
     static_positions,
 )
+from research.parallel.library.whole_steps.model_checks import ModelChecks
 from research.parallel.library.whole_steps.padding_probe import Saving, probed_saving
 from research.parallel.library.whole_steps.shortcuts import Shortcuts
 from research.parallel.rewrites.locality.matrix_owners import with_owners
@@ -140,6 +141,8 @@ class StepPlan:
     trace: Callable[[Callable[[Call], Tree], Call], Tree] = _as_it_is
     """`trace(function, call)` runs the user's code, in whatever context the plan needs."""
     may_skip_padding: bool = False
+    has_checks: bool = False
+    """Whether a model in the step checks its inputs, as one from PyTorch does."""
 
     @property
     def mesh(self) -> Mesh:
@@ -170,6 +173,7 @@ class _Prepared(NamedTuple):
     """The sharding of each argument's leaves."""
     padding: Padding | None = None
     """The decision of the first call, if the plan `may_skip_padding`."""
+    checks: ModelChecks | None = None
 
 
 class MeshStep:
@@ -259,7 +263,7 @@ class MeshStep:
         is_in_trace = is_inner(flat.leaves)
         if prepared.plan.may_skip_padding and prepared.padding is None and not is_in_trace:
             prepared = self._known[flat.signature] = self._with_padding(prepared, flat)
-        plan, program, targets, _ = prepared
+        plan, program, targets, *_ = prepared
         self._announce((arguments, named), prepared)
         if is_in_trace:
             call = onto_devices(flat.call(), plan.mesh)
@@ -267,12 +271,25 @@ class MeshStep:
             self._local_arguments(plan.mesh).check(*flat.call())
             moves = map(plan.shardings.needed_by, flat.leaves, targets)
             call = flat.call(self._copies.placed(flat.leaves, moves))
-        result = _on_mesh(plan.mesh, program, call)
+        run = partial(_on_mesh, plan.mesh, program, call)
+        result = self._checked(run, flat, call) if plan.has_checks and not is_in_trace else run()
         is_slow = self._count(flat.signature)
-        # A shortcut counts no slow calls, and forbids a callback in this thread to use `jax.jit`.
-        if program.last_dispatch and not (is_in_trace or is_slow or self._calls_python):
+        # A shortcut neither counts nor checks, and forbids a callback in this thread to use `jit`.
+        needs_full_call = is_in_trace or is_slow or plan.has_checks or self._calls_python
+        if program.last_dispatch and not needs_full_call:
             self._shortcuts.add((arguments, named), call, prepared, program.last_dispatch)
         return restore_static(result) if self._has_static_results else result
+
+    def _checked(self, run: Callable[[], Tree], flat: Flat, call: Call) -> Tree:
+        """Returns `run()`. Raises UserError if the placed `call` fails a check of the model."""
+        prepared = self._known[flat.signature]
+        with mesh_context(prepared.plan.mesh):
+            checks = prepared.checks
+            if checks is None:
+                donated = [self.options.get("donate_argnums"), self.options.get("donate_argnames")]
+                checks = ModelChecks(self.as_written, call, donates=bool(jax.tree.leaves(donated)))
+                self._known[flat.signature] = prepared._replace(checks=checks)
+            return checks.around(run, call, flat.leaves)
 
     def _with_padding(self, prepared: _Prepared, flat: Flat) -> _Prepared:
         """Returns the program that skips padding, if the batch of a first call has enough."""
