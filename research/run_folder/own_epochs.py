@@ -32,7 +32,7 @@ from research.base import Tree
 from research.base.formats import Json
 from research.base.positions import refuse_other_examples
 from research.errors import UserError
-from research.hosts.group.processes import index, on_process_0
+from research.hosts.group.processes import index, is_first, on_process_0
 from research.run_folder.own_loaders import (
     PersistentLoaders,
     set_generators,
@@ -157,6 +157,8 @@ class EpochLoop(OwnLoop):
             may_have_batches = self._cursor.epoch == 0 or self._loader is not None
             self._at_start = self._python_side() if may_have_batches else None
         elif self._cursor.batches:
+            if is_first():
+                self._claims.state.expect(self.recorded)
             self._return_to(self._at_start or self._resumed)
         else:
             self._return_to(self._resumed)

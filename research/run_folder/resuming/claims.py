@@ -69,7 +69,7 @@ class Claims:
         self._start = self._step = step
         self.training = SameTraining(script, length, saved.get("training", {}))
         self.examples = SameExamples(saved.get("examples", {}), step)
-        self._state = SameState(saved.get("passed", ()))
+        self.state = SameState(saved.get("passed", ()))
         self._saved_id: str | None = None  # of a checkpoint whose next step is this one
         self._is_read = True  # whether the arguments of this step are needed
         self.has_calls = bool(saved.get("has_calls"))
@@ -106,7 +106,7 @@ class Claims:
                 arguments = dict[object, Tree](enumerate(call.arguments)) | dict(call.named)
                 self.examples.follow(name, arguments, state=frozenset(map(id, last.leaves)))
                 is_after_save = self._saved_id or self._step == self._start
-                if is_after_save and self._state.follow((call.arguments, call.named), last):
+                if is_after_save and self.state.follow((call.arguments, call.named), last):
                     self._note_next_step({})  # the process may die in this call
 
         def after_call(
@@ -180,8 +180,7 @@ class Claims:
             self.examples.check_start_over(source is Source.DATA or ends_first_epoch)
             if source is Source.DATA:
                 self.examples.check_next(FIX_FOR_DATA)
-            if source is Source.EPOCHS and not ended_epochs:
-                self._state.check()
+            self.state.check()
         # A batch that follows the devices must not stop a job that has lost some of them.
         may_follow = self.training.circumstances.has_other_devices
         if source is Source.STEPS and not may_follow:
@@ -197,14 +196,14 @@ class Claims:
             examples = self.examples.to_json() | {"next": marks}
             self._note_next_step({"training": self.training.to_json(), "examples": examples})
         self._saved_id = None
-        self._state = SameState()
+        self.state = SameState()
         self._is_read = self.examples.is_read(self._step)
 
     def _note_next_step(self, after: Json) -> None:
         """Stores what the step after the last checkpoint has shown so far."""
         if not (self._saved_id and is_first()):
             return
-        after = after | {"passed": sorted(self._state.passed)}
+        after = after | {"passed": sorted(self.state.passed)}
         # The checkpoint before is still needed, since this one may be incomplete.
         kept = [pair for pair in self._next_steps.items() if pair[0] != self._saved_id][-1:]
         self._next_steps = dict(kept) | {self._saved_id: json.loads(json.dumps(after))}

@@ -85,14 +85,14 @@ def are_other_examples(stored: Json, marks: Marks) -> bool:
 def examples_in(batch: Tree) -> Iterator[str]:
     """Yields a digest of each example of a batch, which has a row of each of its arrays."""
     with suppress(TypeError):  # an object whose content is unknown
-        for rows in zip(*map(_on_host, jax.tree.leaves(batch)), strict=False):
+        for rows in zip(*map(on_host, jax.tree.leaves(batch)), strict=False):
             yield digest_of_example([_sample(np.asarray(row)) for row in rows]).hex()[:12]
 
 
 def mark_of(leaf: Tree) -> Mark:
     """Returns the mark of one array or text. Raises TypeError if its content cannot be read."""
     has_keys = isinstance(leaf, jax.Array) and is_key(leaf)
-    array = _on_host(leaf)
+    array = on_host(leaf)
     has_keys |= array.dtype == np.uint32 and array.shape == (2,)  # of `jax.random.PRNGKey`
     whole, first_row = _sample(array), _sample(array[:1])
     return Mark(
@@ -104,7 +104,8 @@ def mark_of(leaf: Tree) -> Mark:
     )
 
 
-def _on_host(leaf: Tree) -> np.ndarray:
+def on_host(leaf: Tree) -> np.ndarray:
+    """Returns an array, or this process's first shard. Raises TypeError if it cannot be read."""
     if isinstance(leaf, jax.Array):
         is_here = not isinstance(leaf, jax.core.Tracer) and not leaf.is_deleted()
         if not is_here or not leaf.sharding.addressable_devices:
