@@ -97,6 +97,7 @@ from research.models.classifiers import (
     ViTConfig,
 )
 from research.models.huggingface.classifiers import read_classifier
+from research.models.huggingface.config_json import NoPort
 from research.models.huggingface.families import FAMILIES, read_config
 from research.models.huggingface.hub import check_preprocessing, find_model
 from research.models.huggingface.tensors import read_json
@@ -200,18 +201,22 @@ class HuggingFace:
                 "Face Hub, such as hf:openai-community/gpt2"
             )
 
-    def config(self) -> ModelConfig:
+    def config(self, classifies: bool = False) -> ModelConfig:
         """Returns the form of the model: its port, or else a config that converts it from PyTorch.
-        Raises UserError if there is no such model."""
+        No ported language model `classifies` texts. Raises UserError if there is no such model."""
         folder = find_model(self.place, weights=False)
-        if (classifier := read_classifier(folder)) is not None:
-            if isinstance(classifier.config, ImageClassifierConfig) and classifier.architecture:
-                check_preprocessing(self.place)
-            return classifier.config
         path = folder / "config.json"
         description = read_json(path)
-        if str(description.get("model_type")) in FAMILIES:
-            return read_config(description, path)[1]
+        try:
+            if (classifier := read_classifier(folder)) is not None:
+                if isinstance(classifier.config, ImageClassifierConfig) and classifier.architecture:
+                    check_preprocessing(self.place)
+                return classifier.config
+            if str(description.get("model_type")) in FAMILIES and not classifies:
+                return read_config(description, path)[1]
+        except NoPort:
+            if "architecture" in description:  # the models of timm are not converted
+                raise
         return converted_config(folder)
 
     def build(self, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
@@ -477,7 +482,7 @@ class Experiment:
 
     def _take_apart(self, model: HuggingFace) -> None:
         """Sets form, initial weights and tokenizer of a pretrained model."""
-        object.__setattr__(self, "model", model.config())
+        object.__setattr__(self, "model", model.config(isinstance(self.data, LabeledTextConfig)))
         if isinstance(self.data, TextConfig | ChatConfig):  # others have their own tokenizer
             object.__setattr__(self, "data", replace(self.data, tokenizer=model.place))
         if not Path(str(self.run.initialize_from).rsplit("@", 1)[0], "checkpoints").is_dir():

@@ -152,6 +152,31 @@ def test_a_classifier_of_pairs_exports_its_head(tmp_path):
     assert_exports(run, auto_class, inputs, expected, num_labels=3)
 
 
+@pytest.mark.parametrize(
+    "config",
+    [
+        transformers.LlamaConfig(**SIZES, intermediate_size=16, initializer_range=0.2),
+        transformers.BertConfig(**SIZES, intermediate_size=16, hidden_act="relu"),
+    ],
+    ids=["a task", "a setting"],
+)
+def test_a_ported_family_is_converted_for_what_its_port_lacks(config, tmp_path):
+    publish(tmp_path / "base", config, transformers.AutoModel)
+    texts = sentences(40)
+    rows = [f"{text},{row % 3}" for row, text in enumerate(texts)]
+    (tmp_path / "texts.csv").write_text("\n".join(["text,label", *rows]))
+    run = train(
+        tmp_path,
+        *("--data", "labeled-text", "--data.path", tmp_path / "texts.csv", "--data.batch", 8),
+        *("--data.inputs", "text", "--data.target", "label", "--data.context", 12),
+    )
+    command("export", run, "--to", tmp_path / "tuned")
+    tuned = transformers.AutoModelForSequenceClassification.from_pretrained(tmp_path / "tuned")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "tuned")
+    inputs = tokenizer(texts[:4], padding=True, return_tensors="np")
+    assert_close(logits_of(tuned, **inputs), research.load(run).model(inputs["input_ids"]))
+
+
 def test_a_classifier_of_images_keeps_its_preprocessing_and_its_statistics(tmp_path):
     config = transformers.RegNetConfig(
         embedding_size=8, hidden_sizes=[8], depths=[1], groups_width=8, num_labels=5
@@ -192,6 +217,20 @@ def built(folder, config, **changes):
 def test_a_model_that_would_mix_documents_reads_none(tmp_path):
     config = transformers.MptConfig(vocab_size=32, d_model=16, n_layers=1, n_heads=2)
     assert not built(tmp_path, config).separates_documents
+
+
+def test_bloom_has_the_logits_and_the_gradients_of_its_own_activation(tmp_path):
+    config = transformers.BloomConfig(vocab_size=32, hidden_size=16, n_layer=1, n_head=2)
+    model = built(tmp_path, config)
+    module = model.network.to_torch(LanguageModel.from_config(config))
+    logits = module(torch.tensor(TOKENS).long()).logits
+    logits.square().mean().backward()
+    assert_close(model(TOKENS), logits.detach())
+    gradients = nnx.jit(nnx.grad(lambda model: (model(TOKENS) ** 2).mean()))(model)
+    actual = gradients.network.transformer.h[0].mlp.dense_h_to_4h.weight[...]
+    expected = module.transformer.h[0].mlp.dense_h_to_4h.weight.grad
+    # Both sides sum a few hundred float32 numbers, relative to the largest gradient.
+    np.testing.assert_allclose(actual, expected, atol=1e-4 * float(expected.abs().max()))
 
 
 def test_no_kernel_is_fetched_for_a_setting(tmp_path):

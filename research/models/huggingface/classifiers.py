@@ -181,6 +181,7 @@ def read_preprocessing(folder: Path) -> dict[str, Any]:
     for step in ("do_flip_channel_order", "rescale_offset", "include_top", "do_pad"):
         pixels.require(step, False)
     pixels.require("do_rescale", True)
+    pixels.require("rescale_factor", 1 / 255)
     settings = _preprocessing(pixels, 224, crop=pixels.get("crop_pct"), resample=3)
     if pixels.get("do_center_crop") and (cropped := pixels.get("crop_size")):
         height = cropped.get("height") if isinstance(cropped, dict) else cropped

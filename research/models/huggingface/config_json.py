@@ -12,6 +12,10 @@ from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY
 from research.models.decoder.transformer import TransformerConfig
 
 
+class NoPort(UserError):
+    """A valid setting that our own modules lack."""
+
+
 class Settings:
     """Values by name. Errors contain the path of the file."""
 
@@ -42,7 +46,7 @@ class Settings:
         """Returns the value, which must be one of `allowed`. The first one is the default."""
         value = self.get(key, allowed[0])
         if value not in allowed:
-            raise UserError(
+            raise NoPort(
                 f"{self.path} has {key} {value}, but Reigen supports only "
                 f"{', '.join(map(str, dict.fromkeys(allowed)))}: use another model"
             )
@@ -69,7 +73,7 @@ def rotary_fields(rope: Settings | None, theta: float) -> dict[str, Any]:
         return {"positions": "rotary", "rope_theta": theta}
     kind = rope.get("rope_type", rope.get("type", "default"))
     if kind not in ("default", "linear", "llama3") or rope.number("partial_rotary_factor", 1) != 1:
-        raise UserError(
+        raise NoPort(
             f"{rope.path} has rotary positions of type {rope.values}, but our transformer supports "
             "only default, linear and llama3, over all of head_dim"
         )

@@ -7,9 +7,8 @@ all tokens. The outputs of attention and MLP are normalized, too.
 from collections.abc import Iterator
 from typing import Any
 
-from research.errors import UserError
 from research.models.decoder.transformer import TransformerConfig
-from research.models.huggingface.config_json import Settings, rotary_fields, rotary_object
+from research.models.huggingface.config_json import NoPort, Settings, rotary_fields, rotary_object
 from research.models.huggingface.llama import (
     attention_tensors,
     mlp_tensors,
@@ -44,7 +43,7 @@ def read(settings: Settings) -> TransformerConfig:
         rotary = rotary_fields(ropes.inner(FULL), 1e6)
         local = rotary_fields(ropes.inner(LOCAL), 1e4)
         if local.get("rope_factor", 1) != 1:
-            raise UserError(f"{settings.path} scales the rotary positions of local layers")
+            raise NoPort(f"{settings.path} scales the rotary positions of local layers")
         local_theta = local["rope_theta"]
     else:  # written by version 4 of transformers
         rotary = rotary_fields(settings.inner("rope_scaling"), settings.number("rope_theta", 1e6))
@@ -72,7 +71,7 @@ def _period(settings: Settings) -> int:
     # If no layer attends to all tokens, any period above the number of layers says so.
     period = types.index(FULL) + 1 if FULL in types else len(types) + 1
     if types != _layer_types(len(types), period):
-        raise UserError(
+        raise NoPort(
             f"{settings.path} has layer_types {types}, but our transformer supports only full "
             "attention in every p-th layer"
         )

@@ -3,9 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
-from research.errors import UserError
 from research.models.decoder.transformer import TransformerConfig
-from research.models.huggingface.config_json import Settings
+from research.models.huggingface.config_json import NoPort, Settings
 from research.models.huggingface.llama import (
     attention_tensors,
     norm_tensors,
@@ -21,7 +20,7 @@ def read(settings: Settings) -> TransformerConfig:
     window = settings.get("sliding_window")
     experts_per_token = settings.positive_int("num_experts_per_tok", 2)
     if experts_per_token == 1:
-        raise UserError(
+        raise NoPort(
             f"{settings.path} has num_experts_per_tok 1, which gives the only expert of a token "
             "the weight 1. Our transformer uses its probability instead, and needs 2 or more"
         )

@@ -184,6 +184,9 @@ def _for_training(module: transformers.PreTrainedModel) -> transformers.PreTrain
     for layer in module.modules():
         if isinstance(layer, torch.nn.modules.batchnorm._BatchNorm):
             layer.eval()
+        # BLOOM writes the derivative of this function by hand, in an `autograd.Function`.
+        if type(getattr(layer, "gelu_impl", None)).__name__ == "BloomGelu":
+            layer.gelu_impl = torch.nn.GELU(approximate="tanh")
     return module
 
 

@@ -90,7 +90,7 @@ def converted_config(folder: Path) -> ConvertedTextConfig | ConvertedImageConfig
     description = Settings(read_json(path), path)
     description.require("quantization_config", None)
     family = str(description.get("model_type"))
-    require_pytorch(f"the family {family} has no port, so it")
+    require_pytorch(f"this model of the family {family} has no port, so it")
     from research.pytorch.hub.architecture import TASKS
 
     # The data decide the classes, and those of ImageNet would fill the run's config.

@@ -1,5 +1,6 @@
 """Gives a model the inputs of its pretraining: the same scales, categories, pixels or tokens."""
 
+from contextlib import suppress
 from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -32,6 +33,7 @@ from research.learner import ModelConfig
 from research.models import huggingface
 from research.models.classifiers import BertConfig, ImageClassifierConfig
 from research.models.huggingface.classifiers import read_classifier
+from research.models.huggingface.config_json import NoPort
 from research.pytorch.hub.configs import ConvertedTextConfig
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, complete_steps, read_json
@@ -131,8 +133,9 @@ def check_tokenizer(place: str, data: Dataset) -> None:
     if kind == "huggingface":
         source = huggingface.find_model(place)
         has_images = len(data.specification.shape) > 1
-        if has_images or read_classifier(source) is not None:
-            return
+        with suppress(NoPort):
+            if has_images or read_classifier(source) is not None:
+                return
         inputs = data.schema and data.schema.any_inputs
         tokenizer = tokenizer_of(inputs) if isinstance(inputs, TextInputs) else data.tokenizer
         if tokenizer is None:  # such as arrays: only their user knows what the numbers mean
