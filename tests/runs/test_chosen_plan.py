@@ -141,6 +141,17 @@ def test_a_resume_keeps_a_plan_that_fits_only_before_the_rounding(use_devices, m
     assert research.prepare(first.experiment).experiment == first.experiment
 
 
+def test_a_run_chooses_for_the_network_that_it_states():
+    def seconds_of_messages(**settings):
+        experiment = EXPERIMENT.replace({"data.batch": 64} | settings)
+        problem = problem_of(experiment, data_for_shapes(experiment), jax.devices()[0])
+        choice = Choice(problem, Machine.absent(GPUS["h100"], 16))
+        by_data = next(each for each in choice.ranking if each.plan.data == 16)
+        return by_data.parts.communication
+
+    assert seconds_of_messages(**{"sharding.network": 0.1}) > 2 * seconds_of_messages()
+
+
 def test_other_algorithms_are_refused():
     with pytest.raises(UserError, match="chooses for synchronous training .* state the mesh"):
         research.prepare(EXPERIMENT.replace(algorithm="diloco", batch=16))

@@ -33,14 +33,14 @@ Options = dict[str, Any]
 class Compilation:
     """The settings that all programs of one model have in common."""
 
-    deterministic: bool = False
-    """Whether programs for GPUs give the same bits in every run."""
     shard_over_context: bool = False
     """Whether `context` shards the model's weights together with `fsdp`."""
     pipeline: Any = None
     """The model's `Stages`, which have to accept each program in which stages skip passes."""
 
-    def __init__(self) -> None:
+    def __init__(self, deterministic: bool = False) -> None:
+        self.deterministic = deterministic
+        """Whether programs for GPUs give the same bits in every run."""
         self.kernels = KernelChoices()
 
     @contextmanager

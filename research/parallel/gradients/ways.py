@@ -40,7 +40,7 @@ class Mixing(Enum):
     UNSTATED = auto()
     """The user has not stated `independent_examples`, which would allow it."""
     NEVER = auto()
-    """Reigen has chosen the microbatches, or the loss has fixed sizes."""
+    """Reigen has chosen the microbatches."""
 
 
 class Proven(NamedTuple):

@@ -88,10 +88,7 @@ def _machine_for(
     match a list of further batches.
     """
     has_state = arrays and not any(isinstance(leaf, jax.ShapeDtypeStruct) for leaf in arrays)
-    machine = Machine.of(devices, () if has_state else (problem.parameters, problem.others), arrays)
-    if gigabits := problem.settings.network:
-        return machine._replace(hardware=replace(machine.hardware, network=gigabits * 1e9 / 8))
-    return machine
+    return Machine.of(devices, () if has_state else (problem.parameters, problem.others), arrays)
 
 
 def _digest_of(problem: Problem, devices: Sequence[jax.Device], is_timed: bool) -> str:

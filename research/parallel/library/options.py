@@ -77,7 +77,9 @@ class Options:
     remat: str | bool | None
     dtype: Literal["bfloat16", "float8"] | type | None
     kernels: bool
+    max_logits: int | None
     bfloat16_attention: bool
+    deterministic: bool
     schedule: str | Order
     rounds: int
     recompute: bool
@@ -120,7 +122,9 @@ class Options:
             remat=self._policy if self.memory_gb is None else "full",
             dtype="bfloat16" if self.dtype is jnp.bfloat16 else self.dtype,  # type: ignore[arg-type]
             kernels=self.kernels,
+            max_logits=self.max_logits,
             bfloat16_attention=self.bfloat16_attention,
+            deterministic=self.deterministic,
             pipeline=PipelineConfig(
                 schedule, self.rounds, self.blocks, self.recompute, self.skip_idle
             ),

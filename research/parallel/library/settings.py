@@ -43,6 +43,8 @@ class Settings:
     memory_gb: float | None = None
     network: float | None = None
     shard_over_context: bool = False
+    max_logits: int | None = MAX_LOGITS
+    deterministic: bool = False
     offload: Offload | None = None
     is_chosen: bool = False
     """Whether Reigen has chosen the mesh, and so has weighed what it leaves replicated."""
@@ -56,6 +58,7 @@ class Settings:
             check_choice("schedule", self.pipeline.schedule, [*ORDERS])
         check_choice("independent_examples", self.independent_examples, [None, True, False])
         check_choice("shard_over_context", self.shard_over_context, [False, True])
+        check_choice("deterministic", self.deterministic, [False, True])
         if ByLayer.of(self.remat) is None:
             if isinstance(self.remat, str) and ":" in self.remat:
                 raise UserError(
@@ -71,8 +74,12 @@ class Settings:
         for name, size in ("memory_gb", self.memory_gb), ("network", self.network):
             if size is not None and not (isinstance(size, int | float) and size > 0):
                 raise UserError(f"{name} must be a number above 0, but is {size!r}")
-        if not isinstance(self.microbatches, int) or self.microbatches < 1:
-            raise UserError(f"microbatches must be 1 or more, but is {self.microbatches!r}")
+        counts = {"microbatches": self.microbatches}
+        if self.max_logits is not None:
+            counts["max_logits"] = self.max_logits
+        for name, count in counts.items():
+            if not isinstance(count, int) or count < 1:
+                raise UserError(f"{name} must be 1 or more, but is {count!r}")
         if self.mesh.shape["context"] > 1 and not self.kernels:
             raise UserError(
                 "`context` splits attention by our kernel, which kernels=False switches off: "
@@ -102,8 +109,7 @@ class Settings:
             float8=self.dtype == "float8",
             attention=self.kernels,
             experts=self.kernels,
-            max_logits=MAX_LOGITS if self.kernels else None,
-            center_head=self.kernels,
+            max_logits=self.max_logits if self.kernels else None,
             has_remat=all_among(self.remat, REPEATS_SCORES),
             bfloat16_attention=self.bfloat16_attention,
             is_chosen=self.is_chosen,

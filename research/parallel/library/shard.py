@@ -18,6 +18,7 @@ from research.parallel.library.losses.user_loss import KEY_NAMES
 from research.parallel.library.options import ANY_ZERO, Example, Options
 from research.parallel.library.sharded import Sharded
 from research.parallel.pipelines.orders import Order
+from research.parallel.rewrites.logits import MAX_LOGITS
 from research.parallel.rewrites.offload import Offload
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.layout import Axes
@@ -38,7 +39,9 @@ def shard(
     remat: str | bool | None = None,
     dtype: Literal["bfloat16", "float8"] | type | None = None,
     kernels: bool = True,
+    max_logits: int | None = MAX_LOGITS,
     bfloat16_attention: bool = False,
+    deterministic: bool = False,
     schedule: str | Order = "1f1b",
     rounds: int = 2,
     recompute: bool = False,
@@ -96,8 +99,12 @@ def shard(
             The parameters keep their own dtype. By default, the model computes as you wrote it.
         kernels: whether Reigen may use its kernels for attention, for the experts of an MoE, and
             for a large LM head.
+        max_logits: the largest number of logits that a device holds at once. If a batch has more,
+            the LM head and its loss run for one chunk of tokens at a time. None switches that off.
         bfloat16_attention: whether to round float32 attention to bfloat16 on GPUs and TPUs, so that
             it can use flash attention. The scores and the softmax stay in float32.
+        deterministic: whether GPUs use only deterministic operations, so that a repeated step gives
+            the same bits. It can be slower, and needs `research.jit` or `Sharded.jit`.
         schedule: the pipeline schedule: `gpipe`, `1f1b`, `interleaved`, `zb-h1` or `zb-v`, or your
             own function that yields the actions of a stage.
         rounds: the number of chunks of layers on each pipeline stage, for `interleaved`.

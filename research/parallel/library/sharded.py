@@ -163,7 +163,7 @@ class Sharded:
                 warn_of_cost(warning)
 
         # Put the passes together.
-        self._compilation = Compilation()
+        self._compilation = Compilation(settings.deterministic)
         self._compilation.shard_over_context = settings.shard_over_context
         self._compilation.pipeline = _stages(blocks, settings)
         self._blocks = blocks
@@ -224,8 +224,7 @@ class Sharded:
         )
 
     def _mixing(self) -> Mixing:
-        # A traced loss has fixed sizes, so no microbatch can stand for the batch.
-        if self._settings.keeps_results or self._loss.is_traced:
+        if self._settings.keeps_results:
             return Mixing.NEVER
         return Mixing.ACCEPTED if self._settings.independent_examples else Mixing.UNSTATED
 

@@ -33,8 +33,6 @@ class RewriteSettings(NamedTuple):
     experts: bool
     max_logits: int | None
     """Number of logits on a device above which the LM head runs in chunks (None: never)."""
-    center_head: bool = False
-    """Whether the mean of a large head's rows is subtracted before they are rounded."""
     is_portable: bool = False
     """Whether the program has to run on other devices too, as an export does."""
     bfloat16_attention: bool = False
@@ -66,7 +64,7 @@ def _refs(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
 
 
 def _bfloat16(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
-    return in_bfloat16(notes, settings.center_head) if settings.bfloat16 else None
+    return in_bfloat16(notes) if settings.bfloat16 else None
 
 
 def _float8(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:

@@ -10,7 +10,7 @@ A matmul stays in float32 if it:
 - is the last one before a sine, a cosine or a matrix factorization.
 
 The rows of an output layer can share a mean that is far larger than their differences, as in
-GPT-2. Rounding then biases the loss. So a large head can be centered, with the same result:
+GPT-2. Rounding then biases the loss. So a large head is centered, with the same result:
 
     x @ W      ->      round(x) @ round(W - m) + x · m          m: the mean over the vocabulary
 
@@ -66,7 +66,7 @@ def pinned(function: Callable[..., Tree]) -> Callable[..., Tree]:
     return in_scope
 
 
-def in_bfloat16(notes: list[Note], center_head: bool = False) -> Rewrite:
+def in_bfloat16(notes: list[Note]) -> Rewrite:
     """Returns the rewrite that computes the matmuls and convolutions of float32 in bfloat16."""
     roles_in = RoleFinder()
 
@@ -83,7 +83,7 @@ def in_bfloat16(notes: list[Note], center_head: bool = False) -> Rewrite:
             return None
         notes.append(Note("matmuls in bfloat16", _place(nesting), True))
         multiply: Callable[..., jax.Array] = _rounded
-        if center_head and _is_head(equation, roles):
+        if _is_head(equation, roles):
             notes.append(
                 Note("the LM head is centered before it is rounded", _place(nesting), True)
             )

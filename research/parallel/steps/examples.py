@@ -22,6 +22,7 @@ from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.tokens import find_tokens
 from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.library.losses.undivided_work import LITTLE_WORK
 
 NEARLY_ALL = 0.9
@@ -200,7 +201,7 @@ def _with_companions(program: Jaxpr, first: _Trial, inputs: Sequence[Var]) -> Ex
 
     A bias may have that size by chance. It then puts rows on a second axis of the activations, so
     that these lose their place. The texts of CLIP do that to its scores too, but they divide the
-    work of another tower.
+    work of another tower. A running mean of that size harms no place, but never meets the rows.
     """
     axes = {first.array: first.axis}
     places = first.places
@@ -208,6 +209,8 @@ def _with_companions(program: Jaxpr, first: _Trial, inputs: Sequence[Var]) -> Ex
     propagation = _Guess(first.rows)
     groups: list[list[Var]] = []
     for alike in _by_form([array for array in inputs if array is not first.array]):
+        if len(shape(alike[0])) == 1 and is_float(alike[0]):
+            alike = _meeting_rows(program, alike, places)
         groups += [alike] if len(alike) > TRIALS_OF_A_FORM else [[array] for array in alike]
     for group in groups:
         sizes = dict(enumerate(shape(group[0])))
@@ -222,3 +225,19 @@ def _with_companions(program: Jaxpr, first: _Trial, inputs: Sequence[Var]) -> Ex
             places = new_places
             matmuls = new_matmuls
     return Examples(first.rows, axes)
+
+
+def _meeting_rows(program: Jaxpr, vectors: list[Var], places: Places) -> list[Var]:
+    """Returns the `vectors` whose entries meet the rows one by one, as the targets of a regression
+    do. A bias meets them along another axis."""
+    rows = shape(vectors[0])[0]
+    sources = {vector: {vector} for vector in vectors}
+    meeting: set[Var] = set()
+    for equation in program.eqns:
+        operands = variables(equation.invars)
+        reached = {vector for operand in operands for vector in sources.get(operand, ())}
+        if not places.keys().isdisjoint(operands):
+            meeting |= reached
+        elif reached:
+            sources |= {each: reached for each in equation.outvars if shape(each)[:1] == (rows,)}
+    return [vector for vector in vectors if vector in meeting]

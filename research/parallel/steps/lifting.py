@@ -5,7 +5,8 @@
         return error(apply(weights, x, key), targets)        key, = rest
                                                              ... the traced equations ...
 
-The loss is traced once, and all passes work on that program. So it has fixed sizes.
+The loss is traced once, and all passes work on that program. So it has fixed sizes, unless a twin
+from `twins.py` supplies another one.
 """
 
 import copy
@@ -53,6 +54,12 @@ class Closure(NamedTuple):
     """The argument of the step from which each array follows, if there is one."""
     structures: Sequence[Tree] = ()
     """The tree of each argument. Rules, annotations and lists of frozen layers need its paths."""
+
+
+Run = Callable[[list[Tree], list[Tree], list[Tree]], tuple[jax.Array, Tree]]
+"""The program of a loss, as a function of the flat weights, batch and others."""
+Twin = Callable[[int], "TracedLoss"]
+"""Returns the same loss for this number of examples."""
 
 
 def lifted_loss(weights: Tree, batch: list[jax.Array], *others: Tree) -> tuple[jax.Array, Tree]:
@@ -177,9 +184,10 @@ class TracedLoss:
             arrays.append(jnp.moveaxis(array, axis, 0) if axis else array)
         return arrays
 
-    def others(self, closure: Closure) -> tuple[Tree, ...]:
+    def others(self, closure: Closure, twin: Twin | None = None) -> tuple[Tree, ...]:
         """Returns the further arguments of `lifted_loss`. An array from an argument of the step
-        has its place in a copy of that tree, whose other leaves are None."""
+        has its place in a copy of that tree, whose other leaves are None. With a `twin`, the loss
+        also takes fewer examples."""
         assert self.examples is not None
         origins = dict(zip(self.jaxpr.constvars, closure.origins, strict=False))
         values = self._constants()
@@ -212,7 +220,31 @@ class TracedLoss:
             eqns=[_without_results(each, self.examples.axes) for each in self.jaxpr.eqns],
         )
         run = _runner(ClosedJaxpr(jaxpr, [*constants.values()]), [*self.examples.axes.values()])
+        if twin is not None:
+            run = self.without_tracers()._for_any_rows(run, closure, twin)
         return *jax.tree.map(values.__getitem__, trees), run
+
+    def _for_any_rows(self, run: Run, closure: Closure, twin: Twin) -> Run:
+        assert self.examples is not None
+        examples = self.examples
+
+        @cache
+        def run_for(rows: int) -> Run:
+            if rows == examples.rows:
+                return run
+            smaller = twin(rows)
+            # Among a few examples, a new search could find the arrays in another order.
+            counterpart = dict(zip(self._candidates, smaller._candidates, strict=True))
+            axes = {counterpart[array]: axis for array, axis in examples.axes.items()}
+            smaller.examples = Examples(rows, axes)
+            return smaller.others(closure)[-1]
+
+        return lambda weights, batch, others: run_for(len(batch[0]))(weights, batch, others)
+
+    @property
+    def _candidates(self) -> list[Var]:
+        """The arrays that may belong to the batch."""
+        return [*self.jaxpr.constvars, *_prepared_data(self.jaxpr)]
 
 
 def _check_scalar(loss: Tree) -> None:
@@ -261,8 +293,8 @@ def _without_results(equation: JaxprEqn, inputs: dict[Var, int]) -> JaxprEqn:
     return equation.replace(outvars=[Var(v.aval) if v in inputs else v for v in equation.outvars])
 
 
-def _runner(program: ClosedJaxpr, axes: list[int]) -> Callable[..., tuple[jax.Array, Tree]]:
-    """Returns a function of the flat weights, batch and others, for the mesh of any caller."""
+def _runner(program: ClosedJaxpr, axes: list[int]) -> Run:
+    """Returns the `program` for the mesh of any caller."""
     own_mesh = jax.sharding.get_abstract_mesh()
     steps_of_program = cache(partial(as_steps, program))
 

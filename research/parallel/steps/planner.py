@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import chain
+from itertools import chain, count
 from typing import NamedTuple
 
 import jax
@@ -49,6 +49,7 @@ from research.parallel.steps.as_written import (
 from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
 from research.parallel.steps.lifting import Closure, TracedLoss, lifted_loss
 from research.parallel.steps.survey import Loss, Survey, key_of, obstacle_of, survey
+from research.parallel.steps.twins import StepShapes
 from research.parallel.weight_rules.sharding_rules import matches
 
 UNPLANNED = "unplanned"
@@ -165,14 +166,14 @@ class Planner:
             example = example._replace(axes=dict.fromkeys(axes, 1), is_whole_work=is_whole_work)
         main = self._main(example, [examples[key] for key in other_keys], known, call)
 
-        sites = {main_key: _Site(main, losses[main_key].closure)}
+        sites = {main_key: _Site(main, losses[main_key])}
         for key in other_keys:
             try:
                 sharded = self._beside(main, examples[key])
             except UserError as error:
                 losses[key].obstacle = str(error)
             else:
-                sites[key] = _Site(sharded, losses[key].closure)
+                sites[key] = _Site(sharded, losses[key])
 
         trees = [site.sharded._trees for site in sites.values()]
         shardings = StepShardings(main.mesh, trees, main._rows, _carried(found, call, main.mesh))
@@ -244,7 +245,7 @@ class Planner:
         matrices = shards_by_shape(trained, found.program, call, mesh)
         plan = StepPlan(
             shardings=StepShardings(mesh, [], rows, _carried(found, call, mesh), matrices),
-            compilation=Compilation(),
+            compilation=Compilation(settings.deterministic),
             tolerance=tolerance_of(found.program, settings),
             trace=trace,
         )
@@ -255,7 +256,7 @@ class _Site(NamedTuple):
     """A loss of the survey, on the mesh."""
 
     sharded: Sharded
-    closure: Closure
+    surveyed: Loss
 
 
 class _OnMesh:
@@ -275,10 +276,13 @@ class _OnMesh:
         self._as_written = as_written
 
     def trace(self, step: Step, call: Call) -> Tree:
+        self._step = StepShapes.of(step, call)
+        self._positions = count()
         with DIFFERENTIATE(self):
             return step(call)
 
     def __call__(self, objective: Objective, weights: Tree) -> Tree:
+        position = next(self._positions)
         loss = TracedLoss(objective, weights)
         key = key_of(loss)
         if key in self._unsharded:
@@ -288,7 +292,11 @@ class _OnMesh:
             return self._as_written(loss.as_objective(), weights)
         site = self._sites.get(key)
         batch = loss.batch()
-        others = loss.others(site.closure if site else Closure())
+        if site is None:
+            others = loss.others(Closure())
+        else:
+            twin = partial(self._step.twin, position, site.surveyed.batch_leaves, len(batch[0]))
+            others = loss.others(site.surveyed.closure, twin)
         with DIFFERENTIATE(None):
             sharded = site.sharded if site else self._shard(_example(weights, batch, others))
             (value, computed), gradients = sharded.value_and_grad(

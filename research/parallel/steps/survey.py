@@ -22,10 +22,11 @@ from research.errors import place_of_caller
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.dimensions.rules import shape
+from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import ELEMENTWISE
-from research.parallel.jaxprs.rewriting import shape_of
+from research.parallel.jaxprs.rewriting import needed_for, shape_of
 from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
 from research.parallel.library.checking.comparison import Call
 from research.parallel.library.losses.explicit_axes import call_with_explicit_axes
@@ -48,6 +49,8 @@ class Loss:
     """The reason why it must run as it is written, and what to do."""
     batch: list[jax.ShapeDtypeStruct]
     closure: Closure = field(default_factory=Closure)
+    batch_leaves: frozenset[int] = frozenset()
+    """The leaves of the step's arguments from which the batch is computed."""
 
     @property
     def work(self) -> int:
@@ -120,7 +123,24 @@ def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Surv
         marked = (marks.get(_mark(number, n)) for n in range(len(loss.traced.closure)))
         origins = [found[0] if found else None for found in marked]
         loss.closure = Closure(origins, structures)
+        if loss.obstacle is None:
+            loss.batch_leaves = _batch_leaves(program, loss.traced, number)
     return Survey(program, recorder.losses)
+
+
+def _batch_leaves(program: Jaxpr, loss: TracedLoss, number: int) -> frozenset[int]:
+    """Returns the inputs of a step on which the batch of the loss with this `number` depends."""
+    assert loss.examples is not None
+    closure = enumerate(loss.jaxpr.constvars)
+    marks = {_mark(number, position) for position, array in closure if array in loss.examples.axes}
+
+    def has_mark(equation: JaxprEqn) -> bool:
+        inner = (each for body in bodies_of(equation) for each in body.jaxpr.eqns)
+        return equation.params.get("name") in marks or any(map(has_mark, inner))
+
+    marked = [result for equation in filter(has_mark, program.eqns) for result in equation.outvars]
+    read = {v for equation in needed_for(program.eqns, marked) for v in variables(equation.invars)}
+    return frozenset(leaf for leaf, variable in enumerate(program.invars) if variable in read)
 
 
 def trace_step(

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Literal, NamedTuple
 
-from research.base.configuration import Range
+from research.base.configuration import PositiveFloat, Range
 from research.base.meanings import COUNTER, PLACEMENT, declare
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
@@ -47,6 +47,10 @@ class ShardingConfig:
     checkpointing. It keeps any of these that you have changed from its default. estimated ranks all
     plans with a cost model, and timed also measures the best few on your devices. By default, a
     new run of synchronous training uses estimated if you state no mesh."""
+
+    network: PositiveFloat | None = field(default=None, kw_only=True, metadata=declare(PLACEMENT))
+    """Bandwidth between hosts for which the run chooses its plan, in Gbit/s for each GPU. By
+    default, it assumes a cluster's usual network, such as 400 for an H100."""
 
     chosen: str | None = field(default=None, metadata=declare(COUNTER))
     """Record of the options that the run has chosen. You need not set it. The run writes

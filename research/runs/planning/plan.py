@@ -76,6 +76,7 @@ def plan_experiment(
     began = time.perf_counter()
     check_hosts(devices, hardware)
     experiment = before_choice(experiment).replace({"sharding.plan": None})
+    experiment = experiment.replace({"sharding.network": None})  # the `hardware` has its own
     if (memory_gb := experiment.compute.memory_gb) is not None:  # the search chooses remat itself
         hardware = replace(hardware, usable=min(hardware.usable, 1e9 * memory_gb / hardware.memory))
         experiment = experiment.replace({"compute.memory_gb": None})

@@ -94,6 +94,7 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
         pipeline=experiment.pipeline,
         independent_examples=experiment.independent_examples,
         memory_gb=experiment.compute.memory_gb,
+        network=experiment.sharding.network,
     )
     parameters, frozen, buffers, batch, step = trace.inputs
     allows = cache(partial(_allows, module, specification))

@@ -12,6 +12,8 @@ from flax import nnx
 
 import research
 from research.models.specification import Specification
+from research.models.wrapping.any_module import Predictor
+from research.models.wrapping.compute import build_computing
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
 from research.parallel.rewrites import logits, precision
 
@@ -45,6 +47,21 @@ def test_shard_centers_a_large_head(in_chunks, monkeypatch):
     if not in_chunks:  # the logits themselves are below 4 before the mean returns
         _, z = shard(loss, weights, batch, has_aux=True)(sharded.place(weights), batch)
         np.testing.assert_allclose(z, loss(weights, batch)[1], atol=4 * 2**-7)
+
+
+class Head(nnx.Module):
+    def __init__(self):
+        self.table = nnx.Param(jnp.asarray(TABLE))
+
+    def __call__(self, x):
+        return x @ self.table[...].T
+
+
+def test_a_run_centers_the_head_of_any_model(monkeypatch):
+    monkeypatch.setattr(precision, "SMALLEST_HEAD", VOCABULARY)
+    empty = jax.make_jaxpr(lambda: None)()
+    module = build_computing(Head, research.ComputeConfig(dtype="bfloat16"), lambda _: empty)
+    np.testing.assert_allclose(Predictor(module)(X), X @ TABLE.T, atol=4 * 2**-7)
 
 
 @pytest.mark.parametrize("tied", [True, False])

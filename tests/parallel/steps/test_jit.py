@@ -21,7 +21,10 @@ from research.errors import RunError, UserError
 from research.hosts.group import processes
 from research.hosts.group.log import forget_printed
 from research.models import Specification
+from research.parallel.compiling.checked_programs import CheckedProgram
 from research.parallel.library.losses.sharded_loss import ShardedLoss
+from research.parallel.spmd.compilation import DETERMINISTIC
+from tests.absent_gpus import on_absent_gpu
 
 RANDOM = np.random.default_rng(0)
 KEY = jax.random.key(0)
@@ -678,3 +681,61 @@ def test_the_printed_plan_has_a_pipeline_only_if_one_runs(mixes_examples, capsys
     assert ("busiest of 2 stages" in repr(step)) is not mixes_examples
     assert ("all at once" in repr(step)) is mixes_examples
     assert ("without a pipeline" in capsys.readouterr().err) is mixes_examples
+
+
+class Normalizing(nnx.Module):
+    """Its widths equal the size of the batch, so no shape tells a bias from the labels."""
+
+    def __init__(self):
+        rngs = nnx.Rngs(0)
+        self.layers = nnx.List(
+            nnx.Sequential(nnx.Linear(16, 16, rngs=rngs), nnx.BatchNorm(16, rngs=rngs), nnx.tanh)
+            for _ in range(2)
+        )
+        self.head = nnx.Linear(16, 16, rngs=rngs)  # or the last BatchNorm would follow the network
+
+    def __call__(self, x):
+        for layer in self.layers:
+            x = layer(x)
+        return self.head(x)
+
+
+@pytest.mark.parametrize("mesh", [{"data": 2}, {"stage": 2}], ids=str)
+def test_a_step_can_state_that_batch_norm_sees_each_microbatch(mesh, capsys):
+    def error(model, x, y):
+        return ((model(x).sum(-1) - y) ** 2).mean()
+
+    @research.jit(mesh=mesh, microbatches=2, independent_examples=True)
+    def step(model, x, y):
+        return research.value_and_grad(error)(model, x[:, ::-1], y)
+
+    @nnx.jit
+    @nnx.value_and_grad
+    def by_hand(model, x, y):
+        return (error(model, x[::2, ::-1], y[::2]) + error(model, x[1::2, ::-1], y[1::2])) / 2
+
+    x, y = new(16, 16), new(16)
+    assert_close(step(Normalizing(), x, y), by_hand(Normalizing(), x, y))
+    assert "whole batch" not in capsys.readouterr().err
+
+
+def test_a_step_limits_its_logits_as_a_run_does():
+    def cross_entropy(head, x):
+        return -jax.nn.log_softmax(x @ head)[:, 0].mean()
+
+    def gradient(lib, head, x):
+        return lib.grad(cross_entropy)(head, x)
+
+    step = compared(gradient, new(8, 64), X, mesh={"data": 1}, max_logits=4 * 64)
+    assert any("in 4 chunks" in note.text for note in step._planner.last.main.notes)
+
+
+def test_a_step_asks_for_deterministic_operations_as_a_run_does():
+    def options_on_gpus(**options):
+        step = research.jit(partial(sgd, research), mesh={"data": 1}, **options)
+        step.lower(WEIGHTS, X)
+        with on_absent_gpu("h100"):
+            return CheckedProgram(step._planner.last.plan.compilation, loss, {}).xla_options()
+
+    assert options_on_gpus(deterministic=True)[DETERMINISTIC]
+    assert DETERMINISTIC not in options_on_gpus()

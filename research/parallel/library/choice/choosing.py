@@ -4,6 +4,7 @@ devices, so all processes agree, and a resume gets the same plan."""
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from functools import cached_property, partial
 from itertools import filterfalse, islice, product, takewhile
 from typing import NamedTuple, Protocol, TypeVar
@@ -104,6 +105,9 @@ class Choice:
         )
         program = loss.jaxpr(self._example, settings.mesh)
         self._weights = find_weights(loss, self._example, leaves, program, settings)
+        if gigabits := settings.network:
+            stated = replace(machine.hardware, network=gigabits * 1e9 / 8)
+            machine = machine._replace(hardware=stated)
         self._hardware = machine.hardware
         self.counts = self._counts(rounds=settings.dtype is not None)
         self._state_factor = self._size_of_state()
