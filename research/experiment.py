@@ -531,6 +531,11 @@ class Experiment:
         check_texts(self, "experiment")
         self._check_objective()
         self.algorithm.check(self.mesh, self.optimizer, self.data.batch)
+        if self.sharding.offloaded and not isinstance(self.algorithm, Synchronous):
+            raise UserError(
+                f"--sharding.offload {self.sharding.offload} is for synchronous training, but "
+                f"--algorithm is {option_name(self.algorithm)}: use --sharding.offload none"
+            )
         _ = self.batch_sizes, self._steps()
         lacks_remat = self.compute.memory_gb and not shares_settings(self.model)
         computes = self.compute.runs_blocks or self.compute.dtype or lacks_remat

@@ -19,6 +19,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from research.base import Tree
 from research.communication.message import Expected
 from research.hosts.group.log import silenced
+from research.hosts.system.device_memory import fetched
 from research.learner import Batch, Learner, StepMetrics
 from research.learner.stack import replica_at, stack_copies
 from research.parallel.compiling.excess_traffic import Needs
@@ -168,7 +169,10 @@ class Functions:
     def modules(self, state: State) -> list[Any]:
         """Returns the Flax modules of the trained model. All processes must call this."""
         model = self.model(state)
-        return [model if isinstance(model, nnx.Module) else model.module]
+        module = model if isinstance(model, nnx.Module) else model.module
+        if self.single.offload:
+            nnx.update(module, jax.tree.map(fetched, nnx.state(module)))
+        return [module]
 
     def to_pipeline_layout(self, parameters: Tree) -> Tree:
         """Converts parameters from the layout of the model to the layout of the state: the inverse

@@ -19,6 +19,7 @@ from research.optimizers.mup.running import NO_MUP, RunningMuP
 from research.optimizers.optimizer import with_learning_rate, with_other_numbers
 from research.parallel.compiling.program_inputs import ProgramInputs
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.rewrites.offload import Offload
 from research.privacy import StepKeys
 
 
@@ -60,6 +61,8 @@ class Setup(NamedTuple):
     """Whether `context` shards the weights together with `fsdp`."""
     mup: RunningMuP = NO_MUP
     """How μP scales the model and its updates. The default scales nothing."""
+    offload: Offload | None = None
+    """The arrays that stay in the host's memory."""
 
     def learning_rate_schedule(self) -> optax.Schedule:
         """Returns the optimizer's learning rate by step. Raises UserError if it is not known."""
@@ -114,6 +117,7 @@ class Setup(NamedTuple):
             self.shard_over_context,
             self.mup,
             self.batch_size,
+            self.offload,
         )
         learner.inputs = inputs
         learner.analysis.independent_examples = self.independent_examples

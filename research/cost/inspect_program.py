@@ -21,10 +21,12 @@ from typing import Any
 
 import jax
 
+from research.base import Tree
 from research.base.configuration import is_shipped
 from research.communication.message import Expected
 from research.cost.expected_communication import Traffic, expected, traffic
 from research.cost.step import Step
+from research.hosts.system.device_memory import PINNED_HOST
 from research.hosts.system.hardware import Hardware, hardware_of
 from research.models.optional_methods import HasFlopsFormula
 from research.parallel.compiling.collectives import Collective, collectives
@@ -211,6 +213,7 @@ class Memory:
     activations: int  # the other temporaries: activations, a layer's gathered parameters, buffers
     temporaries: int  # as planned by XLA, with the workspace of deterministic attention
     total: int  # arguments, temporaries, and results that do not reuse the memory of an argument
+    on_host: int = 0  # the offloaded arguments and temporaries, which the other figures leave out
 
 
 @dataclass(frozen=True)
@@ -407,8 +410,9 @@ def read_step(
 
 def _held(step: Step) -> Held:
     state = step.state
-    parameters, optimizer = bytes_per_device(state.parameters), bytes_per_device(state.optimizer)
-    frozen = bytes_per_device(step.single.frozen.abstract)
+    parameters = _bytes_on_device(state.parameters)
+    optimizer = _bytes_on_device(state.optimizer)
+    frozen = _bytes_on_device(step.single.frozen.abstract)
     gradients, gathered, single = parameters, 0, step.single
     if single.zero < 3:
         sums = single.shards if single.microbatches > 1 else single.sent_shards
@@ -419,7 +423,12 @@ def _held(step: Step) -> Held:
         )
         sent = [each for each, stored in pairs if fsdp_axes(stored)]
         gathered = bytes_per_device(without_fsdp(sent))
-    return parameters + frozen, gathered, gradients, optimizer, bytes_per_device(state) + frozen
+    return parameters + frozen, gathered, gradients, optimizer, _bytes_on_device(state) + frozen
+
+
+def _bytes_on_device(shapes: Tree) -> int:
+    leaves = jax.tree.leaves(shapes)
+    return bytes_per_device([x for x in leaves if x.sharding.memory_kind != PINNED_HOST])
 
 
 def _unplanned_workspace(program: HloProgram, mesh: jax.sharding.Mesh) -> int:
@@ -458,6 +467,7 @@ def _memory(
         activations=max(temporaries - gradients - gathered, 0),
         temporaries=temporaries,
         total=arguments + results + temporaries,
+        on_host=planned.host_argument_size_in_bytes + planned.host_temp_size_in_bytes,
     )
 
 

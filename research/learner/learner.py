@@ -65,6 +65,7 @@ from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.pipelines.pipeline import empty_sums
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.stages import Stages
+from research.parallel.rewrites.offload import Offload, offloaded
 from research.parallel.spmd.fsdp import gather_once, placed_like
 from research.parallel.spmd.layout import constrain, fsdp_axes, num_parts
 from research.parallel.weight_rules.derived_rules import Use
@@ -97,6 +98,7 @@ class Learner(PlacedModel):
         shard_over_context: bool = False,
         mup: RunningMuP = NO_MUP,
         batch_size: int | None = None,
+        offload: Offload | None = None,
     ):
         """`learning_rate` is only logged (None: unknown). `outside` are the mesh axes that the
         algorithm uses outside the model. `loss` is cross-entropy if it is None. `is_fixed` says by
@@ -125,6 +127,7 @@ class Learner(PlacedModel):
             zero,
             chunks,
             shard_over_context,
+            offload,
         )
 
         check_remat(self.structure, stages)
@@ -179,8 +182,14 @@ class Learner(PlacedModel):
         state = placed_state(self.optimizer.init, self.shards, mesh)
         self.abstract_state: TrainState = self.abstract_model._replace(optimizer=state)
         self.shardings: Tree = shardings_of(self.abstract_state)
+        self.stored_state = self.abstract_state._replace(
+            parameters=offloaded(parameters) if offload == "all" else parameters,
+            optimizer=offloaded(state) if offload else state,
+        )
+        """The `abstract_state` between two steps, when some arrays may lie on the host."""
         self.init: Any = jax.jit(
-            lambda weights=None: self._state_of(*self.start(weights)), out_shardings=self.shardings
+            lambda weights=None: self._state_of(*self.start(weights)),
+            out_shardings=shardings_of(self.stored_state),
         )
         """`init(weights=None)`: the state before the first step. See `start`."""
 

@@ -20,6 +20,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
+from research.hosts.system.device_memory import fetched
 from research.learner.state import TrainState, with_weights
 from research.losses.objective import at_step
 from research.models.frozen import FrozenWeights
@@ -46,11 +47,12 @@ from research.models.wrapping.pipeline_stages import (
 from research.optimizers.mup.running import NO_MUP, RunningMuP
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation
 from research.parallel.compiling.program_inputs import ProgramInputs
-from research.parallel.gradients.step import partitionable
+from research.parallel.gradients.step import as_whole_step, partitionable
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order_for
 from research.parallel.layer_stacks.stacks import is_below
 from research.parallel.layer_stacks.stored_parameters import Parameter
+from research.parallel.rewrites.offload import Offload, offloaded
 from research.parallel.rewrites.operations.cpu_convolutions import with_fast_convolutions
 from research.parallel.rewrites.operations.cpu_matmuls import FEWEST_WEIGHTS, with_fast_matmuls
 from research.parallel.rewrites.precision import with_wide_sums
@@ -128,7 +130,8 @@ class ModelProgram(CheckedProgram):
             donated = options.get("donate_argnums", ())
             donated = donated if isinstance(donated, Sequence) else (donated,)
             options = options | {"donate_argnums": [number + 1 for number in donated]}
-        super().__init__(compiler, with_weights if self._has_weights else function, options)
+        step = with_weights if self._has_weights else function
+        super().__init__(compiler, as_whole_step(step, options.get("out_shardings")), options)
 
     def __call__(self, *arguments: Any) -> Any:
         weights = (self._frozen.values,) if self._has_weights else ()
@@ -189,11 +192,13 @@ class PlacedModel:
         zero: int = 3,
         chunks: Callable[[], np.ndarray] | None = None,
         shard_over_context: bool = False,
+        offload: Offload | None = None,
     ):
         """`rounds` are those of a pipeline. The algorithm uses the mesh axes `outside` itself.
         With the `chunks()` of a schedule, each stage stores the layers that it computes."""
         self.zero = zero_stage(zero, mesh, shard_over_context)
         self.shard_over_context = shard_over_context
+        self.offload = offload
         self.mesh = mesh
         self.specification = specification
         self.seed = seed
@@ -230,6 +235,8 @@ class PlacedModel:
         self.shards: Tree = shards
         """Shapes and shardings of the gradients, and of the parameters in an update."""
         self.frozen.abstract = without_fsdp(frozen) if self.zero < 3 else frozen
+        if offload == "all":
+            self.frozen.abstract = offloaded(self.frozen.abstract)
         if jax.tree.leaves(self.frozen.abstract):
             placed = shardings_of(self.frozen.abstract)
             self.frozen.read = jax.jit(self._initial_frozen, out_shardings=placed)
@@ -301,7 +308,7 @@ class PlacedModel:
         stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1)  # shapes need no mesh
         if self.zero == 1 and stages > 1:  # or XLA gathers each whole stack
             parameters = placed_like(parameters, self.shards)
-        return with_weights((parameters, buffers), weights)
+        return with_weights((parameters, buffers), jax.tree.map(fetched, weights))
 
     def _initial_key(self, number: int | jax.Array = 0, is_traced: bool = False) -> jax.Array:
         seed = self.inputs.get("seed", self.seed, "uint32") if is_traced else self.seed

@@ -18,10 +18,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.tree_util import KeyPath
 from optax.contrib import ScheduleFreeState, schedule_free_eval_params
 
 from research.base import Tree
 from research.errors import UserError
+from research.hosts.system.device_memory import fetched
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 
 
@@ -93,9 +95,13 @@ def schedule_free_parameters(parameters: Tree, state: Tree) -> Tree:
     For other optimizers, these are the `parameters` themselves."""
     groups = _schedule_free_states(state)
     own = {path: s._replace(z=z) for s in groups for path, z in jax.tree.leaves_with_path(s.z)}
-    return jax.tree.map_with_path(
-        lambda path, y: schedule_free_eval_params(own[path], y) if path in own else y, parameters
-    )
+
+    def evaluated(path: KeyPath, y: jax.Array) -> jax.Array:
+        if path not in own:
+            return y
+        return schedule_free_eval_params(*jax.tree.map(fetched, (own[path], y)))
+
+    return jax.tree.map_with_path(evaluated, parameters)
 
 
 def _schedule_free_states(state: Tree) -> list[ScheduleFreeState]:

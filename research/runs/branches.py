@@ -394,7 +394,7 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
     Every model starts from the mean of the old ones. The algorithm's own state starts anew.
     """
     training, functions = run_setup.training, run_setup.training.functions
-    like, before = functions.single.abstract_state, old.functions.single.abstract_state
+    like, before = functions.single.stored_state, old.functions.single.abstract_state
 
     orders = old.functions.single.orders
 

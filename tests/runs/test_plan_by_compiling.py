@@ -193,7 +193,7 @@ def test_a_model_without_blocks_or_bfloat16_gets_microbatches():
 @needs_compiler
 def test_a_state_that_is_too_large_is_not_compiled(capsys):
     with pytest.raises(UserError, match="state need at least"):
-        plan(BASE, memory=12 * 256 * 16)
+        plan(BASE.replace({"sharding.offload": "none"}), memory=12 * 256 * 16)
     assert "at most" not in capsys.readouterr().err
 
 

@@ -14,6 +14,7 @@ from research.algorithms.functions import Functions
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training, on_shared_batches
 from research.learner import Learner
+from research.learner.placed_model import shardings_of
 
 
 @dataclass(frozen=True)
@@ -36,4 +37,4 @@ class SynchronousFunctions(Functions):
 
     def __init__(self, single: Learner):
         super().__init__(single)
-        self.define(single.abstract_state, single.shardings)
+        self.define(single.stored_state, shardings_of(single.stored_state))

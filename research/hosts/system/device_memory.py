@@ -10,12 +10,15 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import jax
+import psutil
 
 from research.base import Tree
 from research.hosts.system.hardware import USABLE
 
 NEGLIGIBLE = 0.01
 """Share of a device's memory up to which other arrays are ignored, such as keys or a batch."""
+PINNED_HOST = "pinned_host"
+"""JAX's name for the host's memory that a device can reach."""
 PINNED_LIMIT = "XLA_PJRT_GPU_HOST_MEMORY_LIMIT_GB"
 """The variable with the GiB that XLA pins for each GPU at most. Its default is 64."""
 PARTS = 20
@@ -45,6 +48,16 @@ class DeviceMemory(NamedTuple):
         return self.limit * parts / PARTS if parts else self.free
 
 
+def fetched(array: Tree) -> Tree:
+    """Returns a traced `array` in the device's memory."""
+    return jax.device_put(array, jax.memory.Space.Device) if is_on_host(array) else array
+
+
+def is_on_host(array: Tree) -> bool:
+    """Returns whether an array or a tracer lies in the host's memory."""
+    return isinstance(array, jax.Array) and jax.typeof(array).memory_space == jax.memory.Space.Host
+
+
 def smallest_limit(devices: Iterable[jax.Device]) -> float:
     """Returns the least memory that JAX may allocate on this process's part of the `devices`.
 
@@ -53,12 +66,17 @@ def smallest_limit(devices: Iterable[jax.Device]) -> float:
     return min((memory.limit for memory in _read(devices).values()), default=math.inf)
 
 
-def pinned_limit(platform: str) -> float:
-    """Returns the bytes of the host's memory that each device of this process may pin."""
-    of_host = USABLE * os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+def pinned_limit(platform: str, devices_of_host: int) -> float:
+    """Returns the bytes of the host's free memory that each of its devices may pin.
+
+    What a device has pinned already counts as free, since that is the state of a step.
+    """
+    pinned = (x for x in jax.live_arrays() if x.sharding.memory_kind == PINNED_HOST)
+    held = sum(array.addressable_data(0).nbytes for array in pinned)
+    free = USABLE * (psutil.virtual_memory().available / devices_of_host + held)
     stated = os.environ.get(PINNED_LIMIT, "")
     allowed = 2**30 * (int(stated) if stated.isdecimal() else 64)
-    return min(of_host / jax.local_device_count(), allowed if platform == "gpu" else math.inf)
+    return min(free, allowed if platform == "gpu" else math.inf)
 
 
 def fullest_device(
@@ -103,7 +121,7 @@ def _buffers_of_step(
     buffers: dict[jax.Device, dict[int, int]] = {device: {} for device in devices}
     for array in jax.live_arrays():
         is_of_step = id(array) in given or array.shape in shapes
-        is_on_host = array.sharding.memory_kind == "pinned_host"
+        is_on_host = array.sharding.memory_kind == PINNED_HOST
         if is_of_step and not is_on_host and array.sharding.device_set == devices:
             for shard in array.addressable_shards:  # several arrays may share a buffer
                 buffers[shard.device][shard.data.unsafe_buffer_pointer()] = shard.data.nbytes

@@ -33,8 +33,10 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr
+from jax.sharding import NamedSharding
 
 from research.base import Tree
+from research.hosts.system.device_memory import PINNED_HOST, fetched, is_on_host
 from research.parallel.dimensions.safe_splits import safely_split
 from research.parallel.gradients.accumulation import (
     Gradient,
@@ -57,11 +59,14 @@ from research.parallel.pipelines.piece_stages import Uncut, in_pieces
 from research.parallel.pipelines.pipeline import Batch, on_current_mesh, sums_and_rows, with_rows
 from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.pipelines.stages import Stages
+from research.parallel.rewrites import sparse_update
 from research.parallel.rewrites.attention.user_cudnn import local_attention
 from research.parallel.rewrites.locality.local_examples import (
     with_local_examples,
     with_local_lookups,
 )
+from research.parallel.rewrites.locality.matrix_owners import with_owners
+from research.parallel.rewrites.offload import stored_on_host, with_streaming
 from research.parallel.rewrites.operations.cpu_convolutions import fast_convolutions
 from research.parallel.rewrites.operations.cpu_matmuls import fast_weight_gradients
 from research.parallel.rewrites.operations.grouped_convolutions import (
@@ -69,7 +74,6 @@ from research.parallel.rewrites.operations.grouped_convolutions import (
     aligned_when_lowered,
 )
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for, rewrites_of_share
-from research.parallel.rewrites.sparse_update import with_sparse_updates
 from research.parallel.spmd.fsdp import (
     are_whole,
     gather_once,
@@ -396,15 +400,43 @@ def add_notes(kept: list[Note], notes: list[Note]) -> None:
 
 
 def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callable[..., Tree]:
-    """Returns `function` with the same results, in a form that XLA can partition, and with sparse
-    updates of its tables."""
+    """Returns `function` with the same results, in a form that XLA can partition."""
 
     @wraps(function)
     def guarded(*arguments: Tree) -> Tree:
-        call = partial(function, *arguments)
-        return call_rewritten(call, *guards(may_map), finish=with_sparse_updates)
+        return call_rewritten(partial(function, *arguments), *guards(may_map))
 
     return guarded
+
+
+def with_passes_of_step(
+    program: ClosedJaxpr, shards: Sequence[jax.ShapeDtypeStruct] = ()
+) -> ClosedJaxpr:
+    """Returns a whole step after the passes that follow the optimizer too. No derivative may come
+    after them. The `shards` of the weights tell it which device can own a matrix."""
+    return with_streaming(with_owners(shards, sparse_update.with_sparse_updates(program)))
+
+
+def as_whole_step(function: Callable[..., Tree], out_shardings: Tree) -> Callable[..., Tree]:
+    """Returns `function` with these passes. Its arguments and results may lie on the host."""
+
+    def stored(sharding: NamedSharding | None, result: Tree) -> Tree:
+        if sharding is None or sharding.memory_kind != PINNED_HOST:
+            return result
+        return stored_on_host(result, sharding)
+
+    def call(arguments: Tree) -> Tree:
+        result = function(*jax.tree.map(fetched, arguments))
+        return jax.tree.map(stored, out_shardings, result, is_leaf=lambda node: node is None)
+
+    @wraps(function)
+    def step(*arguments: Tree) -> Tree:
+        arrays = jax.tree.leaves(arguments)
+        if not any(is_on_host(x) or x.size >= sparse_update.FEWEST_ENTRIES for x in arrays):
+            return function(*arguments)  # this saves a trace
+        return call_rewritten(partial(call, arguments), finish=with_passes_of_step)
+
+    return step
 
 
 def guards(may_map: bool, is_finished: bool = True) -> list[Rewrite]:

@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec
 from jax.typing import DTypeLike
 
 from research.hosts.group.processes import to_host
+from research.hosts.system.device_memory import fetched
 from research.parallel.spmd.layout import axes_of_spec, spread
 
 Position = tuple[int, ...]
@@ -84,6 +85,7 @@ def across_stages(stack: jax.Array, spec: PartitionSpec) -> jax.Array:
 @partial(jax.jit, static_argnums=2)
 def layer_at(stack: jax.Array, position: Position, axis: int = 0) -> jax.Array:
     """Returns a copy of the layer at `position`, whose dimensions begin at `axis`."""
+    stack = fetched(stack)
     if not position:
         return jnp.copy(stack)
     # XLA for CPUs would convert all layers of bfloat16 to float32, and gather them for a slice.
@@ -98,7 +100,7 @@ def with_layer(stack: jax.Array, layer: jax.Array, position: Position, axis: int
     is_chosen = jnp.array(True)
     for dimension, number in zip(dimensions, position, strict=True):
         is_chosen &= jax.lax.broadcasted_iota(int, stack.shape, dimension) == number
-    return jnp.where(is_chosen, jnp.expand_dims(layer, dimensions), stack)
+    return jnp.where(is_chosen, jnp.expand_dims(layer, dimensions), fetched(stack))
 
 
 @dataclass(frozen=True)

@@ -31,6 +31,7 @@ from jax.sharding import NamedSharding
 from research.base import Tree
 from research.base.configuration import divisors
 from research.hosts.system import jax_internals
+from research.hosts.system.device_memory import PINNED_HOST, fetched, is_on_host
 from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
@@ -42,8 +43,6 @@ from research.parallel.pipelines.flat import flattened
 from research.parallel.spmd.layout import axes_of_dimension
 
 Space = jax.memory.Space
-PINNED_HOST = "pinned_host"
-"""JAX's name for the host's memory that a device can reach."""
 SMALLEST_PIECE = 2**22
 """Number of entries from which the time of a transfer exceeds its latency by far."""
 _COPIES = "device_put", "optimization_barrier"
@@ -68,14 +67,18 @@ def on_host(sharding: NamedSharding) -> NamedSharding:
     return pinned
 
 
-def fetched(array: Tree) -> Tree:
-    """Returns a traced `array` in the device's memory."""
-    return jax.device_put(array, Space.Device) if is_on_host(array) else array
+def offloaded(shapes: Tree) -> Tree:
+    """Returns sharded `shapes` whose matrices lie in the host's memory. Vectors are small."""
+    return jax.tree.map(
+        lambda array: array.update(sharding=on_host(array.sharding)) if array.ndim > 1 else array,
+        shapes,
+    )
 
 
-def is_on_host(array: Tree) -> bool:
-    """Returns whether an array or a tracer lies in the host's memory."""
-    return getattr(jax.typeof(array), "memory_space", None) == Space.Host
+def stored_on_host(array: jax.Array, sharding: NamedSharding) -> jax.Array:
+    """Returns a traced `array` in the host's memory, split as in the `sharding`."""
+    array = jax.lax.with_sharding_constraint(fetched(array), sharding.spec)
+    return jax.device_put(array, Space.Host)
 
 
 def with_streaming(program: ClosedJaxpr) -> ClosedJaxpr:
@@ -162,21 +165,29 @@ class _Step:
 
     def _inputs_of(self, arrays: Sequence[Var]) -> set[Var]:
         """Returns the arrays and scalars at which the formulas of some `arrays` begin."""
+        return {array for array in self._terms_of(arrays) if array not in self._formulas}
+
+    def _terms_of(self, arrays: Sequence[Var]) -> set[Var]:
+        """Returns some `arrays`, and all that their formulas name, also indirectly."""
         found = set(arrays)
         waiting = [*arrays]
         while waiting:
             if formula := self._formulas.get(waiting.pop()):
                 waiting += set(formula.operands) - found
                 found.update(formula.operands)
-        return {array for array in found if array not in self._formulas}
+        return found
+
+    def _original(self, array: Var) -> Var:
+        """Returns the first array of which an `array` is only a copy."""
+        while formula := self._formulas.get(array):
+            if formula.equation.primitive.name not in (*_COPIES, "sharding_constraint"):
+                break
+            [array] = formula.operands
+        return array
 
     def _unchanged(self, result: Var) -> Var | None:
         """Returns the input on the host that a `result` only copies there, as a frozen weight."""
-        array = result
-        while formula := self._formulas.get(array):
-            if formula.equation.primitive.name not in (*_COPIES, "sharding_constraint"):
-                return None
-            [array] = formula.operands
+        array = self._original(result)
         is_input = array in self._deferred and array in self._values
         return array if is_input and _kind_of(array.aval) == _kind_of(result.aval) else None
 
@@ -230,10 +241,18 @@ class _Step:
         return dict(zip(results, arrays, strict=True))
 
     def _total(self, reduction: JaxprEqn, array: Var) -> jax.Array:
+        """Sums an `array`. A norm of the new weights reads them, and repeats no update."""
         count = self._num_pieces([array])
+        computed = self._terms_of([array]) & self._formulas.keys() & self._deferred
+        results = [x for x in self._outputs if self._original(x) in computed]
+        if results:
+            for update in self._due(set()):
+                self._write(update.results)
+        written = {self._original(x): self._written[x] for x in results if x in self._written}
 
         def of_piece(number: jax.Array) -> Arrays:
-            return bind(reduction, [self._piece(number, count, {}, array)])
+            known = {term: _read(stored, number, count) for term, stored in written.items()}
+            return bind(reduction, [self._piece(number, count, known, array)])
 
         [terms] = jax.lax.map(of_piece, jnp.arange(count))
         return terms.sum(dtype=terms.dtype)

@@ -56,6 +56,11 @@ class ShardingConfig:
     """Record of the options that the run has chosen. You need not set it. The run writes
     it, and chooses again if it resumes on other devices."""
 
+    offload: Literal["optimizer", "all", "none"] | None = None
+    """Arrays that stay in the host's pinned memory, from which a step fetches them in pieces.
+    optimizer moves the optimizer's state there, and all also the weights and the saved activations.
+    By default, a run that chooses its plan offloads only if no other plan fits. none forbids it."""
+
     def __post_init__(self) -> None:
         rules: Any = self.rules
         axes: Any = self.axes
@@ -65,6 +70,11 @@ class ShardingConfig:
         if isinstance(axes, Mapping):
             texts = (f"{name}={_name_text(axis)}" for name, axis in axes.items())
             object.__setattr__(self, "axes", tuple(texts))
+
+    @property
+    def offloaded(self) -> Literal["optimizer", "all"] | None:
+        """The arrays on the host, if there are any."""
+        return None if self.offload == "none" else self.offload
 
     def parsed_rules(self) -> list[tuple[str, Axes]]:
         """Returns the pattern and the axes of each rule. Raises UserError for a malformed one."""

@@ -36,6 +36,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
 from research.hosts.group.processes import on_process_0, to_host
+from research.hosts.system.device_memory import fetched
 from research.learner import Batch, TrainState
 from research.learner.objectives import totals_of
 from research.losses.loss import divisor
@@ -319,7 +320,7 @@ class Probe:
         placed = learner.shardings.parameters, learner.shardings.buffers
         if self.functions.copies or not isinstance(state, TrainState):  # this makes a copy
             model = learner.jit(model, out_shardings=placed)
-        arrays = learner.frozen.values, *model(state), state.step
+        arrays = jax.tree.map(fetched, (learner.frozen.values, *model(state), state.step))
 
         def watched(weights: Tree, parameters: Tree, buffers: Tree, step: Any, batch: Any) -> None:
             with learner.frozen.replaced(weights):

@@ -160,6 +160,8 @@ class Candidate(Plan):
         found |= {"zero": self.zero, "microbatches": self.plan.microbatches}
         if own.sharding.shard_over_context:
             found["shard_over_context"] = True
+        if own.sharding.offloaded:
+            found["offload"] = own.sharding.offloaded
         return {"mesh": self.plan.mesh, "rules": dict(own.sharding.parsed_rules()), **found}
 
     def __repr__(self) -> str:

@@ -225,7 +225,7 @@ def _configured(experiment: Experiment, choice: Choice) -> ChosenPlan | None:
     remat = remat_of(experiment)
     plan = ChosenPlan(
         **sizes,
-        offload=None,
+        offload=experiment.sharding.offloaded,
         zero=experiment.sharding.zero or 3,
         microbatches=experiment.optimizer.microbatches,
         remat=remat if remat in REMAT_POLICIES or ByLayer.of(remat) else None,

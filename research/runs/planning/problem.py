@@ -36,7 +36,7 @@ from research.models.wrapping.pipeline_stages import user_class
 from research.models.wrapping.tracing import Inputs, trace_of
 from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
 from research.parallel.library.choice.choosing import ADAM_STATE, Problem
-from research.parallel.library.choice.plans import REMATS, Open, Plan
+from research.parallel.library.choice.plans import OFFLOADS, REMATS, Open, Plan
 from research.parallel.library.losses.user_loss import UserLoss
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings
@@ -149,7 +149,7 @@ def defaults_of(experiment: Experiment) -> Values:
     """Returns all settings that a plan may choose, with the values at which they are open."""
     defaults: Values = {f"mesh.{axis}": size for axis, size in asdict(MeshConfig()).items()}
     defaults |= {"sharding.zero": None, "sharding.shard_over_context": None}
-    defaults["optimizer.microbatches"] = 1
+    defaults |= {"optimizer.microbatches": 1, "sharding.offload": None}
     if not (is_shipped(type(experiment.model)) or shares_settings(experiment.model)):
         return defaults | {"compute.remat": None}
     for field in fields(experiment.model):  # type: ignore[arg-type]
@@ -187,6 +187,7 @@ def _open_values(experiment: Experiment) -> Open:
         zero=[experiment.sharding.zero] if experiment.sharding.zero else Open().zero,
         remat=remats,
         microbatches=microbatches if microbatches > 1 else None,
+        offload=[experiment.sharding.offloaded] if experiment.sharding.offload else OFFLOADS,
         axes=axes,
     )
 
@@ -199,6 +200,8 @@ def settings_of(experiment: Experiment, plan: Plan) -> Values:
         wanted["sharding.zero"] = plan.zero
     if plan.context > 1 and experiment.sharding.shard_over_context is None:
         wanted["sharding.shard_over_context"] = True
+    if plan.offload is not None:
+        wanted["sharding.offload"] = plan.offload
     if plan.remat is not None:
         section = "model" if "model.remat" in defaults_of(experiment) else "compute"
         wanted[f"{section}.remat"] = plan.remat

@@ -263,6 +263,8 @@ def _memory(inspection: Inspection) -> Table:
         ("total", memory.total, "arguments, temporaries, and results that do not reuse memory"),
     ):
         table.add_row(kind, naturalsize(size), text)
+    if memory.on_host:
+        table.add_row("on the host", naturalsize(memory.on_host), "offloaded, beside the total")
     if inspection.platform == "cpu":
         table.caption = "in a program for CPUs, whose attention needs more memory than on GPUs"
     return table

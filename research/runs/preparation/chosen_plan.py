@@ -142,8 +142,10 @@ class _Search:
         """Returns the plan that an `experiment` has stored, if it suits these devices."""
         chosen = experiment.sharding.chosen
         plans = [estimate.plan for estimate in self._choice.ranking] if chosen else []
+        # The ranking's `offload` follows the memory that is free now.
+        plans = [plan._replace(offload=experiment.sharding.offloaded) for plan in plans]
         remat = remat_of(experiment)
-        if ByLayer.of(remat):  # the ranking's number of layers follows the memory that is free now
+        if ByLayer.of(remat):  # so does its number of layers
             plans = [plan._replace(remat=remat) for plan in plans]
         return next((plan for plan in plans if self.options(plan) == chosen), None)
 

@@ -305,7 +305,7 @@ def initial_weights(
     prints which ones they are. `weights` are those of `--run.initialize-from`, if they are open."""
     if experiment.run.initialize_from is None:
         return None
-    state = learner.abstract_state
+    state = learner.stored_state
     if starts_from_port(experiment):
         _report_of_hugging_face(experiment, learner).print()
         trained = without_adapters(state.parameters)

@@ -180,7 +180,7 @@ def frozen_checksum(setup: RunSetup) -> int | None:
         return jnp.stack([x.sum(dtype=jnp.uint32) for x in bits]).sum(dtype=jnp.uint32)
 
     with jax.set_mesh(setup.mesh):
-        return int(jax.jit(checksum)(jax.tree.leaves(frozen.values)))
+        return int(setup.training.functions.jit(checksum)(jax.tree.leaves(frozen.values)))
 
 
 def check_same_frozen(setup: RunSetup, run: RunFolder) -> None:

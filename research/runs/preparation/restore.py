@@ -169,10 +169,11 @@ def evaluated_arrays(functions: Functions) -> set[str]:
 
 
 def stored_modules(functions: Functions, state: Any) -> list[Any]:
-    """Returns `functions.modules(state)`, with `Layers` for the arrays on pipeline stages."""
+    """Returns `functions.modules(state)`, with `Layers` for the arrays on stages or a host."""
     learner = functions.single
     with jax.set_mesh(functions.mesh):
-        if functions.is_ensemble or not (learner.stack.members or learner.mesh.shape["stage"] > 1):
+        has_stacks = learner.stack.members or learner.mesh.shape["stage"] > 1
+        if functions.is_ensemble or not (has_stacks or learner.offload):
             return functions.modules(state)
         parameters, buffers = functions._evaluated(state)
         arrays = by_path(parameters) | by_path(learner.frozen.values)

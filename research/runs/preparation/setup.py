@@ -152,6 +152,7 @@ class RunSetup:
             loss_by_microbatch=experiment.loss_by_microbatch,
             shard_over_context=bool(experiment.sharding.shard_over_context),
             mup=mup,
+            offload=experiment.sharding.offloaded,
         )
         algorithm = experiment.algorithm.resolve(setup)
         if (steps := replace(experiment, algorithm=algorithm).run.steps) != setup.steps:

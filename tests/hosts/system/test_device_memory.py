@@ -1,12 +1,16 @@
 """A step gets the free memory of its fullest device, and its own arguments count only once."""
 
+from types import SimpleNamespace
+
 import jax
 import jax.numpy as jnp
 import numpy as np
+import psutil
 import pytest
 
 import research
 from research.hosts.system.device_memory import DeviceMemory, fullest_device
+from research.hosts.system.hardware import USABLE
 from research.parallel.library.choice import machine
 from research.parallel.library.choice.machine import Machine
 from research.parallel.rewrites import order
@@ -70,8 +74,27 @@ def test_small_differences_leave_the_usable_memory_as_it_is(held, usable):
 
 def test_all_processes_plan_for_the_fullest_device_of_any(monkeypatch):
     report_memory(monkeypatch, LIMIT)
-    monkeypatch.setattr(machine, "gather_from_processes", lambda _, own: [own, "[10000, 4000]"])
-    assert Machine.of(DEVICES).memory_gb == 6000 / 1e9
+    beside(monkeypatch, {"memory of devices": "[10000, 4000]", "memory of hosts": "7"})
+    found = Machine.of(DEVICES)
+    assert (found.memory_gb, found.host_gb) == (6000 / 1e9, 7 / 1e9)
+
+
+def beside(monkeypatch, answers):
+    """Adds a process that has these `answers`, and otherwise those of this one."""
+    monkeypatch.setattr(
+        machine, "gather_from_processes", lambda name, own: [own, answers.get(name, own)]
+    )
+
+
+def test_the_devices_of_a_host_share_its_free_memory_and_keep_what_they_have_pinned(monkeypatch):
+    report_memory(monkeypatch, LIMIT)
+    beside(monkeypatch, {})
+    free = SimpleNamespace(available=2 * jax.local_device_count() * 5000)
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: free)
+    on_host = jax.sharding.SingleDeviceSharding(DEVICES[0], memory_kind="pinned_host")
+    state = jax.device_put(np.ones(250, "float32"), on_host)
+    monkeypatch.setattr(jax, "live_arrays", lambda: [state])
+    assert Machine.of(DEVICES).host_gb == pytest.approx(USABLE * (5000 + 1000) / 1e9)
 
 
 @pytest.mark.parametrize(("count", "usable"), [(1, LIMIT), (2, LIMIT - 1000)])

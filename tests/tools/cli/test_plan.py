@@ -39,6 +39,12 @@ def test_the_report_names_the_fastest_options(capsys: pytest.CaptureFixture[str]
     assert "15,000 B tokens" in report
 
 
+def test_a_model_that_fits_no_gpu_alone_is_offloaded(capsys):
+    options = "--devices 1 --hardware l4 --data.batch 1 --data.context 2048 --json"
+    assert main([*LLAMA, *options.split()]) == 0
+    assert "--sharding.offload all" in json.loads(capsys.readouterr().out)["plans"][0]["options"]
+
+
 def test_the_rows_are_sorted_by_their_step(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "200")
     sizes = "--model.width 4096 --model.layers 24 --data.batch 32768 --hardware h100 --devices 16"
@@ -201,8 +207,8 @@ def test_a_compiled_plan_has_the_memory_of_its_program(capsys: pytest.CaptureFix
         (f"{TUNED} head --hardware v5e", "does not know the head of a Transformer"),
         ("llama3_8b --devices 7 --model.layers 4", "7 devices divide neither a batch of"),
         ("llama3_8b --devices 12", "each has 8: use 8 or 16"),
-        ("llama3_8b --devices 1 --hardware a100", "need at least 128 GB on each"),
-        ("llama3_8b --devices 1 --hardware h100", "use at least 2 devices"),
+        ("llama3_8b --devices 1 --model.layers 128 --hardware a100", "GB on the host, which gives"),
+        ("llama3_8b --devices 1 --hardware h100 --sharding.offload none", "use at least 2 devices"),
         ("llama3_8b --budget 10", "--budget allows 10 tokens, but a step has 4,194,304"),
         ("llama3_8b --model.products float32", "needs --model.dtype float32"),
         ("llama3_8b --budget 0h", "must be hours of device time such as 5000h, or tokens"),

@@ -280,7 +280,7 @@ class Choice:
         if offload := [self._values.offload[0], *self._offloads][-1]:
             offloaded = min(self._ranked(offload), key=lambda estimate: estimate.state_bytes)
             needs += (
-                f", and with {setting('offload', offload)} "
+                f", and with {setting('sharding.offload', offload)} "
                 f"{offloaded.state_bytes / 1e9:.3g} GB there and "
                 f"{offloaded.host_bytes / 1e9:.3g} GB on the host, which gives each "
                 f"{self.machine.host_gb:.3g} GB (for a GPU at most {PINNED_LIMIT})"

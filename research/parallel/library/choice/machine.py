@@ -1,6 +1,7 @@
 """Describes the devices for which a plan is chosen, whether they are present or not."""
 
 import json
+import socket
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -35,7 +36,7 @@ class Machine(NamedTuple):
     rounded_off_gb: float = 0.0
     """The free memory beyond `memory_gb`. A plan that an earlier start has chosen may use it."""
     host_gb: float = ABSENT_HOST_GB
-    """The memory of its host that a device may pin."""
+    """The free memory of its host that a device may pin."""
 
     @classmethod
     def of(
@@ -59,7 +60,7 @@ class Machine(NamedTuple):
             return machine
         local = fullest_device(devices, arguments, arrays)
         if local is not None:
-            machine = machine._replace(host_gb=pinned_limit(first.platform) / 1e9)
+            machine = machine._replace(host_gb=_free_on_hosts(first.platform) / 1e9)
         memory = _memory(hardware, local)
         rounded_off = memory.free - memory.usable
         return machine._replace(memory_gb=memory.usable / 1e9, rounded_off_gb=rounded_off / 1e9)
@@ -91,6 +92,14 @@ def _with_links(hardware: Hardware, devices: Sequence[jax.Device]) -> Hardware:
     if hardware.is_cpu or joined < len(devices):
         return replace(hardware, devices_per_host=joined)
     return hardware
+
+
+def _free_on_hosts(platform: str) -> float:
+    """Returns the bytes that a device of the fullest host may pin. Processes may share a host."""
+    host = socket.gethostname()
+    processes = gather_from_processes("hosts", host).count(host)
+    own = pinned_limit(platform, processes * jax.local_device_count())
+    return min(map(float, gather_from_processes("memory of hosts", str(own))))
 
 
 def _memory(hardware: Hardware, local: DeviceMemory | None) -> DeviceMemory:

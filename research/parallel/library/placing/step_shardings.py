@@ -18,9 +18,10 @@ from jax.sharding import Mesh, NamedSharding, Sharding
 from jax.tree_util import KeyPath
 
 from research.base import Tree
+from research.hosts.system.device_memory import PINNED_HOST
 from research.parallel.library.losses.trees import names_of, shapes_of
 from research.parallel.library.placing.tree_shardings import TreeShardings
-from research.parallel.rewrites.offload import PINNED_HOST, on_host
+from research.parallel.rewrites.offload import on_host
 from research.parallel.spmd.layout import partition_spec
 
 LARGE = 8

@@ -26,6 +26,7 @@ from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import StepCall, announce_step, paddings_of_runs
 from research.errors import RunError, UserError
 from research.hosts.group.log import inform, warn_of_cost
+from research.hosts.system.device_memory import PINNED_HOST, fetched, is_on_host
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import (
     CheckedProgram,
@@ -39,7 +40,7 @@ from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
 from research.parallel.compiling.phases import phase, report_start
 from research.parallel.dimensions.work import work_of
 from research.parallel.gradients.planned import ALONE
-from research.parallel.gradients.step import guards
+from research.parallel.gradients.step import guards, with_passes_of_step
 from research.parallel.jaxprs.rewriting import Note, call_rewritten, equations_of
 from research.parallel.jaxprs.side_effects import CALLBACKS
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags
@@ -77,8 +78,7 @@ from research.parallel.library.whole_steps.model_checks import ModelChecks
 from research.parallel.library.whole_steps.padding_probe import Saving, probed_saving
 from research.parallel.library.whole_steps.shortcuts import Shortcuts
 from research.parallel.rewrites.locality.matrix_owners import with_owners
-from research.parallel.rewrites.offload import PINNED_HOST, fetched, is_on_host, with_streaming
-from research.parallel.rewrites.sparse_update import with_sparse_updates
+from research.parallel.rewrites.offload import stored_on_host
 from research.parallel.spmd.mesh import describe
 
 SLOW_CALLS = 4
@@ -456,7 +456,7 @@ class MeshStep:
             program = ClosedJaxpr(program.jaxpr, constants)
             if not OUTERMOST.value.is_guarded:  # a derivative may follow, which reads all rows
                 return with_owners(shards, program)
-            return with_streaming(with_owners(shards, with_sparse_updates(program)))
+            return with_passes_of_step(program, shards)
 
         @wraps(self._function)
         def traced(*arguments: Tree, **named: Tree) -> Tree:
@@ -516,8 +516,7 @@ def _constrained(array: jax.Array, sharding: NamedSharding | None) -> jax.Array:
     if sharding is None:  # XLA chooses, as for per-example outputs
         return array
     if sharding.memory_kind == PINNED_HOST or is_on_host(array):
-        array = jax.lax.with_sharding_constraint(fetched(array), sharding.spec)
-        return jax.device_put(array, jax.memory.Space.Host)
+        return stored_on_host(array, sharding)
     return jax.lax.with_sharding_constraint(array, sharding)
 
 
