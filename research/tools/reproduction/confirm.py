@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import redirect_stdout
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -52,8 +53,10 @@ from research.tools.reproduction.curves import (
     deciding_settings,
     digest_of_data,
     first_steps_of_seed,
+    perturbed,
     read_trainings,
     training_of,
+    up_to,
 )
 from research.tools.reproduction.definition import Reproduction, Results, load_reproduction
 from research.tools.reproduction.measurements import Row, read_rows, with_numbers
@@ -73,6 +76,12 @@ Another processor, mesh or version of XLA sums in another order. That changes fl
 the first steps amplify it, up to 4e-4 for a LeNet with Adam. A learning rate that is 1 % off still
 exceeds the tolerance.
 """
+
+FOLLOWS = 0.1
+"""Share of the tolerance within which a perturbed run follows a curve. Chaos is random, so another
+machine may be several times further off than one such run."""
+
+CHAOTIC = "a run with other rounding follows it only up to step"
 
 COVERAGE = 0.99
 """Probability that a correct run with other random numbers lies within the spread of the seeds."""
@@ -327,7 +336,13 @@ def _trained_again(
     taken = f"the first {_describe_lengths(training)} steps of one seed of each variant"
     if has_same_stream:
         tolerances = _describe_tolerances(training.variants, reproduction)
-        return Check("confirmed", f"{taken} equal the stored curves within {tolerances}")
+        reasons = [f"{taken} equal the stored curves within {tolerances}"]
+        reasons += [
+            f"`{name}` is compared only in part, since {check.reason}"
+            for name, check in checks.items()
+            if check.reason.startswith(CHAOTIC)
+        ]
+        return Check("confirmed", "; ".join(reasons))
     return Check("confirmed", f"with other random numbers, {taken} lie within the seeds' spread")
 
 
@@ -373,9 +388,35 @@ def _check_variant(
         curve = first_steps_of_seed(variant, stored.seeds[0], stored.steps)
     except (UserError, RunError) as error:
         return Check("not run", str(error))
-    if has_same_stream:
-        return compare_with_curve(curve, stored.curves[0], tolerance)
-    return compare_with_seeds(curve, stored.curves)
+    if not has_same_stream:
+        return compare_with_seeds(curve, stored.curves)
+    check = compare_with_curve(curve, stored.curves[0], tolerance)
+    twin = perturbed(variant)
+    if check.verdict != "differs" or twin is None:
+        return check
+
+    # Steps that amplify rounding differ between machines, and so can confirm nothing.
+    other = first_steps_of_seed(twin, stored.seeds[0], stored.steps)
+    last = _last_followed_step(curve, other, FOLLOWS * tolerance)
+    if last is None or last < 2:  # the first step shows no update
+        return check
+    check = compare_with_curve(up_to(curve, last), up_to(stored.curves[0], last), tolerance)
+    if check.verdict != "confirmed":
+        return check
+    return Check("confirmed", f"{CHAOTIC} {last}")
+
+
+def _last_followed_step(curve: Curve, other: Curve, tolerance: float) -> int | None:
+    """Returns the last step up to which an `other` curve follows this one, or None if it follows
+    all of it, with the evaluation."""
+
+    def follows_up_to(step: int) -> bool:
+        check = compare_with_curve(up_to(other, step), up_to(curve, step), tolerance)
+        return check.verdict != "differs"
+
+    if compare_with_curve(other, curve, tolerance).verdict != "differs":
+        return None
+    return max(takewhile(follows_up_to, map(int, curve["step"])), default=0)
 
 
 def compare_with_curve(curve: Curve, stored: Curve, tolerance: float = TOLERANCE) -> Check:

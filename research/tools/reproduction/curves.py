@@ -57,6 +57,9 @@ SECRET_SEEDS = ("algorithm.seed", "algorithm.privacy.seed")
 MEASURING = ("run.log_every", "run.evaluate_every", "run.evaluate_batches")
 """Settings that change a measurement, although the run learns the same."""
 
+ROUNDING = 4e-6
+"""Relative change of the updates in a perturbed run, as after a long sum in another order."""
+
 
 def first_steps(experiment: Experiment, steps: int) -> Curve:
     """Returns the curve of the first `steps` of a run, and writes nothing.
@@ -86,6 +89,12 @@ def first_steps(experiment: Experiment, steps: int) -> Curve:
             if name in evaluation and np.isfinite(evaluation[name]):
                 curve[f"validation_{name}"] = [_as_float32(evaluation[name])]
     return curve
+
+
+def up_to(curve: Curve, step: int) -> Curve:
+    """Returns a curve without its values after this `step`, and so without its evaluation."""
+    count = sum(each <= step for each in curve["step"])
+    return {name: values[:count] for name, values in curve.items() if name in METRICS}
 
 
 class OwnLoop(NamedTuple):
@@ -126,6 +135,16 @@ def first_steps_of_seed(variant: Experiment | OwnLoop, seed: int, steps: int) ->
     if isinstance(variant, OwnLoop):
         return variant.first_steps(seed, steps)
     return first_steps(replace(variant, run=replace(variant.run, seed=seed)), steps)
+
+
+def perturbed(variant: Experiment | OwnLoop) -> Experiment | None:
+    """Returns a variant whose updates differ by rounding, if it has a learning rate."""
+    if isinstance(variant, OwnLoop):
+        return None
+    rate = getattr(variant.optimizer, "learning_rate", None)
+    if not isinstance(rate, int | float):
+        return None
+    return variant.replace({"optimizer.learning_rate": rate * (1 + ROUNDING)})
 
 
 def _kept_steps(steps: int) -> list[int]:

@@ -352,6 +352,62 @@ def test_a_wider_tolerance_holds_for_its_variants_and_is_stated(tmp_path, capsys
     assert text in capsys.readouterr().out
 
 
+CHAOS = TINY.replace("LinearConfig()", "Logistic()").replace(
+    "DiLoCo(replicas=2, period=2)", "Synchronous()"
+)
+CHAOS = CHAOS.replace("first_steps=5", "first_steps=30").replace("steps=6", "steps=30")
+CHAOS = CHAOS.replace(
+    "def variants",
+    """import dataclasses
+import jax
+import jax.numpy as jnp
+from flax import nnx
+from research.algorithms import Synchronous
+
+START = 0.3
+
+
+@jax.custom_vjp
+def logistic(x):
+    return x
+
+
+# With 64 examples and the rate 0.1, x becomes 3.9 x (1 - x), which amplifies any error.
+logistic.defvjp(lambda x: (x, x), lambda x, _: (640 * (x - 3.9 * x * (1 - x)),))
+
+
+class Map(nnx.Module):
+    def __init__(self):
+        self.x = nnx.Param(jnp.float32(START))
+
+    def __call__(self, images):
+        return jnp.tile(logistic(self.x[...]) * jnp.arange(10), (len(images), 1))
+
+
+@dataclasses.dataclass(frozen=True)
+class Logistic:
+    def build(self, specification, rngs):
+        return Map()
+
+
+def variants""",
+)
+
+
+@pytest.mark.parametrize(("start", "is_confirmed"), [(0.3000001, True), (0.31, False)])
+def test_a_chaotic_curve_counts_as_far_as_a_perturbed_run_follows(
+    tmp_path, capsys, start, is_confirmed
+):
+    folder = new_experiment(tmp_path, CHAOS)
+    assert main(command(folder, "--seeds", 0)) == 0
+    edit(folder / "experiment.py", "START = 0.3", f"START = {start}")
+    with suppress(SystemExit):
+        main(command(folder, "--confirm"))
+    printed = capsys.readouterr().out
+    assert ("is compared only in part" in printed) is is_confirmed
+    assert ("DiLoCo: differs" in printed) is not is_confirmed
+
+
 def test_all_papers_are_checked_also_if_one_differs_or_is_killed(tmp_path, capsys):
     right = new_experiment(tmp_path, IN_A_LOOP)
     assert main(command(right)) == 0
