@@ -20,7 +20,8 @@ from research.algorithms import ALGORITHMS, ReplicatedAlgorithm, Synchronous
 from research.base.configuration import IMPORT
 from research.base.plain_text import markdown_table
 from research.errors import UserError
-from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
+from research.run_folder.storage.folder import RunFolder, write_atomically
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.metrics import read
 from research.runs.storage.provenance import Identity, identity_of_run
 from research.runs.sweep import state_at

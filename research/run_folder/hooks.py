@@ -18,7 +18,7 @@ from research.hosts.launcher.supervision import GROWTH
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.recorder import Agenda
 from research.run_folder.restoring import shared_segments
-from research.run_folder.storage.folder import RESTORE
+from research.run_folder.storage.json_files import RESTORE
 from research.run_folder.storage.logs.metrics import (
     JsonLines,
     MediaFiles,

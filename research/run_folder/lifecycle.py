@@ -82,18 +82,12 @@ from research.run_folder.storage.arrays.state_checks import (
     examine,
 )
 from research.run_folder.storage.arrays.translation import by_path
-from research.run_folder.storage.folder import (
-    OUTCOME,
-    Outcome,
-    RunFolder,
-    Segment,
-    complete_steps,
-    write_atomically,
-)
+from research.run_folder.storage.folder import RunFolder, Segment, complete_steps, write_atomically
 from research.run_folder.storage.ledger import LEDGER, Entry, Ledger, Reason
 from research.run_folder.storage.logs.kept_steps import Criterion
 from research.run_folder.storage.logs.metrics import Medium, Record, Tracker
 from research.run_folder.storage.memory.snapshots import stream_position
+from research.run_folder.storage.outcomes import OUTCOME, Outcome
 from research.run_folder.storage.remote_runs import address_in, share, steps_at_address
 from research.run_folder.storage.risk_records import record_risks
 from research.run_folder.storage.saving.checkpoint_writer import Attachments

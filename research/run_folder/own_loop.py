@@ -74,8 +74,9 @@ from research.run_folder.storage.arrays.state_checks import (
     examine,
     worst_value,
 )
-from research.run_folder.storage.folder import Outcome, complete_steps
+from research.run_folder.storage.folder import complete_steps
 from research.run_folder.storage.logs.metrics import Record
+from research.run_folder.storage.outcomes import Outcome
 from research.run_folder.storage.private_runs import close_run
 from research.run_folder.storage.saving.checkpoint_reader import (
     NoFiniteCheckpoint,

@@ -5,7 +5,8 @@ from research.base.run_plans import StoredPlans
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings, warn_of_failure
 from research.hosts.group.processes import is_first, on_process_0
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 
 
 def read_plans(folder: RunFolder) -> StoredPlans:

@@ -40,10 +40,11 @@ from research.run_folder.storage.arrays.translation import (
     leaf_name,
     shapes_of,
 )
-from research.run_folder.storage.folder import OUTCOME, RunFolder, complete_steps, write_atomically
+from research.run_folder.storage.folder import RunFolder, complete_steps, write_atomically
 from research.run_folder.storage.ledger import write_entries
 from research.run_folder.storage.logs.kept_steps import Step
 from research.run_folder.storage.logs.metrics import read, remove_records_after
+from research.run_folder.storage.outcomes import OUTCOME
 from research.run_folder.storage.remote_runs import fetch_files
 from research.run_folder.storage.saving.checkpoint_writer import Attachments
 from research.run_folder.storage.saving.checkpoints import Checkpoints

@@ -25,7 +25,8 @@ from research.hosts.group.log import log, print_summary
 from research.hosts.group.processes import is_first, on_process_0
 from research.models.wrapping.compute import shares_settings
 from research.privacy.secret_file import load_secret
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.remote_runs import working_folder
 from research.runs.preparation.chosen_plan import before_choice, chooses_plan
 from research.runs.preparation.pretrained_inputs import with_fixed_start

@@ -13,9 +13,10 @@ from research.hosts.group.log import log
 from research.hosts.group.processes import count
 from research.run_folder.resuming.detours import Detours
 from research.run_folder.storage.disk_errors import matching
-from research.run_folder.storage.folder import LAUNCH_FINISHED, OUTCOME, complete_steps
+from research.run_folder.storage.folder import LAUNCH_FINISHED, complete_steps
 from research.run_folder.storage.logs.kept_steps import Step
 from research.run_folder.storage.logs.metrics import MEDIA, remove_records_after
+from research.run_folder.storage.outcomes import OUTCOME
 from research.run_folder.storage.saving.remote_checkpoints import rewind_address
 from research.runs.branches import NO_FIXED_ORDER, copy_synced, is_intact
 from research.runs.opening import stored

@@ -65,16 +65,10 @@ from research.hosts.launcher.signals import WARNINGS, handled
 from research.hosts.system.accelerators import job_environments
 from research.run_folder.own_config import SWEPT_RUN, hyperparameters
 from research.run_folder.storage.disk_errors import names_in
-from research.run_folder.storage.folder import (
-    OUTCOME,
-    OWN_LOOP,
-    Outcome,
-    RunFolder,
-    complete_steps,
-    read_json,
-    write_atomically,
-)
+from research.run_folder.storage.folder import OWN_LOOP, RunFolder, complete_steps, write_atomically
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.logged_run import is_run
+from research.run_folder.storage.outcomes import OUTCOME, Outcome
 from research.run_folder.storage.private_runs import close
 from research.runs.preparation.prepare import without_small_files
 from research.runs.preparation.saved_experiment import (

@@ -17,7 +17,8 @@ from research.deployment.actors.ray_engine import Options
 from research.errors import Preempted, RunError
 from research.run_folder import recorder
 from research.run_folder.storage import digests
-from research.run_folder.storage.folder import Outcome, RunFolder
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.outcomes import Outcome
 from research.tools.cli.main import main
 
 X = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)

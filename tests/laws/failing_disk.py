@@ -227,7 +227,7 @@ def _run(words: list[str]) -> int:
     def sweep(command: str, parser: object, rest: list[str]) -> int:
         from research import Experiment, sweep
         from research.errors import RunError
-        from research.run_folder.storage.folder import Outcome
+        from research.run_folder.storage.outcomes import Outcome
 
         sweep({"run": Experiment.load(rest[0])}, rest[1], seeds=[0, 1])
         for error in filter(None, (Outcome.read(run).error for run in Path(rest[1]).glob("*/"))):

@@ -48,8 +48,9 @@ from research.base.private_folders import Trust
 from research.data import ByteTokenizer, load_data, tokenize_documents
 from research.errors import UserError
 from research.run_folder.storage.arrays import translation
-from research.run_folder.storage.folder import OUTCOME, RunFolder, complete_steps
+from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.memory import snapshot_files
+from research.run_folder.storage.outcomes import OUTCOME
 from research.run_folder.storage.remote_runs import steps_at_address
 from research.runs import opening
 from research.runs.preparation import initial_weights

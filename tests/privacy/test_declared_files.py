@@ -15,7 +15,8 @@ from research.algorithms import DPSGD
 from research.base.configuration import choices_of, field_types, members_of
 from research.base.paths import FilePath
 from research.errors import UserError
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.runs.origins import settings
 from research.runs.storage.guarantee import judge
 

@@ -21,7 +21,8 @@ from safetensors.numpy import save_file
 import research
 from research import Experiment, Stepper
 from research.algorithms import DPSGD
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.runs.branches import parent_of_weights
 from research.runs.opening import Opening
 from research.runs.origins.gathering import gather_origins

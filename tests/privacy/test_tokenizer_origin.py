@@ -13,7 +13,8 @@ from research.data import ByteTokenizer, SubwordTokenizer
 from research.data.privacy_units import VOCABULARY
 from research.data.tokenizers.tokenizer import write_tokenizer
 from research.privacy.origins import PUBLIC_TOKENIZER, PUBLIC_WEIGHTS, unknown_reason
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.runs.origins.gathering import complete_origins, gather_origins
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.pretrained_inputs import with_fixed_start

@@ -12,7 +12,8 @@ from flax import nnx
 import research
 from research.errors import Diverged, UserError
 from research.run_folder.lifecycle import NOT_FINITE
-from research.run_folder.storage.folder import Outcome, complete_steps
+from research.run_folder.storage.folder import complete_steps
+from research.run_folder.storage.outcomes import Outcome
 from research.runs.loop import loop
 
 torch = pytest.importorskip("torch")

@@ -13,7 +13,8 @@ import research
 from research.base.private_folders import Trust
 from research.base.user_code.modules import load_file
 from research.errors import UserError
-from research.run_folder.storage.folder import Outcome, RunFolder
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.outcomes import Outcome
 from research.runs.preparation.saved_experiment import SentExperiment
 from research.runs.storage.trust import check_trust
 from research.tools.cli.main import main

@@ -29,7 +29,8 @@ from research import (
 from research.algorithms import DPSGD, DeepEnsemble, FedAvg
 from research.data import IID, Batches
 from research.errors import Diverged, Preempted, UserError
-from research.run_folder.storage.folder import RunFolder, complete_steps, read_lines
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.json_files import read_lines
 from research.run_folder.storage.logs.kept_steps import Criterion
 from research.run_folder.storage.logs.metrics import read
 from research.runs.loop import loop

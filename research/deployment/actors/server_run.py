@@ -32,7 +32,8 @@ from research.experiment import Experiment
 from research.hosts.group.log import print_summary
 from research.hosts.group.stopping import StopRequest
 from research.run_folder.progress import ProgressReport
-from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
+from research.run_folder.storage.folder import RunFolder, write_atomically
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.metrics import (
     JsonLines,
     Record,

@@ -23,7 +23,8 @@ from research.errors import STOP_STATUSES
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.launcher.launch import last_error
 from research.hosts.launcher.watchdog import Watchdog
-from research.run_folder.storage.folder import read_lines, write_atomically
+from research.run_folder.storage.folder import write_atomically
+from research.run_folder.storage.json_files import read_lines
 from research.run_folder.storage.remote_runs import GENERATIONS, working_folder
 
 

@@ -26,7 +26,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.models.huggingface.hub import find_model, name_and_revision
 from research.models.huggingface.tensors import WeightFiles, digest_of_files
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 from research.runs.preparation.pretrained import is_hugging_face, with_known_base
 
 BASES = "bases.json"

@@ -38,7 +38,8 @@ from research.deployment.federation.submissions import read_declined
 from research.errors import UserError
 from research.hosts.group.log import log
 from research.learner.evaluation.scores import describe_scores, score_sums, scores_of
-from research.run_folder.storage.folder import read_json, write_atomically
+from research.run_folder.storage.folder import write_atomically
+from research.run_folder.storage.json_files import read_json
 from research.runs.preparation.saved_experiment import SCHEMA, own_source
 from research.runs.results.evaluate import metrics_text, results_of_split
 from research.runs.results.trained_model import TrainedModel

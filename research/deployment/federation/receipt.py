@@ -70,7 +70,8 @@ from research.privacy.accounting import (
     epsilon_of,
 )
 from research.privacy.origins import Origin
-from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
+from research.run_folder.storage.folder import RunFolder, write_atomically
+from research.run_folder.storage.json_files import read_json
 from research.runs.origins.arrays import origins_of_code
 from research.runs.origins.gathering import examined_origins
 from research.runs.origins.inheritance import FEDERATED_WEIGHTS, origins_of_unit

@@ -46,7 +46,7 @@ from research.deployment.federation.members import SERVER
 from research.deployment.federation.messages import SiteMessage
 from research.errors import RunError, UserError
 from research.experiment import Experiment
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 
 
 class SecureStage(NamedTuple):

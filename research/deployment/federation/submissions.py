@@ -20,7 +20,7 @@ from pathlib import Path
 from research.base.private_folders import write_private
 from research.deployment.federation.members import Authority, is_signed_by
 from research.errors import UserError
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 from research.runs.storage.privacy_records import START
 
 EXPERIMENTS, SUBMISSION, FIRST = "experiments", "submission.json", "first"

@@ -12,10 +12,11 @@ from pathlib import Path
 from research.base.formats import Json
 from research.errors import UserError
 from research.run_folder.pages.html_page import content_of, html_page, is_index
-from research.run_folder.storage.folder import Outcome, RunFolder, state_of, write_atomically
+from research.run_folder.storage.folder import RunFolder, write_atomically
 from research.run_folder.storage.logs.logged_run import LoggedRun, run_folders
 from research.run_folder.storage.logs.metrics import page_columns
 from research.run_folder.storage.logs.seeds import INTERVAL, Member, groups_of, interval_factor
+from research.run_folder.storage.outcomes import Outcome, state_of
 from research.run_folder.storage.private_runs import has_private_data
 
 MAX_POINTS = 50

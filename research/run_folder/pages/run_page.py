@@ -13,22 +13,36 @@ from research.base.formats import Json
 from research.hosts.group.log import errors_as_warnings
 from research.run_folder.pages.html_page import html_page, index_folder, link_to_index
 from research.run_folder.pages.index_page import write_entries
-from research.run_folder.storage.folder import (
-    FILES,
-    RunFolder,
-    read_text,
-    state_at_end,
-    state_of,
-    write_atomically,
-)
+from research.run_folder.storage.folder import RunFolder, write_atomically
 from research.run_folder.storage.logs.logged_run import evaluation_at
 from research.run_folder.storage.logs.metrics import Curves, Record, newest_media, page_columns
+from research.run_folder.storage.outcomes import state_at_end, state_of
 
 EVERY_SECONDS = 10.0
 """Minimum time between two versions of a page."""
 
 MAX_SHARE = 0.005
 """Maximum share of the training time that pages take."""
+
+MAX_TEXT = 20_000
+"""Maximum number of characters of a sample on a page."""
+
+FILES = (
+    "config.json",
+    "environment.json",
+    "schema.json",
+    "metrics.jsonl",
+    "step.json",
+    "evaluation.json",
+    "clients.svg",
+    "reliability.svg",
+    "nll_over_members.svg",
+    "generations.jsonl",
+    "releases.json",
+    "not_finite.json",
+    "sample.txt",
+)
+"""Files to which a page has links. Secret keys are never among them."""
 
 
 class LivePage:
@@ -127,3 +141,11 @@ def _medium(file: Path) -> Json:
         return content | {"text": read_text(file)}
     is_small = file.stat().st_size <= MAX_IMAGE_BYTES
     return content | {"image": base64.b64encode(file.read_bytes()).decode() if is_small else ""}
+
+
+def read_text(path: Path) -> str:
+    """Returns the beginning of a text file, or an empty text if there is no such file."""
+    if not path.exists():
+        return ""
+    with open(path, encoding="utf-8", errors="replace") as file:
+        return file.read(MAX_TEXT)

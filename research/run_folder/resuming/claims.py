@@ -34,7 +34,8 @@ from research.run_folder.own_tree import Recorded
 from research.run_folder.resuming.same_examples import SameExamples
 from research.run_folder.resuming.same_state import SameState
 from research.run_folder.resuming.same_training import SameTraining
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 
 NEXT_STEPS = "next_steps"
 

@@ -6,7 +6,8 @@ Both commands only prepare a folder, since only the script knows its model and i
 from typing import NamedTuple
 
 from research.base.formats import Json
-from research.run_folder.storage.folder import RunFolder, checking_types, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import checking_types, read_json
 
 
 class Detours(NamedTuple):

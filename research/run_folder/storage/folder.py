@@ -37,8 +37,7 @@ tensorboard/       events
 generations.jsonl  elastic runs: processes and meshes, and why each generation ended
 stacks/            several processes: their stack traces, if the run hung
 
-`read_json` and `read_lines` parse all JSON files of a run. A damaged file never counts as empty: it
-raises UserError. `RunFolder.read` also brings a file into the current format.
+`RunFolder.read` brings a file into the current format.
 """
 
 import contextlib
@@ -53,14 +52,13 @@ import time
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import NamedTuple, TypeVar, overload
+from typing import NamedTuple
 
 from research.base import formats
 from research.base.destinations import check_destination
 from research.base.durable_files import sync
 from research.base.durable_files import write_atomically as write_atomically
 from research.base.formats import Json
-from research.base.outages import may_pass
 from research.base.paths import is_address
 from research.errors import HoldsRun, RunError, UserError
 from research.hosts.group.locks import is_locked, is_replaced, remove_lock, wait_for_lock
@@ -69,6 +67,7 @@ from research.hosts.group.processes import is_first
 from research.migrations.config_of_format_1 import convert_config, is_of_format_1, without_secrets
 from research.migrations.retired_settings import RETIRED, Retired, retired_in, without_retired
 from research.run_folder.storage import digests, disk_errors
+from research.run_folder.storage.json_files import RESTORE, Parsed, checking_types, read_json
 from research.run_folder.storage.remote_runs import address_in, fetch_run, read_file, working_folder
 
 PEEK_SECONDS = 0.2
@@ -81,6 +80,9 @@ STOPPING = " (stopping)"
 
 BRANCHING = ".branching.json"
 """File of a branch that still has its parent's settings. It lists what the folder had before."""
+
+LAUNCH_FINISHED = ".launch-finished"
+"""File that tells the late hosts of an elastic launch that its run has finished."""
 
 OWN_LOOP = "OwnLoop"
 """The `type` in the config.json of a user's own loop, with the sections `run` and `config`."""
@@ -155,101 +157,6 @@ def _remove(path: Path) -> None:
 def complete_steps(checkpoints: Path) -> list[int]:
     """Returns the steps of the complete checkpoints in a folder, in order."""
     return sorted(int(name) for name in disk_errors.names_in(checkpoints) if name.isdecimal())
-
-
-RESTORE = "restore it from a copy"
-
-
-Parsed = TypeVar("Parsed")
-
-
-@overload
-def read_json(path: Path, *, fix: str = RESTORE) -> Json: ...
-@overload
-def read_json(path: Path, kind: type[Parsed], fix: str = RESTORE) -> Parsed: ...
-def read_json(path: Path, kind: type = dict, fix: str = RESTORE) -> object:
-    """Returns the object in a JSON file, or the list if that is its `kind`. It is empty if there is
-    no such file. Raises UserError for a damaged file, and later for a key that an object lacks."""
-
-    class Content(Json):
-        def __missing__(self, key: str) -> None:
-            raise UserError(f"{path} has no `{key}`: the run folder is damaged, so {fix}")
-
-    try:
-        text = _text_of(path)
-        return kind() if text is None else _parsed(text, kind, Content)
-    except (ValueError, RecursionError) as error:
-        raise UserError(f"{path} is not valid JSON ({error}): {fix}") from None
-
-
-@overload
-def read_lines(path: Path, *, keeps_cuts: bool = False) -> list[Json]: ...
-@overload
-def read_lines(
-    path: Path, check: Callable[[Json], Parsed], keeps_cuts: bool = False
-) -> list[Parsed]: ...
-def read_lines(
-    path: Path, check: Callable[[Json], object] = lambda line: line, keeps_cuts: bool = False
-) -> Sequence[object]:
-    """Returns `check` of each object in a file with one per line, and nothing without the file.
-
-    Leaves out a last line that is still being written, or that a kill has cut. Raises UserError for
-    any other damage, and if `check` raises ValueError. A file that `keeps_cuts` is never rewritten,
-    so such a line can be anywhere.
-    """
-    try:
-        text = _text_of(path) or ""
-    except ValueError as error:
-        raise UserError(f"{path} is no text ({error}): {RESTORE}") from None
-    # After a power cut, a file can end with zeros in place of the bytes that were not written.
-    lines = (text.rstrip("\0") or text).split("\n")
-    objects = []
-    for number, line in enumerate(lines, 1):
-        is_open = line.startswith("{") and not line.rstrip().endswith("}")
-        is_cut = is_open and (keeps_cuts or number == len(lines))
-        if is_cut or not line.strip():
-            continue
-        try:
-            objects.append(check(_parsed(line, dict)))
-        except (ValueError, RecursionError) as error:
-            raise UserError(
-                f"{path} is damaged in line {number} ({getattr(error, 'msg', error)}): {RESTORE}, "
-                "or repair this line"
-            ) from None
-    return objects
-
-
-@contextlib.contextmanager
-def checking_types(path: Path, fix: str = RESTORE) -> Iterator[None]:
-    """Raises UserError if the code that reads the content of a file meets a wrong type."""
-    try:
-        yield
-    except (AttributeError, OverflowError, TypeError, ValueError) as error:
-        raise UserError(f"{path} is damaged ({error}): {fix}") from None
-
-
-def _text_of(path: Path) -> str | None:
-    """Returns the text of a file in any of JSON's encodings, or None if there is no such file."""
-    try:
-        content = disk_errors.repeated(path.read_bytes)
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except PermissionError:
-        raise UserError(f"you have no permission to read {path}: ask its owner for it") from None
-    except OSError as error:
-        if may_pass(error):
-            raise RunError(
-                f"{path} cannot be read ({error.strerror}): check the disk, and try again"
-            ) from error
-        raise UserError(f"{path} cannot be read ({error.strerror}): {RESTORE}") from None
-    return content.decode(json.detect_encoding(content)).replace("\r\n", "\n").replace("\r", "\n")
-
-
-def _parsed(text: str, kind: type[Parsed], object_type: type[Json] | None = None) -> Parsed:
-    content = json.loads(text, object_hook=object_type)
-    if not isinstance(content, kind):
-        raise ValueError(f"it begins with no {json.dumps(kind())[0]}")
-    return content
 
 
 class Segment(NamedTuple):
@@ -669,85 +576,3 @@ class RunFolder:
                 self.check_experiment()
             raise UserError(f"{path} is missing: the run folder is incomplete, so {RESTORE}")
         return read_json(path)
-
-
-MAX_TEXT = 20_000
-"""Maximum number of characters of a sample on a page."""
-
-
-FILES = (
-    "config.json",
-    "environment.json",
-    "schema.json",
-    "metrics.jsonl",
-    "step.json",
-    "evaluation.json",
-    "clients.svg",
-    "reliability.svg",
-    "nll_over_members.svg",
-    "generations.jsonl",
-    "releases.json",
-    "not_finite.json",
-    "sample.txt",
-)
-"""Files to which a page has links. Secret keys are never among them."""
-
-
-def read_text(path: Path) -> str:
-    """Returns the beginning of a text file, or an empty text if there is no such file."""
-    if not path.exists():
-        return ""
-    with open(path, encoding="utf-8", errors="replace") as file:
-        return file.read(MAX_TEXT)
-
-
-OUTCOME = "outcome.json"
-
-LAUNCH_FINISHED = ".launch-finished"
-"""File that tells the late hosts of an elastic launch that its run has finished."""
-
-
-class Outcome(NamedTuple):
-    """How a run has last ended. A run that was killed, or is of an earlier version, has none."""
-
-    state: str = ""
-    """Finished, ended (by the user's code), stopped (by a signal or its budget), diverged or
-    failed."""
-    step: int = 0
-    steps: int = 0
-    """The planned length. A run that has finished with its stream is shorter."""
-    error: str | None = None
-
-    @classmethod
-    def read(cls, folder: Path) -> "Outcome":
-        """Returns the outcome of a run. Raises UserError if its file is damaged."""
-        stored = read_json(folder / OUTCOME, fix="delete it")
-        if stored and "state" not in stored:  # of a sweep of version 0.6
-            stored["state"] = "failed" if stored["error"] else "ended"
-        return cls(**{name: stored[name] for name in cls._fields if name in stored})
-
-    def write(self, folder: Path, **details: object) -> None:
-        write_atomically(folder / OUTCOME, json.dumps(self._asdict() | details) + "\n")
-
-
-def state_of(folder: RunFolder, step: int, steps: int) -> str:
-    """Returns running, finished, diverged, failed or stopped. `step` is the last logged one."""
-    if folder.is_in_use():
-        return "running"
-    return state_at_end(folder, step, steps)
-
-
-def state_at_end(folder: RunFolder, step: int, steps: int) -> str:
-    """Returns the state of a run that no process trains any more."""
-    diverged_at = read_json(folder.path / "not_finite.json").get("step", 0)
-    if diverged_at == step > 0 and Outcome.read(folder.path).state == "diverged":
-        return "diverged"  # a step is logged before its state is checked
-    has_epochs = not steps and "epochs" in folder.read("config", missing_ok=True).get("run", {})
-    if step >= steps and not has_epochs:
-        return "finished"
-    outcome = Outcome.read(folder.path)
-    if outcome == Outcome("finished", step, steps) or (has_epochs and outcome.state == "finished"):
-        return "finished"
-    if diverged_at > step:
-        return "diverged"
-    return "failed" if outcome.error and outcome.step >= step else "stopped"

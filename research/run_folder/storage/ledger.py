@@ -18,12 +18,8 @@ from typing import NamedTuple
 
 from research.base import formats
 from research.base.formats import Json
-from research.run_folder.storage.folder import (
-    RunFolder,
-    checking_types,
-    read_json,
-    write_atomically,
-)
+from research.run_folder.storage.folder import RunFolder, write_atomically
+from research.run_folder.storage.json_files import checking_types, read_json
 
 LEDGER = "checkpoints.json"
 

@@ -13,7 +13,9 @@ from typing import TypeVar
 
 from research.base.formats import Json
 from research.errors import UserError
-from research.run_folder.storage.folder import OUTCOME, RunFolder, read_json, read_lines
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json, read_lines
+from research.run_folder.storage.outcomes import OUTCOME
 
 Value = TypeVar("Value")
 

@@ -9,7 +9,8 @@ from research.base.formats import Json
 from research.base.risks import Risk, accepting
 from research.hosts.group.log import print_summary
 from research.hosts.group.processes import is_first
-from research.run_folder.storage.folder import RunFolder, checking_types, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import checking_types, read_json
 
 RISKS = "risks.json"
 

@@ -21,7 +21,8 @@ from pathlib import Path
 from research.errors import RunError, UserError, is_interactive
 from research.hosts.group.log import errors_as_warnings, warn_of_failure
 from research.hosts.launcher.supervision import is_elastic
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 
 GOODPUT = "goodput.json"
 

@@ -47,7 +47,7 @@ from research.run_folder.hooks import add_metric, attach_folder_features, take_s
 from research.run_folder.lifecycle import arrays_with_nan
 from research.run_folder.recorder import Agenda, Hooks, first_not_finite
 from research.run_folder.storage.arrays.state_checks import NotFinite
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.kept_steps import AUTO, PREFIX, Criterion
 from research.run_folder.storage.logs.metrics import (
     Medium,

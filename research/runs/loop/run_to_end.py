@@ -20,8 +20,8 @@ from research.hosts.launcher.supervision import (
 from research.parallel.compiling.collectives import collectives, summary
 from research.parallel.spmd.mesh import describe
 from research.run_folder.lifecycle import life_of_run
-from research.run_folder.storage.folder import Outcome
 from research.run_folder.storage.logs.metrics import unlogged_record
+from research.run_folder.storage.outcomes import Outcome
 from research.runs.loop.hooks import ActiveRun, attach_features
 from research.runs.opening import Opening
 from research.runs.origins.gathering import complete_origins

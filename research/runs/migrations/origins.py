@@ -30,7 +30,8 @@ from research.privacy.origins import (
     declarations_of,
     with_declarations,
 )
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.runs.origins.inheritance import (
     CHOSEN_STEP,
     FEDERATED_WEIGHTS,

@@ -12,8 +12,10 @@ from research.run_folder.pages.live_report import (
     Losses,
     svg,
 )
-from research.run_folder.storage.folder import RunFolder, complete_steps, read_json, state_of
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.metrics import Record, read
+from research.run_folder.storage.outcomes import state_of
 from research.runs.pages.run_page import options_of
 from research.runs.plots.console import Answer, as_html
 from research.runs.storage.guarantee import as_clause, privacy_warning, spent_on_votes

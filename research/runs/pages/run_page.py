@@ -32,14 +32,10 @@ from research.models.wrapping.building import ShardedModel
 from research.models.wrapping.lora import AdaptedModel
 from research.parallel.compiling.collectives import collectives
 from research.run_folder.pages.html_page import content_of
-from research.run_folder.pages.run_page import LivePage, folder_content, write_page
+from research.run_folder.pages.run_page import LivePage, folder_content, read_text, write_page
 from research.run_folder.storage.disk_errors import matching
-from research.run_folder.storage.folder import (
-    RunFolder,
-    read_json,
-    read_lines,
-    read_text,
-)
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json, read_lines
 from research.run_folder.storage.logs.metrics import Curves, Record, read
 from research.runs.pages.index_page import write_index
 from research.runs.storage.guarantee import privacy_warning, spent_on_votes

@@ -22,7 +22,8 @@ from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
 from research.run_folder.pages.html_page import content_of
 from research.run_folder.pages.index_page import Entries
-from research.run_folder.storage.folder import FILES, RunFolder
+from research.run_folder.pages.run_page import FILES
+from research.run_folder.storage.folder import RunFolder
 from research.runs.pages.index_page import write_index
 
 TYPES = {

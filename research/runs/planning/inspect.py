@@ -32,7 +32,8 @@ from research.learner.findings import unreached
 from research.models.specification import Specification
 from research.models.wrapping.compute import shares_settings
 from research.parallel.spmd.compilation import compile_program
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.timing.profiler import check_profile
 from research.runs.planning.problem import defaults_of, value_of
 from research.runs.plots.inspection import InspectionView

@@ -5,7 +5,7 @@ from typing import Any
 
 from research.cost.goodput import METHODS, Assumptions, goodput
 from research.errors import UserError
-from research.run_folder.storage.folder import read_lines
+from research.run_folder.storage.json_files import read_lines
 from research.runs.plots.picture import MUTED_COLOR, SERIES, TEXT_COLOR, Picture, panel, styled
 
 DEVICE_COUNTS = (8, 64, 512, 4096, 16_384, 100_000)

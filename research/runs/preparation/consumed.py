@@ -12,7 +12,8 @@ from research.base.positions import refuse_other_examples
 from research.data import load_data
 from research.data.corpus.config import Mixture, TokensConfig
 from research.experiment import Experiment
-from research.run_folder.storage.folder import RESTORE, RunFolder, checking_types, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import RESTORE, checking_types, read_json
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.parent import Parent
 from research.runs.storage.table import total_parts

@@ -17,7 +17,8 @@ from research.learner.state import Batch, TrainState
 from research.losses.objective import ROWS
 from research.parallel.kernels.choices import KernelChoices
 from research.parallel.spmd.mesh import platform
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.runs.preparation.setup import RunSetup
 
 FIX = "restore it from a copy, or remove it"

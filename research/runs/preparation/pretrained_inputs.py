@@ -36,7 +36,8 @@ from research.models.huggingface.classifiers import read_classifier
 from research.models.huggingface.config_json import NoPort
 from research.pytorch.hub.configs import ConvertedTextConfig
 from research.run_folder.storage.disk_errors import matching
-from research.run_folder.storage.folder import RunFolder, complete_steps, read_json
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.remote_runs import working_folder
 from research.runs.preparation.pretrained import (
     chosen_checkpoint,

@@ -43,9 +43,11 @@ from research.privacy.accounting import (
     is_unproven,
 )
 from research.privacy.origins import Origin
-from research.run_folder.storage.folder import RunFolder, complete_steps, read_json, state_at_end
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.kept_steps import AUTO, Criterion, Step
 from research.run_folder.storage.logs.metrics import Curves, read
+from research.run_folder.storage.outcomes import state_at_end
 from research.runs.pages.run_page import write_run_page
 from research.runs.preparation.privacy_releases import lost_releases
 from research.runs.preparation.private_schema import has_private_preparation

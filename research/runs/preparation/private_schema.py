@@ -33,7 +33,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform
 from research.privacy.keys import RunSecret, derive
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 from research.runs.preparation.privacy_releases import privacy_of, with_privacy
 
 SHARE_OF_EPSILON = 0.3

@@ -60,12 +60,8 @@ from research.hosts.group.log import errors_as_warnings, inform, inform_once, lo
 from research.hosts.system.cpu import create_virtual_devices
 from research.migrations.retired_settings import without_retired
 from research.models.specification import Specification
-from research.run_folder.storage.folder import (
-    RunFolder,
-    complete_steps,
-    read_json,
-    write_atomically,
-)
+from research.run_folder.storage.folder import RunFolder, complete_steps, write_atomically
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.metrics import keep_name_as_id
 from research.run_folder.storage.remote_runs import working_folder
 from research.runs.migrations.data_digest import read_with_digest

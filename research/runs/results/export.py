@@ -72,8 +72,9 @@ from research.privacy.origins import (
 from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.arrays.translation import as_key, is_key
 from research.run_folder.storage.disk_errors import matching
-from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
+from research.run_folder.storage.folder import RunFolder, write_atomically
 from research.run_folder.storage.logs.kept_steps import Step
+from research.run_folder.storage.outcomes import Outcome
 from research.run_folder.storage.risk_records import (
     RISKS,
     RiskRecord,

@@ -25,7 +25,8 @@ from research.experiment import Experiment
 from research.hosts.group.log import inform
 from research.parallel.spmd.mesh import MeshConfig
 from research.run_folder.own_tree import read_own_state
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.kept_steps import Step, fetch_chosen
 from research.run_folder.storage.logs.metrics import Record, read
 from research.runs.loop.probe import Arrays, Probe, has_norms, norms_in

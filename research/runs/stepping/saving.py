@@ -12,9 +12,10 @@ from research.hosts.group.processes import is_first, on_process_0
 from research.privacy.secret_file import write_secret
 from research.run_folder.lifecycle import open_checkpoints
 from research.run_folder.storage.arrays.translation import by_path
-from research.run_folder.storage.folder import Outcome, RunFolder, write_atomically
+from research.run_folder.storage.folder import RunFolder, write_atomically
 from research.run_folder.storage.ledger import Entry, Reason
 from research.run_folder.storage.logs.metrics import JsonLines, Record
+from research.run_folder.storage.outcomes import Outcome
 from research.run_folder.storage.remote_runs import working_folder
 from research.run_folder.storage.risk_records import record_risks
 from research.run_folder.storage.saving.checkpoint_writer import Attachments

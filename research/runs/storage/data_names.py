@@ -10,7 +10,8 @@ from dataclasses import replace
 from research.base.formats import Json
 from research.data.files.file_digests import HELD_OUT_MARK, PARTIAL
 from research.privacy.origins import Origin, PrivateData
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 
 
 def data_settings(config: Json) -> Json:

@@ -20,7 +20,8 @@ from research.privacy.origins import (
     Source,
     with_declarations,
 )
-from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import RESTORE, read_json
 from research.runs.storage.parent import is_declared_public
 from research.runs.storage.privacy_records import is_private
 

@@ -5,7 +5,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from research.errors import UserError
-from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import RESTORE, read_json
 
 PUBLIC_ANCESTOR = {"is_public": True}
 """The entry of `ancestors` with which a user declares the files in a folder public."""

@@ -7,7 +7,8 @@ from typing import Any
 from research.data.dataset import OF_SITES
 from research.errors import UserError
 from research.privacy.accounting import MAYBE_STOPPED_EARLY
-from research.run_folder.storage.folder import RunFolder, complete_steps, read_json
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.json_files import read_json
 
 GUARANTEE = "guarantee"
 """Name of the JSON file that says whether the ε of a run or an export holds."""

@@ -21,7 +21,8 @@ from typing import Any
 from research.base import formats
 from research.base.configuration import IMPORT
 from research.base.user_code.source import DIGESTS, digest_of_source, read_source
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.runs.storage.parent import Parent
 from research.runs.storage.setting_changes import OBSERVING_PARTS, learning_settings, meaning_of
 

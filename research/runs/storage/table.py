@@ -20,14 +20,12 @@ from research.base import formats
 from research.base.paths import expand_home, is_address
 from research.errors import UserError
 from research.hosts.group.log import warn_of_failure
-from research.run_folder.storage.folder import (
-    OUTCOME,
-    RunFolder,
-    read_json,
-)
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.logged_run import LoggedRun, is_run, run_folders
 from research.run_folder.storage.logs.metrics import read_columns
 from research.run_folder.storage.logs.seeds import groups_of
+from research.run_folder.storage.outcomes import OUTCOME
 from research.runs.storage.parent import Parent
 from research.runs.storage.provenance import SEED, Identity, identity_of_run
 

@@ -16,7 +16,8 @@ from matplotlib.ticker import EngFormatter, NullFormatter
 
 from research.base.destinations import check_destination
 from research.base.plain_text import figure_text, markdown_table
-from research.run_folder.storage.folder import read_json, write_atomically
+from research.run_folder.storage.folder import write_atomically
+from research.run_folder.storage.json_files import read_json
 from research.runs.plots.curves import half_interval
 from research.runs.plots.picture import SERIES, Picture, styled
 from research.tools.comparison.records import Comparison, Network

@@ -23,7 +23,8 @@ from research.data import load_data, shapes_of_run
 from research.errors import UserError
 from research.experiment import Experiment
 from research.models.wrapping.building import abstract_module
-from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
+from research.run_folder.storage.folder import RunFolder, write_atomically
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.metrics import read_columns
 from research.runs.plots.communication import turns_of
 from research.runs.storage.table import StoredRun

@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple, get_args
 from research.base import formats
 from research.base.durable_files import write_atomically
 from research.errors import UserError
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 from research.tools.reproduction.measurements import Row
 
 Verdict = Literal["confirmed", "differs", "undecided", "not run"]

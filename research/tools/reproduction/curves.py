@@ -23,7 +23,7 @@ from research.base.formats import Json
 from research.data import load_data
 from research.errors import BudgetReached, Diverged, UserError
 from research.experiment import Experiment
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 from research.runs.stepping.stepper import Stepper
 from research.runs.storage.setting_changes import meaning_of
 from research.tools.reproduction.measurements import Row

@@ -17,7 +17,7 @@ from research.base import formats
 from research.base.configuration import nearest
 from research.base.durable_files import write_atomically
 from research.errors import UserError
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 from research.tools.reproduction.paper import Holds, Number
 
 

@@ -8,7 +8,7 @@ from research.base.configuration import check_names
 from research.base.formats import Json
 from research.errors import UserError
 from research.run_folder.storage.disk_errors import matching
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 
 Holds = Literal["equal", "at most", "at least"]
 

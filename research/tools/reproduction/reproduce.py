@@ -31,7 +31,8 @@ from research.experiment import Experiment
 from research.hosts.group.log import warn_of_failure
 from research.hosts.group.processes import count
 from research.hosts.system.cpu import create_virtual_devices
-from research.run_folder.storage.folder import read_json, write_atomically
+from research.run_folder.storage.folder import write_atomically
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.remote_runs import read_file
 from research.runs.clean import TEMPORARY_PREFIX
 from research.runs.plots.picture import panel, styled

@@ -23,7 +23,7 @@ from research.deployment.federation.folders import FederationFolder, prepare
 from research.deployment.federation.messages import SiteMessage
 from research.deployment.federation.receipt import PERSONAL_MODEL, verify
 from research.errors import UserError
-from research.run_folder.storage.folder import read_lines
+from research.run_folder.storage.json_files import read_lines
 from research.runs.preparation.saved_experiment import saved_experiment
 from tests.deployment.federation.test_equality import SitesInThisProcess
 

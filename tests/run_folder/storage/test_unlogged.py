@@ -13,7 +13,8 @@ import research
 from research.algorithms.training import Training
 from research.errors import Preempted
 from research.hosts.group.stopping import StopRequest
-from research.run_folder.storage.folder import Outcome, complete_steps
+from research.run_folder.storage.folder import complete_steps
+from research.run_folder.storage.outcomes import Outcome
 from research.runs.train import resume
 from tests.releases.stored import unpack, use_one_device, with_run
 

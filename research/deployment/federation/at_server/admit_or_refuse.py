@@ -39,7 +39,7 @@ from research.deployment.federation.submissions import (
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
 from research.run_folder.storage.environment import versions
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 
 VERSIONS = ("reigen", "jax", "jaxlib")
 """Packages whose versions change the bits of a result."""

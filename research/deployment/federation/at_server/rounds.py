@@ -20,7 +20,8 @@ from pathlib import Path
 from research.base.durable_files import sync
 from research.base.private_folders import write_private
 from research.deployment.federation.messages import SiteMessage, encode, read_file
-from research.run_folder.storage.folder import complete_steps, read_lines, write_atomically
+from research.run_folder.storage.folder import complete_steps, write_atomically
+from research.run_folder.storage.json_files import read_lines
 from research.runs.preparation.privacy_releases import ROUNDS
 
 NEVER = -1

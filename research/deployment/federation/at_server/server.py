@@ -62,7 +62,8 @@ from research.learner.evaluation.scores import (
     empty_score_sums,
     scores_of_sums,
 )
-from research.run_folder.storage.folder import RESTORE, RunFolder, complete_steps, read_json
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.json_files import RESTORE, read_json
 from research.runs.pages.run_page import write_run_page
 from research.runs.preparation.privacy_guarantee import check_guarantee
 from research.runs.preparation.privacy_releases import lost_releases

@@ -14,7 +14,8 @@ from research.deployment.federation.members import WARNING_DAYS, Members, days_l
 from research.deployment.federation.receipt import RECEIPT
 from research.deployment.federation.submissions import WAITING, read_declined
 from research.hosts.group.log import errors_as_warnings, print_summary
-from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.runs.pages.run_page import write_run_page
 
 

@@ -37,7 +37,7 @@ from research.privacy.accounting import (
     does_not_hold,
     epsilon_of,
 )
-from research.run_folder.storage.folder import read_json, read_lines
+from research.run_folder.storage.json_files import read_json, read_lines
 
 SENT = "sent.jsonl"
 

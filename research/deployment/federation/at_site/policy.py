@@ -45,7 +45,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.privacy import Budget, Event
 from research.privacy.accounting import COARSE, PUBLIC_SEED, Spent, does_not_hold, epsilon_of
-from research.run_folder.storage.folder import read_json
+from research.run_folder.storage.json_files import read_json
 from research.runs.preparation.saved_experiment import SCHEMA
 from research.runs.storage.trust import approve_code, is_approved
 

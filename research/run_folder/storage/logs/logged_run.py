@@ -13,14 +13,8 @@ import numpy as np
 
 from research.base.formats import Json
 from research.errors import UserError
-from research.run_folder.storage.folder import (
-    OUTCOME,
-    OWN_LOOP,
-    RESTORE,
-    Outcome,
-    RunFolder,
-    state_of,
-)
+from research.run_folder.storage.folder import OWN_LOOP, RunFolder
+from research.run_folder.storage.json_files import RESTORE
 from research.run_folder.storage.logs.kept_steps import (
     AUTO,
     TRAINING_LOSS,
@@ -29,6 +23,7 @@ from research.run_folder.storage.logs.kept_steps import (
     have_same_examples,
 )
 from research.run_folder.storage.logs.metrics import read_columns
+from research.run_folder.storage.outcomes import OUTCOME, Outcome, state_of
 from research.run_folder.storage.remote_runs import read_file
 from research.run_folder.storage.risk_records import read_risks
 

@@ -35,7 +35,8 @@ from research.errors import RunError, UserError
 from research.hosts.group.log import errors_as_warnings, warn_of_failure
 from research.hosts.group.processes import is_first, on_process_0
 from research.run_folder.storage.disk_errors import matching
-from research.run_folder.storage.folder import RunFolder, read_json, read_lines, write_atomically
+from research.run_folder.storage.folder import RunFolder, write_atomically
+from research.run_folder.storage.json_files import read_json, read_lines
 from research.run_folder.storage.private_runs import has_private_data, public_part, public_settings
 
 Record = dict[str, float | int]

@@ -6,10 +6,11 @@ checkpoints they have kept, and why.
 
 from collections.abc import Collection
 
-from research.run_folder.storage.folder import Outcome, RunFolder, complete_steps
+from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.ledger import Entry, Ledger, Reason, read_entries
 from research.run_folder.storage.logs.kept_steps import AUTO, Criterion, Evaluated, examples_at
 from research.run_folder.storage.logs.metrics import read
+from research.run_folder.storage.outcomes import Outcome
 
 
 def promises_of(folder: RunFolder, steps: Collection[int]) -> list[Entry]:

@@ -30,9 +30,10 @@ from research.hosts.group import failures
 from research.hosts.group.log import errors_as_warnings, log, warn_of_failure
 from research.hosts.group.processes import Board, barrier, count, index, is_first, on_each_process
 from research.run_folder.storage import digests, disk_errors
-from research.run_folder.storage.folder import OUTCOME, RunFolder
+from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.ledger import Ledger
 from research.run_folder.storage.logs.metrics import UNLOGGED
+from research.run_folder.storage.outcomes import OUTCOME
 from research.run_folder.storage.private_runs import content_for_bucket
 from research.run_folder.storage.remote_runs import (
     GENERATIONS,
