@@ -1,87 +1,50 @@
 """The open run behind `research.open_run`, whose steps the user takes.
 
-All else comes from `OpenRun`. This file only turns its order inside out: the user's loop calls the
-run, where `train` lets the run call an algorithm.
+This file turns the order of `OpenRun` inside out: the user's loop calls the run, where `train` lets
+the run call an algorithm.
 """
 
-import gc
-import json
-import math
-import operator
-import re
 import shlex
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from copy import copy
-from functools import cache, cached_property, partial
-from pathlib import Path
+from functools import partial
 from typing import ClassVar, TypeVar
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
 from research.base import Tree
-from research.base.formats import Json
 from research.base.masking import masked_command
 from research.base.positions import refuse_other_examples
-from research.base.run_config import RunConfig
 from research.base.step_calls import ReportingState, paddings_of_runs
-from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
-from research.hosts.group.consistency import check_same_run
+from research.errors import Diverged, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.log import log, warn_of_failure
 from research.hosts.group.processes import (
-    broadcast_from_process_0,
     count,
     is_first,
     on_process_0,
-    to_host,
 )
-from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
+from research.hosts.group.stopping import BY_BREAK, has_loader_workers
 from research.hosts.launcher.supervision import report_phase
-from research.migrations.own_loops import read_beside_arrays
 from research.run_folder.best_checkpoint import BestCheckpoint
-from research.run_folder.creation.tracing import TracedState, traced_state
-from research.run_folder.hooks import (
-    attach_folder_features,
-    name_slow_process,
-    take_snapshots,
-)
-from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
-from research.run_folder.opening import LoopOpening
 from research.run_folder.own_metrics import (
     COUNTERS,
     MetricNames,
-    criterion_of,
     logged_numbers,
     media_in,
 )
-from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_plans import keep_plans
-from research.run_folder.own_position import OwnPosition
-from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded
+from research.run_folder.own_tree import Recorded
 from research.run_folder.recorder import Agenda, Dispatched, MetricsLogger
-from research.run_folder.resuming.claims import Claims, Source
-from research.run_folder.resuming.detours import Detours
-from research.run_folder.storage.arrays.state_checks import (
-    Arrays,
-    NotFinite,
-    Worst,
-    examine,
-    worst_value,
-)
-from research.run_folder.storage.folder import complete_steps
+from research.run_folder.resuming.claims import Source
+from research.run_folder.resuming.restored_loop import RestoredLoop
 from research.run_folder.storage.logs.metrics import Record
-from research.run_folder.storage.outcomes import Outcome
 from research.run_folder.storage.private_runs import close_run
-from research.run_folder.storage.saving.checkpoint_reader import (
-    NoFiniteCheckpoint,
-    OtherState,
-)
 
 WORKERS_FIRST_SECONDS = 0.5
 """Time for which a loop that has failed waits for a signal, if it has a loader with workers."""
@@ -92,129 +55,11 @@ STUCK_SECONDS = 30.0
 STUCK_STEPS = 3
 """The same as a multiple of the longest step so far, which may have had an evaluation."""
 
-RATE = re.compile(r"\.hyperparams\.|[._](lr|learning_rate|step_size|weight_decay)$|\.rate$")
-"""The names of the scalars in a state that are hyperparameters. Others may be random or a time."""
-
 Turn = TypeVar("Turn")
 
-FirstStep = int | Callable[[Tree], int]
-"""The number of steps that a created state has had, or a function that finds it there."""
 
-
-class _Exit(Preempted, SystemExit):
-    """A stop that ends a script as it ends the `research` command, without a traceback."""
-
-
-class _InterruptedExit(Interrupted, SystemExit):
-    """The same for Ctrl-C. A script can still catch it as a KeyboardInterrupt."""
-
-
-@contextmanager
-def running(
-    opening: LoopOpening,
-    position: OwnPosition | None,
-    objects: OwnObjects,
-    create: Callable[[], Tree],
-    kind: Callable[..., "OwnLoop"],
-    first_step: FirstStep = 0,
-) -> Iterator["OwnLoop"]:
-    """Yields a restored run, and closes it. It is `run_to_end.running` without an algorithm."""
-    folder = opening.folder
-    config = RunConfig(**opening.settings)
-    has_checkpoint = not opening.is_new and on_process_0(lambda: complete_steps(folder.checkpoints))
-    traced = traced_state(create) if has_checkpoint else None
-    # A second call of `create` would advance the user's random generators.
-    first_state = cache(create if traced is None else traced.take)
-    tree = OwnTree(first_state())
-    if has_checkpoint:
-        on_process_0(opening.check_hyperparameters)
-    if opening.is_new:
-        if position:
-            position.check_start()
-        opening.record_new()
-    try:
-        with (
-            StopRequest(folder.announce_end) as stop,
-            life_of_run(folder, config, stop, partial(kind, opening, config)) as loop,
-        ):
-            attach_folder_features(loop)
-            loop.on_start += [take_snapshots, name_slow_process]
-            # Flax leaves cycles that hold weights.
-            loop.on_reading += [first_state.cache_clear, gc.collect]
-            loop.first_step = first_step
-            loop.created_rates = _rates_in(first_state(), tree, traced)
-            if traced is not None:
-                loop.guard.find_first_values = partial(_first_values, traced, tree)
-            loop.restore_tree(tree, position, objects, first_state)
-            first_state.cache_clear()
-            loop.start_uploads()
-            advice = f"raise `{loop.length_name}`"
-            if not loop.is_over and on_process_0(lambda: _has_stopped_early(opening, loop)):
-                log(f"this run has stopped early at step {loop.step}: to train on, {advice}")
-                loop.is_over = True
-                stop.signal_name = BY_BREAK
-            elif loop.is_over:
-                log(f"this run is finished at step {loop.step}: to train longer, {advice}")
-            if loop.is_over:
-                yield loop
-            else:
-                on_process_0(folder.check_writable)
-                with loop.beginning():
-                    try:
-                        with stop.ending_if_stuck(loop.is_stuck):
-                            yield loop
-                    except (Exception, Preempted) as error:
-                        if not loop.stops_after(error):
-                            raise
-                    else:
-                        loop.leave()
-        pass_on_signal(stop, folder, loop.result())
-    except Preempted as stopped:
-        if is_interactive():
-            raise
-        raise _exit_for(stopped, folder.path) from None
-
-
-def _first_values(traced: TracedState, tree: OwnTree, names: Sequence[str]) -> dict[str, Worst]:
-    """Returns the worst value with which these arrays would begin, if they were only traced. So a
-    mask that begins with -inf is told from weights that have diverged."""
-    name_at = dict(zip(tree.positions(names), names, strict=True))
-    return {name_at[n]: Worst(int(x)) for n, x in traced.computed([*name_at], worst_value).items()}
-
-
-def _rates_in(created: Tree, tree: OwnTree, traced: TracedState | None) -> dict[str, float]:
-    """Returns the hyperparameters in a created state, as `optax.inject_hyperparams` has them."""
-    names = [
-        name
-        for name, like in tree.abstract.items()
-        if not like.shape and jnp.issubdtype(like.dtype, jnp.floating) and RATE.search(name)
-    ]
-    name_at = dict(zip(tree.positions(names), names, strict=True))
-    values = dict(enumerate(jax.tree.leaves(created)))
-    if traced is not None:
-        values |= traced.computed([*name_at], lambda rate: rate)
-    rates = {name: float(to_host(values[position])) for position, name in name_at.items()}
-    return {name: rate for name, rate in rates.items() if math.isfinite(rate)}
-
-
-def _exit_for(stopped: Preempted, path: Path) -> SystemExit:
-    """Returns the error that ends a script, with the status of the `research` command."""
-    kind = _InterruptedExit if isinstance(stopped, Interrupted) else _Exit
-    ending = kind(str(stopped), partial(load_run, path))
-    ending.code = stopped.STATUS
-    return ending
-
-
-def _has_stopped_early(opening: LoopOpening, loop: "OwnLoop") -> bool:
-    """Returns whether a loop of the same length was left at the restored step."""
-    folder = opening.folder
-    has_same_epochs = folder.read("config")["run"].get("epochs") == opening.epochs
-    outcome = Outcome("ended", loop.step, loop.planned_steps)
-    return has_same_epochs and Outcome.read(folder.path) == outcome
-
-
-class OwnLoop(OpenRun):
-    """An open run whose steps the user takes. Its `state` has the arrays of the user's tree."""
+class OwnLoop(RestoredLoop):
+    """An open run whose steps the user takes."""
 
     open_loops: ClassVar[list["OwnLoop"]] = []
     """All that take steps now. A script may train two runs in one loop."""
@@ -222,38 +67,20 @@ class OwnLoop(OpenRun):
     length_name = "steps"
     """The argument of `open_run` that gives the run's length."""
 
-    first_step: FirstStep = 0
-
-    created_rates: Json
     is_in_step = False
     """Whether the user's loop has begun a step, and not recorded it."""
-    is_over = False
     _is_private = False
     _is_only_watched = False
     """Whether the user's code is in a turn after the stop, of which nothing counts."""
-    _is_past_record = False
-    """Whether the data and the objects may have the changes of a step that was never recorded."""
-    _wrong_position: tuple[str, str] | None = None
-    """The cause and the fix, if the position in the data could not be restored."""
-    batches_to_skip = 0
-    """Number of batches that only the script can leave out."""
     is_skip_known = False
-    """Whether the script has asked for that number."""
+    """Whether the script has asked for `batches_to_skip`."""
     has_begun = False
     """Whether the script has reached its loop."""
     is_exhausted = False
     """Whether the user's loop has asked for a step after the last one, and so has no `break`."""
 
-    recorded: Recorded
-    """The user's tree, as it was last recorded."""
-
-    def __init__(self, opening: LoopOpening, *arguments: Tree):
-        """The further `arguments` are those of `OpenRun`."""
-        super().__init__(*arguments)
-        self._opening = opening
-        self._saved_claims: Json = {}
-        self._steps: ExitStack | None = None  # that `_start_steps` has yet to fill
-        self._arrays_at_start: dict[str, Array] = {}
+    _steps: ExitStack | None = None
+    """The context that `_start_steps` has yet to fill."""
 
     def keep_private(self) -> None:
         """Closes the folder, because the user's step is about to read private data."""
@@ -261,153 +88,6 @@ class OwnLoop(OpenRun):
             close_run(self.folder)
             self.on_private()
             self._is_private = True
-
-    @property
-    def state(self) -> dict[str, Array]:
-        return self._arrays_at_start or self._tree.arrays(self.recorded)
-
-    @state.setter
-    def state(self, state: Tree) -> None:
-        if state is not None:  # a run has none until it is restored
-            self.recorded = self._tree.recorded(state, self.step)
-
-    def restore_tree(
-        self,
-        tree: OwnTree,
-        position: OwnPosition | None,
-        objects: OwnObjects,
-        first_state: Callable[[], Tree],
-    ) -> None:
-        """Restores the state and the position, or else takes the `first_state`."""
-        restoring = not self._opening.is_new
-        self._tree = tree
-        self._position = position
-        self._objects = objects
-        self.criterion = criterion_of(self.config)
-        self.position = self._beside_arrays
-        self._allow_created_values(first_state(), restoring)
-        try:
-            self.restore(tree.abstract, lambda: self._started(first_state()), restoring)
-        except OtherState as error:
-            raise UserError(
-                f"{error.cause_for_a_state}: create the state with which the run began, or choose "
-                "another directory"
-            ) from None
-        self.is_over = self.is_finished
-
-    @cached_property
-    def _claims(self) -> Claims:
-        """The checks of this start. They are first needed when the state is restored."""
-        opening = self._opening
-        length = opening.epochs or self.config.steps
-        return Claims(
-            self.folder, self._saved_claims, self.step, opening.script, length, self.created_rates
-        )
-
-    def _started(self, created: Tree) -> Tree:
-        """Returns the state of a run without a checkpoint, and sets its step."""
-        given = self.first_step(created) if callable(self.first_step) else self.first_step
-        try:
-            step = operator.index(given)
-        except TypeError:
-            step = -1
-        if step < 0:
-            raise UserError(
-                f"`step` of `restore_or` is {given!r:.40}, but must be a whole number of 0 or more"
-            )
-        check_same_run(step=step)
-        if step > self.end:
-            raise UserError(
-                f"the state has had {step} steps, but the run has only {self.end}: `steps` counts "
-                "from the beginning of the training, so raise it"
-            )
-        self.step = step
-        return self._tree.started(created)
-
-    def _allow_created_values(self, created: Tree, restoring: bool) -> None:
-        """Notes which arrays may be infinite or NaN. A checkpoint may not show that any more."""
-        # A counter or a `best = 0` is no weight, and has no way to begin with an infinity.
-        for name, like in self._tree.abstract.items():
-            if not jnp.issubdtype(like.dtype, jnp.inexact):
-                self.guard.allow({name: Worst.INFINITY})
-        if restoring:
-            self.guard.allow(examine(self._tree.first_numbers(created)).worst)
-
-    def _newest_checkpoint(self, abstract: Tree) -> tuple[int, Tree]:
-        """Returns the newest checkpoint that a save would accept, unlike earlier releases."""
-        try:
-            return self.checkpoints.restore(
-                abstract,
-                warn_of_failure,
-                check_dtypes=self._tree.check_dtypes,
-                find_flaw=lambda arrays: self.guard.first_violation(examine(arrays).worst),
-            )
-        except NoFiniteCheckpoint as error:
-            raise Diverged(
-                f"{error}: choose another directory, {_or_on_purpose(error.flaw)}"
-            ) from None
-
-    def _arrays_to_check(self) -> Arrays:
-        return self._tree.numbers(self.recorded)
-
-    def _beside_arrays(self) -> str:
-        """Returns the JSON of a checkpoint. All processes call it."""
-        notes = self._tree.notes(self.recorded)
-        content = {"state": notes.to_json(), "outline": self._tree.outline} | self._saved_parts()
-        # Only process 0 has followed the calls, but all hosts must write the same file.
-        checks = {"claims": self._claims.to_json()}
-        if self._position:
-            checks["anchor"] = self._position.anchor
-        checks = json.loads(broadcast_from_process_0("claims", json.dumps(checks)))
-        return json.dumps(content | checks)
-
-    def write_checkpoint(self) -> None:
-        self._claims.expect_checkpoint()
-        super().write_checkpoint()
-
-    def _saved_parts(self) -> Json:
-        """Returns what a checkpoint has of the loop besides its state. All processes call it."""
-        parts: Json = {}
-        if self._position:
-            parts["data"] = self._position.saved()
-        if self._objects:
-            parts["objects"] = self._objects.saved()
-        if self._is_past_record:
-            parts["is_past_record"] = True
-        return parts
-
-    def _continue_from(self, state: Tree, step: int) -> None:
-        self.step = step
-        beside = read_beside_arrays(self.saved_position())
-        notes = Notes.from_json(beside["state"]) if "state" in beside else None
-        self.state = self._tree.restored(state, notes)
-        detours = Detours.read(self.folder)
-        self._saved_claims = detours.claims_at(step, beside.get("claims", {}))
-        self._restore_parts(beside)
-        self._skip_batches(detours)
-
-    def _skip_batches(self, detours: Detours) -> None:
-        """Leaves out the batches that a rewind has named, or else lets the script do so."""
-        if self._position:  # it has moved past the earlier ones
-            self.batches_to_skip = self._position.skip(detours.skips.get(self.step, 0))
-        else:
-            self.batches_to_skip = detours.skipped_until(self.step)
-
-    def _restore_parts(self, parts: Json) -> None:
-        self._objects.restore(parts.get("objects", {}))
-        anchor = parts.get("anchor", {})
-        is_useless = anchor.get("lead") or anchor.get("lacks_buffer")  # so we advise to drop `data`
-        fix = "start it with the `data` that it had"
-        if "data" in parts and self._position:
-            self._position.resume(parts["data"], anchor)
-        elif "data" in parts and not is_useless:
-            cause = f"step {self.step} has a position in its data, but `data` is missing"
-            self._wrong_position = cause, fix
-        elif self._position:
-            self._wrong_position = f"step {self.step} was saved without a position of `data`", fix
-        if parts.get("is_past_record"):
-            cause = f"step {self.step + 1} was left by `break`, and may have used up a batch"
-            self._wrong_position = cause, "put `break` after `run.record` for a new run"
 
     @contextmanager
     def beginning(self) -> Iterator[None]:
@@ -786,9 +466,6 @@ class OwnLoop(OpenRun):
             "learning rate or look at that batch, then start the script again"
         )
 
-    def _fix_for(self, flaw: NotFinite) -> str:
-        return f"lower the learning rate and start the script again, {_or_on_purpose(flaw)}"
-
     def resume_command(self) -> str:
         return "open_run" if is_interactive() else shlex.join(["python", *masked_command(sys.argv)])
 
@@ -801,10 +478,6 @@ def _reported_by(state: Tree) -> dict[str, ArrayLike]:
     nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, ReportingState))
     reports = dict.fromkeys(node.report for node in nodes if isinstance(node, ReportingState))
     return {name: value for report in reports for name, value in report(state).items()}
-
-
-def _or_on_purpose(flaw: NotFinite) -> str:
-    return f"or, if that value is intended, let `restore_or` create this array with {flaw.value}"
 
 
 def _may_have_changed(leaf: Tree) -> bool:

@@ -1,6 +1,6 @@
 """`research.open_run`: the run folder of `train`, for a loop that the user writes.
 
-This is what users call. The lock comes from `opening`, and the run's life from `own_loop`.
+This is what users call. The lock comes from `opening`, and the run's life from `own_life`.
 """
 
 import math
@@ -30,7 +30,8 @@ from research.run_folder.lifecycle import OpenRun
 from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_config import hyperparameters, in_sweep
 from research.run_folder.own_epochs import Batch, EpochLoop
-from research.run_folder.own_loop import OwnLoop, running
+from research.run_folder.own_life import running
+from research.run_folder.own_loop import OwnLoop
 from research.run_folder.own_metrics import Metric, flat_metrics
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition, accessors_of, is_library_loader
