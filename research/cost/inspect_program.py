@@ -4,33 +4,30 @@ For GPUs, it also estimates the time.
 The step does not run, and needs no data and no parameters. So one machine without accelerators can
 compile and inspect a program for 256 devices.
 
-The memory includes the results of the layers that the step saves for its backward pass.
-The layers run in a loop, and so does their backward pass. What the second loop reads from the first
-one is in memory at the same time, for all layers. Unrolled layers have no loops. Then the names of
-the operations tell the two passes apart. `--model.remat full` saves less, and computes more.
-A pipeline stage saves these results in slots, one for each microbatch that waits for its gradient.
+A run and a user's step both describe themselves by `StepFacts`, and `read_step` reads either one.
 """
 
 import math
 import re
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
+from jax.sharding import Mesh
 
 from research.base import Tree
 from research.base.configuration import is_shipped
 from research.communication.message import Expected
 from research.cost.expected_communication import Traffic, expected, traffic
+from research.cost.saved_results import SavedResults, saved_results
 from research.cost.step import Step
 from research.hosts.system.device_memory import PINNED_HOST
 from research.hosts.system.hardware import Hardware, hardware_of
 from research.models.optional_methods import HasFlopsFormula
 from research.parallel.compiling.collectives import Collective, collectives
-from research.parallel.compiling.excess_traffic import excess_traffic
+from research.parallel.compiling.excess_traffic import Needs, excess_traffic
 from research.parallel.compiling.flops import (
     flops_by_pass,
     flops_without_remat,
@@ -39,17 +36,14 @@ from research.parallel.compiling.flops import (
     scores_of,
 )
 from research.parallel.compiling.hlo import (
-    Array,
-    Computation,
     HloProgram,
-    Instruction,
     parse,
-    pass_of,
 )
 from research.parallel.compiling.origins import Origins
 from research.parallel.compiling.step_time import StepTime, step_time
 from research.parallel.kernels.cudnn_attention import deterministic_workspace
 from research.parallel.pipelines.schedules import Schedule
+from research.parallel.pipelines.stages import Stages
 from research.parallel.pipelines.ticks import Ticks
 from research.parallel.spmd.compilation import compute_capability, is_deterministic, lacks_bfloat16
 from research.parallel.spmd.fsdp import without_fsdp
@@ -60,144 +54,6 @@ from research.parallel.spmd.layout import (
     fsdp_axes,
 )
 
-UNCHANGED = ("bitcast", "copy", "reshape", "convert", "transpose", "broadcast", "reduce-precision")
-"""Instructions that do not compute what they return."""
-_STORE = (
-    r"pass_(forward|loss)/(piece_\d+/)?(alone/)?(runs_\w+/while/body/)?(jit\(\w+\)/)?"
-    r"dynamic_update_slice$"
-)
-"""Name of an operation with which a pass of a pipeline fills a slot, outside of the model."""
-
-
-@dataclass(frozen=True)
-class SavedResults:
-    """Results of the same type and shape."""
-
-    dtype: str
-    shape: tuple[int, ...]  # on one device; [layers, ...] in a loop, and [slots, ...] on a stage
-    count: int
-    bytes: int  # of all together
-    operations: tuple[str, ...]  # in JAX, such as `dot_general`
-
-
-def saved_results(program: HloProgram) -> tuple[SavedResults, ...]:
-    """Returns what the layers save for the backward pass, largest first."""
-    groups: dict[Array, list[str]] = defaultdict(list)
-    if any(pass_of(visit.instruction) for visit in program.visits()):
-        saved = _saved_in_slots(program)
-    else:
-        saved, outside = [*_saved(program)], [*_saved_without_loops(program)]
-        # Unrolled layers save outside of loops, but a chunked head or blockwise attention is one.
-        if sum(array.bytes for array, _ in outside) > sum(array.bytes for array, _ in saved):
-            saved += outside
-    for array, operation in saved:
-        groups[array].append(operation)
-    found = [
-        SavedResults(
-            array.dtype,
-            array.shape,
-            len(operations),
-            len(operations) * array.bytes,
-            tuple(sorted({operation for operation in operations if operation})),
-        )
-        for array, operations in groups.items()
-    ]
-    return tuple(sorted(found, key=lambda each: -each.bytes))
-
-
-def _saved(program: HloProgram) -> Iterator[tuple[Array, str]]:
-    """Yields each array that a backward loop gets from a forward loop, with its operation."""
-    for visit in program.visits():
-        backward, computation = visit.instruction, visit.computation
-        if backward.opcode != "while" or "transpose(" not in backward.source:
-            continue
-        arguments = computation.instructions[backward.operands[0]]
-        for name in arguments.operands:
-            part = _unchanged(computation, computation.instructions[name])
-            if part.opcode != "get-tuple-element":
-                continue
-            forward = computation.instructions[part.operands[0]]
-            if forward.opcode == "while" and "transpose(" not in forward.source:
-                body = program.computations[str(forward.attribute("body"))]
-                result = body.instructions[body.root.operands[int(str(part.attribute("index")))]]
-                yield part.arrays[0], _operation(program, body, result)
-
-
-def _saved_without_loops(program: HloProgram) -> Iterator[tuple[Array, str]]:
-    """Yields each result of the forward pass that the backward pass reads, with its operation."""
-    seen: set[tuple[str, str]] = set()
-    for visit in program.visits():
-        computation = visit.computation
-        reads = _is_backward(visit.instruction) and computation.name not in program.fusions
-        for name in visit.instruction.operands if reads else ():
-            value = computation.instructions[name]
-            while value.opcode == "bitcast":
-                value = computation.instructions[value.operands[0]]
-            is_forward = "jvp(" in value.source and not _is_backward(value)
-            if is_forward and len(value.arrays) == 1 and (computation.name, value.name) not in seen:
-                seen.add((computation.name, value.name))
-                yield value.arrays[0], value.source.rpartition("/")[2]
-
-
-def _saved_in_slots(program: HloProgram) -> list[tuple[Array, str]]:
-    """Returns each array [slots, ...] in which a stage saves its layers' results, with its
-    operation. The forward pass also stores its output, in the same slots as the loss does."""
-    stores: dict[str, dict[str, list[tuple[Array, str]]]] = {"forward": {}, "loss": {}}
-    for visit in program.visits():
-        store, computation = visit.instruction, visit.computation
-        if store.opcode != "dynamic-update-slice" or not (found := re.search(_STORE, store.source)):
-            continue
-        # Each phase of a schedule writes the same arrays, in a loop or after another phase.
-        _, before = _origin(program, computation, computation.instructions[store.operands[0]])
-        if before.opcode != store.opcode:
-            phase = program.fusions.get(computation.name, (computation,))[0].name
-            row = store.arrays[0], _operation(program, computation, store)
-            stores[found[1]].setdefault(phase, []).append(row)
-    saved, of_loss = (max(each.values(), key=len, default=[]) for each in stores.values())
-    for array, _ in of_loss:
-        if outputs := [row for row in saved if row[0] == array]:
-            saved.remove(outputs[-1])
-    return saved
-
-
-def _is_backward(instruction: Instruction) -> bool:
-    """Returns whether the outermost derivative around an instruction is a backward pass."""
-    return instruction.source.partition("jvp(")[0].endswith("transpose(")
-
-
-def _unchanged(computation: Computation, instruction: Instruction) -> Instruction:
-    while instruction.opcode in UNCHANGED and instruction.operands:
-        instruction = computation.instructions[instruction.operands[0]]
-    return instruction
-
-
-def _origin(program: HloProgram, computation: Computation, value: Instruction) -> tuple[Any, Any]:
-    """Returns the computation and the instruction from which a `value` comes."""
-    caller = value = _unchanged(computation, value)
-    if value.opcode == "parameter" and computation.name in program.fusions:
-        number = next(n for n, each in computation.parameters.items() if each is value)
-        outer, fusion = program.fusions[computation.name]
-        return _origin(program, outer, outer.instructions[fusion.operands[number]])
-    index = int(value.attribute("index") or 0)
-    if value.opcode == "get-tuple-element":
-        caller = _unchanged(computation, computation.instructions[value.operands[0]])
-    if caller.opcode not in ("fusion", "while"):
-        return computation, value
-    inner = program.computations[caller.attribute("calls") or str(caller.attribute("body"))]
-    result = inner.root.operands[index] if inner.root.opcode == "tuple" else inner.root.name
-    return _origin(program, inner, inner.instructions[result])
-
-
-def _operation(program: HloProgram, computation: Computation, value: Instruction) -> str:
-    """Returns the operation in JAX that has computed a `value`."""
-    computation, value = _origin(program, computation, value)
-    if value.opcode == "dynamic-update-slice":  # into the array of all layers or microbatches
-        return _operation(program, computation, computation.instructions[value.operands[1]])
-    return value.source.rpartition("/")[2]
-
-
-Held = tuple[int, int, int, int, int]
-"""Bytes on a device: stored and gathered weights, gradients, optimizer, and the whole state."""
 LARGE = 2**20
 """Minimum size (bytes per device) for a warning about a replicated parameter."""
 
@@ -310,99 +166,136 @@ class Inspection:
         return content
 
 
-def inspect(
-    compiled: jax.stages.Compiled,
-    step: Step,
-    unit: str,
-    load: Load,
-    seconds: tuple[float, float],
-    hardware: Hardware | None = None,
-) -> Inspection:
-    """Returns the cost of the `compiled` training step.
+class Held(NamedTuple):
+    """The bytes that a device holds besides activations."""
 
-    `seconds` are the times for lowering and compiling. In federated learning, the number of local
-    steps depends on the data of a client. The FLOPs are then those of an average client, in a round
-    in which all updates are finite.
-    """
-    single, model_flops = step.single, formula_flops(step)
-    units = load.examples * (single.specification.shape[0] if unit == "tokens" else 1)
+    stored: int  # the parameters and the frozen weights
+    state: int  # these, and all other arrays that go from step to step
+    gathered: int = 0  # the weights that ZeRO gathers once in a step
+    gradients: int = 0
+    optimizer: int = 0
+
+
+class StepFacts(NamedTuple):
+    """What the program of a step does not tell. The defaults describe a step from `jax.jit`."""
+
+    mesh: Mesh
+    weights: Tree  # their shapes and shardings, in nested dicts
+    held: Held
+    stages: Stages | None = None
+    zero: int = 3
+    recomputes: bool = False  # whether the backward pass of a layer repeats its forward pass
+    deterministic: bool = False
+    is_narrow: bool = False  # whether it computes with 16 bits on an accelerator
+    expected: Sequence[Expected] = ()  # its messages in theory
+    needs: Needs | None = None
+    local_steps: float | None = None  # of an average client, since they depend on its data
+
+
+class CompiledStep(NamedTuple):
+    """A program, with the time that it took to make."""
+
+    program: jax.stages.Compiled
+    lowering_seconds: float
+    compiling_seconds: float
+
+
+def read_step(
+    compiled: CompiledStep, facts: StepFacts, hardware: Hardware | None = None
+) -> Inspection:
+    """Returns the cost of one whole step, at the rates of its devices or of some `hardware`."""
+    mesh = facts.mesh
+    sizes = dict(mesh.shape)
+    device = mesh.devices.flat[0]
+    hardware = hardware or hardware_of(device.device_kind)
+    program = parse(str(compiled.program.as_text()))
+    sent = collectives(program, sizes, one_branch=True)
+    placed = tuple(placed_parameters(facts.weights, sizes, facts.zero))
+
+    bubble = pipeline = None
+    if stages := facts.stages:
+        bubble = partial(Ticks(stages.schedule).bubble, shares_loss=stages.shares_loss)
+        pipeline = _pipeline(program, sent, stages.schedule, facts.recomputes, bubble)
+    time = utilization = None
+    if hardware is not None:
+        time = step_time(program, sizes, hardware, bubble)
+        flops = flops_without_remat(program)
+        if time.total > 0 and flops > 0:  # they are NaN for a `while_loop`
+            utilization = flops / time.total / hardware.flops
+
+    flops = matrix_flops(program)
+    if facts.local_steps is not None:  # in a round in which all updates are finite
+        flops = matrix_flops(program, facts.local_steps, branches=False)
+    workspace = _unplanned_workspace(program, mesh) if is_deterministic(facts.deterministic) else 0
+
+    warnings = [*_warnings(_splitting(sizes, facts.zero), placed)]
+    with jax.set_mesh(mesh):
+        warnings += slow_types(compiled.program)
+    if facts.is_narrow:
+        warnings += _float32_gathers(sent)
+    if facts.needs:
+        warnings += excess_traffic(program, facts.needs)
+    return Inspection(
+        mesh=sizes,
+        platform=device.platform,
+        device=device.device_kind,
+        parameters=sum(leaf.size for leaf in jax.tree.leaves(facts.weights)),
+        memory=_memory(compiled.program, workspace, facts.held),
+        saved=saved_results(program),
+        placed=placed,
+        traffic=tuple(traffic(sent, [*_theory(program, sent, facts)])),
+        pipeline=pipeline,
+        messages=_by_origin(sent, program),
+        unit="steps",
+        flops=flops * mesh.size,
+        time=time,
+        utilization=utilization,
+        warnings=tuple(warnings),
+        lowering_seconds=compiled.lowering_seconds,
+        compiling_seconds=compiled.compiling_seconds,
+        attention=_attention(program),
+        schedule=facts.stages.schedule if facts.stages else None,
+    )
+
+
+def inspect(
+    compiled: CompiledStep, step: Step, unit: str, load: Load, hardware: Hardware | None = None
+) -> Inspection:
+    """Returns the cost of the `compiled` step of a run, with the FLOPs of a token or an example."""
+    single = step.single
     hardware = hardware or hardware_of(single.mesh.devices.flat[0].device_kind)
-    parts = single.pipeline, single.zero, step.recomputes, _held(step), seconds, hardware
-    found, program, sent = read_step(
-        compiled,
+    facts = StepFacts(
         single.mesh,
         step.state.parameters,
-        *parts,
+        _held(step),
+        stages=single.pipeline,
+        zero=single.zero,
+        recomputes=step.recomputes,
         deterministic=single.compiler.deterministic,
+        is_narrow=step.itemsize == 2,
+        expected=expected(step),
+        needs=step.functions._needs(),
+        local_steps=load.steps,
     )
-    flops, utilization = found.flops, found.utilization
-    if load.steps is not None:
-        flops = matrix_flops(program, load.steps, branches=False) * single.mesh.size
+    found = read_step(compiled, facts, hardware)
+
+    units = load.examples * (single.specification.shape[0] if unit == "tokens" else 1)
+    model_flops = formula_flops(step)
+    utilization = found.utilization
     if found.time and hardware and model_flops:
         peak = single.mesh.size * hardware.flops
         utilization = model_flops * units / found.time.total / peak
     has_attention = isinstance(step.model, HasFlopsFormula) and step.model.summed_attention_width()
-    needs = step.functions._needs()
-    excess = excess_traffic(program, needs) if needs else ()
     return replace(
         found,
         parameters=sum(leaf.size for leaf in jax.tree.leaves(single.own_shapes)),
-        traffic=tuple(traffic(sent, [*_theory(program, sent, step)])),
         attention=found.attention or ("xla" if has_attention else None),
         unit=unit,
-        flops=flops / units,
+        flops=found.flops / units,
         model_flops=model_flops,
         utilization=utilization,
-        warnings=(*found.warnings, *_float32_gathers(sent, step), *excess),
         remat_option="--model.remat" if is_shipped(type(step.model)) else "--compute.remat",
     )
-
-
-def read_step(
-    compiled: Any,
-    mesh: Any,
-    weights: Any,
-    stages: Any,
-    zero: int,
-    recomputes: bool,
-    held: Held,
-    seconds: tuple[float, float],
-    hardware: Any = None,
-    deterministic: bool = False,
-) -> tuple[Inspection, HloProgram, list[Collective]]:
-    """Returns all that needs no formula, and so is known of a step in a user's own loop too."""
-    text, sizes, device = str(compiled.as_text()), dict(mesh.shape), mesh.devices.flat[0]
-    program, hardware = parse(text), hardware or hardware_of(device.device_kind)
-    found = collectives(program, sizes, one_branch=True)
-    placed = tuple(placed_parameters(weights, sizes, zero))
-    bubble = stages and partial(Ticks(stages.schedule).bubble, shares_loss=stages.shares_loss)
-    workspace = _unplanned_workspace(program, mesh) if is_deterministic(deterministic) else 0
-    time = hardware and step_time(program, sizes, hardware, bubble)
-    share = time and time.total and flops_without_remat(program) / time.total / hardware.flops
-    with jax.set_mesh(mesh):
-        slow = [*slow_types(compiled)]
-    inspection = Inspection(
-        mesh=sizes,
-        platform=device.platform,
-        device=device.device_kind,
-        parameters=sum(leaf.size for leaf in jax.tree.leaves(weights)),
-        memory=_memory(compiled, workspace, *held),
-        saved=saved_results(program),
-        placed=placed,
-        traffic=tuple(traffic(found, [])),
-        pipeline=stages and _pipeline(program, found, stages.schedule, recomputes, bubble),
-        messages=_by_origin(found, program),
-        unit="steps",
-        flops=matrix_flops(program) * mesh.size,
-        time=time,
-        utilization=share if share and share > 0 else None,  # it is NaN for a `while_loop`
-        warnings=(*_warnings(_splitting(sizes, zero), placed), *slow),
-        lowering_seconds=seconds[0],
-        compiling_seconds=seconds[1],
-        attention=_attention(program),
-        schedule=stages and stages.schedule,
-    )
-    return inspection, program, found
 
 
 # Memory and shardings ---------------------------------------------------------------------------
@@ -410,23 +303,29 @@ def read_step(
 
 def _held(step: Step) -> Held:
     state = step.state
-    parameters = _bytes_on_device(state.parameters)
-    optimizer = _bytes_on_device(state.optimizer)
-    frozen = _bytes_on_device(step.single.frozen.abstract)
-    gradients, gathered, single = parameters, 0, step.single
-    if single.zero < 3:
-        sums = single.shards if single.microbatches > 1 else single.sent_shards
-        gradients = bytes_per_device(without_fsdp(sums) if single.accumulates_by_device else sums)
-        pairs = zip(
-            *map(jax.tree.leaves, (single.sent_shards, single.abstract_state.parameters)),
-            strict=True,
-        )
-        sent = [each for each, stored in pairs if fsdp_axes(stored)]
-        gathered = bytes_per_device(without_fsdp(sent))
-    return parameters + frozen, gathered, gradients, optimizer, _bytes_on_device(state) + frozen
+    single = step.single
+    parameters = bytes_on_device(state.parameters)
+    frozen = bytes_on_device(single.frozen.abstract)
+    held = Held(
+        stored=parameters + frozen,
+        state=bytes_on_device(state) + frozen,
+        gradients=parameters,
+        optimizer=bytes_on_device(state.optimizer),
+    )
+    if single.zero == 3:
+        return held
+    sums = single.shards if single.microbatches > 1 else single.sent_shards
+    stored = jax.tree.leaves(single.abstract_state.parameters)
+    pairs = zip(jax.tree.leaves(single.sent_shards), stored, strict=True)
+    sent = [shard for shard, weight in pairs if fsdp_axes(weight)]
+    return held._replace(
+        gathered=bytes_per_device(without_fsdp(sent)),
+        gradients=bytes_per_device(without_fsdp(sums) if single.accumulates_by_device else sums),
+    )
 
 
-def _bytes_on_device(shapes: Tree) -> int:
+def bytes_on_device(shapes: Tree) -> int:
+    """Returns the bytes of these arrays on one device, without those that are offloaded."""
     leaves = jax.tree.leaves(shapes)
     return bytes_per_device([x for x in leaves if x.sharding.memory_kind != PINNED_HOST])
 
@@ -447,24 +346,18 @@ def _unplanned_workspace(program: HloProgram, mesh: jax.sharding.Mesh) -> int:
         return deterministic_workspace(max(scores), compute_capability())
 
 
-def _memory(
-    compiled: Any,
-    workspace: int,
-    stored: int,
-    gathered: int,
-    gradients: int,
-    optimizer: int,
-    state: int,
-) -> Memory:
+def _memory(compiled: jax.stages.Compiled, workspace: int, held: Held) -> Memory:
     planned = compiled.memory_analysis()
-    arguments, temporaries = planned.argument_size_in_bytes, planned.temp_size_in_bytes + workspace
+    assert planned is not None
+    arguments = planned.argument_size_in_bytes
+    temporaries = planned.temp_size_in_bytes + workspace
     results = planned.output_size_in_bytes - planned.alias_size_in_bytes
     return Memory(
-        parameters=stored + gathered,
-        gradients=gradients,
-        optimizer=optimizer,
-        batch=max(arguments - state, 0),
-        activations=max(temporaries - gradients - gathered, 0),
+        parameters=held.stored + held.gathered,
+        gradients=held.gradients,
+        optimizer=held.optimizer,
+        batch=max(arguments - held.state, 0),
+        activations=max(temporaries - held.gradients - held.gathered, 0),
         temporaries=temporaries,
         total=arguments + results + temporaries,
         on_host=planned.host_argument_size_in_bytes + planned.host_temp_size_in_bytes,
@@ -512,20 +405,26 @@ def slow_types(compiled: jax.stages.Compiled) -> Iterator[str]:
 # Messages ----------------------------------------------------------------------------------------
 
 
-def _theory(program: HloProgram, found: list[Collective], step: Step) -> Iterator[Expected]:
+def _theory(program: HloProgram, found: list[Collective], facts: StepFacts) -> Iterator[Expected]:
     """Yields the expected messages. Over `replica`, algorithms state the sum of all branches."""
-    both = found, collectives(program, step.mesh)
-    for row in expected(step):
-        key = row.kind, ("replica",)
-        one, every = (sum(c.total for c in each if (c.kind, c.axes) == key) for each in both)
-        yield replace(row, wire=row.wire * one / every) if every and row.axes == key[1] else row
+
+    def between_replicas(sent: list[Collective], kind: str) -> float:
+        return sum(each.total for each in sent if (each.kind, each.axes) == (kind, ("replica",)))
+
+    for row in facts.expected:
+        if row.axes == ("replica",):
+            in_all_branches = between_replicas(collectives(program, facts.mesh.shape), row.kind)
+            if in_all_branches:
+                share = between_replicas(found, row.kind) / in_all_branches
+                row = replace(row, wire=share * row.wire)
+        yield row
 
 
-def _float32_gathers(found: list[Collective], step: Step) -> Iterator[str]:
+def _float32_gathers(found: list[Collective]) -> Iterator[str]:
     """Yields a warning if a step in bfloat16 gathers parameters in float32."""
     gathers = [each for each in found if (each.kind, each.axes) == ("all-gather", ("fsdp",))]
     size = sum(each.total for each in gathers if each.dtypes == ("f32",))
-    if size >= LARGE and step.itemsize == 2:
+    if size >= LARGE:
         yield f"{size / 1e6:,.0f} MB of parameters are gathered in float32, twice what is needed"
 
 
@@ -556,7 +455,11 @@ def _by_origin(found: list[Collective], program: HloProgram) -> tuple[dict[str, 
 
 
 def _pipeline(
-    program: HloProgram, found: list[Collective], schedule: Schedule, recomputes: bool, bubble: Any
+    program: HloProgram,
+    found: list[Collective],
+    schedule: Schedule,
+    recomputes: bool,
+    bubble: Callable[[Mapping[str, float]], float],
 ) -> Pipeline:
     return Pipeline(
         schedule=schedule.name,

@@ -11,13 +11,14 @@ from typing import Any, Literal
 
 import jax
 from jax.sharding import Mesh
-from jax.stages import Compiled, Lowered
+from jax.stages import Lowered
 
 from research.algorithms import Synchronous
 from research.base.configuration import is_shipped, short_repr
 from research.base.formats import Json
 from research.cost.inspect_program import (
     Choices,
+    CompiledStep,
     Load,
     inspect,
 )
@@ -103,17 +104,18 @@ def inspect_on(
         if first:
             later = functions.abstract_state, training.abstract_batch(first)
             lower = partial(functions.step.lower, *later)
-        compiled, seconds = compile_step(lower, mesh, training.deterministic)
+        compiled = compile_step(lower, mesh, training.deterministic)
     step = Step.of(functions, experiment.model, batch, experiment.pipeline)
     examples = training.batches.examples * batch // experiment.data.batch
     load = Load(examples, training.mean_client_steps)
-    inspection = inspect(compiled, step, run.data.unit, load, seconds, gpu)
-    with jax.set_mesh(mesh):  # nothing may compute here: the devices need not exist
-        warnings = inspection.warnings
-        if not is_shipped(type(experiment.model)):
-            place, noted = step.single.traits.scores, {each.place for each in step.single.notes}
+    inspection = inspect(compiled, step, run.data.unit, load, gpu)
+    warnings = inspection.warnings
+    if not is_shipped(type(experiment.model)):
+        with jax.set_mesh(mesh):  # nothing may compute here: the devices need not exist
             warnings += (*unreached(step.single),)
-            warnings += (STORED_SCORES.format(place),) * bool(place and place not in noted)
+            place = step.single.traits.scores
+            if place and all(note.place != place for note in step.single.notes):
+                warnings += (STORED_SCORES.format(place),)
     if first:
         warnings += (f"this step has the largest batch of --run.batch-schedule, {batch:,}",)
     if run.experiment.algorithm.schedules(functions.models_per_device):
@@ -123,10 +125,14 @@ def inspect_on(
         if gpu is None:
             passes = inferred(run)
             warnings += (*unsplit_weights(run),)
-    found: Any = {"warnings": warnings, "derived": run.derived, "passes": passes}
-    found["choices"] = _choices(experiment, step)
-    found["settings"] = setting_texts(experiment)
-    return InspectionView(**vars(inspection) | found)
+    return replace(
+        InspectionView(**vars(inspection)),
+        warnings=warnings,
+        derived=run.derived,
+        passes=passes,
+        choices=_choices(experiment, step),
+        settings=setting_texts(experiment),
+    )
 
 
 def _choices(experiment: Experiment, step: Step) -> Choices:
@@ -201,8 +207,8 @@ def data_for_shapes(experiment: Experiment) -> Dataset:
 
 def compile_step(
     lower: Callable[[], Lowered], mesh: Mesh, deterministic: bool = False
-) -> tuple[Compiled, tuple[float, float]]:
-    """Returns a compiled step, and the seconds for lowering and for compiling it."""
+) -> CompiledStep:
+    """Lowers and compiles a step. Raises UserError if the compiler finds no room for it."""
     began = time.perf_counter()
     lowered = lower()
     # Lowering has already compiled a pipeline whose program must be checked.
@@ -217,7 +223,7 @@ def compile_step(
         raise UserError(
             f"the step does not fit into the memory of these devices: {reason}; {LESS_MEMORY}"
         ) from error
-    return compiled, (lowering_ended - began, time.perf_counter() - lowering_ended)
+    return CompiledStep(compiled, lowering_ended - began, time.perf_counter() - lowering_ended)
 
 
 # Measured in a run --------------------------------------------------------------------------------

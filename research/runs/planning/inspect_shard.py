@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import jax
@@ -19,13 +20,11 @@ from jax.stages import Lowered, Wrapped
 from research.algorithms.around_step import AlgorithmStep
 from research.base import Tree
 from research.communication.message import Expected
-from research.cost.expected_communication import traffic
-from research.cost.inspect_program import Choices, read_step
+from research.cost.inspect_program import Choices, Held, StepFacts, read_step
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError, in_one_line
 from research.hosts.system.hardware import GPUS, Hardware
 from research.parallel.compiling.collectives import wire_share
-from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.jaxprs.rewriting import warnings_of
 from research.parallel.layer_stacks.find import in_words
 from research.parallel.library.losses.trees import ARRAYS, names_of, restore_static
@@ -147,18 +146,36 @@ def inspect_sharded(
 
     arguments = sharded._loss.hide_static(arguments)
     arguments = jax.tree.map(placed, arguments, sharded.shardings(arguments))
-    compiled, seconds = compile_step(lambda: step.lower(*restore_static(arguments)), sharded.mesh)
+    arguments = restore_static(arguments)
+    compiled = compile_step(partial(step.lower, *arguments), sharded.mesh, settings.deterministic)
 
     weights = dict(zip(map("/".join, passes.loss.weight_paths), passes.stored, strict=True))
-    stored, state = bytes_per_device(weights), bytes_per_device(like_weights)
-    gathered = bytes_per_device(without_fsdp(passes.stored)) - stored if settings.zero < 3 else 0
-    held = stored, gathered, bytes_per_device(sharded._trees.shards), max(state - stored, 0), state
-    parts = passes.stages, settings.zero, sharded._last.remat == "full", held, seconds
-    inspection, program, sent = read_step(compiled, sharded.mesh, weights, *parts, hardware)
-    traced = step.trace(*restore_static(arguments))
-    slow = [*excess_traffic(program, sharded._needs(traced))]
+    stored = bytes_per_device(weights)
+    state = bytes_per_device(like_weights)
+    held = Held(
+        stored,
+        state,
+        gathered=bytes_per_device(without_fsdp(weights)) - stored if settings.zero < 3 else 0,
+        gradients=bytes_per_device(sharded._trees.shards),
+        optimizer=max(state - stored, 0),
+    )
+    traced = step.trace(*arguments)
+    facts = StepFacts(
+        sharded.mesh,
+        weights,
+        held,
+        stages=passes.stages,
+        zero=settings.zero,
+        recomputes=sharded._last.remat == "full",
+        deterministic=settings.deterministic,
+        is_narrow=_is_narrow(sharded),
+        expected=[*_expected(sharded)],
+        needs=sharded._needs(traced),
+    )
+    inspection = read_step(compiled, facts, hardware)
+    warnings = [*inspection.warnings]
     if warning := step.warning_of_copies(sharded._step_plan(), traced):
-        slow.append(warning)
+        warnings.append(warning)
 
     rows = _rows_of_batch(sharded, others)
     choices = Choices(
@@ -175,10 +192,9 @@ def inspect_sharded(
     stated |= {"mesh": None, "rules": dict(settings.rules)}
     return replace(
         ShardInspection(**vars(inspection)),
-        traffic=tuple(traffic(sent, [*_expected(sharded)])),
         unit="examples" if rows else "steps",
         flops=inspection.flops / (rows or 1),
-        warnings=(*inspection.warnings, *slow, *warnings_of(sharded.notes)),
+        warnings=(*warnings, *warnings_of(sharded.notes)),
         passes=_summary(sharded, weights),
         derived=f"rules={sharded._derived_rules}" if sharded._derived_rules else "",
         remat_option="remat",
@@ -195,13 +211,17 @@ def _rows_of_batch(sharded: Sharded, arguments: list[Tree]) -> int | None:
     return sizes.pop() if len(sizes) == 1 else None
 
 
+def _is_narrow(sharded: Sharded) -> bool:
+    """Returns whether weights travel with 16 bits. XLA's CPU backend sends bfloat16 as float32."""
+    return sharded._settings.dtype is not None and sharded.mesh.devices.flat[0].platform != "cpu"
+
+
 def _expected(sharded: Sharded) -> Iterator[Expected]:
     """Yields the messages for the weights and their gradients, as in `expected_communication`.
     With microbatches or stages, XLA decides how often they travel, so there is no formula."""
     settings, mesh = sharded._settings, sharded.mesh.shape
     if sharded._last.microbatches > 1 or mesh["replica"] > 1:
         return
-    is_narrow = settings.dtype is not None and sharded.mesh.devices.flat[0].platform != "cpu"
 
     def message(kind: str, axes: tuple[str, ...], name: str, formula: str, size: int) -> Expected:
         wire = size * wire_share(kind, math.prod(mesh[axis] for axis in axes))
@@ -211,7 +231,7 @@ def _expected(sharded: Sharded) -> Iterator[Expected]:
     whole: Counter[tuple[str, ...]] = Counter()
     for shard in sharded._trees.shards:
         split, size = axes_of_spec(shard.sharding.spec), bytes_per_device(shard)
-        size = size * 2 // shard.dtype.itemsize if is_narrow else size
+        size = size * 2 // shard.dtype.itemsize if _is_narrow(sharded) else size
         batch_axes = "data", "fsdp", "expert", "context"
         axes = tuple(axis for axis in batch_axes if mesh[axis] > 1 and axis not in split)
         summed[axes] = summed.get(axes, 0) + size
@@ -309,21 +329,14 @@ def _inspect_on_mesh(
                 "arguments of a call with their shardings, and name only PartitionSpecs in the step"
             ) from error
 
-    compiled, seconds = compile_step(lower, mesh)
+    compiled = compile_step(lower, mesh)
     weights = {
         "/".join(names_of(path[1:])) or "parameters": placed(leaf, default=jax.P())
         for path, leaf in jax.tree.leaves_with_path(arguments[:1])
         if isinstance(leaf, ARRAYS)
     }
     stored = bytes_per_device(weights)
-    inspection, _, _ = read_step(
-        compiled,
-        with_axes(mesh, AXES),  # the reports ask for the size of each of our axes
-        weights,
-        stages=None,
-        zero=3,
-        recomputes=False,
-        held=(stored, 0, 0, 0, stored),  # nothing tells gradients or an optimizer apart
-        seconds=seconds,
-    )
+    held = Held(stored, state=stored)  # nothing tells gradients or an optimizer apart
+    with_our_axes = with_axes(mesh, AXES)  # the reports ask for the size of each of our axes
+    inspection = read_step(compiled, StepFacts(with_our_axes, weights, held))
     return replace(ShardInspection(**vars(inspection)), remat_option="remat")
