@@ -13,6 +13,8 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
+from flax import nnx
 from jax.experimental.layout import Layout, with_layout_constraint
 
 from research.models.decoder.config import TransformerSettings
@@ -63,6 +65,14 @@ def float8_dot_general(
     dot = partial(jax.lax.dot_general, dimension_numbers=numbers)
     (_left, summed), _batch = numbers
     return in_8_bits(dot, left, right) if is_large(right.shape, summed) else dot(left, right)
+
+
+def mark_float8_weights(block: nnx.Module) -> None:
+    """Marks the matrices that `float8_dot_general` rounds, so that FSDP sends 8 bits of them."""
+    for _, layer in nnx.iter_graph(block):
+        if getattr(layer, "dot_general", None) is float8_dot_general:
+            summed = range(np.size(layer.in_features))
+            layer.kernel.set_metadata(in_float8=is_large(layer.kernel.shape, summed))
 
 
 # Factors in bfloat16 ----------------------------------------------------------------------------

@@ -43,7 +43,7 @@ from research.models.decoder.attention import (
     token_order,
 )
 from research.models.decoder.config import TransformerSettings
-from research.models.decoder.matmuls import dot_general_of
+from research.models.decoder.matmuls import dot_general_of, mark_float8_weights
 from research.models.decoder.mixture import Mixture, check_capacity
 from research.models.frozen import is_frozen
 from research.models.kernels.elementwise import (
@@ -317,6 +317,8 @@ class Block(nnx.Module):
             self.mlp_output_norm = build_norm(config, rngs)
         self.dropout = config.dropout
         self.sequence_parallel = config.sequence_parallel
+        if config.products == "float8":
+            mark_float8_weights(self)
 
     @with_sequence_parallelism
     def __call__(

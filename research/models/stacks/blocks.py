@@ -38,7 +38,7 @@ from research.parallel.layer_stacks.remat import (
 from research.parallel.pipelines.graph import layer_scope
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.pipeline import on_current_mesh
-from research.parallel.spmd.fsdp import are_whole, gather_parameter
+from research.parallel.spmd.fsdp import are_whole, gather_as
 from research.parallel.spmd.layout import is_split, path_text
 
 AS_LIST = "keep the blocks in a plain list, and name it with --pipeline.blocks"
@@ -438,7 +438,7 @@ def gather_module(module: Any, x: jax.Array, dtype: Any = None) -> tuple[Any, ja
     """Returns `module` with its matrices gathered, and its input `x`.
 
     The matrices are converted to `dtype` before they are sent (None: their own type). bfloat16
-    halves the bytes.
+    halves the bytes. A matrix that is marked as `in_float8` travels with 8 bits.
     """
     if not is_split("embed"):
         return module, x
@@ -454,12 +454,11 @@ def gather_module(module: Any, x: jax.Array, dtype: Any = None) -> tuple[Any, ja
         axes = variable.get_metadata("axes", ()) if is_variable(variable) else ()
         if "embed" not in axes or len(axes) != variable.ndim:
             return variable
-        if are_whole():
-            return variable.replace(gather_parameter(variable.get_value(), axes))
-        # Without a barrier, XLA for GPUs sends float32, and converts afterwards.
-        parameter = variable.get_value()
-        parameter = jax.lax.optimization_barrier(parameter.astype(dtype or parameter.dtype))
-        return variable.replace(gather_parameter(parameter, axes))
+        sent = dtype or variable.dtype
+        # An adapter may add its product to a frozen matrix before a matmul rounds that.
+        if variable.get_metadata("in_float8", False) and not is_frozen(None, variable):
+            sent = jnp.float8_e4m3fn
+        return variable.replace(gather_as(sent, variable.get_value(), axes))
 
     return nnx.merge(graph, jax.tree.map(gather, state, is_leaf=is_variable)), x
 

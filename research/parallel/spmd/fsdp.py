@@ -222,6 +222,16 @@ def gather_parameter(parameter: jax.Array, axes: Axes) -> jax.Array:
     return _gather(parameter, axes)
 
 
+def gather_as(dtype: DTypeLike, parameter: jax.Array, axes: Axes) -> jax.Array:
+    """Is `gather_parameter` for a parameter that travels in `dtype`. float8 arrives as bfloat16."""
+    if are_whole():
+        return gather_parameter(parameter, axes)
+    if dtype == jnp.float8_e4m3fn and dtype != parameter.dtype:
+        return _gather_in_8_bits(parameter.astype(jnp.bfloat16), axes)
+    # Without a barrier, XLA for GPUs sends float32, and converts afterwards.
+    return gather_parameter(jax.lax.optimization_barrier(parameter.astype(dtype)), axes)
+
+
 def gather_arrays(
     arrays: Tree, stored: Tree, types: Sequence[DTypeLike], x: Tree, lookups: Mapping[int, Lookups]
 ) -> tuple[Tree, Tree]:
@@ -240,11 +250,7 @@ def gather_arrays(
         axes = with_embed(sharding_of_array(like).spec)[like.ndim - array.ndim :]
         if "embed" not in axes or (number in lookups and _stays(array, axes, lookups[number])):
             return array
-        is_scaled = dtype == jnp.float8_e4m3fn and dtype != array.dtype
-        if is_scaled and not are_whole():
-            return _gather_in_8_bits(array.astype(jnp.bfloat16), axes).astype(array.dtype)
-        sent = array if are_whole() else jax.lax.optimization_barrier(array.astype(dtype))
-        return gather_parameter(sent, axes).astype(array.dtype)
+        return gather_as(dtype, array, axes).astype(array.dtype)
 
     leaves, structure = jax.tree.flatten(arrays)
     gathered = map(gather, range(len(leaves)), leaves, jax.tree.leaves(stored), types)

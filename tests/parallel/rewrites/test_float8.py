@@ -135,6 +135,23 @@ def test_our_transformer_rounds_the_factors_of_its_layers():
         traced(replace(OURS, dtype="float32"))
 
 
+def test_fsdp_gathers_8_bits_of_our_transformer():
+    config = replace(OURS, layers=2, remat="full")
+    losses = []
+    for axis in ("data", "fsdp"):
+        learner = learner_of(config, {axis: 2})
+        with jax.set_mesh(learner.mesh):
+            arguments = learner.init(), token_batch()
+            compiled = learner.jit(learner.update).lower(*arguments).compile()
+            _, metrics = compiled(*arguments)
+        losses.append([metrics["loss"], metrics["gradient_norm"]])
+    messages = collectives(compiled.as_text(), learner.mesh.shape)
+    sent = sum(each.calls * each.payload for each in messages if each.dtypes == ("u8",))
+    matrices = [x for x in jax.tree.leaves(learner.shards["blocks"]) if x.size >= 2 * 128**2]
+    assert sent == 2 * sum(matrix.size for matrix in matrices)  # once in each pass
+    np.testing.assert_allclose(*losses, rtol=2**-7)  # devices add their terms with 16 bits
+
+
 def test_gpus_before_the_h100_are_refused():
     with on_absent_gpu("h100"):
         in_float8([])
