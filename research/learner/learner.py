@@ -60,8 +60,10 @@ from research.optimizers import trained_parameters, with_parameter_layout
 from research.optimizers.mup.running import NO_MUP, RunningMuP, following
 from research.parallel.gradients.step import Division
 from research.parallel.jaxprs.rewriting import Note
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_parameters import Parameter
+from research.parallel.library.whole_steps.creation import created
 from research.parallel.pipelines.pipeline import empty_sums
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.stages import Stages
@@ -206,6 +208,12 @@ class Learner(PlacedModel):
         examples = self.batch_size / self.microbatches if self.batch_size else self.mesh.size
         with located(user_class(self.shapes)):
             return self.analysis.uses_of_weights(self.zero, examples)
+
+    def init_in_pieces(self, weights: Tree) -> TrainState:
+        """Is `init` for an offloaded state. The devices hold only one of its arrays at a time."""
+        program = make_jaxpr(self.init.__wrapped__)(weights)
+        shardings, structure = jax.tree.flatten(shardings_of(self.stored_state))
+        return structure.unflatten(created(program, jax.tree.leaves(weights), shardings))
 
     def _state_of(self, parameters: Tree, buffers: Tree) -> TrainState:
         zero = jnp.zeros((), jnp.int32)

@@ -435,7 +435,10 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
         )
     with jax.set_mesh(run_setup.mesh):
         weights = translation(weights, wanted, is_module=True).read()
-        state = compile_on_all_processes(functions.init.lower(weights))(weights)
+        if functions.single.offload:
+            state = functions.single.init_in_pieces(weights)
+        else:
+            state = compile_on_all_processes(functions.init.lower(weights))(weights)
         state, weights = _at_step(state, old.step), {}
         own = translation(theirs, _beside_optimizer(functions.abstract_state))
         is_same = type(old.experiment.algorithm) is type(run_setup.experiment.algorithm)

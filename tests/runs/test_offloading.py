@@ -9,6 +9,7 @@ import research
 from research.errors import UserError
 from research.parallel.layer_stacks.rows import layer_at, with_layer
 from research.parallel.library.choice import machine
+from research.parallel.library.whole_steps import creation
 from research.parallel.rewrites import offload
 from tests.small_devices import report_memory
 
@@ -61,6 +62,20 @@ def test_init_steps_and_a_resume_keep_the_state_on_the_host(kept, tmp_path):
     assert_close(stepper.state, plain.state)
     assert_close(stepper.evaluate()["loss"], plain.evaluate()["loss"])
     assert_close(*(nnx.state(each.module, nnx.Param) for each in (stepper, plain)))
+
+
+def test_each_offloaded_matrix_is_created_by_itself(monkeypatch):
+    """XLA would fuse a weight with its two moments, and hold all three on the device."""
+    counts = []
+
+    def counting_jit(function, shardings):
+        counts.append(sum(getattr(x, "memory_kind", None) == "pinned_host" for x in shardings))
+        return jit(function, shardings)
+
+    jit = creation._jit
+    monkeypatch.setattr(creation, "_jit", counting_jit)
+    research.Stepper(EXPERIMENT.replace({"sharding.offload": "all"}))
+    assert max(counts) == 1
 
 
 def test_layers_of_a_stack_on_the_host_can_be_read_and_written():

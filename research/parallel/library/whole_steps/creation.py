@@ -13,7 +13,7 @@ compute the same numbers, and each device still computes only its own shards.
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import partial, wraps
 from typing import NamedTuple
 
 import jax
@@ -23,6 +23,7 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as
 from jax.sharding import NamedSharding
 
 from research.base import Tree
+from research.hosts.system.device_memory import PINNED_HOST, fetched
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import as_function, inlined, needed_for, shape_of
@@ -69,7 +70,9 @@ def created(
     is_cuttable = not jaxpr.effects and all(math.prod(shape(array)) <= SMALL for array in passed)
     kinds = _Kinds(jaxpr, wanted)
     functions = [*map(kinds.function_of, pieces)] if is_cuttable else []
-    if not functions or len(pieces) < WORTHWHILE * kinds.count:
+    # In one program, a device holds several of the arrays at once that go to the host.
+    offloads = any(sharding.memory_kind == PINNED_HOST for sharding in shardings)
+    if not (functions and (offloads or len(pieces) >= WORTHWHILE * kinds.count)):
 
         def create(*arguments: Tree) -> Tree:  # profiles and JAX's logs show this name
             return jaxpr_as_fun(program)(*arguments)
@@ -176,7 +179,7 @@ class _Kinds:
             if known == form:
                 return function
         run = as_function(self._program, piece.equations, piece.inputs, piece.outputs, constants={})
-        function = _jit(run, shardings)
+        function = _jit(wraps(run)(lambda *inputs: run(*map(fetched, inputs))), shardings)
         alike.append((form, function))
         self.count += 1
         return function
