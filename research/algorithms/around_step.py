@@ -38,7 +38,7 @@ from research.hosts.group.log import log
 from research.optimizers import SGD
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
 from research.parallel.library.checking.comparison import Call
-from research.parallel.library.losses.trees import ARRAYS, shapes_of
+from research.parallel.library.losses.trees import ARRAYS, restore_static, shapes_of
 from research.parallel.library.meshes import as_mesh, create_on
 from research.parallel.library.placing.step_shardings import StepShardings
 from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, StepPlan
@@ -146,6 +146,14 @@ class AlgorithmStep:
 
     def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
         """Returns the next state and the outputs of the user's step."""
+        raise NotImplementedError
+
+    def _may_skip_padding(self, local: LocalStep) -> bool:
+        """Returns whether local steps run outside of any `vmap`, and `_first_local` is defined."""
+        return False
+
+    def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:
+        """Returns the arrays of one model, and a local batch whose examples come first."""
         raise NotImplementedError
 
     def _one_model(self, arrays: dict[int, jax.Array]) -> dict[int, jax.Array]:
@@ -403,12 +411,19 @@ class AlgorithmStep:
         return moved
 
     def _program(self, local: LocalStep) -> MeshStep:
+        def step_of_replica(call: Call) -> Tree:
+            (state, inputs), _ = restore_static(call)
+            arrays, batch = self._first_local(local, _listed(local, state), inputs)
+            return local(arrays, local.inputs_with(inputs.shared, batch))
+
         plan = StepPlan(
             shardings=_Shardings(local, self._placed, self._num_examples(local)),
             compilation=local.plan.compilation,
             tolerance=local.plan.tolerance,
             limit=local.plan.limit,
             notes=local.plan.notes,
+            may_skip_padding=local.plan.may_skip_padding and self._may_skip_padding(local),
+            step_of_replica=step_of_replica,
         )
         stated = self._step._of_jax
         donates = jax.tree.leaves([stated.get("donate_argnums"), stated.get("donate_argnames")])

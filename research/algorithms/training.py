@@ -12,6 +12,7 @@ import numpy as np
 
 from research.algorithms.feeding import checked, evaluation_feed, placing
 from research.algorithms.functions import Functions, State
+from research.algorithms.padded_data import saving_of_run
 from research.algorithms.setup import Setup
 from research.base.configuration import is_shipped, multiples_near
 from research.base.piecewise import Piecewise
@@ -31,6 +32,8 @@ from research.losses.loss import Loss, TargetLoss
 from research.losses.objective import FunctionObjective
 from research.optimizers import logged_learning_rate
 from research.parallel.compiling.excess_traffic import warn_of_traffic
+from research.parallel.gradients.padding_probe import Saving
+from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost, Padding
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.layout import BatchLayout, abstract, shared_batch
 from research.privacy import Account
@@ -146,16 +149,28 @@ class Training:
         rows = self.layouts.at(step).abstract(self.batches.rows(0, [0]))
         return rows | abstract(extra, dict.fromkeys(extra, self.functions.replicated))
 
+    @cached_property
+    def saving(self) -> Saving:
+        """The padding that the step skips. All processes must ask for it."""
+        # The decision would reveal something about the examples of a private run.
+        if self.account is not None or not self.has_examples:
+            return Saving(Padding.COMPUTED)
+        rows = self.functions.rows_of_a_model(self.setup.batch_size)
+        return saving_of_run(self.functions.single, self.data.train, rows)
+
     def lower(self) -> jax.stages.Lowered:
         """Returns the training step, lowered for the shapes of its batch."""
-        return self.functions.step.lower(self.functions.abstract_state, self.abstract_batch())
+        with OUTERMOST(Outermost(padding=self.saving.padding)):
+            return self.functions.step.lower(self.functions.abstract_state, self.abstract_batch())
 
     def lowered_at(self, step: int) -> Any:
         """Returns the training step, lowered for the batch size of this `step`."""
         functions = self.functions
         if not (functions.takes_any_batch or functions.twins):
             return self.lower()
-        return functions.shared(functions.step, functions.abstract_state, self.abstract_batch(step))
+        batch = self.abstract_batch(step)
+        with OUTERMOST(Outermost(padding=self.saving.padding)):
+            return functions.shared(functions.step, functions.abstract_state, batch)
 
     def compile(self) -> Callable[[State, Any], tuple[State, Any]]:
         """Returns the compiled training step, which has a program for each batch size."""

@@ -7,9 +7,10 @@ changes, such as the statistics of BatchNorm, is among its results. So a run has
 device for the same reasons as a step.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -33,7 +34,16 @@ from research.models.wrapping.any_module import (
 from research.models.wrapping.pipeline_stages import has_pieces, staged_layers, user_class
 from research.parallel.gradients.engine import Engine, LossCall
 from research.parallel.gradients.step import Division, Weights
-from research.parallel.gradients.ways import Mixing, Obstacle, Way, warn_of_whole_batch, way_of
+from research.parallel.gradients.ways import (
+    Mixing,
+    Obstacle,
+    Way,
+    shortened_way,
+    skips_padding,
+    warn_of_whole_batch,
+    way_of,
+)
+from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
 from research.parallel.layer_stacks.paths import Path, keys_of
 from research.parallel.layer_stacks.remat import check_two_policies
 from research.parallel.layer_stacks.stacks import is_below
@@ -44,6 +54,7 @@ from research.parallel.pipelines.stages import Stages
 from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import path_text
 
+Found = TypeVar("Found")
 SCALES = Obstacle(
     "microbatches cannot divide Flax's float8 layers, whose backward pass changes their scales",
     fix="state --independent-examples True, and each scale gets its largest value",
@@ -130,8 +141,11 @@ class ModuleLoss:
         # The "gradient" of a float8 layer's scales is their new value.
         parameters = parameters | self.placed.structure.overwritten(buffers)
         with located(user_class(self.placed.shapes)):
-            way = self._way(self._loss(objective, train), parameters, buffers, batch)
+            way = self._way(self._loss(objective, train), parameters, buffers, batch, backward)
             passes = self
+            if way.windows is not None:  # its proof holds for the stored dtypes
+                passes = replace(self, division=replace(self.division, keeps_sent_dtypes=False))
+                self.placed.compiler.skips_padding |= OUTERMOST.value.padding is not Padding.PROBED
             if way.obstacle is not None:
                 warn_of_whole_batch(way.obstacle, has_stages=self.stages is not None)
                 passes = replace(self, stages=None)
@@ -150,25 +164,35 @@ class ModuleLoss:
         gradients, buffers = with_overwritten(gradients, buffers)
         return gradients, (sums, buffers)
 
-    def _way(self, loss: PureLoss, parameters: Tree, buffers: Tree, batch: Batch) -> Way:
+    def _way(
+        self, loss: PureLoss, parameters: Tree, buffers: Tree, batch: Batch, backward: bool
+    ) -> Way:
         facts = self.analysis
         microbatches = self.division.microbatches
+
+        def way_by(find: Callable[..., Found]) -> Found:
+            stored = Weights(parameters, self.placed.frozen.values)
+            trained, frozen = (self.placed.in_order(tree, spreads=False) for tree in stored)
+            arguments = trained, batch, Others(frozen, buffers, current_step())
+            return find(loss.as_scalar, arguments, microbatches, self._in_blocks(trained))
+
+        is_by_microbatch = facts.loss_by_microbatch and loss.objective.may_compare_examples
+        may_shorten = backward and not is_by_microbatch and OVERWRITTEN not in parameters
+        if may_shorten and skips_padding() and (shortened := way_by(shortened_way)):
+            return shortened
         if microbatches == 1 and not self.division.in_bucket:
             return Way()
         # A `Loss` takes any number of examples, so a proof for a few of them saves that for all.
         needs_no_plan = isinstance(loss.objective, Loss) or microbatches == 1
         if needs_no_plan and facts.separates_examples(loss.train):
             return Way(microbatches, is_separable=True)
-        if facts.loss_by_microbatch and loss.objective.may_compare_examples:
+        if is_by_microbatch:
             return Way(microbatches)
         if OVERWRITTEN in parameters:  # a plan would add up their "gradients"
             return Way(microbatches) if facts.independent_examples else Way(obstacle=SCALES)
 
-        stored = Weights(parameters, self.placed.frozen.values)
-        trained, frozen = (self.placed.in_order(tree, spreads=False) for tree in stored)
-        arguments = trained, batch, Others(frozen, buffers, current_step())
         mixing = Mixing.ACCEPTED if facts.independent_examples else Mixing.UNSTATED
-        way = way_of(loss.as_scalar, arguments, microbatches, self._in_blocks(trained), mixing)
+        way = way_by(partial(way_of, mixing=mixing))
         if way.obstacle is not None and facts.independent_examples:
             return Way(microbatches)  # the user has stated what no proof can show
         return way

@@ -87,6 +87,8 @@ class Compiler(Compilation):
     """Whether sums of bfloat16 are computed in float32, whatever the model has written."""
     renames_axes: bool = False
     """Whether the model may run on a mesh with its own names for our axes."""
+    skips_padding: bool = False
+    """Whether a traced gradient has skipped padding."""
 
     def __init__(self, frozen: FrozenWeights | None = None):
         super().__init__()

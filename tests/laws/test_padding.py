@@ -1,5 +1,7 @@
 """The rewrite law for padding: a step that skips it has the results of plain JAX, on any batch."""
 
+import math
+from dataclasses import replace
 from functools import partial
 from itertools import cycle, starmap
 
@@ -10,10 +12,14 @@ import pytest
 from jax.experimental import io_callback
 
 import research
-from research.parallel.gradients import shortened
+from research.algorithms import DPSGD, DiLoCo, FedAvg, padded_data
+from research.data import IID
+from research.losses import CrossEntropy
+from research.models.classifiers import BertConfig
+from research.parallel.gradients import padding_probe, shortened
+from research.parallel.gradients.padding_probe import Saving
 from research.parallel.jaxprs.surroundings import Padding
-from research.parallel.library.whole_steps import mesh_step, padding_probe
-from research.parallel.library.whole_steps.padding_probe import Saving
+from research.parallel.library.whole_steps import mesh_step
 from research.parallel.padding import examples
 from tests.laws.padded_losses import (
     FORMS,
@@ -21,6 +27,7 @@ from tests.laws.padded_losses import (
     HIDING_HEADS,
     HIDING_MIXERS,
     LOOPS,
+    WORDS,
     PaddedLoss,
     batch_of,
     weights_of,
@@ -185,3 +192,123 @@ def test_a_resume_skips_what_its_run_has_skipped(tmp_path, forms):
     train(tmp_path / "stopped", 1)
     resumed = train(tmp_path / "stopped", 3)
     jax.tree.map(np.testing.assert_array_equal, resumed, train(tmp_path / "whole", 3))
+
+
+# Runs and algorithms ------------------------------------------------------------------------------
+
+METHODS = {
+    "diloco": lambda: DiLoCo(replicas=4, period=1),
+    "fedavg": lambda: FedAvg(clients_per_round=2, schedule="scan"),
+}
+
+
+def with_and_without_skipping(monkeypatch, capsys, train):
+    """Returns what a training printed, after a comparison with one that computes its padding."""
+    skipping = train("skipping")
+    printed = "".join(capsys.readouterr())
+    monkeypatch.setattr(padding_probe, "LEAST_WORK", math.inf)
+    # Microbatches add in another order, and SGD does not amplify that.
+    compare = partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-6)
+    jax.tree.map(compare, skipping, train("computing"))
+    return printed
+
+
+@pytest.mark.parametrize("method", exhaustive_after(0, [*METHODS]))
+def test_an_algorithm_around_a_step_skips_padding(monkeypatch, capsys, method):
+    def step(weights, batch):
+        gradients, _ = research.grad(PaddedLoss(), has_aux=True)(weights, batch, jax.random.key(0))
+        return jax.tree.map(lambda w, g: w - 0.1 * g, weights, gradients)
+
+    # The second replica or client takes other branches, and the third has a short last batch.
+    batches = [batch_of(form) for form in ("right", "full", "right", "right")]
+    whole = jax.tree.map(lambda *parts: np.concatenate(parts), *batches)
+    clients = {0: batches[0], 1: jax.tree.map(lambda rows: rows[::-1][:20], whole)}
+    example, data = (whole, whole) if method == "diloco" else (batches[0], clients)
+
+    def train(_):
+        jitted = research.jit(step, algorithm=METHODS[method](), mesh={"replica": 2})
+        state = jitted.init(lambda: weights_of(0), example)
+        return jitted.unreplicate(jitted(state, data))
+
+    assert SKIPS in with_and_without_skipping(monkeypatch, capsys, train)
+
+
+def padded_run(kind, form="right", **settings):
+    batches = [batch_of(form, seed) for seed in range(8)]
+    whole = jax.tree.map(lambda *parts: np.concatenate(parts), *batches)
+    tokens = np.int32(whole["tokens"])
+    sizes = {"layers": 2, "width": 8, "heads": 2}
+    settings = {"steps": 2, "batch": 8, "optimizer": research.SGD(), "mesh": {"data": 1}} | settings
+    if kind == "pairs":
+        loss = PaddedLoss("causal keys", "dropout", "preference")
+        return research.Experiment.from_loss(
+            lambda weights, batch, key: loss(weights, batch, key)[0],
+            weights_of(0),
+            whole,
+            **settings,
+        )
+    if kind == "classifier":
+        model = BertConfig(**sizes, hidden=8, vocabulary_size=WORDS, dropout=0.1)
+        data = research.ArraysConfig((tokens, tokens[:, 0] % 2))
+        return research.Experiment(model, data).replace(settings)
+    data = research.ArraysConfig((tokens, np.where(tokens, WORDS - tokens, -1)), classes=WORDS)
+    model = research.TransformerConfig(**sizes, dropout=0.1)
+    return research.Experiment(model, data, loss=CrossEntropy(ignore=-1)).replace(settings)
+
+
+TWO_REPLICAS = {"replica": 2, "data": 1}
+RUNS = {
+    "pairs": ("pairs", {}),
+    "decoder": ("decoder", {"mesh": {"data": 2, "fsdp": 2}}),
+    "classifier": ("classifier", {}),
+    "diloco": ("decoder", {"mesh": TWO_REPLICAS, "algorithm": METHODS["diloco"](), "batch": 32}),
+    "fedavg": ("classifier", {"algorithm": replace(METHODS["fedavg"](), partition=IID(4))}),
+}
+
+
+@pytest.mark.parametrize("name", exhaustive_after(1, [*RUNS]))
+def test_a_run_skips_padding(monkeypatch, capsys, tmp_path, name):
+    monkeypatch.setattr(examples, "EIGHTHS", (4,))
+    kind, settings = RUNS[name]
+
+    def train(folder):
+        run = research.train(padded_run(kind, **settings, directory=str(tmp_path / folder)))
+        return run.metrics["loss"], run.metrics["gradient_norm"]
+
+    assert "a step skips about" in with_and_without_skipping(monkeypatch, capsys, train)
+
+
+def test_the_proof_follows_our_decoder_on_a_mesh():
+    settings = {"mesh": {"data": 2, "fsdp": 2}, "model.dtype": "bfloat16", "model.remat": "full"}
+    run = research.prepare(padded_run("decoder", **settings))
+    assert run.training.saving.padding is Padding.AT_END
+
+
+@pytest.mark.exhaustive
+def test_a_run_that_skips_padding_resumes_exactly(tmp_path, capsys):
+    def train(folder, steps):
+        optimizer = research.SGD(schedule="constant", warmup_steps=0)
+        experiment = padded_run("decoder", steps=steps, optimizer=optimizer)
+        return research.train(experiment, directory=str(tmp_path / folder))
+
+    whole = train("whole", 3)
+    train("stopped", 1)
+    capsys.readouterr()
+    resumed = research.resume(tmp_path / "stopped", steps=3)
+    assert "a step skips about" in "".join(capsys.readouterr())
+    jax.tree.map(np.testing.assert_array_equal, resumed.restore(), whole.restore())
+
+
+@pytest.mark.parametrize(
+    ("form", "settings"),
+    [
+        ("full", {}),
+        ("right", {"mesh": {"replica": 2, "data": 2}, "algorithm": DiLoCo(replicas=2)}),
+        ("right", {"algorithm": DPSGD(noise_multiplier=1.0)}),
+    ],
+    ids=["dense", "sharded replicas", "private"],
+)
+def test_a_run_that_must_not_skip_padding_is_not_probed(monkeypatch, form, settings):
+    monkeypatch.setattr(padded_data, "probed_saving", lambda *_, **__: pytest.fail("a probe"))
+    training = research.prepare(padded_run("decoder", form, **settings)).training
+    assert training.saving.padding is Padding.COMPUTED

@@ -23,6 +23,7 @@ import jax
 import jax.numpy as jnp
 
 from research.models.frozen import is_frozen
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.mesh import platform
@@ -66,7 +67,7 @@ def compute_again_in_backward(function: Function, length: int = 0) -> Function:
     On a CPU, it does so if the `length` of the sequences is above `LONGEST_WHOLE`.
     `jax.checkpoint` would not do: the policy of a checkpoint around the layer can override it.
     """
-    if platform() == "cpu" and length <= LONGEST_WHOLE:
+    if OUTERMOST.value.skips_padding or (platform() == "cpu" and length <= LONGEST_WHOLE):
         return function
 
     def backward(arguments: tuple[Any, ...], gradient: jax.Array) -> Any:

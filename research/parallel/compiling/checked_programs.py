@@ -100,11 +100,12 @@ class CheckedProgram:
         outermost: Outermost | None = None,
     ):
         """`before_first_run` gets the trace that will run. If it compiles that, JAX reuses it.
-        `outermost` holds for the traces of `function`, unless a transformation is around it."""
+        `outermost` holds for the traces of `function`, unless a transformation is around it (None:
+        the defaults, with the `padding` that the caller has set)."""
         self._before_first_run = before_first_run
         self._owner = owner
         self._function = function
-        self._outermost = outermost or Outermost()
+        self._outermost = outermost
         self._stated_xla_options = options.pop("compiler_options", None)
         self._jit_options = options
         self._plain = jax.jit(function, **options)
@@ -170,7 +171,8 @@ class CheckedProgram:
     def _as_outermost(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Iterator[None]:
         """Returns the context in which JAX finds a trace for these arguments that cannot hang."""
         with self.tracing() as target, _hidden_callbacks_explained():
-            outermost = self._outermost._replace(is_deterministic=target.is_deterministic)
+            outermost = self._outermost or Outermost(padding=OUTERMOST.value.padding)
+            outermost = outermost._replace(is_deterministic=target.is_deterministic)
             self._accepted = None
             if self._owner.pipeline is not None:
                 signature = self.signature(arguments, named)

@@ -19,6 +19,7 @@ import jax
 import jax.numpy as jnp
 
 from research.base import Tree
+from research.parallel.gradients.padding_probe import mark_saved_shares
 from research.parallel.gradients.planned import (
     Differentiated,
     OfPart,
@@ -36,6 +37,7 @@ from research.parallel.gradients.step import (
 )
 from research.parallel.gradients.ways import Way
 from research.parallel.jaxprs.rewriting import Note
+from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
 from research.parallel.microbatches.tracing import BatchFunction
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch
@@ -85,16 +87,13 @@ class Engine:
             planned = PlannedLoss(*way.proven, add_up, self.notes)
         else:
             planned = ShortenedLoss(*way.proven, add_up, self.notes, *way.windows)
+            if OUTERMOST.value.padding is Padding.PROBED:  # only the marks will run
+                mark_saved_shares(planned.saved_shares())
+                result = jax.tree.map(jnp.zeros_like, way.proven.plan.traced.result)
+                return Differentiated(result, call.stored.trained, direct=None)
         if backward:
             return planned.result_and_gradients()
         return Differentiated(planned.result(), through_parts=None, direct=None)
-
-    def saved_shares(self, call: LossCall, way: Way) -> jax.Array:
-        """Returns the shares of the tokens that a shortened `way` saves: at the ends of the
-        examples, and at both sides."""
-        assert way.proven is not None and way.windows is not None
-        loss = ShortenedLoss(*way.proven, partial(self._summed, call, way), [], *way.windows)
-        return jnp.stack([loss.saved_share(cuts_start=False), loss.saved_share(cuts_start=True)])
 
     def at_once(self, call: LossCall) -> Tree:
         """Returns the results of the loss after the rewrites, for a caller that differentiates it

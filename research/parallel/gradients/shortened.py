@@ -85,9 +85,10 @@ class ShortenedLoss(PlannedLoss):
         self._cuts_start = cuts_start
         self._margins = self._margins_of_batch()
 
-    def saved_share(self, cuts_start: bool) -> jax.Array:
-        """Returns the share of the batch's tokens that are not computed."""
-        return self._cuts[self._schedule(cuts_start).branches].mean() / self._example.length
+    def saved_shares(self) -> jax.Array:
+        """Returns the shares of the tokens that it saves at the ends, and at both sides."""
+        branches = jnp.stack([self._schedule(cuts_start).branches for cuts_start in (False, True)])
+        return self._cuts[branches].mean(1) / self._example.length
 
     def _margins_of_batch(self) -> jax.Array:
         """Returns how many first and how many last tokens of each example reach no result."""

@@ -23,6 +23,7 @@ from research.parallel.dimensions.rules import RULES
 from research.parallel.gradients.shortened import microbatches_for
 from research.parallel.jaxprs.primitives import WITH_BODIES
 from research.parallel.jaxprs.rewriting import PACKAGE, caller_of, equations_of, place_of
+from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
 from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.microbatches.phases import Plan
 from research.parallel.microbatches.planning import NoPlan, Request, exact_plan_for, plan_for
@@ -30,6 +31,7 @@ from research.parallel.microbatches.tracing import BatchFunction
 from research.parallel.padding.examples import Example
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.mesh import on_one_device
+from research.parallel.spmd.side_by_side import is_side_by_side
 
 
 class Mixing(Enum):
@@ -111,14 +113,23 @@ def way_of(
     return Way(microbatches, is_separable, Proven(request, plan, arguments))
 
 
+def skips_padding() -> bool:
+    """Returns whether the outermost program asks for it, and it can pay here."""
+    mesh = jax.sharding.get_abstract_mesh()
+    # Each microbatch would reduce its gradients over `replica`, and a `vmap` runs every branch.
+    spans_replicas = mesh.shape.get("replica", 1) > 1 and "replica" not in mesh.manual_axes
+    return OUTERMOST.value.skips_padding and not (spans_replicas or is_side_by_side())
+
+
 def shortened_way(
     loss: BatchFunction,
     arguments: tuple[Tree, Tree, Tree],
     microbatches: int,
     blocks: frozenset[int],
-    cuts_start: bool,
 ) -> Way | None:
-    """Returns the way that skips padding in at least so many `microbatches`, if one is proven."""
+    """Returns the way that `skips_padding` in at least so many `microbatches`, if one is proven."""
+    if not skips_padding():
+        return None
     shapes = jax.tree.map(abstract_value, arguments)
     request = Request(loss, shapes, microbatches, num_parts("batch"), blocks)
     plan = exact_plan_for(request)
@@ -129,6 +140,7 @@ def shortened_way(
         return None
     count = microbatches_for(plan.count // request.devices, example.length, microbatches)
     proven = Proven(replace(request, microbatches=count), plan, arguments)
+    cuts_start = OUTERMOST.value.padding is Padding.AT_BOTH_SIDES
     return Way(count, is_separable=True, proven=proven, windows=Windows(example, cuts_start))
 
 

@@ -65,6 +65,12 @@ class Outermost(NamedTuple):
     """Whether only the choice of a plan reads it. A kernel would hide its matmuls from that, so
     layers use the plain operations that their kernels stand for."""
 
+    @property
+    def skips_padding(self) -> bool:
+        """Whether its losses may skip padding. No proof follows the tokens through a `custom_vjp`
+        or a `shard_map`, so layers leave those out where they can."""
+        return self.padding is not Padding.COMPUTED
+
 
 OUTERMOST = jax.make_user_context(Outermost())
 """JAX keeps the traces of inner functions, such as the body of a scan. This record is a part of

@@ -35,6 +35,7 @@ from jax.sharding import PartitionSpec as P
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.rewriting import Atom, Nesting, as_call
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.sharded_head import (
     added_at_labels,
@@ -51,7 +52,7 @@ def take_rows(table: jax.Array, indexes: jax.Array) -> jax.Array:
     if mesh.empty or mesh.size == 1:
         return _take_locally(table, indexes)
     split = _split(table, indexes, mesh)
-    if not (split.rows or split.batch):
+    if not split.rows and (not split.batch or OUTERMOST.value.skips_padding):
         return _take_locally(table, indexes)
     return _take(table, indexes, split)
 

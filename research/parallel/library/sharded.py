@@ -18,6 +18,8 @@ from research.hosts.system.jax_internals import without_devices
 from research.parallel.compiling.checked_programs import Compilation, is_traced
 from research.parallel.compiling.excess_traffic import Needs
 from research.parallel.compiling.memory_budget import Limit
+from research.parallel.dimensions.work import work_of
+from research.parallel.gradients.padding_probe import is_worth_probing
 from research.parallel.gradients.step import Division, guards
 from research.parallel.gradients.ways import Mixing
 from research.parallel.jaxprs.rewriting import Note, call_rewritten
@@ -70,7 +72,6 @@ from research.parallel.library.whole_steps.mesh_step import (
     agrees,
     report_slow_batch,
 )
-from research.parallel.library.whole_steps.padding_probe import is_worth_probing
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages, check_enough_layers
@@ -134,7 +135,8 @@ class Sharded:
         self._usual_rows = settings.usual_rows or rows
         jaxpr = loss.jaxpr(example, self.mesh)
         self._tolerance = tolerance_of(jaxpr, settings)
-        self._may_skip_padding = is_worth_probing(jaxpr, example.batch, settings)
+        work = sum(map(work_of, jaxpr.eqns))
+        self._may_skip_padding = is_worth_probing(work, example.batch, self.mesh, settings.dtype)
         if loss.explicit_axes:
             text = f"XLA chooses the shardings that the model states for {loss.explicit_axes}"
             self.notes.append(Note(text, "its `out_sharding` and `reshard`", False))

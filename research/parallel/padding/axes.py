@@ -173,7 +173,9 @@ def link_of(equation: JaxprEqn, position: int, place: Place) -> Link | None:
     forms = divide(equation, place.length, splits[:count], splits[count:])
     if forms is None or name in DRAWS:  # a draw depends on the positions in its whole array
         return None
-    if name not in REDUCTIONS and not all(isinstance(form, Split) for form in forms.results):
+    # A barrier hands on each operand by itself, such as a layer's input and its weights.
+    may_lack_tokens = name in (*REDUCTIONS, "optimization_barrier")
+    if not may_lack_tokens and not all(isinstance(form, Split) for form in forms.results):
         return None
 
     def place_in(form: Split | Reduction | None) -> Place | None:

@@ -107,6 +107,8 @@ class _Liveness:
                 self._through_bodies(node, [need.exact for need in needs])
             elif node.equation.primitive.name not in RULES:
                 self._mark_all(node)  # a custom derivative may add a gradient, whatever is read
+            elif node.equation.primitive.name == "optimization_barrier":
+                self._through_barrier(node, needs)
             elif not any(self._is_read_whole(node, number) for number in operands):
                 self._through_links(node, needs)
             elif is_move(node.equation, self._flow):
@@ -158,6 +160,12 @@ class _Liveness:
             of_operands = [Need(*(_before_shift(node, marks) for marks in need))]
         for number, (operand, own) in enumerate(zip(equation.invars, of_operands, strict=True)):
             self.mark(operand, own, node.of_operand(number))
+
+    def _through_barrier(self, node: Node, needs: list[Need]) -> None:
+        """Each result is its own operand."""
+        equation = node.equation
+        for operand, result, need in zip(equation.invars, equation.outvars, needs, strict=True):
+            self.mark(operand, Need(need.exact), self._flow.places(result))
 
     def _through_product(self, node: Node, need: Need) -> list[Need]:
         """A factor has no effect where the other is zero. Of two zeros, one must stay zero."""

@@ -122,6 +122,8 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
         with spinner("compiling"), errors_as_warnings("step.json was not written"):
             record_step(run.folder, training, mesh, run.step)
         print_summary(compiled=f"in {training.compiling_seconds:.1f} s")
+        if training.functions.single.compiler.skips_padding:
+            print_summary(padding=f"a step skips about {training.saving.share:.0%} of its tokens")
 
 
 def _start(run: ActiveRun) -> Iterator[bool]:

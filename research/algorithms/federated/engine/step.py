@@ -40,6 +40,7 @@ from research.learner import Batch, StepMetrics, Sums, TrainState
 from research.learner.stack import check_divides, stack_copies
 from research.losses import Totals
 from research.models.model import Extras
+from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.local_step import LocalStep
 
@@ -214,6 +215,16 @@ class FederatedStep(AlgorithmStep):
         own = after._replace(parameters=(), buffers=(), clients=clients)
         return State(arrays, own), _outputs(round_, state.arrays, inputs.shared, metrics)
 
+    def _may_skip_padding(self, local: LocalStep) -> bool:
+        return self._round(local).width == 1
+
+    def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:
+        _, examples, _ = inputs.batch
+        positions = np.arange(local.rows)
+        clients = positions % self._algorithm.clients_per_round
+        batch = {int(number): rows[clients, 1 + positions] for number, rows in examples.items()}
+        return state.arrays, batch
+
     def _metrics(self, state: State) -> dict[str, Tree]:
         own: FederatedState = state.algorithm
         weights = self._first.weights.of(state.arrays)
@@ -320,8 +331,11 @@ class _TrainingOfStep:
         shapes = jax.eval_shape(lambda: of_first(full)[1])
 
         def branch(size: int) -> Tree:
+            # A short batch is too rare to be compiled for several lengths.
+            padding = OUTERMOST.value.padding if size == full else Padding.COMPUTED
             try:
-                after, outputs = of_first(size)
+                with OUTERMOST(OUTERMOST.value._replace(padding=padding)):
+                    after, outputs = of_first(size)
             except (TypeError, ValueError) as error:
                 raise UserError(
                     f"the step fails for a last batch of {size} examples ({in_one_line(error)}): "

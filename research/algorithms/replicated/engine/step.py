@@ -39,7 +39,13 @@ from research.communication import Replicas, StepContext
 from research.communication.collective import DEVICE, leaves_by_name
 from research.errors import UserError
 from research.learner import TrainState
-from research.learner.stack import Schedule, check_divides, stack_copies, stacked_sharding
+from research.learner.stack import (
+    Schedule,
+    check_divides,
+    replica_at,
+    stack_copies,
+    stacked_sharding,
+)
 from research.parallel.layer_stacks.find import outer_layers
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.library.losses.trees import names_of
@@ -136,6 +142,16 @@ class ReplicatedStep(AlgorithmStep):
         alive = dropped == own.dropped if self._drops else None
         outputs = [_of_all(local, number, rows, alive) for number, rows in enumerate(outputs)]
         return State(arrays, Exchanged(own.step + 1, rule_state, dropped)), outputs
+
+    def _may_skip_padding(self, local: LocalStep) -> bool:
+        rule, replicas = self._rule(local)
+        is_mapped = self._schedule == "vmap" or rule.on_gradients is not unchanged
+        return replicas.per_device == 1 or not is_mapped
+
+    def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:
+        batch = {n: jnp.moveaxis(inputs.batch[n], axis, 0) for n, axis in local.batch_axes.items()}
+        # Each replica gives some rows, since the batch may be sorted.
+        return replica_at(state.arrays, 0), {n: rows[:: self._count] for n, rows in batch.items()}
 
     def _communicate(
         self, local: LocalStep, common: Tree, number: jax.Array, replica: Tree, result: Tree

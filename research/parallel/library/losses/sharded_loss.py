@@ -16,7 +16,7 @@ from research.base.configuration import divisors
 from research.parallel.gradients.engine import Engine, LossCall
 from research.parallel.gradients.planned import sharded_as_batch
 from research.parallel.gradients.step import Division, SummedFunction, Weights
-from research.parallel.gradients.ways import Mixing, Way, shortened_way, warn_of_whole_batch, way_of
+from research.parallel.gradients.ways import Mixing, shortened_way, warn_of_whole_batch, way_of
 from research.parallel.jaxprs.rewriting import Note
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Padding
 from research.parallel.jaxprs.tracing import abstract_value
@@ -30,7 +30,6 @@ from research.parallel.layer_stacks.stacks import (
 from research.parallel.library.losses.frozen_layers import FrozenLayers
 from research.parallel.library.losses.trees import LAYERS, Nesting
 from research.parallel.library.losses.user_loss import Arguments, Others, UserLoss
-from research.parallel.library.whole_steps.padding_probe import mark_saved_shares
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch
@@ -137,10 +136,10 @@ class ShardedLoss:
     def _run(self, arguments: Arguments, backward: bool) -> Outcome:
         paths = enumerate(self.nesting.paths)
         blocks = frozenset(number for number, path in paths if is_below(path, LAYERS))
-        way = self._shortened(arguments, blocks)
-        if OUTERMOST.value.padding is Padding.PROBED:
-            if way is not None and backward:
-                mark_saved_shares(self._engine(None).saved_shares(self._call(arguments), way))
+        way = None
+        if self.may_skip_padding:
+            way = shortened_way(self.loss, arguments, self.division.microbatches, blocks)
+        if OUTERMOST.value.padding is Padding.PROBED and not (way and backward):
             return Outcome(self.loss(*arguments), arguments.weights)  # of the right types
         way = way or way_of(self.loss, arguments, self.division.microbatches, blocks, self.mixing)
         stages = self.stages
@@ -165,14 +164,6 @@ class ShardedLoss:
         if direct is not None:
             gradients = jax.tree.map(jnp.add, gradients, direct)
         return Outcome(result, gradients)
-
-    def _shortened(self, arguments: Arguments, blocks: frozenset[int]) -> Way | None:
-        """Returns the way that skips padding, if the step asks for it and it is proven."""
-        padding = OUTERMOST.value.padding
-        if padding is Padding.COMPUTED or not self.may_skip_padding:
-            return None
-        cuts_start = padding is Padding.AT_BOTH_SIDES
-        return shortened_way(self.loss, arguments, self.division.microbatches, blocks, cuts_start)
 
     def _engine(self, stages: Stages | None) -> Engine:
         return Engine(self.division, self.rewrites, self.remat, self.notes, self.layers, stages)

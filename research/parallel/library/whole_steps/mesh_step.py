@@ -39,6 +39,7 @@ from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_o
 from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
 from research.parallel.compiling.phases import phase, report_start
 from research.parallel.dimensions.work import work_of
+from research.parallel.gradients.padding_probe import Saving, probed_saving
 from research.parallel.gradients.planned import ALONE
 from research.parallel.gradients.step import guards, with_passes_of_step
 from research.parallel.jaxprs.rewriting import Note, call_rewritten, equations_of
@@ -75,7 +76,6 @@ from research.parallel.library.whole_steps.around_loss import (
     static_positions,
 )
 from research.parallel.library.whole_steps.model_checks import ModelChecks
-from research.parallel.library.whole_steps.padding_probe import Saving, probed_saving
 from research.parallel.library.whole_steps.shortcuts import Shortcuts
 from research.parallel.rewrites.locality.matrix_owners import with_owners
 from research.parallel.rewrites.offload import stored_on_host
@@ -143,6 +143,8 @@ class StepPlan:
     may_skip_padding: bool = False
     has_checks: bool = False
     """Whether a model in the step checks its inputs, as one from PyTorch does."""
+    step_of_replica: Callable[[Call], Tree] | None = None
+    """With an algorithm, the local step of one replica or client, which shows a call's padding."""
 
     @property
     def mesh(self) -> Mesh:
@@ -303,8 +305,9 @@ class MeshStep:
             if name in decided:
                 padding, share = Saving(Padding(decided[name]))
             else:
+                step = plan.step_of_replica or partial(plan.trace, self.as_written)
                 with spelled_as_arguments(), mesh_context(plan.mesh), plan.compilation.tracing():
-                    padding, share = probed_saving(partial(plan.trace, self.as_written), call)
+                    padding, share = probed_saving(step, call, plan.step_of_replica is not None)
             if padding is not Padding.COMPUTED:
                 program = self._program_of(plan, padding)
                 _on_mesh(plan.mesh, program.trace, call)

@@ -1,4 +1,4 @@
-"""Decides by the first batch of a step whether it skips padding.
+"""Decides by one batch whether a step or a run skips padding.
 
 Skipping compiles the loss for several lengths, which is a waste if batches are full. So the step is
 traced once without any backward pass, and each loss marks the share of tokens that it would save.
@@ -10,15 +10,14 @@ from typing import NamedTuple
 
 import jax
 from jax.ad_checkpoint import checkpoint_name
-from jax.extend.core import Jaxpr
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
-from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import PLAIN_CALLS
 from research.parallel.jaxprs.rewriting import as_function, needed_for
 from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost, Padding
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.library.settings import Settings
 from research.parallel.microbatches.tracing import Traced, opened
 from research.parallel.padding.examples import LENGTHS
 
@@ -32,20 +31,20 @@ _SAVED = "saved_share_of_tokens"
 
 
 class Saving(NamedTuple):
-    """The padding that a step should skip, and its share of the first batch's tokens."""
+    """The padding that a step should skip, and its share of the probed batch's tokens."""
 
     padding: Padding
     share: float = 0
 
 
-def is_worth_probing(loss: Jaxpr, batch: Tree, settings: Settings) -> bool:
-    """Returns whether a `loss` is large, and has a batch and a mesh that could skip padding."""
+def is_worth_probing(work: int, batch: Tree, mesh: Mesh, dtype: str | None) -> bool:
+    """Returns whether a loss with so many multiplications is large, and could skip padding."""
     has_tokens = any(size in LENGTHS for x in jax.tree.leaves(batch) for size in x.shape[1:])
     # Stages and `context` need equal shapes, and the scales of float8 follow from all tokens.
-    is_divided = any(settings.mesh.shape[axis] > 1 for axis in ("stage", "context", "replica"))
-    if not has_tokens or is_divided or settings.dtype == "float8":
-        return False
-    return sum(map(work_of, loss.eqns)) >= LEAST_WORK
+    needs_all_tokens = mesh.shape["stage"] > 1 or mesh.shape["context"] > 1 or dtype == "float8"
+    # Replicas take different branches, so a collective in one of them could wait for ever.
+    has_sharded_replicas = 1 < mesh.shape["replica"] < mesh.size
+    return has_tokens and work >= LEAST_WORK and not (needs_all_tokens or has_sharded_replicas)
 
 
 def mark_saved_shares(shares: jax.Array) -> None:
@@ -53,8 +52,9 @@ def mark_saved_shares(shares: jax.Array) -> None:
     checkpoint_name(shares, _SAVED)
 
 
-def probed_saving(step: Callable[[Tree], Tree], call: Tree) -> Saving:
-    """Returns what `step(call)` can save. Of several losses, the one with most padding decides."""
+def probed_saving(step: Callable[[Tree], Tree], call: Tree, is_of_replica: bool) -> Saving:
+    """Returns what `step(call)` can save. Of several losses, the one with most padding decides.
+    If the step `is_of_replica`, an algorithm runs it in a `shard_map` over that axis."""
 
     def saved_shares(call: Tree) -> list[jax.Array]:
         program = make_jaxpr(lambda: step(call))()
@@ -71,8 +71,13 @@ def probed_saving(step: Callable[[Tree], Tree], call: Tree) -> Saving:
             return []
         return as_function(program, equations, [], marks, traced.constants)()
 
+    probe = saved_shares
+    if is_of_replica and jax.sharding.get_abstract_mesh().shape["replica"] > 1:
+        probe = jax.shard_map(
+            probe, in_specs=P(), out_specs=P(), axis_names={"replica"}, check_vma=False
+        )
     with OUTERMOST(Outermost(is_guarded=True, padding=Padding.PROBED)):
-        of_losses = jax.device_get(jax.jit(saved_shares)(call))
+        of_losses = jax.device_get(jax.jit(probe)(call))
     # Under a `vmap`, a mark has more axes, and every branch would run.
     shares = [each for each in of_losses if each.shape == (2,)]
     at_end, at_both = max(shares, key=max, default=(0, 0))
