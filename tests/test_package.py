@@ -170,3 +170,9 @@ def test_no_files_import_each_other_in_a_circle() -> None:
     assert len(modules) > 400
     imports = {name: graph.find_modules_directly_imported_by(name) & modules for name in modules}
     TopologicalSorter(imports).prepare()  # raises CycleError, which names the files
+
+
+def test_a_federation_warns_only_through_the_functions_that_name_the_kind() -> None:
+    files = sorted((ROOT / "research/deployment/federation").rglob("*.py"))
+    labeled = [file.name for file in files if re.search("[\"'](warning|note): ", file.read_text())]
+    assert files and not labeled

@@ -34,6 +34,7 @@ from research.deployment.federation.messages import (
     in_chunks,
 )
 from research.errors import RunError, UserError
+from research.hosts.group.log import warn_of_failure
 
 try:
     import grpc
@@ -157,11 +158,11 @@ class Listener:
         except (EOFError, grpc.RpcError):
             context.abort(grpc.StatusCode.CANCELLED, "the site has left")
         except ValueError as error:
-            self._sites.log(f"warning: the message of {name} is refused: {error}")
+            warn_of_failure(f"the message of {name} is refused: {error}")
             context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except OSError as error:
             reason = f"the server cannot keep the answer of {name} ({error.strerror})"
-            self._sites.log(f"warning: {reason}")
+            warn_of_failure(f"{reason}")
             context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
 
     def _ask(
@@ -278,7 +279,7 @@ def take_part(
         if silence > give_up_seconds:
             raise RunError(f"{reason}: check --address, the server and this site's folder")
         if reason != last_reason:
-            log(f"warning: {reason}: trying again")
+            warn_of_failure(f"{reason}: trying again")
         is_connected, last_reason = False, reason
         time.sleep(next(pauses, PAUSES[-1]))
 

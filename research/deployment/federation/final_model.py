@@ -36,7 +36,7 @@ from research.deployment.federation.receipt import (
 from research.deployment.federation.server_setup import setup_of_server
 from research.deployment.federation.submissions import read_declined
 from research.errors import UserError
-from research.hosts.group.log import log
+from research.hosts.group.log import log, warn_of_failure
 from research.learner.evaluation.scores import describe_scores, score_sums, scores_of
 from research.run_folder.storage.folder import write_atomically
 from research.run_folder.storage.json_files import read_json
@@ -182,7 +182,7 @@ def deliver(folder: FederationFolder, sites: Sites, seconds: float, stalled_seco
     sites.close()
     delivered += read_declined(folder.path)
     if missing := [name for name in folder.reread().active if name not in delivered]:
-        log(
-            f"warning: the model has not reached {', '.join(missing)}: `research federate server "
+        warn_of_failure(
+            f"the model has not reached {', '.join(missing)}: `research federate server "
             f"{folder.path}` hands it out at any later time"
         )

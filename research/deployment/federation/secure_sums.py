@@ -11,7 +11,7 @@ declines to help with a second sum of a round, unless that has the same sites as
 """
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -46,6 +46,7 @@ from research.deployment.federation.members import SERVER
 from research.deployment.federation.messages import SiteMessage
 from research.errors import RunError, UserError
 from research.experiment import Experiment
+from research.hosts.group.log import inform, warn_of_failure
 from research.run_folder.storage.json_files import read_json
 
 
@@ -298,11 +299,9 @@ class LargerMinimum(Exception):
 class SecureServer:
     """Adds up the updates that sites have kept."""
 
-    def __init__(
-        self, folder: FederationFolder, sites: Sites, seconds: float, log: Callable[[str], None]
-    ):
+    def __init__(self, folder: FederationFolder, sites: Sites, seconds: float):
         """A stage waits for late sites for some `seconds`."""
-        self._folder, self._sites, self._seconds, self._log = folder, sites, seconds, log
+        self._folder, self._sites, self._seconds = folder, sites, seconds
         self._demands: dict[int, int] = {}  # smallest numbers of sites, by the sites' policies
 
     def add_up(
@@ -319,7 +318,7 @@ class SecureServer:
         for _ in range(ATTEMPTS):
             for site in sorted(members, key=lambda site: -self._demands.get(site, 0)):
                 if self._demands.get(site, 0) > len(members):
-                    self._log(f"warning: round {step + 1}: {names[site]} demands a larger sum")
+                    inform(f"round {step + 1}: {names[site]} demands a larger sum")
                     members = [other for other in members if other != site]
             threshold = majority(len(members), colluding)
             least = max(minimum, threshold, *(self._demands.get(site, 0) for site in members))
@@ -331,11 +330,11 @@ class SecureServer:
                 continue
             except SummedBefore as error:
                 if not error.names <= {names[site] for site in members}:
-                    self._log(f"warning: round {step + 1}: the sites of its first sum are not back")
+                    warn_of_failure(f"round {step + 1}: the sites of its first sum are not back")
                     break
                 members = [site for site in members if names[site] in error.names]
             except Refused as error:
-                self._log(f"warning: round {step + 1}: the secure sum has failed: {error}")
+                warn_of_failure(f"round {step + 1}: the secure sum has failed: {error}")
                 members = [site for site in members if names[site] in self._sites.connected]
         return np.zeros(size, np.uint32), []
 
@@ -378,7 +377,7 @@ class SecureServer:
                 try:
                     server.receive(decode(text_of(answer)))
                 except Refused as error:
-                    self._log(f"warning: {self._sites.names[site]} is refused: {error}")
+                    warn_of_failure(f"{self._sites.names[site]} is refused: {error}")
             if stage < STAGES - 1:
                 texts = {number: encode(signed) for number, signed in server.advance().items()}
         total = server.result()

@@ -10,6 +10,7 @@ status 0. So each function here makes a claim, and there is none for a result:
 |---|---|
 | the same result needs more time or memory | `warn_of_cost` |
 | a disk, a host or a report has failed, and the result is as it would be | `warn_of_failure` |
+| a site of a federation has failed, and the rounds go on by their rules | `warn_of_failure` |
 | Reigen has done what was asked, and names a choice or a count | `inform` |
 | the result may be wrong | make it right, raise `UserError`, or `risks.refuse_unless_accepted` |
 """

@@ -5,6 +5,7 @@ The server and the sites are threads here.
 
 import contextlib
 import datetime
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -126,13 +127,13 @@ def test_sites_answer_in_every_round(federation: Federation) -> None:
     ids=["not-a-number", "shape", "type", "huge"],
 )
 def test_a_wrong_update_is_refused_and_the_round_goes_on(
-    wrong: np.ndarray, reason: str, federation: Federation
+    wrong: np.ndarray, reason: str, federation: Federation, capsys: pytest.CaptureFixture[str]
 ) -> None:
     federation.start("a")
     federation.start("c")
     federation.start("b", lambda question: encode(SiteMessage("update", {}, {"w": wrong})))
     assert list(federation.ask(needed=2, seconds=3.0)) == [0, 2]
-    assert any("b" in line and reason in line for line in federation.lines if "warning" in line)
+    assert re.search(f"warning: .* of b is refused: .*{re.escape(reason)}", capsys.readouterr().err)
 
 
 def test_strangers_cannot_connect(federation: Federation) -> None:
@@ -181,13 +182,13 @@ def test_a_second_process_with_the_same_name_is_refused(federation: Federation) 
 
 
 def test_a_site_can_start_again_before_the_server_notices_its_failure(
-    federation: Federation,
+    federation: Federation, capsys: pytest.CaptureFixture[str]
 ) -> None:
     failed = federation.sites.join("b", "failed", EXAMPLES)
     site = threading.Thread(target=lambda: federation.take_part(federation.identities["b"], "2"))
     federation.give_up_seconds = 20.0
     site.start()
-    while not any("another process takes part as b" in line for line in federation.lines):
+    while "another process takes part as b" not in capsys.readouterr().err:
         time.sleep(0.01)
     federation.sites.leave(failed)
     questions = {1: QUESTION}
@@ -221,7 +222,9 @@ def test_a_port_in_use_is_named(federation: Federation) -> None:
         Listener(federation.sites, federation.address, IDENTITIES[0], MAX_BYTES, check)
 
 
-def test_a_late_answer_does_not_count(federation: Federation) -> None:
+def test_a_late_answer_does_not_count(
+    federation: Federation, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The round goes on without a late site, which takes part again in the next one."""
     may_answer = threading.Event()
 
@@ -233,7 +236,7 @@ def test_a_late_answer_does_not_count(federation: Federation) -> None:
     federation.start("b", late)
     federation.start("c")
     assert list(federation.ask(needed=2, seconds=0.5)) == [0, 2]
-    assert "warning: no answer from b: this round goes on without" in federation.lines
+    assert "warning: no answer from b: this round goes on without" in capsys.readouterr().err
     threading.Timer(0.3, may_answer.set).start()
     answers = federation.ask()
     np.testing.assert_array_equal(answers[1]["w"], np.arange(4.0))

@@ -143,7 +143,7 @@ def deploy(
     setup = setup_of_server(deployed, names, [site.examples for site in owners])
     sites: Any = SitesInThisProcess(names, owners, absent or {})
     simulated: Any = setup.training
-    secure = SecureServer(server, sites, 1.0, print)
+    secure = SecureServer(server, sites, 1.0)
     return DeployedTraining(simulated, sites, folder, 1.0, secure), sites, setup.mesh
 
 

@@ -89,7 +89,7 @@ def test_nan_other_data_and_absence_at_the_end(tables, tmp_path, capsys):
     federation.start("west", at("receipt", None, power_cut))
     federation.serve()
     federation.wait()
-    said = capsys.readouterr().out
+    said = "".join(capsys.readouterr())
     assert federation.rounds == [["east", "south", "west"], *2 * [["east", "west"]]]
     assert said.count("the answer of north is refused: its update is not finite") == 3
     assert said.count("is not finite, and does not count: look for") == 3

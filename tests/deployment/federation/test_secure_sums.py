@@ -26,7 +26,7 @@ class SecureSites:
         self.sites = [SecureSite(FederationFolder.read(folder / "sites" / name)) for name in NAMES]
         for site, values in zip(self.sites, VALUES, strict=True):
             site.keep(0, values)
-        self.server = SecureServer(FederationFolder.read(folder), self, 1.0, print)  # type: ignore[arg-type]
+        self.server = SecureServer(FederationFolder.read(folder), self, 1.0)  # type: ignore[arg-type]
 
     @property
     def connected(self) -> list[str]:

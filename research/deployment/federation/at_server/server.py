@@ -55,7 +55,7 @@ from research.deployment.federation.server_setup import results_of_site, setup_o
 from research.deployment.federation.submissions import CANCELLED, FAILED
 from research.errors import BudgetReached, BudgetSpent, Preempted, RunError, UserError, in_one_line
 from research.experiment import Experiment
-from research.hosts.group.log import log, print_summary
+from research.hosts.group.log import inform, log, print_summary, warn_of_failure
 from research.learner.evaluation.scores import (
     Targets,
     describe_scores,
@@ -126,7 +126,7 @@ def serve(
                         reasons = [*getattr(error, "__notes__", ()), in_one_line(error)]
                         _write_end(each, FAILED, "; ".join(reasons))
                     if stays or open_experiments(folder):
-                        log(f"warning: {refusal_of(each)}")
+                        warn_of_failure(f"{refusal_of(each)}")
             queue = [] if is_chosen and not stays else open_experiments(folder)
     if failure is not None:
         raise failure
@@ -257,12 +257,12 @@ def _train(
             ):
                 run.write(name, content)
         elif not is_new and replace(saved, run=setup.experiment.run) != setup.experiment:
-            log(
-                f"warning: {run.path / 'config.json'} differs from the experiment to which the "
+            inform(
+                f"{run.path / 'config.json'} differs from the experiment to which the "
                 "sites have agreed, and the run continues with the agreed one"
             )
         assert isinstance(setup.training, FederatedTraining)
-        secure = SecureServer(folder, sites, round_seconds, log)
+        secure = SecureServer(folder, sites, round_seconds)
         setup.training = DeployedTraining(setup.training, sites, run.path, round_seconds, secure)
         trainings.append(setup.training)
         return setup
@@ -280,7 +280,7 @@ def _train(
     except (BudgetReached, BudgetSpent) as end:
         if not complete_steps(run.checkpoints):
             raise
-        log(f"warning: {end}")
+        inform(f"{end}")
     Journal(run.path).prune()
     state = LoadedRun(run).state
     _evaluate(trainings[-1], run, state, folder.sites, site_targets(experiment.data))
@@ -412,7 +412,7 @@ def find_schema(
     Raises UserError if the sites' tables do not fit together.
     """
     agreed, stage = open_schema(experiment.data), secure_stage(federated(experiment))
-    secure = SecureServer(folder, sites, round_seconds, log)
+    secure = SecureServer(folder, sites, round_seconds)
     log("round 0 finds the scales and categories of all sites, by a secure sum")
     for _ in range(MAX_FAILED):
         members = sorted(set(range(len(sites.names))) - sites.revoked)

@@ -26,6 +26,7 @@ from research.deployment.federation.messages import (
     decode,
     header_of,
 )
+from research.hosts.group.log import warn_of_failure
 from research.hosts.group.stopping import stop_point
 
 TICK_SECONDS = 0.5
@@ -78,7 +79,7 @@ class Sites:
         absent_seconds: float = float("inf"),
         fingerprints: Mapping[int, str] | None = None,
     ):
-        """`log` gets a line whenever a site comes or goes, is late, or sends something wrong.
+        """`log` gets a line whenever a site connects or has got what is handed out.
         `on_change` gets the names of the connected sites whenever they change.
 
         `examples` are the sites' numbers of examples by split, and `fingerprints` those of their
@@ -181,7 +182,7 @@ class Sites:
             late = [self.names[site] for site in sorted(self._open)]
             answers, self._open, self._answers = self._answers, {}, {}
         if late:
-            self.log(f"warning: no answer from {', '.join(late)}: this round goes on without")
+            warn_of_failure(f"no answer from {', '.join(late)}: this round goes on without")
         return {site: answers[site] for site in sorted(answers)}
 
     def hand_out(
@@ -267,7 +268,7 @@ class Sites:
             if site in self.revoked:
                 raise RefusedSite(revoked(name))
             if site in self._connections and self._connections[site].process != process:
-                self.log(f"warning: a second process wanted to take part as {name}: refused")
+                warn_of_failure(f"a second process wanted to take part as {name}: refused")
                 raise NameInUse(f"another process takes part as {name}: stop it")
             if not self.is_over:
                 self._check_data(site, examples, fingerprint)
@@ -288,7 +289,7 @@ class Sites:
         elif self.fingerprints.get(site, fingerprint) != fingerprint:
             problem = "has other records than when it first joined"
         if problem:
-            self.log(f"warning: {self.names[site]} has returned with other data: refused")
+            warn_of_failure(f"{self.names[site]} has returned with other data: refused")
             raise RefusedSite(f"{self.names[site]} {problem}: use the same --data as before")
         self._examples[site] = examples
         if site not in self.fingerprints:
@@ -303,7 +304,7 @@ class Sites:
                 del self._connections[site]
                 self._left[site] = time.monotonic()
                 if not self._is_closed:
-                    self.log(f"warning: {self.names[site]} is not connected any more")
+                    warn_of_failure(f"{self.names[site]} is not connected any more")
                 self._on_change(self.connected)
                 self._changed.notify_all()
 
@@ -343,7 +344,7 @@ class Sites:
                 return False
             del self._open[site]
             if problem:
-                self.log(f"warning: the answer of {self.names[site]} is refused: {problem}")
+                warn_of_failure(f"the answer of {self.names[site]} is refused: {problem}")
                 self.refusals[site] = problem
             else:
                 self._answers[site] = result

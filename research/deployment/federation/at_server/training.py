@@ -53,7 +53,7 @@ from research.deployment.federation.secure_sums import (
 )
 from research.deployment.federation.server_setup import results_of_site
 from research.errors import RunError
-from research.hosts.group.log import log
+from research.hosts.group.log import warn_of_failure
 from research.optimizers.groups import name_of
 from research.parallel.spmd.compilation import compiler_options
 from research.privacy.noise import KEY
@@ -359,7 +359,7 @@ class DeployedTraining(FederatedTraining):
         rounds.add({} if reason else digests)
         self._failed = self._failed + is_new if reason else 0
         if reason:
-            log(f"warning: round {step + 1} has no effect: too few sites have stayed to its end")
+            warn_of_failure(f"round {step + 1} has no effect: too few sites have stayed to its end")
         if self._failed == MAX_FAILED:
             raise RunError(
                 f"{MAX_FAILED} rounds in a row had too few sites, which were late, have left or "

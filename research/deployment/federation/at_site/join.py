@@ -77,7 +77,7 @@ from research.deployment.federation.secure_sums import Declined, SecureSite, sec
 from research.deployment.federation.submissions import FIRST, SUBMISSION, store
 from research.errors import RunError, UserError, in_one_line
 from research.experiment import MeshConfig
-from research.hosts.group.log import errors_as_warnings, log
+from research.hosts.group.log import errors_as_warnings, inform, inform_once, log, warn_of_failure
 from research.learner.evaluation.totals import means
 from research.parallel.spmd.mesh import describe
 from research.run_folder.storage.folder import RunFolder
@@ -189,8 +189,8 @@ def stay(
             except (EndedEarly, UserError) as error:
                 if not isinstance(error, EndedEarly) and OTHER_EXPERIMENT not in str(error):
                     raise
-                log(
-                    f"warning: the experiment {accepted.name} has ended without a model here: "
+                warn_of_failure(
+                    f"the experiment {accepted.name} has ended without a model here: "
                     "`research federate status` at the server says why"
                 )
         time.sleep(ASK_SECONDS)
@@ -260,7 +260,7 @@ class Waiting:
     def refuse(self, name: str, refusal: Refusal) -> None:
         """Tells the owner why this site declines an experiment, also if the server never asks."""
         self.refusals[name] = Refusal(str(refusal), refusal.told)  # a traceback keeps the examples
-        self._say(f"warning: this site declines the experiment {name}: {refusal}")
+        inform_once(f"this site declines the experiment {name}: {refusal}")
 
     def _say(self, line: str) -> None:
         if line not in self._said:
@@ -360,7 +360,7 @@ class Site:
         elif self._ledger is not None:
             log(f"ε covers each {unit} in everything that leaves this site, but not their number")
         if privacy_of(self._experiment) is not None and self._policy.share_scores:
-            log("note: share_scores sends counts of the test examples, which no ε covers")
+            inform("share_scores sends counts of the test examples, which no ε covers")
         what = "numbers of examples, a keyed digest of them, and versions"
         first = self._record(SiteMessage("join", metadata, {}), what)
         identity = partial(valid_identity, folder)
@@ -402,9 +402,8 @@ class Site:
 
     def _answer(self, question: SiteMessage) -> bytes:
         if "refused" in question.metadata:
-            log(
-                "warning: the server refused the last answer: "
-                f"{question.metadata['refused']!r:.300}"
+            warn_of_failure(
+                f"the server refused the last answer: {question.metadata['refused']!r:.300}"
             )
         if question.kind in ("statistics", "schema") and self._data.first_round is not None:
             return self._find_schema(self._data.first_round, question)
@@ -417,7 +416,7 @@ class Site:
             try:
                 arrays = self._secure.answer(question)
             except Declined as refusal:
-                log(f"warning: this site declines a secure sum: {refusal}")
+                inform(f"this site declines a secure sum: {refusal}")
                 return self._record(
                     SiteMessage("sum", metadata | refusal.metadata, {}), "nothing: declined"
                 )
@@ -471,10 +470,7 @@ class Site:
                 self._last_update[1],
             )
         elif (epsilon := self._spend(self._ledger)) is None:
-            log(
-                f"warning: round {metadata['round'] + 1} would exceed the budget: "
-                "this site declines"
-            )
+            inform(f"round {metadata['round'] + 1} would exceed the budget: this site declines")
             refusal = metadata | {"declined": "its privacy budget is spent"}
             return self._record(SiteMessage("refusal", refusal, {}), "nothing: declined")
         else:
@@ -518,8 +514,8 @@ class Site:
             what = "the change of the model, with noise" if has_update else "nothing but the round"
         if not arrays[ANSWERED]:
             what = "zeros, because the update is not finite"
-            log(
-                f"warning: the update of round {number} is not finite, and does not count: look "
+            warn_of_failure(
+                f"the update of round {number} is not finite, and does not count: look "
                 "for extreme values in --data, or for a fault in --trainer"
             )
         spent = {"epsilon": epsilon} if isinstance(epsilon, float) else {}
@@ -576,8 +572,8 @@ class Site:
             return {}
         is_small = getattr(self._experiment.data, "test", 0) < 0.5
         if self._policy.max_epsilon and not (is_small and has_fixed_test_split(self._folder)):
-            log(
-                "warning: the scores stay here, because max_epsilon allows them only for the "
+            inform(
+                "the scores stay here, because max_epsilon allows them only for the "
                 "--data settings and the schema of this site's first experiment, with --data.test "
                 "below 0.5"
             )

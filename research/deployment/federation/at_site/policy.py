@@ -235,7 +235,7 @@ class Policy:
         if demands := ", ".join(f"{name} = {json.dumps(getattr(self, name))}" for name in given):
             return f"the demands in force, from {path}: {demands}"
         reason = "has no demands" if path.exists() else "does not exist"
-        return f"{'warning: ' * path.exists()}this site demands nothing, because {path} {reason}"
+        return f"this site demands nothing, because {path} {reason}"
 
     def check_code(self, folder: FederationFolder) -> None:
         """Raises UserError if the folder has code or a model that is not approved. It runs none."""
