@@ -62,7 +62,7 @@ from research.base.formats import Json
 from research.base.paths import is_address
 from research.errors import HoldsRun, RunError, UserError
 from research.hosts.group.locks import is_locked, is_replaced, remove_lock, wait_for_lock
-from research.hosts.group.log import inform_once, log
+from research.hosts.group.log import inform_once, log, warn_of_failure
 from research.hosts.group.processes import is_first
 from research.migrations.config_of_format_1 import convert_config, is_of_format_1, without_secrets
 from research.migrations.retired_settings import RETIRED, Retired, retired_in, without_retired
@@ -493,6 +493,16 @@ class RunFolder:
         write_atomically(self.path / f"{name}.json", text)
         if name == "config":
             self.write("format", formats.RUN.numbered({}))
+
+    def write_scores(self, name: str, scores: Json) -> None:
+        """Writes `<name>.json`. Raises RunError if that fails, unless the run is read-only."""
+        try:
+            self.write(name, scores)
+        except OSError as error:
+            if error.errno not in (errno.EROFS, errno.EACCES, errno.EPERM):
+                cause = f"{self.path / name}.json does not have these scores ({error.strerror})"
+                raise RunError(f"{cause}: check the disk, and evaluate again") from error
+            warn_of_failure(f"the results were not stored, because {self.path} is read-only")
 
     def add_environment(self, environment: Json) -> None:
         """Writes the environment of a resumed run. Earlier environments stay under `earlier`."""

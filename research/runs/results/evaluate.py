@@ -157,10 +157,10 @@ def evaluate(
         **report_risks(risks_of_model(folder.path, loaded.step, met)),
     }
     if is_first():
+        folder.write_scores("evaluation", result)
         with errors_as_warnings("the figures were not stored in the run folder"):
             draw_evaluation(result, folder.path, log)
-        with errors_as_warnings("the results were not stored in the run folder"):
-            folder.write("evaluation", result)
+        with errors_as_warnings("the page of this run was not written"):
             if not (folder.path / SCHEMA).exists():  # an earlier version began the run
                 folder.write("schema", schema.to_json())
             write_run_page(folder)
@@ -234,8 +234,8 @@ def evaluate_file(
     if folder is not None:
         result |= report_risks(risks_of_model(folder.path, model.step))
     if is_file and folder is not None and is_first():
-        with errors_as_warnings("the results were not stored in the run folder"):
-            folder.write("evaluation-" + re.sub(r"[^\w.-]", "_", name)[:50], result)
+        folder.write_scores("evaluation-" + re.sub(r"[^\w.-]", "_", name)[:50], result)
+        with errors_as_warnings("the page of this run was not written"):
             write_run_page(folder)
     return _shown_short(result)
 

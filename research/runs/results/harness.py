@@ -29,7 +29,7 @@ from research.base.outages import despite_outages
 from research.data import Tokenizer
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import errors_as_warnings, log, spinner
+from research.hosts.group.log import log, spinner
 from research.hosts.group.processes import is_first
 from research.hosts.group.stopping import stop_point
 from research.losses import CrossEntropy
@@ -100,8 +100,7 @@ def evaluate_tasks(
     scores = json.loads(json.dumps(results["results"], default=float))
     folder = RunFolder.existing(path)  # at an address, all processes take part
     if is_first():
-        with errors_as_warnings("the results were not stored in the run folder"):
-            folder.write("tasks", {"step": model.step, **scores})
+        folder.write_scores("tasks", {"step": model.step, **scores})
     return scores
 
 

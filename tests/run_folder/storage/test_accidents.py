@@ -1,6 +1,7 @@
 """Ordinary accidents lose no saved work: a second job, a moved folder, or a log without room."""
 
 import contextlib
+import errno
 import io
 import os
 import resource
@@ -270,6 +271,17 @@ def test_what_a_crash_has_left_blocks_no_resume(run, monkeypatch):
     shutil.rmtree(run / "checkpoints/2/default")  # a kill has interrupted its deletion
     resume(run, steps=7)
     assert logged(run) == [1, 2, 3, 4, 5, 6, 7] and not incomplete.parent.exists()
+
+
+def test_an_evaluation_fails_if_a_full_disk_keeps_older_scores(run, monkeypatch):
+    def full(path, text):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    evaluate(run, step=2)
+    monkeypatch.setattr("research.run_folder.storage.folder.write_atomically", full)
+    with pytest.raises(RunError, match="evaluation.json does not have these scores.*No space"):
+        evaluate(run)
+    assert RunFolder(run).read("evaluation")["step"] == 2
 
 
 def test_a_read_only_run_is_evaluated(run, tmp_path, capsys):
