@@ -363,3 +363,18 @@ def test_more_layers_need_the_ends_of_their_branches():
 def test_an_optimizer_without_a_rule_is_refused(optimizer, message):
     with pytest.raises(UserError, match=message):
         of_perceptron(layers(8), layers(4)).optimizer(optimizer).init(layers(8))
+
+
+@pytest.mark.parametrize("has_wider_heads", [False, True])
+def test_a_kernel_that_may_hide_wider_heads_is_refused(has_wider_heads):
+    def attending(weights, x):
+        heads = (2, -1) if has_wider_heads else (-1, 4)
+        q, k = ((x @ weights[name]).reshape(len(x), *heads) for name in "qk")
+        return jax.pure_callback(np.multiply, jax.ShapeDtypeStruct(q.shape, q.dtype), q, k).max()
+
+    base, wide = ({name: np.ones((3, width), "f4") for name in "qk"} for width in (8, 32))
+    derive = partial(derive_mup, attending, wide, np.ones((5, 3), "f4"), base_weights=base)
+    if has_wider_heads:
+        with pytest.raises(UserError, match=r"test_mup.py:\d+: .*scale the scores.*multipliers"):
+            derive()
+    assert derive(multipliers=not has_wider_heads).weights["q"].role == "input"

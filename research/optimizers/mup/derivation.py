@@ -20,7 +20,6 @@ from jax.extend.core import Jaxpr
 
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.group.log import inform_once
 from research.optimizers.groups import check_patterns, first_match, name_of
 from research.optimizers.matrix_parameters import uses_in
 from research.optimizers.mup.parametrization import (
@@ -297,15 +296,18 @@ def _width_multipliers(
             multipliers[name] *= need.multiplier
         needs = {other: needs[other] for other in needs if other not in scaled}
 
-    unknown_places = [*model.products.kernels]
+    # Attention kernels have the size of a head last. More heads of one size need no multiplier.
+    base_sizes = {sizes for _, sizes in base.products.kernels}
+    unknown_places = [place for place, sizes in model.products.kernels if sizes not in base_sizes]
     for site, product in model.products.found.items():
         if site.kind == "activations" and site not in base.products.found:
             unknown_places.append(product.place or "the model")
-    for place in unknown_places:
-        inform_once(
-            f"{place}: μP cannot compare this kernel or matmul with the base model's: if it is "
-            f"attention with wider heads, {SCALE_ATTENTION}"
-        )
+    if unknown_places:
+        raise UserError(
+            "μP cannot see which multiplier this kernel or matmul needs: if it is attention with "
+            f"wider heads, {SCALE_ATTENTION}, and in any case write all multipliers into the "
+            "model and set `multipliers` (--mup.multipliers) to False"
+        ).at(min(unknown_places))
     return multipliers
 
 

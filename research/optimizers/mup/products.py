@@ -107,8 +107,8 @@ class Products:
     tables: Collection[str]
     """Names of the weights whose rows are looked up."""
     found: dict[Site, Product] = field(default_factory=dict)
-    kernels: list[str] = field(default_factory=list)
-    """The places of custom kernels, whose products are not visible."""
+    kernels: set[tuple[str, tuple[int, ...]]] = field(default_factory=set)
+    """The place of each custom kernel that may multiply activations, and their last dimensions."""
     _readers: dict[str, set[tuple[Site, int] | None]] = field(
         default_factory=lambda: defaultdict(set)
     )
@@ -219,7 +219,13 @@ class Products:
             self._consume(operands[1:])  # a trained temperature
             return replace(operands[0], has_weights=True)
         if is_kernel(equation):
-            self.kernels.append(place_of(equation) or name)
+            shapes = [
+                shape_of(variable).shape
+                for variable, operand in zip(equation.invars, operands, strict=True)
+                if operand.has_data and is_float(variable) and shape_of(variable).ndim
+            ]
+            if len(shapes) > 1:
+                self.kernels.add((place_of(equation) or name, tuple(x[-1] for x in shapes)))
         return self._consume(operands)
 
     def _is_table(self, array: _Array) -> bool:
