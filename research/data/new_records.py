@@ -37,13 +37,16 @@ from research.data.schema.encoding import (
     encode_targets,
     encode_texts,
     is_missing,
+    is_unknown,
     number_formats,
     target_columns,
     text_columns,
     texts_of,
 )
 from research.data.schema.record import (
+    ESTIMATED,
     ArrayInputs,
+    Category,
     Classes,
     ImageInputs,
     Missing,
@@ -194,7 +197,7 @@ class NewRecords:
         if unusable:
             columns = counts_text({name: rows for name, rows in lacking.items() if rows})
             result = "are left out" if targets else "have no prediction"
-            self.notes.append(f"{unusable:,} rows lack a value and {result}: {columns}")
+            self.notes.append(f"{unusable:,} rows lack a known value and {result}: {columns}")
         self.notes += replaced.sentences()
         if isinstance(inputs, TextInputs):
             self.notes += cut_sentence(lengths, inputs.context)
@@ -223,12 +226,20 @@ class NewRecords:
             missing |= {name: table.columns[name].missing for name in inputs.columns}
         elif policy != "fill" and isinstance(inputs, TableInputs):
             missing |= {c.name: is_missing(table.columns[c.name], c) for c in inputs.columns}
+            for part in inputs.columns:
+                # Estimates leave out rare categories, and the model has trained on such rows.
+                if isinstance(part, Category) and part.origin not in ESTIMATED:
+                    missing[part.name] |= is_unknown(table.columns[part.name], part)
         is_usable = np.ones(len(table), bool)
         for name, rows in missing.items():
             if policy == "refuse" and rows.any():
+                what = "no value"
+                if not table.columns[name].missing[rows][0] and table.columns[name].is_text:
+                    text = texts_of(table.columns[name])[rows][0]
+                    what = f"{text!r:.60}, which is no known category"
                 raise UserError(
-                    f"{table.file}, line {table.lines[rows][0]}: column `{name}` has no value: "
-                    f"complete it, or add --missing {'drop' if name in labels else 'fill or drop'}"
+                    f"{table.file}, line {table.lines[rows][0]}: column `{name}` has {what}: "
+                    f"correct it, or add --missing {'drop' if name in labels else 'fill or drop'}"
                 )
             lacking[name] += int(rows.sum())
             is_usable &= ~rows

@@ -94,6 +94,11 @@ def is_missing(column: Column, part: Number | Category) -> np.ndarray:
     return np.isnan(measured(column.values, part)) if isinstance(part, Number) else column.missing
 
 
+def is_unknown(column: Column, part: Category) -> np.ndarray:
+    """Returns whether each row has a text that is none of the categories, bool `[rows]`."""
+    return (numbers_of(column, part.categories or ()) == UNKNOWN) & ~column.missing
+
+
 def texts_of(column: Column) -> np.ndarray:
     """Returns the values of a column as the file has written them, objects `[rows]`."""
     return column.texts.values()
@@ -185,7 +190,7 @@ class Replaced:
             missing = is_missing(column, part)
             self._counts[part.name, "missing"] += int(np.count_nonzero(missing))
             if isinstance(part, Category):
-                unknown = (numbers_of(column, part.categories or ()) == UNKNOWN) & ~missing
+                unknown = is_unknown(column, part)
                 if unknown.any():
                     self._counts[part.name, "unknown"] += int(unknown.sum())
                     self._examples.setdefault(part.name, texts_of(column.select(unknown))[0])

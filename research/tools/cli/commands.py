@@ -432,7 +432,7 @@ def add_reading_options(parser: Parser) -> None:
     parser.add_argument(
         "--missing",
         choices=("refuse", "drop", "fill"),
-        help="what to do with a row of FILE that lacks a value (as in training)",
+        help="what to do with a row of FILE with a missing or unknown value (as in training)",
     )
     parser.add_argument("--client", help="client of the records, if each has its own scales")
     parser.add_argument("--separator", help="character between two values of FILE")

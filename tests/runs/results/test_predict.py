@@ -93,9 +93,14 @@ def test_missing_and_unknown_values_are_never_replaced_in_silence(loaded):
     rows = {"amount": [5300.0, None, 4900.0], "shop": ["store", "store", "kiosk"]}
     with pytest.raises(UserError, match="`amount` has no value.*--missing fill"):
         loaded.predict(rows)
+    with pytest.raises(UserError, match="`shop` has 'kiosk', which is no known.*--missing fill"):
+        loaded.predict(rows | {"amount": [5300.0] * 3})
     predictions = loaded.predict(rows, missing="drop")
-    assert predictions["prediction"].tolist() == ["=fraud", None, "honest"]
-    assert "1 in `amount`" in predictions.notes[0] and "'kiosk'" in predictions.notes[1]
+    assert predictions["prediction"].tolist() == ["=fraud", None, None]
+    assert "1 in `amount`, 1 in `shop`" in predictions.notes[0]
+    filled = loaded.predict({"amount": [4900.0] * 2, "shop": ["kiosk", None]}, missing="fill")
+    np.testing.assert_array_equal(*filled.probabilities)
+    assert "'kiosk'" in filled.notes[1]
     with pytest.raises(UserError, match="no column `amount`.*Amount"):
         loaded.predict({"Amount": [1.0], "shop": ["store"]})
 
