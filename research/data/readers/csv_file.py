@@ -237,8 +237,13 @@ def _has_rows(values: list[str], separator: str) -> bool:
 
 def _fits_columns(values: list[str], earlier: list[_Record], separator: str) -> bool:
     """Returns whether each line of a row that `_has_rows` has a number or a known value in some
-    column. A text such as an address can have the separators of rows by chance."""
+    column, or if its separators are no punctuation. A text such as an address can have the
+    separators of rows by chance."""
     has_such_texts = any("\n" in value for row in earlier for value in row.values)
+    mark = re.escape(separator)
+    is_prose = any(re.search(rf"{mark}\s|\d{mark}\d", value) for value in values if "\n" in value)
+    if not (has_such_texts or is_prose):
+        return True
     lines = [line.split(separator) for line in separator.join(values).split("\n")]
     for place, cells in enumerate(zip(*lines, strict=True)):
         known = {values[place], *(row.values[place] for row in earlier if row.values[place:])}

@@ -1,7 +1,7 @@
 """Dates and times in tables: reads them as numbers of days, and gives their cycles.
 
 A date is the number of days since 1970, by the clock that the cell shows: time zones change
-nothing. Scaled like any number, it is the trend. A cycle of length T adds the features
+only a split by time. Scaled like any number, it is the trend. A cycle of length T adds the features
 
     sin(2π·k·t/T), cos(2π·k·t/T)        k = 1, 2, ..., its number of harmonics
 """
@@ -34,7 +34,8 @@ _PATTERN = (
     r"(?i)^(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?"
     rf"(?P<a>{_PART})(?P<mark>{_MARK})(?P<b>{_PART})(?:{_MARK}(?P<c>\d{{4}}|\d\d?))?"
     r"(?:(?:T|,? +)(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d(?:\.\d+)?))?"
-    r" ?(?P<half>[ap]m)? ?(?:Z|UTC|GMT)?(?:[+-]\d\d(?::?\d\d)?)?)?$"
+    r" ?(?P<half>[ap]m)? ?(?:Z|UTC|GMT)?"
+    r"(?:(?P<zone>[+-]\d\d)(?::?(?P<zone_minutes>\d\d))?)?)?$"
 )
 
 
@@ -70,6 +71,8 @@ class _Parts:
         hour = np.where(is_late | equals("half", "a"), hour % 12 + 12 * is_late, hour)
         time = (hour * 3600 + minute * 60 + second) / 86_400
         self.time = np.where((time <= 1) & (minute < 60) & (second < 61), time, np.nan)
+        hours, minutes = (np.nan_to_num(numbers(name)[0]) for name in ("zone", "zone_minutes"))
+        self.zone = (hours + np.copysign(minutes, hours) / 60) / 24  # days ahead of UTC
 
     def days(self, order: Order) -> np.ndarray:
         """Returns the days since 1970, float64 `[texts]`, with NaN for a text that is no date."""
@@ -161,6 +164,13 @@ def with_days(table: Table, parts: Iterable[Any]) -> Table:
             )
         columns[part.name] = Column(days, written=texts)
     return replace(table, columns=columns)
+
+
+def instants_of(column: Column) -> np.ndarray:
+    """Returns the milliseconds since 1970 in UTC of a column that `with_days` has converted."""
+    texts = column.texts
+    days = column.values - _Parts(texts.known.tolist()).zone[texts.codes]
+    return np.rint(days * 86_400e3)
 
 
 def cycles_of(days: np.ndarray) -> tuple[Cycle, ...]:

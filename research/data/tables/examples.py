@@ -46,7 +46,7 @@ from research.data.readers.table import (
 )
 from research.data.readers.totals import WITHOUT_TOTALS
 from research.data.schema import Category, Classes, Number, Schema, TableInputs, Values
-from research.data.schema.dates import Order, with_days
+from research.data.schema.dates import Order, has_dates, instants_of, with_days
 from research.data.schema.encoding import (
     UNKNOWN,
     Replaced,
@@ -279,6 +279,7 @@ def usable_rows(table: Table, config: TableSettings, stated: Schema) -> Rows:
     return Rows(table, inputs, targets, dropped, keys)
 
 
+IN_UTC = "the times have several zones, so the split orders them in UTC"
 NUMBERS_ROWS = "only number the rows"
 MIN_NUMBERED = 20
 """Number of rows below which all values of a column may differ by chance."""
@@ -347,8 +348,13 @@ def keys_of_split(
         )
     if time:
         is_text = table.columns[time].is_text
-        days = open_dates(table, [time], [time], order)[0] if is_text else table
-        return table, days.columns[time].values
+        days = (open_dates(table, [time], [time], order)[0] if is_text else table).columns[time]
+        if has_dates(days.as_text()):
+            instants = instants_of(days)
+            by_clock = np.argsort(days.values, kind="stable")
+            if (np.diff(instants[by_clock]) < 0).any():
+                return replace(table, notes=(*table.notes, IN_UTC)), instants
+        return table, days.values
     if not group:
         return table, None
     if (splits := named_splits(table.columns[group])) is None:
@@ -484,7 +490,7 @@ def dataset_of(rows: Rows, config: TableSettings, stated: Schema, digest: str) -
     # The digest covers files and settings. A resume must also notice what was found in the rows.
     changes = [KEEPS_COPIES] if KEEPS_COPIES in notes else []
     changes += [name for name, reason in table.unread.items() if reason == NUMBERS_ROWS]
-    changes += [note for note in table.notes if note == WITHOUT_TOTALS]
+    changes += [note for note in table.notes if note in (WITHOUT_TOTALS, IN_UTC)]
     if changes:
         digest = hashlib.sha256(ascii([digest, changes]).encode()).hexdigest()
     classes = targets.names if isinstance(targets, Classes) else None

@@ -96,6 +96,7 @@ def test_missing_values(tmp_path: Path) -> None:
         ("a,b\n1,x\n1e200,x\n", ["line 3", "`a`", "1e+200"]),
         ("a,b\n$1,x\n$2,x\n3 €,x\n", ["line 4", "numbers in $", "'3 €'"]),
         ('a,b\n"x,1\ny,2\nz",3\n', ["line 2 to 4", "swallows rows"]),
+        ('a,b\n"Why,So\nWho,You\nHow",Well\n', ["line 2 to 4", "swallows rows"]),
         ('a,b\nw,bad\n"x,bad\nz",good\n', ["line 3 to 4", "swallows rows"]),
         ('a,b\n1,"two\nlines"\n2,"big\n3,x\n4,12"\n', ["line 4 to 6", "swallows rows"]),
         ("a,b\n5%,x\n7%,x\n0.5,x\n", ["line 4", "with and without %"]),

@@ -137,3 +137,13 @@ def test_the_first_error_gives_a_command_that_works(tmp_path, capsys):
     said = capsys.readouterr().out
     assert "x, rooms (3 categories), age" in said and "400 rows found, 399 used" in said
     assert "3 are in --data.ignore (ticket, note, full name)" in said
+
+
+def test_times_of_several_zones_are_split_by_their_instants(tmp_path):
+    instants = pd.date_range("2024-01-01", periods=400, freq="10min", tz="UTC")
+    zones = ["Asia/Kolkata", "America/St_Johns", "UTC", "Asia/Tokyo"] * 100
+    when = [time.tz_convert(zone).isoformat() for time, zone in zip(instants, zones, strict=True)]
+    config = replace(table(tmp_path, when=when), time="when")
+    for data in (config.load(), replace(config, ignore=("when",)).load()):
+        assert rows_of(data, "test").tolist() == [*range(360, 400)]
+        assert rows_of(data, "validation").tolist() == [*range(320, 360)]
