@@ -14,6 +14,7 @@ from research.algorithms.setup import Setup
 from research.data import LabeledArrays, Source, evaluated_examples, evaluation_batches
 from research.data.loading import check_labels
 from research.data.source import Workers, as_bytes, read_rows, reading
+from research.data.texts.client_texts import ScoredOnce
 from research.learner import Batch, Learner
 from research.losses import CrossEntropy
 from research.parallel.spmd.layout import BatchLayout
@@ -76,7 +77,8 @@ def evaluation_feed(
     unscaled, place = placing(setup, source, layout)
     parts = evaluation_batches(unscaled, layout.count, layout.local_rows, limit)
     batches = map(partial(checked, setup), _with_workers(parts, workers))
-    if learner.has_own_objective and "weights" not in learner.specification.batch(1):
+    has_weights = isinstance(source, ScoredOnce) or "weights" in learner.specification.batch(1)
+    if learner.has_own_objective and not has_weights:
         batches = map(_without_weights, batches)
     if not (rest and (learner.has_own_objective or setup.loss.may_compare_examples)):
         yield from map(place, batches)

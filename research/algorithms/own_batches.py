@@ -11,30 +11,28 @@ from collections.abc import Mapping
 import jax
 import numpy as np
 
-from research.algorithms.own_loss import is_sum_of_examples
 from research.algorithms.training import Training
 from research.base import Tree
 from research.base.plain_text import listed
+from research.base.risks import refuse_unless_accepted
 from research.data import PoissonBatches
 from research.data.federated.cohorts import Cohorts
 from research.data.source import Example
 from research.data.trees import as_examples, form_of
 from research.data.user_examples import count
 from research.errors import UserError
-from research.hosts.group.log import inform_once
 
 
-def report_short_batches(training: Training, sizes: np.ndarray) -> None:
-    """Says if clients with these `sizes` fill a last batch by repeating only some examples."""
-    batch = training.batches.batch
-    rest = sizes % batch
-    loss = training.setup.loss
-    may_mix = loss.compares_examples and not is_sum_of_examples(loss)
-    if may_mix and (batch % rest[rest > 0]).any():
-        inform_once(
-            f"a client fills its last batch of {batch} by repeating examples, so some count more "
-            "than others: if your loss is a mean of single examples, state "
-            "independent_examples=True to weigh them equally"
+def check_short_batches(training: Training, sizes: np.ndarray) -> None:
+    """Raises UserError if clients with these `sizes` would repeat examples to fill a batch."""
+    batch, loss = training.batches.batch, training.setup.loss
+    if loss.repeats_examples(training=True) and (sizes % batch).any():
+        refuse_unless_accepted(
+            "uneven-examples",
+            f"{loss.name} may mix examples or changes a state, so a client would fill its last "
+            f"batch of {batch} by repeating examples",
+            "state independent_examples=True if it does neither, or choose a batch size that "
+            "divides the size of each client",
         )
 
 
@@ -53,7 +51,7 @@ class OwnBatches:
         layout = self._training.layouts.at(step)
         if isinstance(batches, Cohorts):
             rows = batches.of_given(self._clients(given, len(batches.clients)))
-            report_short_batches(self._training, rows["examples"][rows["present"]])
+            check_short_batches(self._training, rows["examples"][rows["present"]])
         elif isinstance(batches, PoissonBatches):
             if self._training.data.units is not None:
                 raise UserError(

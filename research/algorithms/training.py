@@ -21,14 +21,13 @@ from research.data.source import Workers, read_rows, reading
 from research.data.streams import Stream, StreamBatches
 from research.data.texts.client_texts import ClientWindows, ScoredOnce
 from research.errors import UserError
-from research.hosts.group.log import inform_once
 from research.hosts.launcher.supervision import expect_slow_steps
 from research.hosts.system.cpu import release_freed_memory
 from research.learner import Batch, StepMetrics, num_rows
 from research.learner.evaluation.totals import Sums, evaluate, sums_of
 from research.learner.objectives import parts_of_evaluation
 from research.losses import CrossEntropy
-from research.losses.loss import Loss, TargetLoss
+from research.losses.loss import TargetLoss
 from research.losses.objective import FunctionObjective
 from research.optimizers import logged_learning_rate
 from research.parallel.compiling.excess_traffic import warn_of_traffic
@@ -255,17 +254,11 @@ class Training:
 
     def scored(self, source: Source) -> Source:
         """Returns `source` as evaluations read it: each token of a client's text counts once."""
-        if not isinstance(source, ClientWindows):
+        loss = self.setup.loss
+        if not isinstance(source, ClientWindows) or loss.repeats_examples(training=False):
             return source
-        if isinstance(self.setup.loss, Loss):  # a user's one expects no weights for single targets
-            return ScoredOnce(source, by_window=not isinstance(self.setup.loss, TargetLoss))
-        if source.repeated_targets:  # an objective gets no weights
-            inform_once(
-                f"your loss gets no mask, so {source.repeated_targets:,} of the "
-                f"{len(source) * source.context:,} targets of an evaluation repeat others, where a "
-                "client's text does not fill its last window: the default loss scores each once"
-            )
-        return source
+        # A user's function expects no weights for single targets.
+        return ScoredOnce(source, by_window=not isinstance(loss, TargetLoss))
 
     @property
     def has_perplexity(self) -> bool:

@@ -118,8 +118,8 @@ class RunConfig:
 
     pad_streams: bool = field(default=False, metadata=declare(LENGTH))
     """Whether to keep training when one host's part of a stream has ended. That host then fills its
-    batches with examples of weight 0, until all parts have ended. By default, the run ends with the
-    shortest part."""
+    batches with examples of weight 0, until all parts have ended. By default, the run stops with an
+    error at the end of the shortest part, if another part has more than one batch left."""
 
     tokens: PositiveFloat | None = field(default=None, metadata=declare(BUDGET))
     """Length of the run in tokens, such as 2e9, as an alternative to `steps`. It is rounded up to

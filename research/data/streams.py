@@ -736,9 +736,13 @@ class StreamBatches:
         with closing(reader), closing(batches):
             for step in range(start, sys.maxsize):
                 while len(ready) < 1 + (step + 1 < self._steps) and not has_ended:
-                    found = [*chain.from_iterable(islice(batches, at_once))]
-                    ready.extend(found := _agreed(found))
-                    has_ended = len(found) < at_once or isinstance(found[-1], Exception)
+                    own = [*chain.from_iterable(islice(batches, at_once))]
+                    found = _agreed(own)
+                    ready.extend(found)
+                    has_error = any(isinstance(batch, Exception) for batch in found)
+                    has_ended = len(found) < at_once or has_error
+                    if has_ended and not has_error and step + len(ready) < self._steps:
+                        ready.extend(self._errors_at_end(len(own) - len(found), batches))
                 if not ready:
                     self.is_exhausted = True
                     raise UserError(
@@ -756,6 +760,23 @@ class StreamBatches:
                     if self._parts > 1 and not self.source.is_padded:
                         self.end = "a host's part has ended; --run.pad-streams True reads the rest"
                 yield batch.rows
+
+    def _errors_at_end(self, unused: int, batches: Iterator[list[Any]]) -> list[UserError]:
+        """Returns an error if one part has ended, and another has more than a batch left.
+
+        This host has read `unused` batches that no step takes. All processes call.
+        """
+        if self._parts == 1 or self.source.is_padded:
+            return []
+        unused += sum(map(len, islice(batches, 2)))
+        try:
+            if max(_gathered(unused)) > 1:
+                cause = "one host's part of the stream has ended, and others have examples left"
+                fix = "resume with --run.pad-streams True to train on them"
+                refuse_unless_accepted("uneven-examples", cause, fix)
+        except UserError as error:
+            return [error]
+        return []
 
     def _part(self, rows: list[int]) -> tuple[int, int]:
         """Returns the part of this host, and the number of parts. Hosts with equal rows share

@@ -182,6 +182,9 @@ class Turns(Objective):
     def uses_key(self) -> bool:  # type: ignore[override]
         return any(objective.uses_key for objective in self.objectives)
 
+    def repeats_examples(self, training: bool) -> bool:
+        return any(objective.repeats_examples(training) for objective in self.objectives)
+
     @property
     def _order(self) -> np.ndarray:
         """The number of the objective in each step of a cycle."""

@@ -109,6 +109,10 @@ class Objective:
         """Returns the totals of `batch`, or of each of its examples, and the model's extras."""
         raise NotImplementedError
 
+    def repeats_examples(self, training: bool) -> bool:
+        """Returns whether it cannot weigh single examples, so that copies replace padding."""
+        return False
+
     def check_single_examples(self) -> None:
         """Raises UserError if single examples have no totals."""
         if self.needs_whole_batch:

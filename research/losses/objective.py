@@ -132,11 +132,15 @@ class FunctionObjective(Objective):
             return self._of_each(module, batch, context)
         if self.traits.reads_weights or "weights" not in batch:
             return self._call(module, batch, context)
-        is_proven = self.traits.sums_single_examples[context.training]
-        may_compare = self.compares_examples and not is_proven
-        if may_compare or (context.training and self.traits.changes_buffers):
+        if self.repeats_examples(context.training):
             return self._without_padding(module, batch, context)
         return jax.tree.map(partial(jnp.sum, axis=0), self._of_each(module, batch, context))
+
+    def repeats_examples(self, training: bool) -> bool:
+        if self.traits.reads_weights:
+            return False
+        may_compare = self.compares_examples and not self.traits.sums_single_examples[training]
+        return may_compare or (training and self.traits.changes_buffers)
 
     def _call(self, module: Any, batch: Batch, context: Context) -> tuple[Totals, Extras]:
         if self.traits.reads_weights:

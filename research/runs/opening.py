@@ -138,6 +138,7 @@ from research.runs.preparation.wrong_results import (
     check_held_out_copies,
     check_ignored_label,
     check_private_estimates,
+    check_repeated_examples,
     check_stream,
     check_weights_of_loss,
 )
@@ -439,6 +440,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
         if isinstance(model, ConvertedConfig) and is_hugging_face(place):
             architecture = model.architecture(setup.training.functions.single.specification)
             on_process_0(lambda: architecture.compare(find_model(place)))
+    check_repeated_examples(setup)
     check_influence(setup)
     check_private_estimates(setup)
     check_held_out_copies(setup)

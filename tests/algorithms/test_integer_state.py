@@ -40,6 +40,7 @@ def test_each_model_draws_its_own_mask_and_the_state_is_that_of_plain_jax(family
     experiment = Experiment.from_loss(
         like_keras, W, X, state={"dropout": SEED, "pair": SEED}, mesh=ONE
     )
+    experiment = experiment.replace(accept="uneven-examples")  # a client has half of a batch
     stepper = Stepper(experiment, algorithm=TWO_MODELS[family], optimizer=PLAIN)
     stepper.step()
     weights, state = stepper.trees()

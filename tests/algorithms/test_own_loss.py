@@ -110,24 +110,28 @@ def test_scaffold_keeps_the_state_of_each_given_client():
     close(weights_of(scaffold()), w)
 
 
-def test_a_short_last_batch_weighs_its_examples_equally(capsys):
+def test_a_short_last_batch_weighs_its_examples_equally():
     def mean(w, x):
         return jnp.mean((w - x) ** 2) / 2
 
     def mixing(w, x):
         return mean(w, x - x.mean(0))
 
-    def experiment(loss):
-        plain = Experiment.from_loss(loss, lambda _: jnp.zeros(4), clients=[X], batch=5)
+    def experiment(loss, batch=5):
+        plain = Experiment.from_loss(loss, lambda _: jnp.zeros(4), clients=[X], batch=batch)
         return replace(plain, algorithm=FedAvg(clients_per_round=1), optimizer=PLAIN)
 
     stepper = Stepper(experiment(mean), mesh=research.MeshConfig(data=1))
     stepper.step({0: X})
     first = RATE * X[:5].mean(0) / 4
     close(stepper.trees()[0], first - RATE * (first - X[5:].mean(0)) / 4)
-    assert "by repeating examples" not in capsys.readouterr().err
-    check_trainable(research.prepare(experiment(mixing)).training)
-    assert "by repeating examples" in capsys.readouterr().err
+    refusal = "by repeating examples.*accept uneven-examples"
+    with pytest.raises(UserError, match=refusal):
+        Stepper(experiment(mixing), mesh=research.MeshConfig(data=1))
+    even = partial(Stepper, experiment(mixing, len(X)), mesh=research.MeshConfig(data=1))
+    with pytest.raises(UserError, match=refusal):
+        even().step({0: X[:3]})
+    assert np.isfinite(even(accept="uneven-examples").step({0: X[:3]})["loss"])
 
 
 def test_dp_sgd_states_an_epsilon_only_for_its_own_batches(capsys):

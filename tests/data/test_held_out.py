@@ -184,3 +184,22 @@ def test_a_private_run_that_holds_out_no_unit_is_refused(fixed_secrets):
     data = ArraysConfig((X, Y), validation=0.05, persons=np.arange(60) % 4, batch=2)
     with pytest.raises(UserError, match="too few to hold any out.*accept leaked-validation"):
         started(data, algorithm=DPSGD(epsilon=8), steps=2)
+
+
+def test_a_private_run_is_refused_for_copies_and_records_nothing_about_them(fixed_secrets):
+    def accepted(data):
+        with accepting(["leaked-validation"]) as met:
+            started(data, algorithm=DPSGD(epsilon=8), steps=2, accept="leaked-validation")
+        return met
+
+    copied = ArraysConfig((np.tile(X, (4, 1)), np.tile(Y, 4)), validation=0.2, batch=8)
+    with pytest.raises(UserError, match="also occur in training.*accept leaked-validation"):
+        started(copied, algorithm=DPSGD(epsilon=8), steps=2)
+    assert accepted(copied) == accepted(ArraysConfig((X, Y), validation=0.2, batch=8)) != []
+
+
+def test_a_private_run_is_refused_for_row_numbers(tmp_path, fixed_secrets):
+    TABLE[["a", "ill"]].assign(id=np.arange(60)).to_csv(tmp_path / "t.csv", index=False)
+    data = CSVConfig(str(tmp_path / "t.csv"), target="ill", classes=("0", "1"), batch=8)
+    with pytest.raises(UserError, match="`id` only numbers the rows.*--data.ignore id"):
+        started(data, algorithm=DPSGD(epsilon=8), steps=2)

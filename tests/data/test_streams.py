@@ -418,13 +418,18 @@ experiment = research.Experiment(
 def test_two_hosts_resume_exactly_and_end_together(tmp_path, research, losses):
     (config := tmp_path / "parts.py").write_text(CONFIG)
     two, whole, halves = ("launch", "--processes", 2, "--"), tmp_path / "whole", tmp_path / "halves"
-    research(*two, "train", config, "--run.directory", whole)
+    refused = research(*two, "train", config, "--run.directory", whole, status=2)
+    assert "--run.pad-streams True" in refused.stdout + refused.stderr
+    assert (whole / "checkpoints/10").exists()
     research(*two, "train", config, "--run.directory", halves, "--run.steps", 3)
     on_one_host = "--run.directory", tmp_path / "one", "--run.steps", 5
     research("resume", halves, *on_one_host, "--run.accept", "changed-examples")
     assert "had 2 parts, and now has 1" in (tmp_path / "one/risks.json").read_text()
-    research(*two, "resume", halves, "--run.steps", 30)
+    research(*two, "resume", halves, "--run.steps", 30, "--run.accept", "uneven-examples")
+    assert "uneven-examples" in (halves / "risks.json").read_text()
     assert losses(halves) == losses(whole) and len(losses(whole)) == 10
+    research(*two, "resume", whole, "--run.pad-streams", True)
+    assert len(losses(whole)) == 15  # the first host has 60 examples
 
 
 @pytest.mark.exhaustive

@@ -389,6 +389,7 @@ def experiment_of(d):
         sample_tokens=0,
         tensorboard=False,
         evaluate_batches=2,
+        accept=("uneven-examples",),  # clients repeat the same examples on every mesh
     )
     plain = research.Experiment(model=model, data=data_of(d), run=run, **placement(d, "none"))
     experiment = plain.replace(optimizer=optimizer, algorithm=algorithm_of(d), **goal)

@@ -4,6 +4,7 @@ import contextlib
 import json
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -81,7 +82,8 @@ class TableFile(TableSettings):
         # In a private run, one row must not decide which columns there are.
         if stated.inputs is None and stated.split != "record":
             rows = without_row_numbers(rows, {*self.inputs, *self.categories, self.time})
-            rows = rows if self.inputs or self.time else with_leaks(rows)
+        if (stated.inputs is None or stated.split == "record") and not (self.inputs or self.time):
+            rows = with_leaks(rows)
         raw, digest = self._digests(stated)
         data = replace(dataset_of(rows, self._completed(), stated, digest), raw_digest=raw)
         if rows.table.splits is None and not (self.time or self.group or self.person):
@@ -119,7 +121,15 @@ class TableFile(TableSettings):
         stated = stated_schema(self)
         if self.scaling == "client":
             return stated
-        return private_schema(self.rows(), self._completed(), stated, noise)
+        rows = self.rows()
+        if stated.inputs is None:
+            kept = without_row_numbers(rows, {*self.inputs, *self.categories, self.time})
+            for name in sorted(rows.table.columns.keys() - kept.table.columns.keys()):
+                raise UserError(
+                    f"column `{name}` only numbers the rows, but a private run must not choose its "
+                    f"columns by their values: add --data.ignore {quote(name)}, or --data.inputs"
+                )
+        return private_schema(rows, self._completed(), stated, noise)
 
     def _completed(self) -> "TableFile":
         """Returns the settings with the values that the stated schema has for them."""

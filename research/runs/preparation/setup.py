@@ -21,7 +21,6 @@ from flax import nnx
 
 from research.algorithms import Algorithm, Setup, Training
 from research.algorithms.algorithm import AS_TWO_PARTS, refuse_complex
-from research.algorithms.own_batches import report_short_batches
 from research.algorithms.own_loss import (
     SummedLoss,
     TreeLoss,
@@ -38,7 +37,7 @@ from research.base.cache import cache_folder
 from research.base.configuration import option_name
 from research.base.paths import source_files
 from research.base.user_code.source import source_of
-from research.data import Dataset, FederatedDataset
+from research.data import Dataset
 from research.data.privacy_units import UnitExamples
 from research.errors import UserError
 from research.experiment import Experiment
@@ -303,8 +302,6 @@ def check_trainable(training: Training, algorithm: Algorithm | None = None) -> N
             "would draw the same random numbers: add the argument `key` to the loss, and draw "
             "from that"
         )
-    if isinstance(learner.shapes, TreeModule) and isinstance(training.data, FederatedDataset):
-        report_short_batches(training, training.data.train_clients.sizes)
     is_own = learner.has_own_objective or isinstance(learner.loss, FunctionLoss)
     if is_own and training.account is not None and training.account.budget.unit != "client":
         _check_single_examples(training)

@@ -2,13 +2,15 @@
 
 import numpy as np
 
+from research.algorithms.own_batches import check_short_batches
 from research.base.plain_text import listed
 from research.base.risks import refuse_unless_accepted
+from research.data.federated.cohorts import Cohorts
 from research.data.files.finder import Leak
 from research.data.overlap import held_out_in_training
 from research.data.schema import Category, Number
-from research.data.splits import NONE_HELD_OUT
 from research.data.streams import Stream
+from research.data.texts.client_texts import ClientWindows
 from research.data.user_examples import sample
 from research.errors import UserError
 from research.hosts.group.processes import on_process_0
@@ -28,6 +30,22 @@ def check_evaluation(setup: RunSetup) -> None:
             f"nothing shows over how many targets {training.setup.loss.name} is a mean, and "
             f"{count:,} validation examples do not fit into one batch: return `mean, count` and "
             "give `from_loss` has_count=True, or evaluate fewer with --run.evaluate-batches"
+        )
+
+
+def check_repeated_examples(setup: RunSetup) -> None:
+    """Raises UserError if an objective would count the copies that fill a batch or a window."""
+    training, loss = setup.training, setup.training.setup.loss
+    if isinstance(training.batches, Cohorts):
+        check_short_batches(training, training.batches.clients.sizes)
+    held_out = setup.data.validation, setup.data.test
+    has_overlaps = any(isinstance(x, ClientWindows) and x.repeated_targets for x in held_out)
+    if has_overlaps and loss.repeats_examples(training=False):
+        refuse_unless_accepted(
+            "uneven-examples",
+            f"{loss.name} may mix examples, so an evaluation would score some targets twice where "
+            "a client's text does not fill its last window",
+            "state independent_examples=True if it does not",
         )
 
 
@@ -64,13 +82,15 @@ def check_held_out_copies(setup: RunSetup) -> None:
     data = setup.data
     if not setup.training.has_examples:
         return
+    if setup.needs_secret and "leaked-validation" in setup.experiment.run.accept:
+        # An export repeats the cause, and ε would not cover what a search finds in the examples.
+        refuse_unless_accepted("leaked-validation", "training may see held-out examples", "")
+        return
     for note in data.notes:
-        # ε would not cover what the other notes and the search find in the training examples.
-        if isinstance(note, Leak) and (NONE_HELD_OUT in note or not setup.needs_secret):
+        if isinstance(note, Leak):
             cause, _, fix = note.rpartition(": ")
             refuse_unless_accepted("leaked-validation", cause, fix)
-    is_student = setup.experiment.distillation is not None  # it can train on validation examples
-    if setup.needs_secret or is_student:
+    if setup.experiment.distillation is not None:  # a student can train on validation examples
         return
     for copies in on_process_0(lambda: held_out_in_training(data)):
         fix = "remove them from the training data, or hold out others"

@@ -239,7 +239,10 @@ class Stepper:
     def _batch(self, given: Tree = None) -> Batch:
         """Returns all inputs of the next step, with the `given` batch in place of its own."""
         if given is not None and not isinstance(given, Arrays) and self._own_batches:
-            return self._own_batches(given, self.steps)
+            with accepting(self.experiment.run.accept) as risks:
+                batch = self._own_batches(given, self.steps)
+            self._run.risks += [risk for risk in risks if risk not in self._run.risks]
+            return batch
         if self._next is None:
             feed = self._feed or self._training.feed(self.steps)
             self._feed = None  # an error ends a feed, so only a batch that arrives keeps it

@@ -96,17 +96,27 @@ def test_an_evaluation_counts_every_token_except_the_first_once():
     assert windows.repeated_targets == np.sum(rows["weights"] == 0) > 0
 
 
-def test_a_loss_function_weighs_each_client_by_its_number_of_targets(tmp_path):
+@pytest.mark.parametrize("is_objective", [False, True])
+def test_a_loss_function_weighs_each_client_by_its_number_of_targets(is_objective, tmp_path):
     def token(outputs, batch):
         targets = batch["targets"]
         return 0 * outputs.sum() + (targets == letter).sum(), targets.size, {}
+
+    def objective(model, batch, context):
+        return token(model(batch["inputs"]), batch)
 
     (tmp_path / "long.txt").write_text(("a" * 31 + "\n") * 10)
     (tmp_path / "short.txt").write_text("b\n" * 10)
     data = TextConfig(str(tmp_path), context=31, files_are_clients=True, batch=8)
     [letter] = data.load().tokenizer.encode("a")
     model = research.TransformerConfig(width=8, layers=1, heads=1)
-    stepper = research.Stepper(research.Experiment(model=model, data=data, loss=token))
+    experiment = research.Experiment(model=model, data=data, loss=token)
+    if is_objective:
+        experiment = research.Experiment(model=model, data=data, objective=objective)
+        with pytest.raises(UserError, match="targets twice.*accept uneven-examples"):
+            research.Stepper(experiment)
+        experiment = experiment.replace(independent_examples=True)
+    stepper = research.Stepper(experiment)
     # The held-out lines have 30 targets `a`, and a line feed each.
     assert stepper.evaluate()["loss"] == pytest.approx(30 / 32)
 
