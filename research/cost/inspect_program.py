@@ -159,8 +159,7 @@ class Inspection:
         internal = "schedule", "choices", "settings"
         content = {name: value for name, value in asdict(self).items() if name not in internal}
         if self.time is not None:
-            # Scripts know the matmuls as "products".
-            content["time"] |= {"total": self.time.total, "products": self.time.matmuls}
+            content["time"]["total"] = self.time.total
         for row, each in zip(content["traffic"], self.traffic, strict=True):
             row["ratio"] = each.ratio
         return content

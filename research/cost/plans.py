@@ -48,21 +48,13 @@ class PlannedTime:
     @property
     def limit(self) -> str:
         """Name of the part that takes longest."""
-        names = {
-            "matmuls": "products",  # the value that scripts know from --json
-            "memory": "memory",
-            "communication": "network",
-            "idle": "idle stages",
+        parts = {
+            "matmuls": self.matmuls,
+            "memory": self.memory,
+            "network": self.communication,
+            "idle stages": self.idle,
         }
-        return names[max(names, key=lambda name: getattr(self, name))]
-
-
-class Division(ChosenPlan):
-    """A plan whose `mesh` also names the axes with one device, as scripts and --json expect."""
-
-    @property
-    def mesh(self) -> dict[str, int]:
-        return {axis: getattr(self, axis) for axis in AXES if axis != "replica"}
+        return max(parts, key=parts.__getitem__)
 
 
 @dataclass(frozen=True)
@@ -79,10 +71,6 @@ class Plan:
     options: str  # of `research train`
 
     @property
-    def division(self) -> Division:
-        return Division(*self.plan)
-
-    @property
     def remat(self) -> str:
         return self.plan.remat or "none"
 
@@ -92,15 +80,14 @@ class Plan:
 
     def to_json(self) -> dict[str, Any]:
         """Returns the plan in a form for the json module."""
-        time = vars(self.time) | {"products": self.time.matmuls}  # the name that scripts know
         return {
-            "mesh": self.division.mesh,
+            "mesh": {axis: getattr(self.plan, axis) for axis in AXES if axis != "replica"},
             "microbatches": self.plan.microbatches,
             "remat": self.remat,
             "zero": self.zero,
             "options": self.options,
             "memory": vars(self.memory) | {"total": self.memory.total},
-            "time": time | {"total": self.time.total, "limit": self.time.limit},
+            "time": vars(self.time) | {"total": self.time.total, "limit": self.time.limit},
             "lower_bound": self.lower_bound,
             "counts": self.counts._asdict(),
             "tokens_per_second": self.tokens_per_second,

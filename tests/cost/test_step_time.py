@@ -68,7 +68,7 @@ def test_a_device_waits_only_for_what_no_kernel_hides() -> None:
         assert time.matmuls == pytest.approx(MATMUL)
         assert time.memory == pytest.approx(SUM)
         assert time.communication == pytest.approx(waited)
-        assert [kernel.limit for kernel in time.kernels] == ["products", "memory"]
+        assert [kernel.limit for kernel in time.kernels] == ["matmuls", "memory"]
 
 
 def test_messages_between_hosts_share_the_adapters_of_a_host() -> None:

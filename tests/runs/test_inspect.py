@@ -333,7 +333,7 @@ def test_the_time_of_a_step_is_estimated_for_gpus(config: Path, research: Any) -
     content = json.loads(research(*words, "--json").stdout)
     assert content["platform"] == "gpu"
     time = content["time"]
-    parts = time["products"] + time["memory"] + time["communication"]
+    parts = time["matmuls"] + time["memory"] + time["communication"]
     assert time["total"] == pytest.approx(parts) and parts > sum(
         kernel["seconds"] for kernel in time["kernels"]
     )

@@ -113,8 +113,15 @@ def test_a_loss_is_ranked_for_tpus_by_formulas_alone():
     assert "compiled only for a100" in ranking.warnings[0]
     assert 'dtype="bfloat16" would change the numbers' in ranking.warnings[1].replace("'", '"')
     assert all(plan.memory.total <= 0.9 * 16e9 for plan in ranking)
-    assert {plan.division.devices for plan in ranking} == {8}
-    assert [*ranking[0].division.mesh] == ["stage", "data", "fsdp", "expert", "context", "tensor"]
+    assert {plan.plan.devices for plan in ranking} == {8}
+    assert [*ranking[0].to_json()["mesh"]] == [
+        "stage",
+        "data",
+        "fsdp",
+        "expert",
+        "context",
+        "tensor",
+    ]
     assert "Length of the run" not in ranking._repr_html_()
 
 
@@ -186,7 +193,7 @@ def test_a_model_without_blocks_or_bfloat16_gets_microbatches():
     logits = 4 * 4096 * 64 * 256
     planning = plan(experiment, memory=logits, num_compiled=1)
     best = planning.plans[0]
-    assert best.division.microbatches > 1 and "bfloat16" not in best.options
+    assert best.plan.microbatches > 1 and "bfloat16" not in best.options
     assert best.memory.total < logits
 
 
@@ -217,7 +224,7 @@ def test_a_ranking_tries_smaller_plans_as_long_as_the_compiler_refuses():
 def test_a_plan_that_the_compiler_refuses_is_left_out(monkeypatch):
     refuse_above(monkeypatch, 4 * 2048 * 64 * 256)  # the logits
     planning = plan(BASE.replace(model=Config(is_wide=True), batch=2048), num_compiled=1)
-    assert planning.plans[0].division.microbatches > 1
+    assert planning.plans[0].plan.microbatches > 1
     assert any("Ran out of memory" in reason for reason in planning.left_out.values())
 
 

@@ -150,7 +150,7 @@ class KernelTime:
     calls: int
     bytes: int
     seconds: float
-    limit: str  # "memory", or "products" for matmuls: the values that scripts know from --json
+    limit: str  # "matmuls" or "memory"
     operation: str = ""  # such as `backward matmul`
     line: str = ""  # `file:number`
     code: str = ""
@@ -342,7 +342,7 @@ def _by_origin(runs: list[_KernelRun], origins: Origins, rates: Rates) -> list[K
         origin = origins.of_kernel(run.visit.computation, instruction)
         scope = "" if origin != Origin() else "/".join(_user_scopes(named))
         operation = _described(run, named, origins)
-        limit = "products" if run.matmuls > run.kernel.bytes / rates.memory else "memory"
+        limit = "matmuls" if run.matmuls > run.kernel.bytes / rates.memory else "memory"
         key = operation, origin, scope, limit
         row = rows.get(key) or KernelTime(
             source=_operation(instruction),

@@ -88,7 +88,7 @@ def _limit(inspection: Inspection) -> str:
                 subject = row["parameter"] or line_text(row["line"], row["code"])
                 return f"{text}; largest: {row['collective']} over {axes}{_after(subject)}"
     elif limit.name != "idle stages":
-        kind = "products" if limit.name == "matmuls" else "memory"
+        kind = "matmuls" if limit.name == "matmuls" else "memory"
         for kernel in time.kernels:
             if kernel.limit == kind:
                 return f"{text}; slowest: {kernel.operation}{_after(kernel_place(kernel))}"

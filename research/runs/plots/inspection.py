@@ -218,7 +218,7 @@ def _time(inspection: Inspection) -> Table:
             f"{kernel.calls:,} × {kernel.operation}",
             time_text(kernel.seconds),
             naturalsize(kernel.bytes),
-            kernel.limit.replace("products", "matmuls"),
+            kernel.limit,
             kernel_place(kernel) or "-",
         )
     if inspection.utilization is not None:

@@ -147,8 +147,8 @@ def _number_points(axes: Any, plans: dict[str, Plan]) -> None:
 def _label(plan: Plan) -> str:
     """Returns the mesh of a `plan`, and all else in which plans differ."""
     parts = [_mesh(plan)]
-    if plan.division.microbatches > 1:
-        parts.append(f"{plan.division.microbatches} microbatches")
+    if plan.plan.microbatches > 1:
+        parts.append(f"{plan.plan.microbatches} microbatches")
     if plan.remat != "none":
         parts.append(f"remat {plan.remat}")
     if "bfloat16" in plan.options:
@@ -195,7 +195,7 @@ def _plans(planning: Planning, top: int, has_marks: bool) -> Table:
 
 
 def _mesh(plan: Plan) -> str:
-    text = mesh_text(plan.division.mesh) + f", ZeRO-{plan.zero}" * (plan.zero < 3)
+    text = mesh_text(plan.plan.mesh) + f", ZeRO-{plan.zero}" * (plan.zero < 3)
     return f"{text}, scan" if "--compute.remat none" in plan.options else text
 
 
@@ -208,14 +208,14 @@ def _recomputed(remat: str) -> str:
 
 def _cells(plan: Plan) -> tuple[str, ...]:
     return (
-        f"{plan.division.microbatches:,}",
+        f"{plan.plan.microbatches:,}",
         _recomputed(plan.remat),
         naturalsize(plan.memory.total),
         time_text(plan.time.total),
         time_text(plan.lower_bound),
         f"{plan.tokens_per_second:,.0f}",
         f"{100 * plan.utilization:.0f} %",
-        plan.time.limit.replace("products", "matmuls").replace("memory", "memory traffic"),
+        plan.time.limit.replace("memory", "memory traffic"),
     )
 
 

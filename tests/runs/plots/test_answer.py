@@ -205,7 +205,7 @@ def test_a_plan_names_its_points_and_marks_a_mesh_that_does_not_fit():
     experiment = research.Experiment.load(Path(__file__).parents[3] / "configs/llama3_8b.py")
     ranking = research.plan(experiment.replace(batch=8), hardware="h100", devices=4)
     replicated = ranking.too_large[0]  # 16 bytes for each of 8 B parameters
-    assert replicated.division.data == 4 and replicated.memory.total > 128 * GB
+    assert replicated.plan.data == 4 and replicated.memory.total > 128 * GB
     picture = time_over_memory(ranking, 3)
     labels = [text.get_text() for text in picture.legends[0].get_texts()]
     assert labels[0].startswith("0: ") and labels[3].startswith("a: data 4")
