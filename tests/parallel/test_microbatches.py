@@ -157,6 +157,12 @@ def added_loss(blocks, batch, key):
     return network([blocks[0] | {"up": up}], batch["x"]).mean() + jnp.sum(up**2), ()
 
 
+def injected_mean(blocks, batch, key):
+    """Each layer adds the gradient of a mean over the batch, and a penalty joins the loss."""
+    x = network(blocks, batch["x"], lambda h: with_auxiliary_loss(h, 0.3 * (h**2).mean() + 1))
+    return (x**2).mean() + jnp.sum(blocks[0]["up"] ** 2), x.mean() - 2
+
+
 def sorted_experts(blocks, batch, key):
     def mixture(h):
         shares, chosen = map(jnp.ravel, jax.lax.top_k(h[:, :3], 2))
@@ -172,7 +178,7 @@ def sorted_experts(blocks, batch, key):
     "loss",
     [
         *(ppo, grpo, dpo, interleaved_pairs, flow_matching, mixup, generator, state_in_a_scan),
-        *(tied_maximum, matching, own_derivative, added_loss, sorted_experts),
+        *(tied_maximum, matching, own_derivative, added_loss, injected_mean, sorted_experts),
     ],
     ids=lambda loss: loss.__name__,
 )
@@ -182,6 +188,24 @@ def test_a_loss_is_exact_and_its_network_runs_in_parts(loss, capsys):
     assert_close(found, plain(loss, has_aux=True))
     assert rows < ROWS // 2
     assert capsys.readouterr().err == ""
+
+
+def test_an_injected_loss_is_exact_in_a_pipeline(capsys):
+    found, rows = computed(injected_mean, mesh={"stage": 2}, has_aux=True)
+    assert_close(found, plain(injected_mean, has_aux=True))
+    assert rows < ROWS // 2
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("gradient", [lambda g, total: 2 * total, lambda g, total: g.sum()])
+def test_an_injected_gradient_that_needs_the_whole_batch_stays_exact(gradient):
+    inject = jax.custom_vjp(lambda x, total: x)
+    inject.defvjp(lambda x, total: (x, total), lambda total, g: (g, gradient(g, total)))
+
+    def loss(blocks, batch, key):
+        return (network(blocks, batch["x"], lambda h: inject(h, h.mean())) ** 2).mean()
+
+    assert_close(computed(loss)[0], plain(loss))
 
 
 def clip(weights, batch, key, inside=lambda h: h):

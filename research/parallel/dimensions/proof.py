@@ -260,7 +260,8 @@ class Proof:
 
     def _custom_derivative(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
         """The parts must also add up to the derivative, which may mix rows or not be linear."""
-        if any(isinstance(fact, Reduction) for fact in facts):
+        allowed = [SUM] if self.options.follows_sums else []
+        if any(isinstance(fact, Reduction) and fact not in allowed for fact in facts):
             return []
         body = body_of(equation)
         inner = self.of_body(body, facts, replace(self.options, follows_sums=True))

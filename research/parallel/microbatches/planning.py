@@ -1,7 +1,7 @@
 """Chooses how a function runs in microbatches. The first of these ways that fits is taken:
 
 1. The network is proven, and runs in parts. This is exact.
-2. It is proven after its checkpoints are opened, or for groups of examples. This is exact too.
+2. It is proven with opened checkpoints, with shares of sums, or for groups of examples: also exact.
 3. Something in the network is not proven, so each microbatch computes it alone.
 4. No plan: the whole batch runs at once. This is exact, but saves no memory.
 """
@@ -18,7 +18,12 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.steps import Late, Program, Step, variables, with_derivative
 from research.parallel.jaxprs.primitives import CALLS
-from research.parallel.jaxprs.rewriting import equations_of, is_custom_gradient, needed_for
+from research.parallel.jaxprs.rewriting import (
+    equations_of,
+    has_custom_gradient,
+    is_custom_gradient,
+    needed_for,
+)
 from research.parallel.microbatches.alone import Alone
 from research.parallel.microbatches.phases import Phases, Plan, work_of_step
 from research.parallel.microbatches.tracing import BatchFunction, Traced, opened, trace
@@ -90,6 +95,9 @@ def _exact_attempts(first: _Attempt, request: Request) -> Iterator[_Attempt]:
     # A checkpoint may hold statistics of the data, which can run before the parts.
     if any(equation.primitive.name == "remat2" for equation in traced.equations):
         yield _proven(opened(traced, CALLS), Options(first.plan.count))
+    # A `custom_vjp` may add the gradient of an auxiliary loss, which is a multiple of a sum.
+    if any(step.is_late and has_custom_gradient(step.equation) for step in first.phases.steps):
+        yield _proven(traced, Options(first.plan.count, follows_sums=True))
     # The network may get every second example, or the groups of a reshaped batch.
     for step in first.phases.layers_in(first.plan.after)[:1]:
         data = (v for v in variables(step.equation.invars) if v in first.phases.of_data)
