@@ -11,6 +11,7 @@ from flax import nnx
 
 import research
 from research.errors import Diverged, UserError
+from research.parallel.library.whole_steps.model_checks import ModelChecks
 from research.run_folder.lifecycle import NOT_FINITE
 from research.run_folder.storage.folder import complete_steps
 from research.run_folder.storage.outcomes import Outcome
@@ -158,6 +159,17 @@ def test_a_step_raises_the_message_and_keeps_its_state(function, x, labels, mess
     with pytest.raises(UserError, match=message):
         step(model, optimizer, x, labels)
     np.testing.assert_array_equal(model.layers[0].weight[...], weight)
+
+
+def test_a_check_of_labels_repeats_no_layer():
+    module = Loss(lambda h, labels: F.cross_entropy(F.silu(h.relu()).log_softmax(-1), labels))
+    model = research.from_torch(module, X, LABELS, check=False)
+    state = nnx.state(model)
+
+    def gradient(call):
+        return nnx.grad(lambda model: model(*call[1:]))(nnx.merge(nnx.graphdef(model), call[0]))
+
+    assert ModelChecks(gradient, (state, X, LABELS), donates=False)._comes_first
 
 
 def test_an_own_loop_ends_with_the_message_of_a_guard(tmp_path):

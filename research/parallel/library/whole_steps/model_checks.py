@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 from jax.experimental import checkify
-from jax.extend.core import Jaxpr, JaxprEqn
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
 from research.base import Tree
 from research.errors import UserError
@@ -81,8 +81,16 @@ def _with_checks(step: Callable[[Call], Tree], call: Call) -> None:
     def check(holds: jax.Array, complaint: str) -> None:
         checkify.check(holds, complaint.replace("{", "{{").replace("}", "}}"))  # a format string
 
+    def checks() -> None:
+        step(jax.tree.map(fetched, call))
+
+    # `checkify` passes its error through every call, after which JAX could not remove the layers.
+    def only_checks(program: ClosedJaxpr) -> ClosedJaxpr:
+        needed, _ = pruned(program.jaxpr, instantiate=True)
+        return ClosedJaxpr(needed, program.consts)
+
     with ON_CHECK(check):
-        call_rewritten(lambda: step(jax.tree.map(fetched, call)), _without_reports)
+        call_rewritten(checks, _without_reports, finish=only_checks)
 
 
 def _without_reports(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
