@@ -1,54 +1,71 @@
 """Measures a gradient on padded batches, beside plain JAX and PyTorch.
 
-    python scripts/benchmarks/padding.py [--losses causal pooled] [--rounds 3] [--quick]
+    python scripts/benchmarks/padding.py [--losses causal pooled] [--length 384] [--gpus] [--quick]
 
-The examples are speeches of tiny Shakespeare, cut or padded to 256 characters. Three losses use a
+The examples are speeches of tiny Shakespeare, cut or padded to 384 characters. Three losses use a
 small transformer, and the fourth a Qwen3 from `transformers` whose padding is on the left. All
 sides have the same weights and batches, so their losses must agree. PyTorch runs twice: padded to
 the longest row, and by hand in sorted microbatches that are each cut to their longest row.
 Each time is the mean CPU time of the process for a step. PyTorch is left out if it is not
-installed.
+installed. `--gpus` compiles a larger decoder for absent H100s, and needs the extra gpu-compiler.
 
-Goal: at most the share of real tokens plus 0.15 of plain JAX's time.
+Goals: at most the share of real tokens plus 0.15 of plain JAX's time, half of PyTorch's, and half
+of the estimate for a step that is sharded by hand.
 """
 
 import argparse
+import os
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from types import ModuleType
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from beside_plain_jax import FASTER_COMPILATION
 from flax import nnx
+from harness.by_hand import steps as by_hand_steps
+from harness.by_hand.models import Network, Problem, problem_of
+from harness.by_hand.workloads import Workload
 
 import research
 from research.base import Tree
+from research.cost import inspect_program
 from research.data.texts.text import read_corpus
+from research.parallel.compiling import step_time
+from research.parallel.compiling.hlo import Instruction, branches_of
+from research.parallel.compiling.step_time import StepTime
+from research.parallel.gradients.shortened import FEWEST_TOKENS
+from research.parallel.jaxprs.surroundings import Outermost, Padding
+from research.parallel.library.whole_steps import mesh_step
+from research.parallel.padding.examples import EIGHTHS
 
-ROWS, LENGTH, WIDTH, HEADS, WORDS = 32, 256, 256, 4, 128
+ROWS, WIDTH, HEADS, WORDS = 32, 256, 4, 128
 LOSSES = "causal", "pooled", "pairs", "transformers"
 ROWS_BY_HAND = 4
+SKIPPING = Outermost(is_guarded=True, padding=Padding.AT_END)
 
 Step = Callable[[np.ndarray], float]
 """Computes the gradient for tokens whose padding is 0, and returns the loss."""
 
 
-def batches_of(count: int, pads_left: bool) -> np.ndarray:
-    """Returns random speeches, [count, ROWS, LENGTH]."""
+def batches_of(count: int, length: int, pads_left: bool) -> np.ndarray:
+    """Returns random speeches, [count, ROWS, length]."""
     paragraphs = read_corpus("tiny_shakespeare").split("\n\n")
-    speeches = [each.partition(":\n")[2].encode()[:LENGTH] for each in paragraphs]
+    speeches = [each.partition(":\n")[2].encode()[:length] for each in paragraphs]
     speeches = [speech for speech in speeches if len(speech) > 1]
     pad = bytes.rjust if pads_left else bytes.ljust
     numbers = np.random.default_rng(0).choice(len(speeches), count * ROWS, replace=False)
-    rows = [[*pad(speeches[number], LENGTH, b"\0")] for number in numbers]
-    return np.array(rows, np.int32).reshape(count, ROWS, LENGTH)
+    rows = [[*pad(speeches[number], length, b"\0")] for number in numbers]
+    return np.array(rows, np.int32).reshape(count, ROWS, length)
 
 
-def new_weights(layers: int) -> Tree:
+def new_weights(layers: int, length: int) -> Tree:
     """Returns the weights of the small transformer."""
     random = np.random.default_rng(0)
 
@@ -60,7 +77,7 @@ def new_weights(layers: int) -> Tree:
         {name: matrix(rows * WIDTH, columns * WIDTH) for name, (rows, columns) in shapes.items()}
         for _ in range(layers)
     ]
-    return {"table": matrix(WORDS, WIDTH), "positions": matrix(LENGTH, WIDTH), "blocks": blocks}
+    return {"table": matrix(WORDS, WIDTH), "positions": matrix(length, WIDTH), "blocks": blocks}
 
 
 def loss_in_jax(name: str, weights: Tree, tokens: jax.Array) -> jax.Array:
@@ -185,28 +202,93 @@ def qwen(layers: int, example: np.ndarray) -> tuple[Callable[..., jax.Array], Tr
     return loss, weights, sums_of
 
 
-def compare(name: str, layers: int, rounds: int, with_torch: bool) -> None:
+def seconds_of(step: Step, batches: np.ndarray) -> tuple[float, list[float]]:
+    """Returns the mean time of a step, and the losses."""
+    began = time.process_time()
+    losses = [*map(step, batches)]
+    return (time.process_time() - began) / len(batches), losses
+
+
+def compare(name: str, layers: int, length: int, rounds: int, with_torch: bool) -> None:
     """Prints the time of each side for one loss."""
-    first, *batches = batches_of(1 + rounds, pads_left=name == "transformers")
+    padded = batches_of(1 + rounds, length, pads_left=name == "transformers")
+    full = np.where(padded, padded, ord(" "))
     if name == "transformers":
-        loss, weights, sums_of = qwen(layers, first)
+        loss, weights, sums_of = qwen(layers, padded[0])
     else:
-        loss, weights = partial(loss_in_jax, name), new_weights(layers)
+        loss, weights = partial(loss_in_jax, name), new_weights(layers, length)
         sums_of = network_in_torch(name, weights) if with_torch else None
     steps = {"Reigen": in_jax(research, loss, weights), "plain JAX": in_jax(jax, loss, weights)}
     if with_torch:
         steps["PyTorch"] = in_torch(name, sums_of, ROWS)
         steps["PyTorch by hand"] = in_torch(name, sums_of, ROWS_BY_HAND)
-    print(f"{name}: {np.mean(np.array(batches) != 0):.0%} real tokens")
-    losses = []
-    for side, step in steps.items():
-        began = time.process_time()
-        step(first)
-        started = time.process_time()
-        losses.append([*map(step, batches)])
-        seconds = (time.process_time() - started) / rounds
-        print(f"{name}, {side}: {1e3 * seconds:.0f} ms, first step {started - began:.1f} s")
+    print(f"{name}: {np.mean(padded[1:] != 0):.0%} real tokens")
+
+    def measure(side: str, step: Step, batches: np.ndarray) -> list[float]:
+        first, _ = seconds_of(step, batches[:1])
+        seconds, losses = seconds_of(step, batches[1:])
+        print(f"{name}, {side}: {1e3 * seconds:.0f} ms, first step {first:.1f} s", flush=True)
+        return losses
+
+    losses = [measure(side, step, padded) for side, step in steps.items()]
     np.testing.assert_allclose(losses, [losses[0]] * len(losses), rtol=1e-4)
+    if name == "causal":
+        measure("full batches after padded ones", steps["Reigen"], full)
+        measure("only full batches", in_jax(research, loss, weights), full)
+
+
+# On absent GPUs -----------------------------------------------------------------------------------
+
+
+def masked_problem(workload: Workload, by_hand: bool) -> Problem:
+    """Returns a decoder whose loss ignores the token 0."""
+    network = Network(workload, by_hand)
+
+    def loss(weights: Tree, tokens: jax.Array, frozen: None, key: jax.Array) -> Tree:
+        logits, _ = network.logits(weights, tokens)
+        targets = jnp.roll(tokens, -1, axis=1).at[:, -1].set(0)
+        losses = optax.softmax_cross_entropy_with_integer_labels(logits, targets)
+        return jnp.mean(losses, where=targets != 0), ()
+
+    weights = problem_of(replace(workload, build=None), by_hand).weights
+    return Problem(loss, weights, jax.ShapeDtypeStruct((workload.batch, workload.tokens), "int32"))
+
+
+def estimate_on_gpus() -> None:
+    """Prints the estimated time of a step on 8 H100s, beside the same step sharded by hand."""
+    os.environ["XLA_FLAGS"] = os.environ.get("XLA_FLAGS", "") + FASTER_COMPILATION
+    workload = Workload(fsdp=8, layers=16, tokens=512, rows=128, build=masked_problem)
+    real = (batches_of(workload.batch // ROWS, workload.tokens, pads_left=False) != 0).sum(2)
+    by_hand = by_hand_steps.by_hand(workload)
+
+    # Absent devices cannot probe a batch, so this states the result of a probe.
+    with mock.patch.object(mesh_step, "Outermost", lambda **_: SKIPPING):
+        compiled = []
+        with mock.patch.object(inspect_program, "step_time", partial(_keep, compiled)):
+            ours = by_hand_steps.by_reigen(workload)
+    # The estimate of a program takes its slowest branch, so each branch gets its own estimate.
+    windows = [workload.tokens * eighths // 8 for eighths in (8, *EIGHTHS)]
+    by_window = {}
+    for number, window in enumerate(windows):
+        with mock.patch.object(step_time, "branches_of", partial(_only_branch, number)):
+            by_window[window] = compiled[0]().total
+    microbatches = workload.rows * workload.tokens // FEWEST_TOKENS
+    longest = np.sort(real.ravel()).reshape(microbatches, -1).max(1)
+    seconds = np.mean([by_window[min(w for w in windows if w >= n)] for n in longest])
+    print(f"H100s: {real.mean() / workload.tokens:.0%} real tokens")
+    print(f"H100s, by hand: {1e3 * by_hand.time.total:.0f} ms, {by_hand.memory.total / 1e9:.1f} GB")
+    print(f"H100s, Reigen: {1e3 * seconds:.0f} ms, {ours.memory.total / 1e9:.1f} GB")
+    for window, estimate in by_window.items():
+        print(f"H100s, Reigen if all windows have {window} tokens: {1e3 * estimate:.0f} ms")
+
+
+def _keep(calls: list[Callable[[], StepTime]], *arguments: Tree, **named: Tree) -> StepTime:
+    calls.append(partial(step_time.step_time, *arguments, **named))
+    return calls[-1]()
+
+
+def _only_branch(number: int, conditional: Instruction) -> list[str]:
+    return [branches_of(conditional)[number]]
 
 
 def main() -> None:
@@ -214,15 +296,21 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quick", action="store_true", help="run a short test")
     parser.add_argument("--losses", nargs="+", choices=LOSSES, default=LOSSES)
+    parser.add_argument("--length", type=int, default=384, help="positions of an example (384)")
     parser.add_argument("--rounds", type=int, default=3, help="number of steps (3)")
+    parser.add_argument("--gpus", action="store_true", help="estimate a step on 8 H100s instead")
     options = parser.parse_args()
+    jax.config.update("jax_enable_compilation_cache", False)
+    if options.gpus:
+        estimate_on_gpus()
+        return
     if options.quick:
-        compare("causal", layers=1, rounds=1, with_torch=False)
+        compare("causal", layers=1, length=128, rounds=1, with_torch=False)
         return
     with_torch = find_spec("torch") is not None
     for name in options.losses:
         if with_torch or name != "transformers":
-            compare(name, 2, options.rounds, with_torch)
+            compare(name, 2, options.length, options.rounds, with_torch)
 
 
 if __name__ == "__main__":
