@@ -8,7 +8,7 @@ import jax
 
 from research.base import Tree
 from research.base.configuration import NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
-from research.base.meanings import SHAPES, declare
+from research.base.meanings import KERNEL, SHAPES, declare
 from research.errors import UserError
 from research.models.kernels.elementwise import ActivationName
 from research.models.model import DropoutRate
@@ -160,7 +160,9 @@ class TransformerSettings:
     """Implementation of attention (auto: for bfloat16, cudnn on a GPU and splash on a TPU, else
     xla; warns if other settings rule them out)."""
 
-    context_parallelism: Literal["auto", "all_to_all", "ring", "gather"] = "auto"
+    context_parallelism: Literal["auto", "all_to_all", "ring", "gather"] = field(
+        default="auto", metadata=declare(KERNEL)
+    )
     """Attention over a sequence that --mesh.context splits. all_to_all: as in any other model,
     devices exchange tokens for heads, and gather keys if heads are few. It can use flash attention.
     gather is another name for it. ring: sends keys and values around a ring; 2 × context must
