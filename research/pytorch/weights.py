@@ -112,16 +112,22 @@ def _stored_values(
                 f"{tensors[name].dtype}{list(shape)}: use the config of these weights"
             )
     unused = sorted(files.tensors.keys() - used)
-    new = [name for name, _ in module.named_parameters() if name in tensors and name not in keys]
+    new = [name for name in module.state_dict() if name in tensors and name not in keys]
     for name in new:
         shape = tuple(tensors[name].shape)
         layers = {key.rpartition(".")[0] for key in _keys_in_files(module, name)}
         # Many vectors have one shape, so only those of the same layer count, such as `gamma`.
-        related = [key for key in unused if len(shape) > 1 or key.rpartition(".")[0] in layers]
+        is_matrix = len(shape) > 1 and isinstance(tensors[name], torch.nn.Parameter)
+        related = [key for key in unused if is_matrix or key.rpartition(".")[0] in layers]
         if other := next((key for key in related if files.tensors[key].shape == shape), None):
             raise UserError(
                 f"{name} would keep its initial values, although {other} in {place} has its shape "
                 "and no other use: give both one name, or load the weights with PyTorch"
+            )
+        if name.endswith("running_mean") and name.replace("running_mean", "weight") in keys:
+            raise UserError(
+                f"{name} would keep its initial values, although {place} has the weights of its "
+                "layer: save the module's whole `state_dict()`, or load the weights with PyTorch"
             )
     if new:  # such as the head of a new task
         inform(f"{place} lacks {_some(new)}, so the module keeps its own values there")

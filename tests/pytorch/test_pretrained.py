@@ -346,3 +346,16 @@ def test_a_weight_under_another_name_is_refused(tmp_path):
     save_file({"gamma": torch.ones(3), "beta": torch.ones(3)}, tmp_path / "model.safetensors")
     with pytest.raises(UserError, match="weight would keep its initial values, although beta"):
         research.from_torch(torch.nn.LayerNorm(3), torch.ones(3), safetensors=tmp_path)
+
+
+@pytest.mark.parametrize("prefix", ["moving_", None])
+def test_a_trained_layer_needs_its_statistics(prefix, tmp_path):
+    from safetensors.torch import save_file
+
+    module = torch.nn.BatchNorm1d(3).eval()
+    stored = dict(module.named_parameters())
+    if prefix:
+        stored = {k.replace("running_", prefix): v for k, v in module.state_dict().items()}
+    save_file(stored, tmp_path / "model.safetensors")
+    with pytest.raises(UserError, match="running_mean would keep its initial values"):
+        research.from_torch(module, torch.ones(2, 3), safetensors=tmp_path)
