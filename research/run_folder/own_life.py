@@ -113,6 +113,7 @@ def running(
                     else:
                         loop.leave()
         pass_on_signal(stop, folder, loop.result())
+        loop.check_best_step()  # only now, so that the last checkpoint is complete
     except Preempted as stopped:
         if is_interactive():
             raise

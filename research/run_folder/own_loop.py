@@ -61,6 +61,8 @@ Turn = TypeVar("Turn")
 class OwnLoop(RestoredLoop):
     """An open run whose steps the user takes."""
 
+    _has_seen_all_steps = False
+    """Whether this start has trained from the first step to the end."""
     open_loops: ClassVar[list["OwnLoop"]] = []
     """All that take steps now. A script may train two runs in one loop."""
 
@@ -417,13 +419,17 @@ class OwnLoop(RestoredLoop):
         self.checkpoints.wait()
         return True
 
+    def check_best_step(self) -> None:
+        """Raises UserError if a run has ended without the metric of its `keep_best`."""
+        if self._has_seen_all_steps:
+            self._names.check_criterion()
+
     def leave(self) -> None:
         """Saves the last recorded step of a loop that has ended early, as for early stopping."""
         if self._failure is not None:
             raise self._failure
         self._start_steps()
-        if not self._start and not self.stop.signal_name:
-            self._names.check_criterion()
+        self._has_seen_all_steps = bool(self.step) and not (self._start or self.stop.signal_name)
         if self.is_over:
             if not self.is_exhausted and not self.is_finished:  # a signal came in the same step
                 self.stop.signal_name = BY_BREAK

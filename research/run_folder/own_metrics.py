@@ -145,7 +145,7 @@ class MetricNames:
         self._first_steps: dict[str, int] = {}  # since which each metric was in every step
 
     def add(self, step: int, names: Collection[str]) -> None:
-        """Takes the names of the next step. Says if the best evaluation will not be kept."""
+        """Takes the names of the next step. Raises UserError for a mistyped `keep_best`."""
         self._first_steps = {name: self._first_steps.get(name, step) for name in names}
         if self._all.issuperset(names):
             return
@@ -160,7 +160,9 @@ class MetricNames:
         evaluations = sorted(filter(_is_evaluation, names))
         if had_evaluation or not evaluations:
             return
-        self.check_criterion()
+        # A costly metric may come later than the others, so only a similar name is a mistake.
+        if self._criterion and any(_is_similar(self._criterion.name, x) for x in evaluations):
+            self.check_criterion()
         if self._config.keep_best == AUTO and "validation_loss" not in self._all:
             inform(
                 "without a validation_loss, no best step is kept: pass a metric such as "
@@ -168,13 +170,14 @@ class MetricNames:
             )
 
     def check_criterion(self) -> None:
-        """Says if the user has named a metric for the best step that no step has had."""
+        """Raises UserError if the run has evaluations, but not the metric that the user named."""
         if self._config.keep_best == AUTO or not self._criterion:
             return
         name = self._criterion.name
-        if name not in self._all:
+        has_evaluated = any(map(_is_evaluation, self._all)) or not _is_evaluation(name)
+        if name not in self._all and has_evaluated:
             hint = nearest(name, sorted(self._all))
-            inform(f"no step has recorded {name}, so `keep_best` has kept none: {hint}")
+            raise UserError(f"no step has recorded {name}, so `keep_best` keeps none: {hint}")
 
     def has_evaluation(self, step: int) -> bool:
         """Returns whether the last `step` has a metric that must be logged whenever it is there.
@@ -187,6 +190,12 @@ class MetricNames:
             if first_step == step or (is_recent and not is_from_start) or _is_evaluation(name):
                 return True
         return False
+
+
+def _is_similar(*names: str) -> bool:
+    """Returns whether two names mean one metric, as `val_acc` and `eval/accuracy` do."""
+    short, long = sorted(([x for x in words_of(n) if x not in EVALUATIONS] for n in names), key=str)
+    return len(short) == len(long) and all(map(str.startswith, long, short))
 
 
 @cache

@@ -405,6 +405,7 @@ def _read(folder: RunFolder, step: Step, tree: OwnTree | None) -> tuple[dict[str
         number, arrays = checkpoints.restore(
             tree.abstract, warn_of_failure, only, is_part=True, check_dtypes=check_dtypes
         )
+    checkpoints.check_none_damaged(number)
     return arrays, read_beside_arrays(checkpoints.saved_position(number))
 
 

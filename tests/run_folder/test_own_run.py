@@ -447,18 +447,30 @@ def test_runs_without_an_evaluation_are_compared_by_their_last_loss(tmp_path):
     assert table[["group", "loss"]].values.tolist() == [["b", 0], ["a", 1]]
 
 
-@pytest.mark.parametrize(
-    ("keep_best", "message"),
-    [("val_loss", "no step has recorded val_loss"), ("auto", "such as val_acc as `keep_best`")],
-)
-def test_an_evaluation_whose_best_step_is_not_kept_is_reported(
-    keep_best, message, tmp_path, capsys
-):
-    with open_run(tmp_path, 1, keep_best=keep_best) as run:
+def test_a_metric_for_the_best_step_may_come_late_but_must_come(tmp_path):
+    def record(name, steps):
+        with open_run(tmp_path / f"{name}{steps}", steps, keep_best=name) as run:
+            run.restore_or(lambda: 0)
+            for step in run:
+                seen.append(step)
+                run.record(0, val_accuracy=0.5, val_loss=1.0 if len(seen) == 3 else None)
+
+    for name, num_steps in (("val_acc", 1), ("val_loss", 2)):  # a typo ends the run at once
+        seen = []
+        with pytest.raises(UserError, match=f"no step has recorded {name}"):
+            record(name, 2)
+        assert len(seen) == num_steps
+    assert research.load(tmp_path / "val_loss2", step=2).restore() == 0
+    seen = []
+    record("val_loss", 3)
+
+
+def test_an_evaluation_whose_best_step_is_not_kept_is_reported(tmp_path, capsys):
+    with open_run(tmp_path, 1) as run:
         run.restore_or(lambda: 0)
         for _ in run:
             run.record(0, val_acc=0.5)
-    assert message in capsys.readouterr().err
+    assert "such as val_acc as `keep_best`" in capsys.readouterr().err
 
 
 def test_a_loop_can_ask_for_a_save_before_or_after_its_record(tmp_path):

@@ -133,7 +133,10 @@ def test_each_checkpoint_is_read_with_its_own_settings(run, capsys):
     assert activations() == {2: "relu", 4: "relu", 6: "tanh"}
     np.testing.assert_array_equal(load(run, 4).model(X), expected)
     damage(run / "checkpoints" / "6")
-    np.testing.assert_array_equal(load(run).model(X), expected)
+    for read in (lambda: load(run).model, load(run).restore, lambda: evaluate(run)):
+        with pytest.raises(UserError, match="checkpoint 6 .* is damaged: .* --step 4"):
+            read()
+    np.testing.assert_array_equal(load(run, step=4).model(X), expected)
     resume(run, with_activation("gelu", 6))  # replaces the damaged checkpoint
     assert activations() == {2: "relu", 4: "relu", 6: "gelu"}
 

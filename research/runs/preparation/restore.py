@@ -58,10 +58,12 @@ class LoadedRun:
         step: Step = None,
         only_weights: bool = False,
         checks_notebook: bool = True,
+        skips_damaged: bool = False,
     ):
-        """`step` chooses the checkpoint (None: the newest readable one). It is read with the
-        settings with which it was trained, after `change`. With `only_weights`, the state has None
-        for the arrays that only training needs. See `saved_experiment` for `checks_notebook`."""
+        """`step` chooses the checkpoint (None: the newest one, unless it `skips_damaged`). It is
+        read with its own settings, after `change`. With `only_weights`, the state has None for the
+        arrays that only training needs. See `saved_experiment` for `checks_notebook`."""
+        self._skips_damaged = skips_damaged
         options: Any = {"callbacks": False, "checks_notebook": checks_notebook}
         self._saved, self._only_weights = partial(saved_experiment, folder, **options), only_weights
         if step is None:
@@ -71,7 +73,7 @@ class LoadedRun:
             keep_best = change(self._saved()).run.keep_best
             only = expected = fetch_chosen(folder, step, keep_best)
         self._restore(folder, change, expected, only)
-        if config_at(folder, self.step) != config_at(folder, expected):  # the newest is damaged
+        if config_at(folder, self.step) != config_at(folder, expected):  # the newest was skipped
             self._restore(folder, change, self.step, self.step)
 
     def _restore(
@@ -106,6 +108,8 @@ class LoadedRun:
         with jax.set_mesh(self.mesh):
             needed = evaluated_arrays(self.functions) if self._only_weights else None
         self.step, self.state = restore_state(run, checkpoints, only, needed)
+        if not self._skips_damaged:
+            checkpoints.check_none_damaged(self.step)
         check_same_frozen(run, folder)
 
 
@@ -244,9 +248,10 @@ def loaded_beside(
         parts = {"optimizer.microbatches": experiment.optimizer.microbatches}
         return saved.replace(parts, pipeline=experiment.pipeline)
 
+    is_branch = not only_weights  # it repeats the steps of a damaged checkpoint, as a resume does
     with contextlib.suppress(UserError):
-        return LoadedRun(folder, beside, step, only_weights, not only_weights)
-    return LoadedRun(folder, lambda saved: saved, step, only_weights, not only_weights)
+        return LoadedRun(folder, beside, step, only_weights, is_branch, is_branch)
+    return LoadedRun(folder, lambda saved: saved, step, only_weights, is_branch, is_branch)
 
 
 READ_OPTIONS = (

@@ -91,6 +91,15 @@ class CheckpointReader:
         """Returns the steps of the checkpoints on the disk that are complete."""
         return complete_steps(self.folder)
 
+    def check_none_damaged(self, step: int) -> None:
+        """Raises UserError if the last restore gave `step` only because a later one is damaged."""
+        for later, cause in self._skipped.items():
+            if cause in (Skip.DAMAGED, Skip.UNREADABLE):
+                raise UserError(
+                    f"checkpoint {later} in {self.folder} is damaged: resume the run to repeat its "
+                    f"steps, or choose the older one with --step {step} (step={step} in Python)"
+                )
+
     def saved_position(self, step: int) -> str | None:
         """Returns the position in a stream that the checkpoint of `step` has, if any."""
         file = self.folder / str(step) / digests.POSITION
