@@ -164,6 +164,9 @@ class AlgorithmStep:
         """Returns a `function` of one model's arrays as a function of the state's."""
         return function
 
+    def _check_step(self, state: State) -> None:
+        """Raises RunError if the training has failed, given the `state` after a step."""
+
     def _metrics(self, state: State) -> dict[str, Tree]:
         raise NotImplementedError
 
@@ -244,6 +247,7 @@ class AlgorithmStep:
             listener_before(self, arguments, named)
         local, state, inputs = self._call(arguments, named)
         after, outputs = self._programs(local)(state, self._used(arguments, inputs))
+        self._check_step(after)
 
         parts = self._wrapped(after)
         leaves = jax.tree.leaves(local.roles.result, is_leaf=is_returned)

@@ -270,3 +270,28 @@ def test_a_second_gradient_is_refused():
 
     with pytest.raises(UserError, match="pays for one gradient"):
         research.jit(function, algorithm=DPSGD(), mesh={"data": 1}).init(lambda: WEIGHTS, DATA)
+
+
+@pytest.mark.parametrize("is_run", [False, True], ids=["jit", "train"])
+def test_one_example_may_be_dropped_but_many_end_the_training(is_run, tmp_path):
+    def at_zero(outputs, batch):  # its gradient is NaN for a target of 0
+        return jnp.sqrt(jnp.square((outputs + 1) * batch["targets"])).sum(), len(outputs), {}
+
+    def train(num_dropped):
+        is_kept = np.arange(len(DATA))[:, None] >= num_dropped
+        algorithm = DPSGD(noise_multiplier=30.0)
+        if is_run:
+            x = np.asarray(DATA)
+            data = research.ArraysConfig((x, is_kept * 1.0), (x + 1, x[:, :1]), batch=len(x))
+            run = research.RunConfig(steps=30, directory=str(tmp_path / str(num_dropped)))
+            experiment = research.Experiment(model=research.LinearConfig(), data=data, run=run)
+            research.train(experiment, loss=at_zero, algorithm=algorithm)
+            return
+        step, state = started(algorithm, len(DATA))
+        data = np.where(is_kept, DATA, np.nan)
+        for batch in step.batches(state, data, steps=30, public_weights=True):
+            state, _ = step(state, batch)
+
+    train(num_dropped=1)
+    with pytest.raises(research.errors.RunError, match="gradients of many examples are not finite"):
+        train(num_dropped=len(DATA) // 2)

@@ -93,7 +93,7 @@ class Steps(Recorder):
     def _check_algorithm(self, step: int, values: dict[str, float]) -> None:
         """Raises RunError if the algorithm cannot continue, and names the mishaps of a step."""
         functions = self.training.functions
-        if (reason := functions.stop_reason(values)) is not None:
+        if (reason := functions.stop_reason(values | {"step": step})) is not None:
             raise RunError(f"step {step}: {reason}; {self._what_is_kept()}")
         for name in COUNTED:
             number = values.get(name, 0)

@@ -157,6 +157,17 @@ class PrivateGradient:
         counts = CountNoise.of(self.groups.size, deviation)
         return Grid.finest(size, summands, self.noise_multiplier), counts
 
+    def why_failed(self, dropped: float, steps: float) -> str | None:
+        """Returns a sentence if so many `steps` have dropped more than 1 % of their examples. The
+        limit is far above the q·steps draws of one example. ε would not cover a count in it."""
+        of_one = self.mechanism.event.sampling_probability
+        if dropped <= steps * max(0.01 * self.mechanism.expected, 2 * of_one) + 20:
+            return None
+        return (
+            "the gradients of many examples are not finite, so the model does not learn from them: "
+            "look for NaN in the data, or for a square root or a logarithm of 0 in the loss"
+        )
+
     def _stated_bounds(self) -> np.ndarray:
         return self.groups.bounds(self.mechanism.clip_norm)
 
@@ -249,6 +260,9 @@ class PrivateFunctions(PrivateGradient, Functions):
         if self.mechanism.quantile is not None:
             return state
         return state._replace(bounds=jax.device_put(self._stated_bounds(), self.replicated))
+
+    def stop_reason(self, metrics: dict[str, float]) -> str | None:
+        return self.why_failed(metrics["examples_dropped"], metrics["step"])
 
     # A step -------------------------------------------------------------------------------------
 

@@ -37,7 +37,7 @@ from research.base.risks import accepting, refuse_unless_accepted
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import SecretInputs
 from research.data.user_examples import ArrayExamples
-from research.errors import BudgetReached, UserError, in_one_line, place_of_error
+from research.errors import BudgetReached, RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.processes import on_process_0
 from research.learner import Batch, Sums
 from research.losses import Totals
@@ -101,6 +101,8 @@ class PrivateStep(AlgorithmStep):
         self._violations: tuple[str, ...] = ()
         """The reasons why their ε does not hold, which the user has accepted."""
         self._has_stored_key = False
+        self._is_checked = False
+        """Whether the latest batch is one after which the host waits for the dropped examples."""
 
     def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
         algorithm = self._algorithm
@@ -179,6 +181,7 @@ class PrivateStep(AlgorithmStep):
             for loop in OwnLoop.open_loops:
                 loop.keep_private()
             self._use_stored_key(keys, plan.event)
+            self._is_checked = step + 1 == last or step.bit_count() == 1
             sample = sampler.rows(step, np.arange(rows))
             # The step's other results come from as many examples as `init` has seen.
             shown = np.resize(sampler.indexes(step), local.rows)
@@ -283,6 +286,12 @@ class PrivateStep(AlgorithmStep):
         dropped = own.dropped + summed.dropped.astype(jnp.int32)
         ledger = accounting.add_event(own.ledger, gradient.mechanism.event)
         return State(arrays, Spending(own.step + 1, bounds, dropped, ledger)), outputs
+
+    def _check_step(self, state: State) -> None:
+        own: Spending = state.algorithm
+        gradient = self._gradient if self._is_checked else None
+        if gradient and (reason := gradient.why_failed(int(own.dropped), int(own.step))):
+            raise RunError(reason)
 
     def _metrics(self, state: State) -> dict[str, Tree]:
         own: Spending = state.algorithm
