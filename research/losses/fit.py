@@ -3,6 +3,7 @@
 The model is traced with the shapes of two examples. This computes nothing, and takes no memory.
 """
 
+import contextlib
 import copy
 from collections.abc import Callable
 from dataclasses import replace
@@ -31,6 +32,9 @@ from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import ShardedModel, abstract_module
 from research.models.wrapping.modes import name_of
 from research.models.wrapping.tracing import outputs_of, trace_of
+
+MAX_TRIED = 2**26
+"""Maximum number of random outputs and inputs with which a loss is tried."""
 
 
 def usual_loss(specification: Specification) -> Loss:
@@ -141,8 +145,14 @@ def _function_loss(
             raise
     is_trusted = not (is_stated or loss.needs_whole_batch)
     if is_trusted and not is_proven_sum(loss, outputs, batch, parameters, max(batch_size, ROWS)):
-        loss = replace(loss, is_unproven=True)
-        if not loss.takes_weights:
+        # A loss of the 16 hardest examples is a sum for a few rows, but not for a whole batch.
+        numbers = sum(leaf.size for leaf in jax.tree.leaves((outputs, batch))) // ROWS
+        if (rows := min(batch_size, MAX_TRIED // numbers)) > ROWS:
+            whole = _outputs(module, specification, rows, batch_size)
+            with contextlib.suppress(UserError):  # it may need the rows of a microbatch
+                loss = examined(loss, whole, specification.batch(rows), parameters, is_stated)
+        loss = replace(loss, is_unproven=not loss.compares_examples)
+        if loss.is_unproven and not loss.takes_weights:
             inform_once(
                 f"a trial shows that the loss {loss.name} is a sum over examples, so it gets those "
                 "of a padded batch one by one: --independent-examples states True or False"

@@ -122,6 +122,9 @@ class FunctionLoss(Loss):
     def needs_whole_batch(self) -> bool:
         return self.compares_examples or bool(self.shared_outputs)
 
+    def repeats_examples(self, training: bool) -> bool:
+        return training and self.needs_whole_batch and not self.takes_weights
+
     def of_model(self, module: Any, keys: jax.Array | None) -> Loss:
         if not self.uses_model:
             return self
@@ -228,7 +231,7 @@ def examined(
 ) -> FunctionLoss:
     """Returns `loss` with `compares_examples` set, unless it `is_stated`.
 
-    The arguments are shapes, for `ROWS` examples. Raises UserError if the function fails.
+    The arguments are shapes, for a few examples. Raises UserError if the function fails.
     """
     batch = {name: leaf for name, leaf in batch.items() if name != "weights"}
     leaves, structure = jax.tree.flatten(outputs)
@@ -244,7 +247,7 @@ def examined(
                 jnp.zeros_like(shared[number]) if number in shared else next(parts)
                 for number in range(len(leaves))
             ]
-            given = loss.given(constant, jax.random.split(jax.random.key(0), ROWS))
+            given = loss.given(constant, jax.random.split(jax.random.key(0), len(own[0])))
             return given.totals(jax.tree.unflatten(structure, outputs), batch)
 
         if is_stated:

@@ -235,7 +235,7 @@ def test_an_error_in_the_users_model_has_its_shapes() -> None:
     [(lambda x: x, True), (lambda x: jnp.sort(x)[-8:], False), (lambda x: x[:8], False)],
     ids=["all", "hardest", "first"],
 )
-def test_only_a_proof_at_the_size_of_the_batch_spares_a_loss_its_note(kept, is_sum, capsys):
+def test_a_loss_is_examined_at_the_size_of_the_batch(kept, is_sum, capsys):
     def loss(outputs, batch):
         errors = kept(jnp.square(outputs - batch["targets"]).sum(1))
         return errors.sum(), len(errors), {}
@@ -243,5 +243,6 @@ def test_only_a_proof_at_the_size_of_the_batch_spares_a_loss_its_note(kept, is_s
     forget_printed()
     fitting_loss(loss, Layers(), THREE_NUMBERS, is_independent=True, batch_size=32)
     assert capsys.readouterr().err == ""
-    fitting_loss(loss, Layers(), THREE_NUMBERS, batch_size=32)
-    assert ("a trial shows that" in capsys.readouterr().err) != is_sum
+    fitted = fitting_loss(loss, Layers(), THREE_NUMBERS, batch_size=32)
+    assert fitted.compares_examples == fitted.repeats_examples(training=True) != is_sum
+    assert capsys.readouterr().err == ""
