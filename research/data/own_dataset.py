@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from research.data.dataset import SPLITS, Dataset, LabeledArrays, NaturalClients, Scaled, Scaling
+from research.data.files.finder import Partial
 from research.data.loading import ignored_label
 from research.data.privacy_units import (
     CLASSES,
@@ -294,11 +295,11 @@ class GivenExamples:
 
     def _collected(self, split: str, stream: Stream) -> Example:
         """Returns the held-out examples of a stream, in memory."""
-        arrays = stream.collected(MAX_EXAMPLES)
-        if count(arrays) == MAX_EXAMPLES or sum(x.nbytes for _, x in leaves(arrays)) >= MAX_BYTES:
-            self.notes.append(
-                f"{split} has only the first {count(arrays):,} examples of its stream"
-            )
+        arrays = stream.collected(MAX_EXAMPLES + 1)
+        if count(arrays) > MAX_EXAMPLES or sum(x.nbytes for _, x in leaves(arrays)) >= MAX_BYTES:
+            arrays = map_arrays(lambda array: array[:MAX_EXAMPLES], arrays)
+            cause = f"{split} has only the first {count(arrays):,} examples of its stream"
+            self.notes.append(Partial(f"{cause}: give a list of the examples to evaluate"))
         if stream.fingerprint.random:
             self._fingerprints[split] = stream.fingerprint
         return arrays

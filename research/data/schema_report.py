@@ -7,7 +7,7 @@ import numpy as np
 
 from research.base.plain_text import listed, printable
 from research.data.dataset import SPLITS, Dataset
-from research.data.files.finder import Count, Public
+from research.data.files.finder import Count, Partial, Public
 from research.data.privacy_units import UnitExamples
 from research.data.schema.record import (
     Category,
@@ -77,7 +77,8 @@ def _account(data: Dataset, is_private: bool) -> list[Fact]:
         account["records"] = f"not counted here, as ε would not cover it{SHOWS_COUNTS}"
     elif "records" not in account and all(size_of(source) is not None for source in sources):
         used = sum({id(source): len(source) for source in sources}.values())  # splits may be one
-        is_whole = not data.dropped and not isinstance(data.train, UnitExamples)
+        is_cut = any(isinstance(note, Partial) for note in data.notes)
+        is_whole = not (is_cut or data.dropped or isinstance(data.train, UnitExamples))
         account["records"] = str(Count(used, "examples")) if is_whole else f"{used:,} used"
     return [(name, account[name]) for name in ("files", "records", "fields") if name in account]
 

@@ -30,6 +30,7 @@ import numpy as np
 
 from research.base.configuration import nearest
 from research.base.outages import retried
+from research.data.files.finder import Undecided
 from research.data.source import (
     Example,
     RowSource,
@@ -46,7 +47,7 @@ from research.data.source import (
     size_of,
     to_target_type,
 )
-from research.errors import UserError
+from research.errors import RunError, UserError
 
 if TYPE_CHECKING:
     from research.models.specification import Specification
@@ -484,6 +485,14 @@ class Preparation:
                 raise
             plain = "no arrays"
         if plain == describe_arrays(first):
+            if self.evaluation_transform is None and self.is_preprocessing(example):
+                notes.append(
+                    Undecided(
+                        "`transform` changes training examples without its generator, and held-out "
+                        "examples do not get it: also give it as `evaluation_transform`, or give a "
+                        "function there that returns its example"
+                    )
+                )
             return self
         if self.evaluation_transform is None and not has_shares:
             return replace(self, evaluation_transform=self.transform)  # for shapes and digests
@@ -491,6 +500,18 @@ class Preparation:
             f"a training example has {describe_arrays(first)}, but a validation example would have "
             f"{plain}: give `transform` and `evaluation_transform` that return the same arrays"
         )
+
+    def is_preprocessing(self, example: Any) -> bool:
+        """Returns whether the transform changes an `example` in the same way each time. It gets no
+        usable generator, and the many calls reveal a coin that it flips with another one."""
+        transform: Any = self.transform
+        fixed = replace(self, evaluation_transform=lambda each, _: transform(each, object()))
+        try:
+            first, *others = (checked_example(lambda: fixed(example, 0), "") for _ in range(20))
+        except (UserError, RunError):
+            return False
+        is_changed = not are_equal(first, checked_example(lambda: self(example, 0), ""))
+        return is_changed and all(are_equal(first, other) for other in others)
 
 
 def is_image(value: Any) -> bool:

@@ -1,8 +1,11 @@
 """A held-out score is one of new examples, and an ordinary table reads as its clean form does."""
 
+import sys
+
 import numpy as np
 import pandas as pd
 import pytest
+from PIL import Image
 
 import research
 from research import ArraysConfig, CSVConfig, Experiment, LinearConfig, ParquetConfig
@@ -13,6 +16,7 @@ from research.data.dataset import split_by_permutation
 from research.data.readers.read import read_table
 from research.data.readers.table import Column
 from research.data.schema.encoding import UNKNOWN, numbers_of
+from research.data.schema_report import short_form
 from research.errors import UserError
 from research.runs.opening import new_setup
 from research.runs.preparation.prepare import prepare
@@ -161,6 +165,9 @@ def test_a_rising_column_must_not_give_sorted_classes_away(tmp_path):
     table.assign(ill=np.arange(100) // 50).to_csv(data.path, index=False)
     with pytest.raises(UserError, match="`case` seems only to number.*--data.ignore case"):
         started(data)
+    table.assign(ill=np.sort(random.normal(size=100))[::-1]).to_csv(data.path, index=False)
+    with pytest.raises(UserError, match="data.ignore case"):
+        started(data)
     table.assign(ill=np.arange(100) % 2).to_csv(data.path, index=False)
     assert "case" in started(data).data.columns
 
@@ -203,3 +210,47 @@ def test_a_private_run_is_refused_for_row_numbers(tmp_path, fixed_secrets):
     data = CSVConfig(str(tmp_path / "t.csv"), target="ill", classes=("0", "1"), batch=8)
     with pytest.raises(UserError, match="`id` only numbers the rows.*--data.ignore id"):
         started(data, algorithm=DPSGD(epsilon=8), steps=2)
+
+
+def test_a_transform_that_is_no_augmentation_must_say_what_held_out_examples_get():
+    def scaled(pair, generator):
+        return pair[0] / 10, pair[1]
+
+    def noisy(pair, generator):
+        return pair[0] + generator.normal(), pair[1]
+
+    x, y = np.random.default_rng(0).normal(size=(100, 3)), np.arange(100) % 2
+    for train in ((x, y), list(zip(x, y, strict=True))):
+        data = research.ArraysConfig(train, transform=scaled, batch=8)
+        with pytest.raises(UserError, match="also give it as `evaluation_transform`"):
+            started(data)
+        data.load()  # as a stored run does
+    started(research.ArraysConfig((x, y), transform=scaled, evaluation_transform=scaled, batch=8))
+    started(research.ArraysConfig((x, y), transform=noisy, batch=8))
+
+
+def test_a_held_out_stream_is_not_cut_without_consent(monkeypatch):
+    def data(size):
+        def validation():
+            yield from zip(x[:size] + 1, y[:size], strict=True)
+
+        return research.ArraysConfig((x, y), validation, batch=8)
+
+    monkeypatch.setattr(sys.modules["research.data.own_dataset"], "MAX_EXAMPLES", 50)
+    x, y = np.random.default_rng(0).normal(size=(100, 3)), np.arange(100) % 2
+    assert len(started(data(50)).data.validation) == 50
+    with pytest.raises(UserError, match="first 50 examples .*accept uneven-examples"):
+        started(data(51))
+    with accepting(["uneven-examples"]):
+        assert dict(short_form(started(data(51)).data))["records"] == "150 used"
+
+
+def test_images_in_folders_refuse_a_transform_that_is_no_augmentation(tmp_path):
+    for number in range(20):
+        (tmp_path / str(number % 2)).mkdir(exist_ok=True)
+        Image.new("L", (4, 4), 9 * number).save(tmp_path / f"{number % 2}/{number}.png")
+    data = research.data.ImageFolderConfig(
+        str(tmp_path), 4, batch=8, transform=lambda pair, generator: (255 - pair[0], pair[1])
+    )
+    with pytest.raises(UserError, match="held-out images do not get it"):
+        started(data)

@@ -66,7 +66,7 @@ assert "jax" not in sys.modules
 
 def doubled(example, generator):
     inputs, target = example
-    return 2 * inputs, target
+    return generator.uniform(1.9, 2.1) * inputs, target
 
 
 RUN = research.RunConfig(

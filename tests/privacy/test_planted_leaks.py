@@ -296,7 +296,9 @@ PLANTED |= {
     "the same as a Python number": lambda: of_loss(with_a_python_number),
     "a data frame": lambda: of_loss(with_a_data_frame),
     "integers after a step": lambda: of_arrays(after_step=pulled_to_counts),
-    "a transform": lambda: of_arrays(transform=centered_example),
+    "a transform": lambda: of_arrays(
+        transform=centered_example, evaluation_transform=centered_example
+    ),
     "a bare file": bare_file,
     "a part of the data": trained_on_a_part,
 }

@@ -25,7 +25,7 @@ from pathlib import Path, PurePosixPath
 from urllib.parse import unquote
 
 from research.base.plain_text import quoted
-from research.data.files.file_contents import COMPRESSED, ending, is_hidden
+from research.data.files.file_contents import COMPRESSED, ending, is_hidden, open_bytes
 from research.errors import UserError
 
 SPLIT_WORDS = {
@@ -112,6 +112,21 @@ class Public(str):
 class Leak(str):
     """A note that says why held-out scores are too good, and the fix. It refuses a new run."""
 
+    risk: str | None = "leaked-validation"
+    """Name with which a user can accept it."""
+
+
+class Partial(Leak):
+    """Such a note about held-out examples that are left out."""
+
+    risk = "uneven-examples"
+
+
+class Undecided(Leak):
+    """Such a note about a setting that the user must state."""
+
+    risk = None
+
 
 def count_fields(used: int, others: Mapping[str, str]) -> Count:
     """Returns the account of fields, given the reason for each of the `others`."""
@@ -161,6 +176,7 @@ Kind = Callable[[Path], bool]
 HIDDEN, OTHER_KIND, REPEATED = "are hidden", "are of another kind", "repeat another file"
 UNREADABLE = "are folders that cannot be read"
 _RECORDS = (".parquet", ".pq", ".arrow", ".jsonl", ".ndjson", ".json", ".csv", ".tsv")
+COMPARED_RECORDS = 100
 _DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
 
 
@@ -264,7 +280,8 @@ def _outdated(files: list[Path]) -> Iterator[Path]:
 
 
 def _repeated(files: list[Path], real: Mapping[Path, str]) -> Iterator[Path]:
-    """Yields further links to a file, and its copies in an archive or in another format."""
+    """Yields further links to a file, and its copies in an archive or in another format. Raises
+    UserError for a file that has only the name of a copy."""
 
     def name(file: Path) -> Path:
         unpacked = file.with_suffix("") if file.suffix.lower() in COMPRESSED else file
@@ -275,11 +292,56 @@ def _repeated(files: list[Path], real: Mapping[Path, str]) -> Iterator[Path]:
         return splits.keys().isdisjoint(HELD_OUT), not splits, real[file] != os.path.abspath(file)
 
     places, names = Counter(real[file] for file in files), Counter(map(name, files))
-    known: set[object] = set()
+    linked, first = set[str](), dict[Path, Path]()
     for file in sorted((f for f in files if places[real[f]] > 1 or names[name(f)] > 1), key=rank):
-        if known & {real[file], name(file)}:
+        original = first.setdefault(name(file), file)
+        if real[file] in linked:
             yield file
-        known |= {real[file], name(file)}
+        elif original != file:
+            check_copies([file], [original])
+            yield file
+        linked.add(real[file])
+
+
+def check_copies(others: Sequence[Path], used: Sequence[Path]) -> None:
+    """Raises UserError unless the `used` files have all that the `others` have."""
+    is_one_format = ending(others[0]) == ending(used[0])
+    if not (_has_same_bytes(*others, *used) if is_one_format else _begins_with(used, others)):
+        raise UserError(
+            f"{others[0]} has other content than {used[0]}, but would be left out: move one of "
+            "them away, or give them one format and different names to use both"
+        )
+
+
+def _has_same_bytes(one: Path, other: Path) -> bool:
+    with open_bytes(one) as first, open_bytes(other) as second:
+        digests = [hashlib.file_digest(file, "sha256").digest() for file in (first, second)]
+    return digests[0] == digests[1]
+
+
+def _begins_with(used: Sequence[Path], others: Sequence[Path]) -> bool:
+    """Returns whether the `others` have no more records, and the same first ones. Formats write
+    dates and missing values differently, so it suffices that most fields agree."""
+    from research.data.readers.read import read_records  # it imports this module
+
+    def records(files: Sequence[Path]) -> Iterator[object]:
+        return (row for file in files for _, row in read_records(file, lambda value: True))
+
+    def is_same(one: object, other: object) -> bool:
+        with contextlib.suppress(ValueError):
+            return f"{float(str(one)):.4g}" == f"{float(str(other)):.4g}"
+        return one == other
+
+    agrees: dict[str, bool] = {}
+    with contextlib.suppress(UserError):  # a table that needs options cannot be compared
+        kept = records(used)
+        for number, other in enumerate(records(others)):
+            if (row := next(kept, None)) is None:
+                return False
+            if number < COMPARED_RECORDS and isinstance(row, dict) and isinstance(other, dict):
+                for name in row.keys() & other.keys():
+                    agrees[name] = agrees.get(name, True) and is_same(row[name], other[name])
+    return not agrees or sum(agrees.values()) > len(agrees) / 2
 
 
 def hash_of_bytes(files: Iterable[Path]) -> "hashlib._Hash":

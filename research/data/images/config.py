@@ -23,7 +23,7 @@ from research.data.arrays import InMemory, kept_function, value_of
 from research.data.class_weights import ClassWeights, with_class_weights
 from research.data.dataset import SPLITS, Dataset, NaturalClients, dataset_of_splits
 from research.data.files.file_digests import with_file_digests
-from research.data.files.finder import Count, digest_of_files, subfolders
+from research.data.files.finder import Count, Undecided, digest_of_files, subfolders
 from research.data.images import folders
 from research.data.images.folders import Images, LabeledFiles, Persons, list_images, pattern_of
 from research.data.images.pixels import (
@@ -47,6 +47,7 @@ from research.data.schema.stated import (
 )
 from research.data.source import Joined
 from research.data.splits import split_by_content, split_by_unit
+from research.data.user_examples import Preparation
 from research.errors import UserError
 
 if TYPE_CHECKING:
@@ -145,6 +146,10 @@ class ImageFolderConfig:
         changes = Augmentation(self.augmentation, self.smallest_crop, value_of(self.transform))
         is_augmented = changes.kind != "none" or changes.transform is not None
         sources, inputs = read_images(splits, inputs, changes if is_augmented else None)
+        noise = np.random.default_rng(0).integers(256, size=inputs.shape, dtype=np.uint8)
+        if changes.transform and Preparation(changes.transform).is_preprocessing((noise, 0)):
+            cause = "`transform` uses no generator, and held-out images do not get it"
+            notes.append(Undecided(f"{cause}: use ArraysConfig with `evaluation_transform`"))
         classes = stated.targets
         if classes is None or classes.is_open:
             classes = Classes("", tuple(names), "stated" if self.classes else "inferred")

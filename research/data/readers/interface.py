@@ -74,6 +74,8 @@ class Reading:
         """Number of lines that are no rows, by the reason."""
         self.file_rows: list[int] = []
         """Number of rows of each file."""
+        self.splits: list[int] = []
+        """Number of each row's split, if the file itself has splits."""
         self.last_words: list[str] = []
         """The `summary_word` of each file's last row."""
         self.fixes: list[Fix] = []
@@ -188,6 +190,14 @@ class Reading:
                 for text in texts
             ]
             return Cells(pa.array(whole, pa.string()), numbers=numbers)
+
+    def refuse_splits(self) -> None:
+        """Raises UserError if the file has splits. Only a table in one file can keep them."""
+        if self.splits:
+            raise UserError(
+                f"{self.name} has several splits: save each as a file of its own, such as "
+                "train.json and test.json"
+            )
 
     def refuse_type(self, name: str, kind: str, line: int | None = None) -> None:
         """Records that a column has values such as lists."""

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from research.data.files.file_contents import check_nesting, parse_json
+from research.data.files.finder import SPLIT_WORDS, split_of_name
 from research.data.readers.frames import python_batches
 from research.data.readers.interface import BATCH_ROWS, Batch, Reading, TextFile
 from research.errors import UserError
@@ -119,6 +120,11 @@ def _table_in(value: Any, reading: Reading, is_record: Callable[[Any], bool]) ->
     if not isinstance(value, dict):
         return value
     lists = [rows for rows in value.values() if isinstance(rows, list) and rows]
+    named = [(split_of_name(name), rows) for name, rows in value.items() if rows in lists]
+    parts = [(split, rows) for split, rows in named if split and isinstance(rows[0], dict)]
+    if {split for split, _ in parts} > {"train"}:
+        reading.splits = [[*SPLIT_WORDS].index(split) for split, rows in parts for _ in rows]
+        return [row for _, rows in parts for row in rows]
     names, data = value.get("columns"), value.get("data")
     usual = [name for name in ("data", "instances", "rows", "train") if value.get(name) in lists]
     if isinstance(names, list) and isinstance(data, list):

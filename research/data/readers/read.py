@@ -21,7 +21,15 @@ import numpy as np
 
 from research.base.plain_text import listed
 from research.data.files.file_contents import ARROW_STREAM, ending, open_bytes
-from research.data.files.finder import SPLIT_WORDS, Count, Found, find_files, split_of_name
+from research.data.files.finder import (
+    OTHER_KIND,
+    SPLIT_WORDS,
+    Count,
+    Found,
+    check_copies,
+    find_files,
+    split_of_name,
+)
 from research.data.readers.table import Choose, ReadOptions, Table
 from research.data.readers.totals import total_rows, without_totals
 from research.errors import UserError
@@ -39,6 +47,7 @@ MAX_RECORD = 2**28
 _COLUMNAR = (b"PAR1", b"ARROW1")
 _PARQUET = (".parquet", ".pq")
 _JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?[\s\[]*\{\s*"')
+OWN_SPLITS = "the lists in the file are its splits (--data.file-splits False trains on all)"
 CSV = (".csv", ".tsv")
 _OTHER_KINDS = ((".arrow",), CSV, (".jsonl", ".ndjson"), (".json",))
 """Endings of the files of a folder without Parquet files, the preferred ones first."""
@@ -63,6 +72,8 @@ def read_with_splits(found: Found, options: ReadOptions, choose: Choose, is_want
     account = {"files": found.count(named), **table.account}
     table = replace(table, notes=(*named.notes, *table.notes), account=account)
     is_total = total_rows(table, reading.file_rows, reading.last_words)
+    if reading.splits and is_wanted:
+        table = replace(table, splits=np.array(reading.splits), notes=(*table.notes, OWN_SPLITS))
     if not named.is_used:
         return without_totals(table, is_total)
     numbers = dict.fromkeys(found.files, -1)
@@ -113,6 +124,7 @@ def read_records(
     with part[1] if part else open_bytes(path) as file:
         text = interface.TextFile(file, reading, MAX_RECORD)
         found: Any = json_file.json_content(text, reading, ending(path) != ".json", is_record)
+        reading.refuse_splits()
         for number, row, _ in found if isinstance(found, Iterator) else json_file.rows_of(found):
             reading.check()
             # JSON can have half of an emoji, which UTF-8 cannot.
@@ -174,6 +186,15 @@ def find_table(source: str, options: ReadOptions, targets: Sequence[str] = ()) -
         found.files or [path],
         key=lambda file: re.sub(r"\d+", lambda n: n[0].zfill(20), unquote(str(file))),
     )
+    unread = [f for f, reason in found.others.items() if reason == OTHER_KIND and is_listed(f)]
+    for endings in _OTHER_KINDS if targets else ():
+        others = [file for file in unread if ending(file) in endings]
+        if others and (columns := set(_names(found.files[0], options))):
+            others = [file for file in others if set(_names(file, options)) == columns]
+            stems = {file.name.partition(".")[0] for file in others}
+            twins = [file for file in found.files if file.name.partition(".")[0] in stems]
+            if others:
+                check_copies(others, twins or found.files)
     if not targets or len(found.files) == 1:
         return found
     named = found.splits()
@@ -304,6 +325,7 @@ def _joined_batches(files: list[Path], reading: "Reading") -> Iterator["Batch"]:
             last, rows = int(batch.lines.max(initial=last)), rows + len(batch.lines)
             yield batch._replace(lines=batch.lines + lines)
         reading.check()
+        reading.refuse_splits()
         lines += last
         counts.append(rows)
     reading.file_rows = counts

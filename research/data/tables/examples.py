@@ -34,6 +34,7 @@ from research.data.privacy_units import (
     numbered,
     one_of_each,
 )
+from research.data.readers.read import OWN_SPLITS
 from research.data.readers.table import (
     MISSING_VALUES,
     SEEMS_TO_NUMBER,
@@ -324,12 +325,17 @@ def without_row_numbers(rows: Rows, named: Collection[str]) -> Rows:
 
 
 def with_leaks(rows: Rows) -> Rows:
-    """Returns `rows`, whose note on a column of row numbers is a `Leak` if classes are sorted."""
-    is_suspected = any(SEEMS_TO_NUMBER in note for note in rows.table.notes)
-    if not (is_suspected and isinstance(rows.targets, Classes)):
+    """Returns `rows`, whose note on a column of row numbers is a `Leak` if targets are sorted."""
+    if not any(SEEMS_TO_NUMBER in note for note in rows.table.notes):
         return rows
-    labels = texts_of(rows.table.columns[rows.targets.column])
-    if np.count_nonzero(labels[1:] != labels[:-1]) >= len({*labels}):
+    if isinstance(rows.targets, Classes):
+        labels = texts_of(rows.table.columns[rows.targets.column])
+        is_sorted = int(np.count_nonzero(labels[1:] != labels[:-1])) < len({*labels})
+    else:
+        steps = (np.diff(rows.table.columns[part.name].values) for part in rows.targets.columns)
+        is_curve = len(rows.inputs.columns) == 1  # such as y = 2x, for x = 1, 2, ...
+        is_sorted = not is_curve and any((x >= 0).all() or (x <= 0).all() for x in steps)
+    if not is_sorted:
         return rows
     notes = (Leak(note) if SEEMS_TO_NUMBER in note else note for note in rows.table.notes)
     return rows._replace(table=replace(rows.table, notes=tuple(notes)))
@@ -490,7 +496,7 @@ def dataset_of(rows: Rows, config: TableSettings, stated: Schema, digest: str) -
     # The digest covers files and settings. A resume must also notice what was found in the rows.
     changes = [KEEPS_COPIES] if KEEPS_COPIES in notes else []
     changes += [name for name, reason in table.unread.items() if reason == NUMBERS_ROWS]
-    changes += [note for note in table.notes if note in (WITHOUT_TOTALS, IN_UTC)]
+    changes += [note for note in table.notes if note in (WITHOUT_TOTALS, IN_UTC, OWN_SPLITS)]
     if changes:
         digest = hashlib.sha256(ascii([digest, changes]).encode()).hexdigest()
     classes = targets.names if isinstance(targets, Classes) else None

@@ -27,8 +27,9 @@ from research.data.files import finder
 from research.data.files.download import PublishedFile, find
 from research.data.files.file_contents import ending
 from research.data.files.file_digests import with_file_digests
-from research.data.files.finder import CARD, HELD_OUT, Account, Count, FileSplits, Found, find_files
+from research.data.files.finder import HELD_OUT, Account, Count, FileSplits, Found, find_files
 from research.data.privacy_units import OVERLAP, VOCABULARY, WINDOWS, Units, hashes_of, numbered
+from research.data.readers.read import read_records
 from research.data.source import Example, RowSource, Source
 from research.data.splits import split_by_files, split_by_unit
 from research.data.texts.client_texts import ClientWindows, read_speeches, split_texts
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
 BY_ROLE = "shakespeare_by_role"
 CLEAN_STDLIB = "python_stdlib_clean"
 TEXT_SUFFIXES = (".txt", ".py", ".md")
+_ABOUT_DATA = re.compile(r"(?i)(readme|licen[cs]e|copying|notice|citation|changelog)([-_.]\w+)?")
 
 # Parts of the standard library that are skipped: tests, demos, installed packages, generated files.
 _SKIPPED_FOLDERS = {
@@ -60,7 +62,7 @@ _SKIPPED_PREFIXES = ("config-", "_sysconfigdata")
 
 def find_texts(source: str) -> Found:
     """Returns the files of a source, in the order of their names. Of a folder, these are its plain
-    texts, or its tables if it has no text but a README. Raises UserError for none."""
+    texts, or its tables if the texts only describe these. Raises UserError for none."""
     if source in ("python_stdlib", CLEAN_STDLIB):
         root = Path(sysconfig.get_path("stdlib"))
         found = Found(str(root), [*_library_files(root)])
@@ -71,9 +73,9 @@ def find_texts(source: str) -> Found:
     else:
         path = Path(source).expanduser()
         found = find_files(str(path), partial(_ends_in, TEXT_SUFFIXES))
-        if path.is_dir() and all(file.name == CARD for file in found.files):
+        if path.is_dir():
             tables = find_files(str(path), *(partial(_ends_in, endings) for endings in TABLES))
-            found = tables if tables.files else found
+            found = tables if tables.files and _describe(found.files, tables.files) else found
         if not found.files and path.is_dir():
             raise UserError(
                 f"{source} has no {', '.join(TEXT_SUFFIXES)} files: add some, or tables such as "
@@ -87,6 +89,17 @@ def find_texts(source: str) -> Found:
             )
     found.files.sort(key=Path.as_posix)
     return found
+
+
+def _describe(texts: Sequence[Path], tables: Sequence[Path]) -> bool:
+    """Returns whether `texts` have names such as LICENSE, or are little beside tables of texts."""
+    if all(_ABOUT_DATA.fullmatch(file.stem) for file in texts):
+        return True
+    if 10 * sum(map(os.path.getsize, texts)) < sum(map(os.path.getsize, tables)):
+        with contextlib.suppress(UserError):  # such as a table of numbers
+            _, row = next(read_records(tables[0], lambda value: True), ("", None))
+            return isinstance(row, dict) and "text" in row
+    return False
 
 
 def _ends_in(endings: Sequence[str], file: Path) -> bool:

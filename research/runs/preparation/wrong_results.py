@@ -82,14 +82,17 @@ def check_held_out_copies(setup: RunSetup) -> None:
     data = setup.data
     if not setup.training.has_examples:
         return
-    if setup.needs_secret and "leaked-validation" in setup.experiment.run.accept:
-        # An export repeats the cause, and ε would not cover what a search finds in the examples.
+    # An export repeats the cause, and ε would not cover what a search finds in the examples.
+    is_hidden = setup.needs_secret and "leaked-validation" in setup.experiment.run.accept
+    for note in (note for note in data.notes if isinstance(note, Leak)):
+        if note.risk is None:
+            raise UserError(note)
+        if not (is_hidden and note.risk == Leak.risk):
+            cause, _, fix = note.rpartition(": ")
+            refuse_unless_accepted(note.risk, cause, fix)
+    if is_hidden:
         refuse_unless_accepted("leaked-validation", "training may see held-out examples", "")
         return
-    for note in data.notes:
-        if isinstance(note, Leak):
-            cause, _, fix = note.rpartition(": ")
-            refuse_unless_accepted("leaked-validation", cause, fix)
     if setup.experiment.distillation is not None:  # a student can train on validation examples
         return
     for copies in on_process_0(lambda: held_out_in_training(data)):

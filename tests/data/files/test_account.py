@@ -268,3 +268,41 @@ def test_metadata_with_only_file_names_asks_for_classes(tmp_path):
     path = write(tmp_path, {"a.png": 1, "b.png": 2, "metadata.csv": "file_name\na.png\nb.png\n"})
     with pytest.raises(UserError, match="add one with the classes"):
         ImageFolderConfig(path).load()
+
+
+def test_a_file_with_other_records_is_no_copy(tmp_path):
+    table = pd.DataFrame({"x": np.arange(40) / 7, "y": np.arange(40) % 2})
+    other = table.assign(x=table.x + 1)
+    for number, name in enumerate(["a.csv.gz", "a.jsonl", "b.jsonl"]):
+
+        def load(second, name=name, folder=tmp_path / str(number)):
+            text = second.to_json(orient="records", lines=True)
+            if name.endswith(".gz"):
+                text = gzip.compress(second.to_csv(index=False).encode())
+            write(folder, {"a.csv": table.to_csv(index=False), name: text})
+            return CSVConfig(str(folder), "y").load()
+
+        assert counts(load(table), "records") == (40, {})
+        for second in (other, pd.concat([table, other])):
+            with pytest.raises(UserError, match=f"{name} has other content than .*a.csv"):
+                load(second)
+
+
+@pytest.mark.parametrize(("name", "size"), [("LICENSE.txt", 9000), ("loader.py", 100)])
+def test_a_text_beside_a_table_of_documents_does_not_replace_it(name, size, tmp_path):
+    files = {name: "a" * size, "train.jsonl": '{"text": "a longer document"}\n' * 100}
+    data = TextConfig(write(tmp_path, files), context=8).load()
+    assert data.account["files"].names == {"are of another kind": [name]}
+
+
+def test_the_splits_inside_a_json_file_are_kept(tmp_path):
+    sizes = {"test": 5, "train": 30, "dev": 7}
+    splits = {k: [{"x": n + i / 9, "y": i % 2} for i in range(n)] for k, n in sizes.items()}
+    path = write(tmp_path, {"a.json": json.dumps(splits)}) + "/a.json"
+    data = CSVConfig(path, "y").load()
+    assert [*map(len, (data.train, data.validation, data.test))] == [30, 7, 5]
+    assert len(CSVConfig(path, "y", file_splits=False).load().train) > 30
+    write(tmp_path, {"b.json": json.dumps(splits)})
+    for read in (CSVConfig(str(tmp_path), "y").load, lambda: [*read_records(tmp_path / "a.json")]):
+        with pytest.raises(UserError, match="save each as a file of its own"):
+            read()
