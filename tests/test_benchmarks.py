@@ -20,6 +20,7 @@ PRINTED = {
     "elastic": r"median recovery ([\d.]+) s",
     "gpt2_gpu": r"([\d.]+) GFLOPs per token",
     "host_time": r"median ratio ([\d.]+)",
+    "load_and_export": r"ratio ([\d.]+)",
     "own_loss": r"ratio ([\d.]+)",
     "own_loop": r"median ratio ([\d.]+)",
     "padding": r"Reigen: ([\d.]+) ms",
@@ -169,7 +170,7 @@ FIGURES = {
         times("reigen", "Flax", form=".1f", unit="s") + " {ratio:1/speed} |",
         "| {reigen/megabytes:,.0f} MB | {Flax/megabytes:,.0f} MB |",
     ],
-    "resnet_step_2_threads": [
+    "resnet_step_1_threads": [
         *(
             f"{times('reigen, JAX 0.12', peer)} {{reigen, JAX 0.12/over {peer}:1/speed}} |"
             for peer in ("PyTorch", "PyTorch, channels last")
