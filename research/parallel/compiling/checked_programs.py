@@ -23,7 +23,12 @@ from research.hosts.system import jax_internals
 from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
 from research.parallel.jaxprs.tracing import NEW_PRIMITIVES, known_primitives
 from research.parallel.kernels.choices import TARGET, KernelChoices, Target
-from research.parallel.spmd.compilation import DETERMINISTIC, compile_with, compiler_options
+from research.parallel.spmd.compilation import (
+    DETERMINISTIC,
+    WITHOUT_CUDNN,
+    compile_with,
+    compiler_options,
+)
 from research.parallel.spmd.layout import sharding_over_context
 
 Options = dict[str, Any]
@@ -243,7 +248,8 @@ class _Precompiled:
 
     def compile(self, compiler_options: Options | None = None) -> Compiled:
         """Returns the compiled function."""
-        if compiler_options in (None, self._options):
+        others = {name: x for name, x in (compiler_options or {}).items() if name != WITHOUT_CUDNN}
+        if others in ({}, self._options):
             return self._compiled
         return self._lowered.compile(compiler_options)
 

@@ -88,7 +88,11 @@ DETERMINISTIC = "xla_gpu_deterministic_ops"
 WITHOUT_CUDNN = "xla_gpu_experimental_disable_binary_libraries"
 """Option of XLA that keeps the calls of cuDNN's attention, but does not build their plans. From
 JAX 0.12.1 on, XLA tries to build them for absent GPUs too, and fails. The option also replaces
-cuDNN's convolutions, so only a program that has failed gets it."""
+cuDNN's convolutions, so only a program that would fail gets it."""
+
+AUTOTUNING = "xla_gpu_autotune_level"
+"""Option of XLA. For absent GPUs, it builds kernels that nobody can time, which doubles the time to
+compile. Without them, a program has the same instructions in the same order."""
 
 _CACHE_SETTINGS = {
     # A start compiles hundreds of small programs, such as those of an initialization.
@@ -212,7 +216,11 @@ def compiler_options(deterministic: bool = False) -> dict[str, bool | int | str]
     options: dict[str, bool | int | str] = {**GPU_OPTIONS}
     if deterministic:
         options[DETERMINISTIC] = True
-    share = memory_share()[1] if jax.default_backend() == "gpu" else RAISED_SHARE
+    share = RAISED_SHARE
+    if jax.default_backend() == "gpu":
+        _, share = memory_share()
+    else:
+        options[AUTOTUNING] = 0
     if share > XLA_MEMORY_SHARE:
         options[MEMORY_LIMIT] = int(100 * share / XLA_MEMORY_SHARE)
     return {name: value for name, value in options.items() if _flag(name) is None}
@@ -246,6 +254,8 @@ def compile_program(lowered: Lowered, deterministic: bool = False, traced: bool 
 
 def compile_with(lowered: Lowered, options: dict[str, bool | int | str] | None) -> Compiled:
     """Is `compile_program` with these `options` of XLA, beside those that `lowered` has."""
+    if _lacks_cudnn_plans() and "__cudnn$fmha" in lowered.as_text():
+        options = (options or {}) | {WITHOUT_CUDNN: True}  # it would fail only near the end
     try:
         return lowered.compile(options)
     except jax.errors.JaxRuntimeError as error:
@@ -264,6 +274,13 @@ def compile_with(lowered: Lowered, options: dict[str, bool | int | str] | None) 
             "attention do, but GPUs before the A100 have none: compute these in float32, or use "
             "research.layers.SelfAttention"
         ) from error
+
+
+def _lacks_cudnn_plans() -> bool:
+    """Returns whether XLA is sure to ask cuDNN for the plans of absent GPUs, and to fail."""
+    is_absent = mesh.platform() == "gpu" and jax.default_backend() != "gpu"
+    has_other_mode = _flag("xla_gpu_cudnn_deviceless_compilation_mode") is not None
+    return is_absent and not has_other_mode and jax.__version_info__ >= (0, 12, 1)
 
 
 def compile_on_all_processes(
