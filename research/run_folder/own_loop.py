@@ -21,7 +21,7 @@ from jax.typing import ArrayLike
 from research.base import Tree
 from research.base.masking import masked_command
 from research.base.positions import refuse_other_examples
-from research.base.step_calls import ReportingState, paddings_of_runs
+from research.base.step_calls import paddings_of_runs
 from research.errors import Diverged, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.log import log, warn_of_failure
 from research.hosts.group.processes import (
@@ -281,8 +281,8 @@ class OwnLoop(RestoredLoop):
         if self._names.has_evaluation(self.step):
             self._rare_steps.add(self.step)
         with self._failing_for_good():
-            if self._is_logged(self.step):
-                metrics = _reported_by(self.recorded.state) | metrics
+            for report in self.recorded.reports if self._is_logged(self.step) else ():
+                metrics = {**report(self.recorded.state), **metrics}
             self.is_over = self.record_step(metrics)
         if self.is_over and self.stop.signal_name:
             self._stop_other_loops(self.stop.signal_name)
@@ -477,13 +477,6 @@ class OwnLoop(RestoredLoop):
 
     def resume_call(self) -> str:
         return f"research.open_run({self.folder.place!r}, ...)"
-
-
-def _reported_by(state: Tree) -> dict[str, ArrayLike]:
-    """Returns the metrics of the algorithms whose states are parts of a loop's `state`."""
-    nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, ReportingState))
-    reports = dict.fromkeys(node.report for node in nodes if isinstance(node, ReportingState))
-    return {name: value for report in reports for name, value in report(state).items()}
 
 
 def _may_have_changed(leaf: Tree) -> bool:

@@ -27,6 +27,7 @@ from jax.tree_util import PyTreeDef
 
 from research.base import Tree
 from research.base.formats import Json
+from research.base.step_calls import ReportingState
 from research.errors import UserError
 from research.hosts.group.consistency import first_difference
 from research.hosts.group.log import inform, warn_of_failure
@@ -51,6 +52,10 @@ COMPARISONS_PER_STEP = 200
 """Work that a step spends on constants. Larger ones are compared less often, and at each save."""
 
 
+Reports = list[Callable[[Tree], Mapping[str, float]]]
+"""The functions that return the metrics of the algorithms in a state."""
+
+
 class Recorded(NamedTuple):
     """A state from which a run can go on."""
 
@@ -59,6 +64,7 @@ class Recorded(NamedTuple):
     """NNX changes a tree in place, but these leaves stay those of their step."""
     names: list[str]
     fields: Fields
+    reports: Reports
 
     def by_name(self) -> dict[str, Tree]:
         """Returns the leaves by their names."""
@@ -113,6 +119,7 @@ class _Layout(NamedTuple):
     """The position and the name of each leaf that is not stored."""
     positions: dict[tuple[int, ...], list[int]]
     """The positions of the stored leaves, by their shapes."""
+    reports: Reports
 
 
 class OwnTree:
@@ -137,7 +144,7 @@ class OwnTree:
         if not self._stored:
             raise UserError("the state has no array: let the function of `restore_or` return it")
         self._watch_every = 1 + sum(watch.cost for watch in self._watches) // COMPARISONS_PER_STEP
-        self._layout = self._new_layout(jax.tree.structure(state), self._names, fields={})
+        self._layout = self._new_layout(state, self._names, fields={})
         self.outline = encoded(_outline_of(state, leaves)._asdict(), "the state")
         """The `Outline`, as a checkpoint has it."""
         self._forms: list[object] = []  # of the last leaves that were found to fit
@@ -210,7 +217,7 @@ class OwnTree:
                 _check_constant(name, self._static[name], flat[position])
         if step % self._watch_every == 0:
             self._check_watches()
-        return Recorded(state, flat, self._layout.names, self._layout.fields)
+        return Recorded(state, flat, self._layout.names, self._layout.fields, self._layout.reports)
 
     def holds(self, recorded: Recorded, value: Tree) -> bool:
         """Returns whether a value is itself an array of the last recorded state."""
@@ -229,7 +236,7 @@ class OwnTree:
         flat, structure = jax.tree.flatten(state)
         self._forms = []
         if not _is_equal(structure, self._layout.structure):
-            self._layout = self._layout_of(state, structure)
+            self._layout = self._layout_of(state)
         leaves = dict(zip(self._layout.names, flat, strict=True))
         for name in self._stored:
             self._check_stored(name, leaves[name])
@@ -299,7 +306,7 @@ class OwnTree:
                 values[name] = leaf
         return values
 
-    def _layout_of(self, state: Tree, structure: PyTreeDef) -> _Layout:
+    def _layout_of(self, state: Tree) -> _Layout:
         leaves = _by_name(state)
         for name in self._names:
             if name not in leaves:
@@ -313,15 +320,17 @@ class OwnTree:
                     f"{name} is new, so a resume would lose it: let the function of `restore_or` "
                     "create it too, or give a list that grows to `run.register`"
                 )
-        return self._new_layout(structure, list(leaves), self._nodes.changed_fields(state))
+        return self._new_layout(state, list(leaves), self._nodes.changed_fields(state))
 
-    def _new_layout(self, structure: PyTreeDef, names: list[str], fields: Fields) -> _Layout:
+    def _new_layout(self, state: Tree, names: list[str], fields: Fields) -> _Layout:
         constants = [(place, name) for place, name in enumerate(names) if name in self._static]
         positions: dict[tuple[int, ...], list[int]] = {}
         for place, name in enumerate(names):
             if name in self._stored:
                 positions.setdefault(self._stored[name].like.shape, []).append(place)
-        return _Layout(structure, names, fields, constants, positions)
+        nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, ReportingState))
+        reports = dict.fromkeys(node.report for node in nodes if isinstance(node, ReportingState))
+        return _Layout(jax.tree.structure(state), names, fields, constants, positions, [*reports])
 
     def _check_stored(self, name: str, leaf: Tree) -> None:
         if not isinstance(leaf, NUMBERS):
