@@ -213,7 +213,7 @@ class Learner(PlacedModel):
         """Is `init` for an offloaded state. The devices hold only one of its arrays at a time."""
         program = make_jaxpr(self.init.__wrapped__)(weights)
         shardings, structure = jax.tree.flatten(shardings_of(self.stored_state))
-        return structure.unflatten(created(program, jax.tree.leaves(weights), shardings))
+        return jax.tree.unflatten(structure, created(program, jax.tree.leaves(weights), shardings))
 
     def _state_of(self, parameters: Tree, buffers: Tree) -> TrainState:
         zero = jnp.zeros((), jnp.int32)

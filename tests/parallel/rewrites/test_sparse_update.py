@@ -238,6 +238,16 @@ def test_a_run_updates_only_the_read_rows(mesh):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7), found, expected)
 
 
+def test_a_built_in_model_gets_the_pass_too():
+    config = research.TransformerConfig(
+        width=WIDTH, layers=1, heads=1, vocabulary_size=ROWS, tied_head=False
+    )
+    learner = learner_of(config, {"data": 1})
+    with jax.set_mesh(learner.mesh):
+        step = learner.jit(learner.update).trace(learner.abstract_state, token_batch(rows=8))
+    assert is_sparse(step.jaxpr)
+
+
 def test_a_module_with_a_weak_table_is_updated_by_rows():
     model = Tagger(nnx.Rngs(0))
     model.table.embedding.set_value(jnp.full((ROWS, WIDTH), 0.01))
