@@ -305,7 +305,7 @@ def main() -> None:
         estimate_on_gpus()
         return
     if options.quick:
-        compare("causal", layers=1, length=128, rounds=1, with_torch=False)
+        compare("causal", layers=1, length=256, rounds=1, with_torch=False)
         return
     with_torch = find_spec("torch") is not None
     for name in options.losses:
