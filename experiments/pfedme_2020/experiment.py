@@ -100,7 +100,12 @@ def experiment(algorithm: Algorithm, learning_rate: float, weight_decay: float =
         algorithm=algorithm,
         optimizer=SGD(learning_rate, schedule="constant", clip=None, weight_decay=weight_decay),
         run=RunConfig(
-            steps=800, log_every=100, evaluate_every=100, checkpoint_every=400, tensorboard=False
+            steps=800,
+            log_every=100,
+            evaluate_every=100,
+            checkpoint_every=400,
+            tensorboard=False,
+            accept=("leaked-validation",),  # the authors' clients share images
         ),
     )
 

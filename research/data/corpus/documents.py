@@ -21,7 +21,7 @@ from research.data.files.file_contents import (
     open_bytes,
 )
 from research.data.files.finder import OTHER_KIND, REPEATED, TEXT, Found, find_files
-from research.data.readers.read import MAX_RECORD, is_columnar, read_records
+from research.data.readers.read import MAX_RECORD, check_other_formats, is_columnar, read_records
 from research.data.tokenizers.tokenizer import cut_where_needed
 from research.errors import UserError
 
@@ -63,6 +63,7 @@ def find_documents(sources: list[str]) -> list[Found]:
             found.leave_out(itertools.filterfalse(kind, files), OTHER_KIND)
         else:
             found = find_files(source, *kinds, checks_patterns=True)
+            check_other_formats(found)
         if not found.files:
             raise UserError(
                 f"there are no documents at {source}: give a file, a folder, or a pattern with "

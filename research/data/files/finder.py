@@ -147,6 +147,9 @@ class Found:
     """Reason why each further file is left out."""
     folders: Sequence[Path] = ()
     """The folders that a pattern matches."""
+    other_formats: dict[Path, Path] = field(default_factory=dict)
+    """The original of each file that is left out as its copy in another format. Only a reader can
+    compare the two."""
 
     def leave_out(self, files: Iterable[Path], reason: str) -> None:
         """Moves some of the files to the others."""
@@ -176,7 +179,6 @@ Kind = Callable[[Path], bool]
 HIDDEN, OTHER_KIND, REPEATED = "are hidden", "are of another kind", "repeat another file"
 UNREADABLE = "are folders that cannot be read"
 _RECORDS = (".parquet", ".pq", ".arrow", ".jsonl", ".ndjson", ".json", ".csv", ".tsv")
-COMPARED_RECORDS = 100
 _DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
 
 
@@ -208,7 +210,15 @@ def find_files(source: str, *kinds: Kind, checks_patterns: bool = False) -> Foun
     if is_folder or checks_patterns:
         chosen = next(filter(None, (set(filter(kind, found.files)) for kind in kinds)), set())
         found.leave_out([file for file in found.files if file not in chosen], OTHER_KIND)
-    found.leave_out(_repeated(found.files, real), REPEATED)
+    copies = dict(_repeated(found.files, real))
+    found.leave_out(copies, REPEATED)
+    for copy, original in copies.items():
+        if real[copy] == real[original]:
+            continue
+        if ending(copy) != ending(original):
+            found.other_formats[copy] = original
+        elif not _has_same_bytes(copy, original):
+            raise no_copy(copy, original)
     return found
 
 
@@ -279,9 +289,9 @@ def _outdated(files: list[Path]) -> Iterator[Path]:
     yield from (file for file in files if not is_current.get(file, True))
 
 
-def _repeated(files: list[Path], real: Mapping[Path, str]) -> Iterator[Path]:
-    """Yields further links to a file, and its copies in an archive or in another format. Raises
-    UserError for a file that has only the name of a copy."""
+def _repeated(files: list[Path], real: Mapping[Path, str]) -> Iterator[tuple[Path, Path]]:
+    """Yields further links to a file, and those that have the name of its copy in an archive or in
+    another format. Each comes with the file that stays."""
 
     def name(file: Path) -> Path:
         unpacked = file.with_suffix("") if file.suffix.lower() in COMPRESSED else file
@@ -292,56 +302,26 @@ def _repeated(files: list[Path], real: Mapping[Path, str]) -> Iterator[Path]:
         return splits.keys().isdisjoint(HELD_OUT), not splits, real[file] != os.path.abspath(file)
 
     places, names = Counter(real[file] for file in files), Counter(map(name, files))
-    linked, first = set[str](), dict[Path, Path]()
+    at_place: dict[str, Path] = {}
+    with_name: dict[Path, Path] = {}
     for file in sorted((f for f in files if places[real[f]] > 1 or names[name(f)] > 1), key=rank):
-        original = first.setdefault(name(file), file)
-        if real[file] in linked:
-            yield file
-        elif original != file:
-            check_copies([file], [original])
-            yield file
-        linked.add(real[file])
+        originals = at_place.setdefault(real[file], file), with_name.setdefault(name(file), file)
+        if original := next((each for each in originals if each != file), None):
+            yield file, original
 
 
-def check_copies(others: Sequence[Path], used: Sequence[Path]) -> None:
-    """Raises UserError unless the `used` files have all that the `others` have."""
-    is_one_format = ending(others[0]) == ending(used[0])
-    if not (_has_same_bytes(*others, *used) if is_one_format else _begins_with(used, others)):
-        raise UserError(
-            f"{others[0]} has other content than {used[0]}, but would be left out: move one of "
-            "them away, or give them one format and different names to use both"
-        )
+def no_copy(file: Path, original: Path) -> UserError:
+    """Returns the error for a `file` that only looks like a copy of an `original`."""
+    return UserError(
+        f"{file} has other content than {original}, but would be left out: move one of them away, "
+        "or give them one format and different names to use both"
+    )
 
 
 def _has_same_bytes(one: Path, other: Path) -> bool:
     with open_bytes(one) as first, open_bytes(other) as second:
         digests = [hashlib.file_digest(file, "sha256").digest() for file in (first, second)]
     return digests[0] == digests[1]
-
-
-def _begins_with(used: Sequence[Path], others: Sequence[Path]) -> bool:
-    """Returns whether the `others` have no more records, and the same first ones. Formats write
-    dates and missing values differently, so it suffices that most fields agree."""
-    from research.data.readers.read import read_records  # it imports this module
-
-    def records(files: Sequence[Path]) -> Iterator[object]:
-        return (row for file in files for _, row in read_records(file, lambda value: True))
-
-    def is_same(one: object, other: object) -> bool:
-        with contextlib.suppress(ValueError):
-            return f"{float(str(one)):.4g}" == f"{float(str(other)):.4g}"
-        return one == other
-
-    agrees: dict[str, bool] = {}
-    with contextlib.suppress(UserError):  # a table that needs options cannot be compared
-        kept = records(used)
-        for number, other in enumerate(records(others)):
-            if (row := next(kept, None)) is None:
-                return False
-            if number < COMPARED_RECORDS and isinstance(row, dict) and isinstance(other, dict):
-                for name in row.keys() & other.keys():
-                    agrees[name] = agrees.get(name, True) and is_same(row[name], other[name])
-    return not agrees or sum(agrees.values()) > len(agrees) / 2
 
 
 def hash_of_bytes(files: Iterable[Path]) -> "hashlib._Hash":

@@ -26,8 +26,8 @@ from research.data.files.finder import (
     SPLIT_WORDS,
     Count,
     Found,
-    check_copies,
     find_files,
+    no_copy,
     split_of_name,
 )
 from research.data.readers.table import Choose, ReadOptions, Table
@@ -47,6 +47,7 @@ MAX_RECORD = 2**28
 _COLUMNAR = (b"PAR1", b"ARROW1")
 _PARQUET = (".parquet", ".pq")
 _JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?[\s\[]*\{\s*"')
+COMPARED_RECORDS = 100
 OWN_SPLITS = "the lists in the file are its splits (--data.file-splits False trains on all)"
 CSV = (".csv", ".tsv")
 _OTHER_KINDS = ((".arrow",), CSV, (".jsonl", ".ndjson"), (".json",))
@@ -161,6 +162,37 @@ def _spreadsheet_records(
         inform_once(f"{path}: {note}")
 
 
+def check_other_formats(found: Found) -> None:
+    """Raises UserError if a file that is left out as a copy has other records."""
+    for copy, original in found.other_formats.items():
+        if not _begins_with([original], [copy]):
+            raise no_copy(copy, original)
+
+
+def _begins_with(used: Sequence[Path], others: Sequence[Path]) -> bool:
+    """Returns whether the `others` have no more records, and the same first ones. Formats write
+    dates and missing values differently, so it suffices that most fields agree."""
+
+    def records(files: Sequence[Path]) -> Iterator[object]:
+        return (row for file in files for _, row in read_records(file, lambda value: True))
+
+    def is_same(one: object, other: object) -> bool:
+        with contextlib.suppress(ValueError):
+            return f"{float(str(one)):.4g}" == f"{float(str(other)):.4g}"
+        return one == other
+
+    agrees: dict[str, bool] = {}
+    with contextlib.suppress(UserError):  # a table that needs options cannot be compared
+        kept = records(used)
+        for number, other in enumerate(records(others)):
+            if (row := next(kept, None)) is None:
+                return False
+            if number < COMPARED_RECORDS and isinstance(row, dict) and isinstance(other, dict):
+                for name in row.keys() & other.keys():
+                    agrees[name] = agrees.get(name, True) and is_same(row[name], other[name])
+    return not agrees or sum(agrees.values()) > len(agrees) / 2
+
+
 def find_table(source: str, options: ReadOptions, targets: Sequence[str] = ()) -> Found:
     """Returns the file `source`, or the files of a folder or a pattern in the order of rows.
 
@@ -193,8 +225,9 @@ def find_table(source: str, options: ReadOptions, targets: Sequence[str] = ()) -
             others = [file for file in others if set(_names(file, options)) == columns]
             stems = {file.name.partition(".")[0] for file in others}
             twins = [file for file in found.files if file.name.partition(".")[0] in stems]
-            if others:
-                check_copies(others, twins or found.files)
+            if others and not _begins_with(twins or found.files, others):
+                raise no_copy(others[0], (twins or found.files)[0])
+    check_other_formats(found)
     if not targets or len(found.files) == 1:
         return found
     named = found.splits()

@@ -87,6 +87,7 @@ def find_conversations(source: str) -> Found:
         return ending(file) in endings or (is_json and _has_records(file))
 
     found = find_files(source, has_conversations, lambda file: ending(file) in reader.CSV)
+    reader.check_other_formats(found)
     if not found.files:
         raise UserError(
             f"there are no conversations at {source!r}: set --data.source to a .jsonl, .json, "
