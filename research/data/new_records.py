@@ -170,6 +170,7 @@ class NewRecords:
             numbers = {name: each._replace(decimal=decimal) for name, each in numbers.items()}
         options = replace(
             self.options,
+            keeps_positions=not (self.with_targets or self.keep),
             missing_values=getattr(inputs, "missing_values", None) or MISSING_VALUES,
             texts=text_columns(parts),
             names=tuple({*needed}.difference([part.name for part in parts], numbers)),

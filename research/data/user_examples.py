@@ -52,6 +52,10 @@ from research.errors import RunError, UserError
 if TYPE_CHECKING:
     from research.models.specification import Specification
 
+OTHER_SCALE = 1.8
+"""Factor in the deviation of an input that no usual augmentation reaches in every draw. A change
+from 0..1 to -1..1 has 2."""
+
 
 class ArrayExamples(RowSource):
     """Examples with any number of arrays, stored in memory."""
@@ -485,10 +489,11 @@ class Preparation:
                 raise
             plain = "no arrays"
         if plain == describe_arrays(first):
-            if self.evaluation_transform is None and self.is_preprocessing(example):
+            is_unstated = self.evaluation_transform is None
+            if is_unstated and (self.is_preprocessing(example) or self._rescales(example)):
                 notes.append(
                     Undecided(
-                        "`transform` changes training examples without its generator, and held-out "
+                        "`transform` changes all training examples in the same way, and held-out "
                         "examples do not get it: also give it as `evaluation_transform`, or give a "
                         "function there that returns its example"
                     )
@@ -500,6 +505,24 @@ class Preparation:
             f"a training example has {describe_arrays(first)}, but a validation example would have "
             f"{plain}: give `transform` and `evaluation_transform` that return the same arrays"
         )
+
+    def _rescales(self, example: object) -> bool:
+        """Returns whether all draws have another scale, as for `x / 255 + noise`."""
+
+        def inputs() -> object:
+            return checked_example(lambda: self(example, 0), "").get("inputs")
+
+        plain = inputs()
+        if not isinstance(plain, np.ndarray) or plain.dtype.kind not in "fu" or not plain.std() > 0:
+            return False
+        draws = []
+        for seed in range(20):
+            with reading(seed=seed):
+                draws.append(np.asarray(inputs()))
+        spreads = np.array([draw.std() for draw in draws]) / plain.std()
+        shifts = (np.array([draw.mean() for draw in draws]) - plain.mean()) / plain.std()
+        is_scaled = spreads.min() > OTHER_SCALE or spreads.max() < 1 / OTHER_SCALE
+        return bool(is_scaled or shifts.min() > 1 or shifts.max() < -1)
 
     def is_preprocessing(self, example: Any) -> bool:
         """Returns whether the transform changes an `example` in the same way each time. It gets no

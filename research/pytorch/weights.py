@@ -113,12 +113,15 @@ def _stored_values(
             )
     unused = sorted(files.tensors.keys() - used)
     new = [name for name in module.state_dict() if name in tensors and name not in keys]
+    matrices = {
+        n for n in new if tensors[n].ndim > 1 and isinstance(tensors[n], torch.nn.Parameter)
+    }
     for name in new:
         shape = tuple(tensors[name].shape)
         layers = {key.rpartition(".")[0] for key in _keys_in_files(module, name)}
-        # Many vectors have one shape, so only those of the same layer count, such as `gamma`.
-        is_matrix = len(shape) > 1 and isinstance(tensors[name], torch.nn.Parameter)
-        related = [key for key in unused if is_matrix or key.rpartition(".")[0] in layers]
+        # Many vectors have one shape. So in a new head, only those of the same layer count.
+        is_of_head = bool(matrices) and name not in matrices
+        related = [key for key in unused if not is_of_head or key.rpartition(".")[0] in layers]
         if other := next((key for key in related if files.tensors[key].shape == shape), None):
             raise UserError(
                 f"{name} would keep its initial values, although {other} in {place} has its shape "

@@ -219,6 +219,9 @@ def test_a_transform_that_is_no_augmentation_must_say_what_held_out_examples_get
     def noisy(pair, generator):
         return pair[0] + generator.normal(), pair[1]
 
+    def noisy_and_scaled(pair, generator):
+        return scaled(noisy(pair, generator), generator)
+
     x, y = np.random.default_rng(0).normal(size=(100, 3)), np.arange(100) % 2
     for train in ((x, y), list(zip(x, y, strict=True))):
         data = research.ArraysConfig(train, transform=scaled, batch=8)
@@ -227,6 +230,8 @@ def test_a_transform_that_is_no_augmentation_must_say_what_held_out_examples_get
         data.load()  # as a stored run does
     started(research.ArraysConfig((x, y), transform=scaled, evaluation_transform=scaled, batch=8))
     started(research.ArraysConfig((x, y), transform=noisy, batch=8))
+    with pytest.raises(UserError, match="also give it as `evaluation_transform`"):
+        started(research.ArraysConfig((x, y), transform=noisy_and_scaled, batch=8))
 
 
 def test_a_held_out_stream_is_not_cut_without_consent(monkeypatch):

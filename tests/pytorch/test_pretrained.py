@@ -359,3 +359,13 @@ def test_a_trained_layer_needs_its_statistics(prefix, tmp_path):
     save_file(stored, tmp_path / "model.safetensors")
     with pytest.raises(UserError, match="running_mean would keep its initial values"):
         research.from_torch(module, torch.ones(2, 3), safetensors=tmp_path)
+
+
+def test_a_renamed_norm_is_refused(tmp_path):
+    from safetensors.torch import save_file
+
+    stored = {"ln_f.weight": torch.ones(3), "ln_f.bias": torch.ones(3)}
+    save_file(stored, tmp_path / "model.safetensors")
+    module = torch.nn.Sequential(torch.nn.LayerNorm(3))
+    with pytest.raises(UserError, match="would keep its initial values, although ln_f"):
+        research.from_torch(module, torch.ones(3), safetensors=tmp_path)

@@ -282,6 +282,8 @@ class _Parser:
             line, values = row.line, _stripped(row.values)
             if not any(values):
                 self._left_out["are empty"] += bool(values) or width == 1
+                if values and self._reading.first_empty is None:
+                    self._reading.first_empty = line
             elif len(values) < width or any(values[width:]):
                 self._reading.problem(
                     ("width", len(values) < width),

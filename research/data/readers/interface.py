@@ -72,6 +72,8 @@ class Reading:
         """Reason for each column that is not read."""
         self.left_out: Counter[str] = Counter()
         """Number of lines that are no rows, by the reason."""
+        self.first_empty: int | None = None
+        """Line of the first row that is left out because all its cells are empty."""
         self.file_rows: list[int] = []
         """Number of rows of each file."""
         self.splits: list[int] = []

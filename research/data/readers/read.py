@@ -295,6 +295,12 @@ def _tables(source: Any, reading: "Reading") -> Iterator[Table]:
         if not whole and (rows >= BATCH_ROWS or size >= 8 * BATCH_CELLS):
             yield take()
             rows = size = 0
+        empty = reading.first_empty if reading.options.keeps_positions else None
+        if empty is not None and empty < batch.lines.max():
+            raise UserError(
+                f"{reading.name}: all cells of line {empty} are empty, so later results would "
+                "have the wrong position: fill or delete that line"
+            )
         rows += len(batch.lines)
         size += sum(cells.values.get_total_buffer_size() for cells in batch.columns.values())
         if rows * len(batch.columns) > MAX_CELLS:

@@ -142,6 +142,8 @@ class ReadOptions:
     """`parquet` refuses files of other formats. Otherwise the file shows its format."""
     only_texts: bool = False
     """Whether all further columns are among `names`. One of lists is then empty."""
+    keeps_positions: bool = False
+    """Whether a row of empty cells before others is refused, since they would take its position."""
     keeps_white_space: bool = False
     """Whether texts keep the white space at their ends and their no-break spaces, as documents
     must. Otherwise `a ` and `a` are the same category."""

@@ -28,6 +28,7 @@ from research.learner.evaluation.scores import (
 from research.learner.evaluation.totals import is_by_client, joined, means, text_metrics
 from research.losses import Loss
 from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.kept_steps import Step
 from research.run_folder.storage.logs.metrics import MEDIA, MediaFiles
 from research.run_folder.storage.risk_records import accepting_in, report_risks, risks_of_model
@@ -215,7 +216,7 @@ def evaluate_file(
     with spinner("evaluating"):
         metrics = evaluate_records(model, records, file)
     is_file = isinstance(file, str | os.PathLike)
-    name = Path(file).absolute().name if is_file else "new records"
+    name = _name_among_scores(Path(file).absolute(), folder) if is_file else "new records"
     for note in records.notes:
         inform(printable(note))
     shown: dict[str, Any] = {key: metrics[key] for key in ("loss", "accuracy") if key in metrics}
@@ -234,10 +235,28 @@ def evaluate_file(
     if folder is not None:
         result |= report_risks(risks_of_model(folder.path, model.step))
     if is_file and folder is not None and is_first():
-        folder.write_scores("evaluation-" + re.sub(r"[^\w.-]", "_", name)[:50], result)
+        folder.write_scores(_scores_of(name), result | {"path": str(Path(file).absolute())})
         with errors_as_warnings("the page of this run was not written"):
             write_run_page(folder)
     return _shown_short(result)
+
+
+def _scores_of(name: str) -> str:
+    """Returns the name of the JSON file with the scores of a file."""
+    return "evaluation-" + re.sub(r"[^\w.-]", "_", name)[:50]
+
+
+def _name_among_scores(file: Path, folder: RunFolder | None) -> str:
+    """Returns the name of a `file`, or `2-new.csv` if the run has scored another `new.csv`."""
+    name = file.name
+    number = 1
+    while folder is not None:
+        stored = read_json(folder.path / f"{_scores_of(name)}.json")
+        if stored.get("path", str(file)) == str(file):
+            break
+        number += 1
+        name = f"{number}-{file.name}"
+    return name
 
 
 def metrics_text(metrics: dict[str, Any]) -> str:

@@ -148,6 +148,15 @@ def batch_with_nan(algorithm: Any, step: int, row: int) -> dict[str, np.ndarray]
     return with_nan(batch(training(algorithm), step), [row])
 
 
+def test_a_run_ends_if_many_updates_are_not_finite() -> None:
+    functions = training(FEDAVG).functions
+    metrics = {"clients": 2, "step": 30}
+    assert functions.stop_reason(metrics | {"clients_dropped": 5}) is None
+    assert "30 updates" in functions.stop_reason(metrics | {"clients_dropped": 30})
+    failing = training(replace(FEDAVG, failure_rate=0.3)).functions
+    assert failing.stop_reason(metrics | {"clients_dropped": 30}) is None
+
+
 def test_an_update_that_is_not_finite_is_dropped_and_counted() -> None:
     functions = training(FEDAVG).functions
     with jax.set_mesh(functions.mesh):

@@ -309,3 +309,23 @@ def test_other_outputs_of_an_own_model_stay_as_they_are(tmp_path, new):
     assert research.evaluate(run, file=new)["loss"] == pytest.approx(expected, rel=1e-4)
     results = exported_results(run, tmp_path / "model", new)
     np.testing.assert_allclose(results["outputs"]["logits"], logits, atol=1e-5)
+
+
+def test_an_empty_row_shifts_no_prediction(loaded, tmp_path):
+    file = tmp_path / "rows.csv"
+    file.write_text("amount,shop\n5000,store\n,\n5300,store\n")
+    with pytest.raises(UserError, match="all cells of line 3 are empty"):
+        loaded.predict(file)
+    file.write_text("amount,shop\n5000,store\n\n5300,store\n,\n")
+    assert len(loaded.predict(file)["prediction"]) == 2
+
+
+def test_two_files_of_one_name_keep_their_scores(run, tmp_path):
+    for rows in (20, 30, 20):
+        (tmp_path / str(rows)).mkdir(exist_ok=True)
+        payments(rows, 1).to_csv(tmp_path / f"{rows}/same.csv", index=False)
+        assert main(["evaluate", str(run), str(tmp_path / f"{rows}/same.csv")]) == 0
+    stored = sorted(run.glob("evaluation-*same.csv.json"))
+    assert [json.loads(file.read_text())["examples"] for file in stored] == [30, 20]
+    for file in stored:  # other tests share this run
+        file.unlink()

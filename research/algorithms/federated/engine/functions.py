@@ -181,6 +181,24 @@ class FederatedFunctions(Functions):
         return self.round.traffic(state.parameters, state.server, step)
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
+        return self.lack_of_answers(metrics) or self._many_not_finite(metrics)
+
+    def _many_not_finite(self, metrics: dict[str, float]) -> str | None:
+        """Returns an explanation if over 1 % of the clients keep failing without a stated cause."""
+        algorithm = self.round.algorithm
+        cohort = self.population.cohort
+        stragglers = getattr(algorithm, "stragglers", 0)  # only algorithms with epochs have them
+        if algorithm.failure_rate or algorithm.attack or stragglers or metrics["clients"] >= cohort:
+            return None
+        excess = metrics["clients_dropped"] - 20
+        if excess <= 0 or excess <= 0.01 * cohort * metrics["step"]:
+            return None
+        return (
+            f"{metrics['clients_dropped']:.0f} updates of clients were not finite, so the model "
+            "does not learn from their data: check these data, or lower the learning rate"
+        )
+
+    def lack_of_answers(self, metrics: dict[str, float]) -> str | None:
         """Returns an explanation if too few clients answered, or None."""
         min_updates, min_clients = self.aggregation.min_updates, self.population.min_clients
         fix = "use more --algorithm.clients-per-round, or"
@@ -201,7 +219,7 @@ class FederatedFunctions(Functions):
 
     def step_warning(self, metrics: dict[str, float]) -> str | None:
         """Returns a warning if the aggregated update of the clients is exactly zero."""
-        has_answers = metrics["clients"] > 0 and not FederatedFunctions.stop_reason(self, metrics)
+        has_answers = metrics["clients"] > 0 and not self.lack_of_answers(metrics)
         if metrics["gradient_norm"] != 0 or not has_answers:
             return None
         return (

@@ -219,6 +219,8 @@ class DeployedTraining(FederatedTraining):
         if self._sites_add_noise:  # and keep their own ledgers
             self.account = None
         self._repeats_rounds = self._secure_stage is None and not self._sites_add_noise
+        # Real sites may be absent for many rounds.
+        self.functions.stop_reason = self.functions.lack_of_answers  # type: ignore[method-assign]
         if not self._repeats_rounds:  # a round that fails is one round less, and not the end
             self.functions.stop_reason = lambda metrics: None  # type: ignore[method-assign]
 
@@ -354,7 +356,7 @@ class DeployedTraining(FederatedTraining):
             results = results._replace(separate=separate)
         state, metrics = self._apply(state, clients, results)
         values = {name: float(value) for name, value in metrics.items()}
-        reason = FederatedFunctions.stop_reason(self.functions, values)
+        reason = self.functions.lack_of_answers(values)
         digests = {int(site): digest for site, digest in entry.metadata["digests"].items()}
         rounds.add({} if reason else digests)
         self._failed = self._failed + is_new if reason else 0
