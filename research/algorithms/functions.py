@@ -211,6 +211,9 @@ class Functions:
         """Returns metrics of the next step that repeat a part of it, for `--run.log-layers`."""
         return {}
 
+    def check_predicts(self) -> None:
+        """Raises UserError if the algorithm trains no model that can predict for any record."""
+
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
         """Returns the reason why the run cannot continue after a step with these metrics, or
         None."""

@@ -11,9 +11,10 @@ import numpy as np
 
 from research.base.positions import below
 from research.data import streams
+from research.data.copies import originals_of
 from research.data.source import Example
 from research.data.streams import Stream, bytes_of, has_class, is_loader, is_of_grain
-from research.data.user_examples import count, seeding
+from research.data.user_examples import count, leaves, seeding
 from research.errors import UserError
 
 HEAD = 2000
@@ -46,6 +47,11 @@ def hold_out(stream: Stream, validation: float, test: float) -> list[Example | N
         splits = by_place
     else:
         stream.contents = frozenset(contents[index] for index in chain(*splits))
+        if 2 * len({*contents}) < len(contents) and not _has_copies(stream, len(contents)):
+            stream.leak = (
+                f"most examples of {stream.where} equal others by chance, and training would skip "
+                "all that equal a held-out one: give separate validation examples"
+            )
     stream.held_out = frozenset(chain(*splits))
     fitting = -(-streams.MAX_BYTES * count(stream.head) // bytes_of(stream.head))
     stream.nominal_sizes = [min(len(split), fitting) for split in by_place]
@@ -56,6 +62,12 @@ def hold_out(stream: Stream, validation: float, test: float) -> list[Example | N
             "cannot stand for all: shuffle it, or give separate validation examples"
         )
     return arrays
+
+
+def _has_copies(stream: Stream, limit: int) -> bool:
+    """Returns whether some of the first examples are equal by more than chance."""
+    originals = originals_of([array for _, array in leaves(stream.collected(limit))])
+    return bool((originals != np.arange(len(originals))).any())
 
 
 def _is_sorted_by_class(examples: Example) -> bool:

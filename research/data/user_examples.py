@@ -490,7 +490,7 @@ class Preparation:
             plain = "no arrays"
         if plain == describe_arrays(first):
             is_unstated = self.evaluation_transform is None
-            if is_unstated and (self.is_preprocessing(example) or self._rescales(example)):
+            if is_unstated and (self.is_preprocessing(example) or self.rescales(example)):
                 notes.append(
                     Undecided(
                         "`transform` changes all training examples in the same way, and held-out "
@@ -506,7 +506,7 @@ class Preparation:
             f"{plain}: give `transform` and `evaluation_transform` that return the same arrays"
         )
 
-    def _rescales(self, example: object) -> bool:
+    def rescales(self, example: object) -> bool:
         """Returns whether all draws have another scale, as for `x / 255 + noise`."""
 
         def inputs() -> object:

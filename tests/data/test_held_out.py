@@ -1,6 +1,7 @@
 """A held-out score is one of new examples, and an ordinary table reads as its clean form does."""
 
 import sys
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -168,6 +169,9 @@ def test_a_rising_column_must_not_give_sorted_classes_away(tmp_path):
     table.assign(ill=np.sort(random.normal(size=100))[::-1]).to_csv(data.path, index=False)
     with pytest.raises(UserError, match="data.ignore case"):
         started(data)
+    table.assign(ill=np.arange(1, 101) % 100 // 50).to_csv(data.path, index=False)  # but one row
+    with pytest.raises(UserError, match="data.ignore case"):
+        started(data)
     table.assign(ill=np.arange(100) % 2).to_csv(data.path, index=False)
     assert "case" in started(data).data.columns
 
@@ -259,3 +263,41 @@ def test_images_in_folders_refuse_a_transform_that_is_no_augmentation(tmp_path):
     )
     with pytest.raises(UserError, match="held-out images do not get it"):
         started(data)
+
+    def flipped(pair, generator):
+        return np.flip(pair[0], generator.integers(2)), pair[1]
+
+    def darker(pair, generator):
+        return flipped((pair[0] // 4, pair[1]), generator)
+
+    started(replace(data, transform=flipped))
+    with pytest.raises(UserError, match="held-out images do not get it"):
+        started(replace(data, transform=darker))
+
+
+def test_a_label_that_may_be_missing_must_be_stated(tmp_path):
+    TABLE.assign(ill=np.resize(["yes", "no", "NA"], 60)).to_csv(tmp_path / "t.csv", index=False)
+    data = CSVConfig(str(tmp_path / "t.csv"), target="ill", batch=8)
+    with pytest.raises(UserError, match="label NA may mean a missing value"):
+        started(data)
+    started(replace(data, classes=("NA", "no", "yes")))
+
+
+def test_a_late_field_is_not_left_out_without_consent(tmp_path, monkeypatch):
+    monkeypatch.setattr("research.data.readers.json_file.BATCH_ROWS", 30)
+    lines = [TABLE[:30].drop(columns="d"), TABLE[30:]]
+    text = "".join(part.to_json(orient="records", lines=True) for part in lines)
+    (tmp_path / "t.jsonl").write_text(text)
+    data = CSVConfig(str(tmp_path / "t.jsonl"), target="ill", batch=8)
+    with pytest.raises(UserError, match="field `d` is only in late rows"):
+        started(data)
+    started(replace(data, inputs=("a", "b")))
+
+
+def test_a_stream_of_few_kinds_needs_its_own_validation_examples():
+    def categories():
+        for kind in np.random.default_rng(0).integers(40, size=3000):
+            yield np.eye(40, dtype=np.float32)[kind], kind % 2
+
+    with pytest.raises(UserError, match="equal others by chance"):
+        started(ArraysConfig(categories, batch=8))

@@ -50,6 +50,7 @@ class PersonalHead(LocalStepSettings, AggregationSettings, ClientStorageSettings
     """Base of FedPer and FedRep, whose clients keep a part of the parameters."""
 
     has_personal_models: ClassVar[bool] = True
+    trains_server_model: ClassVar[bool] = False
 
     personal_parameters: tuple[str, ...] = field(default=("head",), metadata=declare(STATE))
     """Parameters that clients keep, by the beginnings of their names, such as hidden/layer_1 (head:

@@ -56,6 +56,7 @@ class IFCA(LocalEpochSettings):
     """Trains several models, each with the clients for which it has the lowest loss."""
 
     has_personal_models: ClassVar[bool] = True
+    trains_server_model: ClassVar[bool] = False
 
     clusters: PositiveInt = field(default=2, metadata=declare(STATE))
     """Number of models."""

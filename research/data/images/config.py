@@ -146,9 +146,8 @@ class ImageFolderConfig:
         changes = Augmentation(self.augmentation, self.smallest_crop, value_of(self.transform))
         is_augmented = changes.kind != "none" or changes.transform is not None
         sources, inputs = read_images(splits, inputs, changes if is_augmented else None)
-        noise = np.random.default_rng(0).integers(256, size=inputs.shape, dtype=np.uint8)
-        if changes.transform and Preparation(changes.transform).is_preprocessing((noise, 0)):
-            cause = "`transform` uses no generator, and held-out images do not get it"
+        if changes.transform and _is_preprocessing(Preparation(changes.transform), inputs.shape):
+            cause = "`transform` changes all images alike, and held-out images do not get it"
             notes.append(Undecided(f"{cause}: use ArraysConfig with `evaluation_transform`"))
         classes = stated.targets
         if classes is None or classes.is_open:
@@ -388,3 +387,12 @@ def join_clients(name: str, clients: Mapping[str, Dataset]) -> Dataset:
             coupling.within_clients() for data in clients.values() for coupling in data.couplings
         ),
     )
+
+
+def _is_preprocessing(preparation: Preparation, shape: tuple[int, ...]) -> bool:
+    """Returns whether a transform does more than to augment images of this `shape`."""
+    noise = np.random.default_rng(0).integers(256, size=shape, dtype=np.uint8)
+    # Interpolation and blur would flatten noise. They keep the contrast between two halves.
+    halves = np.full(shape, 64, np.uint8)
+    halves[: len(halves) // 2] = 192
+    return preparation.is_preprocessing((noise, 0)) or preparation.rescales((halves, 0))

@@ -13,6 +13,7 @@ from research.data.files.file_contents import check_nesting, parse_json
 from research.data.files.finder import SPLIT_WORDS, split_of_name
 from research.data.readers.frames import python_batches
 from research.data.readers.interface import BATCH_ROWS, Batch, Reading, TextFile
+from research.data.readers.table import ONLY_LATE
 from research.errors import UserError
 
 MAX_JSON = 2**28
@@ -171,7 +172,7 @@ def _batches(rows: Iterator[Entry], reading: Reading) -> Iterator[Batch]:
             names, chosen, first = found, reading.choose(list(found)), len(part)
         for name in (name for name in found if name not in names):
             reading.note(f"field `{name}` is left out, because the first {first:,} rows lack it")
-            reading.unread[name] = "are only in late rows"
+            reading.unread[name] = ONLY_LATE
         lines = np.array([line for line, _, _ in part])
         columns = {n: reading.cells(n, [row.get(n) for _, row, _ in part], lines) for n in chosen}
         part.clear()

@@ -115,6 +115,7 @@ Choose = Callable[[list[str]], Iterable[str]]
 
 MISSING_VALUES = ("", "NA", "N/A", "n/a", "NaN", "nan", "NULL", "null", "#N/A", "?")
 
+ONLY_LATE = "are only in late rows"
 SEEMS_TO_NUMBER = "seems only to number the rows"
 
 

@@ -35,6 +35,7 @@ from research.data.tables.examples import (
     private_schema,
     usable_rows,
     with_leaks,
+    with_open_questions,
     without_row_numbers,
 )
 from research.data.tables.inference import with_all_options
@@ -84,6 +85,7 @@ class TableFile(TableSettings):
             rows = without_row_numbers(rows, {*self.inputs, *self.categories, self.time})
         if (stated.inputs is None or stated.split == "record") and not (self.inputs or self.time):
             rows = with_leaks(rows)
+        rows = with_open_questions(rows, has_inputs=bool(self.inputs or stated.inputs))
         raw, digest = self._digests(stated)
         data = replace(dataset_of(rows, self._completed(), stated, digest), raw_digest=raw)
         if rows.table.splits is None and not (self.time or self.group or self.person):

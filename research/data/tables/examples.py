@@ -7,6 +7,7 @@ If the table has persons, the estimates use one row of each. The same holds for 
 
 import hashlib
 import re
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -21,7 +22,7 @@ from research.base.paths import FilePath
 from research.base.plain_text import quoted
 from research.data.class_weights import ClassWeights
 from research.data.dataset import SPLITS, Dataset, LabeledArrays, NaturalClients, dataset_of_splits
-from research.data.files.finder import Leak, split_of_name
+from research.data.files.finder import Leak, Undecided, split_of_name
 from research.data.privacy_units import (
     SCALING,
     SPLIT,
@@ -37,6 +38,7 @@ from research.data.privacy_units import (
 from research.data.readers.read import OWN_SPLITS
 from research.data.readers.table import (
     MISSING_VALUES,
+    ONLY_LATE,
     SEEMS_TO_NUMBER,
     Column,
     Fix,
@@ -94,6 +96,9 @@ from research.data.tables.inference import (
 )
 from research.data.user_examples import specification_of
 from research.errors import UserError
+
+OUT_OF_ORDER = 0.1
+"""Share of a random order's changes below which targets count as sorted."""
 
 
 @dataclass(frozen=True)
@@ -330,15 +335,45 @@ def with_leaks(rows: Rows) -> Rows:
         return rows
     if isinstance(rows.targets, Classes):
         labels = texts_of(rows.table.columns[rows.targets.column])
-        is_sorted = int(np.count_nonzero(labels[1:] != labels[:-1])) < len({*labels})
+        counts = np.array([*Counter(labels).values()])
+        by_chance = len(labels) - (counts**2).sum() / len(labels)
+        changes = np.count_nonzero(labels[1:] != labels[:-1])
+        is_sorted = bool(changes < max(len(counts), OUT_OF_ORDER * by_chance))
     else:
         steps = (np.diff(rows.table.columns[part.name].values) for part in rows.targets.columns)
         is_curve = len(rows.inputs.columns) == 1  # such as y = 2x, for x = 1, 2, ...
-        is_sorted = not is_curve and any((x >= 0).all() or (x <= 0).all() for x in steps)
+        is_sorted = not is_curve and any(map(_go_one_way, steps))
     if not is_sorted:
         return rows
     notes = (Leak(note) if SEEMS_TO_NUMBER in note else note for note in rows.table.notes)
     return rows._replace(table=replace(rows.table, notes=tuple(notes)))
+
+
+def _go_one_way(steps: np.ndarray) -> bool:
+    rises, falls = np.count_nonzero(steps > 0), np.count_nonzero(steps < 0)
+    return bool(min(rises, falls) <= OUT_OF_ORDER * (rises + falls) / 2)
+
+
+def with_open_questions(rows: Rows, has_inputs: bool) -> Rows:
+    """Returns `rows` with a refusal for each doubt that the stated inputs and classes leave."""
+    questions = []
+    if not has_inputs:
+        late = [name for name, reason in rows.table.unread.items() if reason == ONLY_LATE]
+        questions += [
+            f"field `{name}` is only in late rows: move such a row to the top, or choose the "
+            "fields with --data.inputs"
+            for name in late
+        ]
+    if isinstance(rows.targets, Classes) and rows.targets.is_open:
+        labels = {*texts_of(rows.table.columns[rows.targets.column])}
+        questions += [
+            f"the label {marker} may mean a missing value: empty these cells, or name all classes "
+            "with --data.classes"
+            for marker in MISSING_VALUES
+            if marker in labels
+        ]
+    notes = (*rows.table.notes, *map(Undecided, questions))
+    return rows._replace(table=replace(rows.table, notes=notes))
 
 
 def keys_of_split(

@@ -166,6 +166,8 @@ class TrainedModel:
         (None: as in training). `keep` are columns to copy, such as an ID. `dialect` has the
         `separator`, `decimal`, `encoding` or `sheet` of a file that does not show them.
         """
+        if not isinstance(self._functions, Learner):
+            self._functions.check_predicts()
         if self.schema.inputs is None and not self.schema.by_client:
             raise UserError(
                 "the scales of these data are at the sites of the federation: predict with the "

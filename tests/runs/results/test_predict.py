@@ -17,7 +17,7 @@ from sklearn import metrics
 
 import research
 from research import Adam, CSVConfig, Experiment, ImageFolderConfig, MLPConfig, RunConfig
-from research.algorithms import DPSGD, BatchEnsemble, DeepEnsemble, DiLoCo, FedAvg
+from research.algorithms import DPSGD, BatchEnsemble, DeepEnsemble, DiLoCo, FedAvg, FedPer
 from research.data import Natural
 from research.errors import UserError
 from research.run_folder.pages.html_page import content_of
@@ -329,3 +329,9 @@ def test_two_files_of_one_name_keep_their_scores(run, tmp_path):
     assert [json.loads(file.read_text())["examples"] for file in stored] == [30, 20]
     for file in stored:  # other tests share this run
         file.unlink()
+
+
+def test_a_server_without_a_trained_head_predicts_nothing(tmp_path, new):
+    run = trained(tmp_path, steps=1, algorithm=FedPer(clients_per_round=2))
+    with pytest.raises(UserError, match="fedper trains only the clients' own models"):
+        research.load(run).predict(new)

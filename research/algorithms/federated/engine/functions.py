@@ -180,6 +180,13 @@ class FederatedFunctions(Functions):
     def extra_metrics(self, step: int, state: FederatedState) -> dict[str, Any]:
         return self.round.traffic(state.parameters, state.server, step)
 
+    def check_predicts(self) -> None:
+        if not self.algorithm.trains_server_model:
+            raise UserError(
+                f"{option_name(self.algorithm)} trains only the clients' own models, so that of "
+                "the server predicts nothing useful: read the `personal_` metrics of `evaluate RUN`"
+            )
+
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
         return self.lack_of_answers(metrics) or self._many_not_finite(metrics)
 

@@ -428,6 +428,8 @@ class FederatedMethod(Algorithm):
 
     only_averages: ClassVar[bool] = True
     """Whether updates can only be averaged, not combined by other aggregation stages."""
+    trains_server_model: ClassVar[bool] = True
+    """Whether the server's parameters are a whole trained model."""
     has_personal_models: ClassVar[bool] = False
     """Whether each client has its own model (see `personal_model`)."""
     simulates_arrivals: ClassVar[bool] = False
