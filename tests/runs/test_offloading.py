@@ -11,6 +11,7 @@ from research.parallel.layer_stacks.rows import layer_at, with_layer
 from research.parallel.library.choice import machine
 from research.parallel.library.whole_steps import creation
 from research.parallel.rewrites import offload
+from research.runs.preparation.summary import inferred
 from tests.small_devices import report_memory
 
 EXPERIMENT = research.Experiment(
@@ -126,3 +127,8 @@ def test_other_algorithms_are_refused():
     settings = {"sharding.offload": "all", "algorithm": research.algorithms.DiLoCo(replicas=2)}
     with pytest.raises(UserError, match="is for synchronous training, but --algorithm is diloco"):
         EXPERIMENT.replace(settings).check()
+
+
+def test_the_summary_says_what_lies_on_the_host():
+    setup = research.prepare(EXPERIMENT.replace({"sharding.offload": "optimizer"}))
+    assert inferred(setup)["on the host"] == "the optimizer's state"

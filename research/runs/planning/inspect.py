@@ -149,10 +149,11 @@ def _choices(experiment: Experiment, step: Step) -> Choices:
         may_recompute = True
         may_narrow = experiment.compute.dtype is None
         has_own_scan = experiment.compute.scan or not step.single.stack.members
-    is_synchronous = isinstance(experiment.algorithm, Synchronous)
+    # Otherwise, another division of the batch would change the results.
+    may_divide = isinstance(experiment.algorithm, Synchronous) and step.single.sees_whole_batch
     return Choices(
         section=section,
-        rows=math.gcd(*experiment.batch_sizes.parts.values()) if is_synchronous else None,
+        rows=math.gcd(*experiment.batch_sizes.parts.values()) if may_divide else None,
         microbatches=step.microbatches,
         zero=step.single.zero,
         remat=remat,

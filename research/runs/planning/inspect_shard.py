@@ -25,6 +25,7 @@ from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError, in_one_line
 from research.hosts.system.hardware import GPUS, Hardware
 from research.parallel.compiling.collectives import wire_share
+from research.parallel.gradients.planned import ALONE
 from research.parallel.jaxprs.rewriting import warnings_of
 from research.parallel.layer_stacks.find import in_words
 from research.parallel.library.losses.trees import ARRAYS, names_of, restore_static
@@ -178,9 +179,10 @@ def inspect_sharded(
         warnings.append(warning)
 
     rows = _rows_of_batch(sharded, others)
+    sees_whole_batch = all(note.text != ALONE for note in sharded.notes)
     choices = Choices(
         section="compute",
-        rows=rows if sharded.mesh.shape["replica"] == 1 else None,
+        rows=rows if sees_whole_batch and sharded.mesh.shape["replica"] == 1 else None,
         microbatches=sharded._last.microbatches,
         zero=settings.zero,
         remat=sharded._last.remat,

@@ -22,6 +22,7 @@ from research.hosts.group.log import inform, print_summary, warn_of_cost
 from research.learner.findings import findings
 from research.losses import CrossEntropy
 from research.optimizers import SGD, SOAP, Muon, Shampoo, describe_groups
+from research.parallel.rewrites.offload import OFFLOADED
 from research.parallel.spmd.layout import (
     SMALL_SHARE,
     describe_sharding,
@@ -110,6 +111,8 @@ def inferred(run_setup: RunSetup) -> dict[str, str]:
         "sharding": describe_sharding(learner.shards),
         "zero": describe_zero(run_setup),
     }
+    if offload := run_setup.experiment.sharding.offloaded:
+        lines["on the host"] = OFFLOADED[offload]
     data, loss = run_setup.data, learner.loss
     is_ours = isinstance(loss, CrossEntropy) and loss.ignore == data.specification.ignored
     if is_ours and data.tokenizer is not None:  # the loader sets this label, and no file has it

@@ -717,6 +717,8 @@ def test_a_step_can_state_that_batch_norm_sees_each_microbatch(mesh, capsys):
     x, y = new(16, 16), new(16)
     assert_close(step(Normalizing(), x, y), by_hand(Normalizing(), x, y))
     assert "whole batch" not in capsys.readouterr().err
+    # No suggestion may change the microbatches, and with them the statistics.
+    assert research.inspect(step, Normalizing(), x, y).choices.rows is None
 
 
 def test_a_step_limits_its_logits_as_a_run_does():

@@ -538,7 +538,7 @@ def agrees(pair: Pair, plan: StepPlan, hide: Hide) -> bool:
     verdict = compare_with_one_device(pair, model)
     mixing = ""
     if places := [note.place for note in plan.notes if note.text == ALONE]:
-        mixing = f", and from {places[0]} on, {ALONE}: use microbatches=1 to compare"
+        mixing = f", and from {places[0]} on, {ALONE}: check without `independent_examples`"
     if verdict.fault:
         raise RunError(f"on {describe(plan.mesh)}, the {verdict.fault}{mixing}")
     if verdict.doubt:
