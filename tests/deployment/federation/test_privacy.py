@@ -98,7 +98,7 @@ def test_the_ledger_counts_rounds_that_a_crash_repeats(
     sites.crash = -1
     server.serve(folder, None, 1.0)
     assert (run / "privacy.key").read_text() != secret  # repeated rounds have other noise
-    assert "would cross the budget" in capsys.readouterr().out
+    assert "would cross the budget" in capsys.readouterr().err
 
     rounds = len(read_rounds(run))
     receipt = json.loads((folder.path / "receipt.json").read_text())["receipt"]
