@@ -54,9 +54,11 @@ def fitting_loss(
     specification: Specification,
     is_independent: bool | None = None,
     batch_size: int = ROWS,
+    by_microbatch: bool = False,
 ) -> Loss:
     """Returns the loss for the `choice` of a user, who can also write a function. `is_independent`
-    is the user's statement about the examples of a batch, if there is one.
+    is the user's statement about the examples of a batch, if there is one. `by_microbatch` is
+    `Experiment.loss_by_microbatch`.
 
     Raises UserError if the user's model or loss fails, or if they do not fit together.
     """
@@ -69,7 +71,7 @@ def fitting_loss(
         return loss
     module = _module(model, specification)
     if isinstance(loss, FunctionLoss) or not isinstance(loss, Loss):
-        return _function_loss(loss, module, specification, batch_size)
+        return _function_loss(loss, module, specification, batch_size, by_microbatch)
     outputs = _outputs(module, specification, 2, batch_size)
     batch = specification.batch(2)
     if (
@@ -124,6 +126,7 @@ def _function_loss(
     module: nnx.Module,
     specification: Specification,
     batch_size: int,
+    by_microbatch: bool,
 ) -> FunctionLoss:
     """Returns the loss of a user's function, which knows what it needs of a batch."""
     is_stated = isinstance(choice, FunctionLoss)
@@ -147,7 +150,8 @@ def _function_loss(
     if is_trusted and not is_proven_sum(loss, outputs, batch, parameters, max(batch_size, ROWS)):
         # A loss of the 16 hardest examples is a sum for a few rows, but not for a whole batch.
         numbers = sum(leaf.size for leaf in jax.tree.leaves((outputs, batch))) // ROWS
-        if (rows := min(batch_size, MAX_TRIED // numbers)) > ROWS:
+        rows = min(batch_size, MAX_TRIED // numbers)
+        if rows > ROWS and not by_microbatch:
             whole = _outputs(module, specification, rows, batch_size)
             with contextlib.suppress(UserError):  # it may need the rows of a microbatch
                 loss = examined(loss, whole, specification.batch(rows), parameters, is_stated)
@@ -166,7 +170,7 @@ def _function_loss(
             f"the data have `weights`, which cannot be applied to the sums of {loss.name}: give it "
             "a parameter `weights`, and multiply its terms by them"
         )
-    return loss
+    return replace(loss, is_unproven=False) if by_microbatch else loss
 
 
 def _accepts(

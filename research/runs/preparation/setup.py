@@ -261,10 +261,10 @@ def objective_of(experiment: Experiment, model: Any, specification: Specificatio
     chosen, stated = experiment.objective, experiment.independent_examples
     if chosen is None:
         batch_size = max(experiment.batch_sizes.parts.values())
-        loss = fitting_loss(experiment.loss, model, specification, stated, batch_size)
-        if experiment.loss_by_microbatch and not stated and isinstance(loss, FunctionLoss):
-            return replace(loss, is_unproven=False)
-        return loss
+        by_microbatch = experiment.loss_by_microbatch and not stated
+        return fitting_loss(
+            experiment.loss, model, specification, stated, batch_size, by_microbatch
+        )
 
     def fitted(function: ObjectiveFunction) -> FunctionObjective:
         if not isinstance(function, TreeLoss):
