@@ -28,6 +28,8 @@ IN_CI = {"transformer", "diloco", "dc_asgd", "stages", "batch", "pate", "shifted
 
 FORMER_RULES = {name: ["--algorithm.clipping", "after"] for name in ("top_k", "powersgd")}
 FORMER_RULES |= {name: ["--run.accept", "changed-training"] for name in ("scaffold", "on_host")}
+ALL_PASSAGES = {"lstm": ["--run.accept", "leaked-validation"]}  # its validation repeats training
+FORMER_RULES |= ALL_PASSAGES
 COMPARED_STEPS = {"scaffold": 4, "on_host": 4}  # later ones use the corrected server state
 
 CLOSE = {"rel": 1e-4, "abs": 1e-5}  # other programs add float32 numbers in another order
@@ -74,7 +76,8 @@ def assert_same(actual, expected):
 def evaluate_and_repeat(run):
     """Evaluates step 6, and trains again from step 3. Returns the new and the old records."""
     expected = json.loads((run / "evaluation.json").read_text())
-    assert_same(research.evaluate(run), expected)
+    scored = change(ALL_PASSAGES.get(run.name, []), "research evaluate")
+    assert_same(research.evaluate(run, scored), expected)
     logged = read(run / "metrics.jsonl")
     shutil.rmtree(run / "checkpoints" / "6")
     before = contents(run)
@@ -89,6 +92,12 @@ def test_a_run_evaluates_and_continues_as_it_did(copy_of, name):
     records = list(zip(*evaluate_and_repeat(copy_of(name)), strict=True))
     for actual, expected in records[: COMPARED_STEPS.get(name)]:
         assert_same(actual, expected)
+
+
+def test_passages_that_are_left_out_are_no_change_of_the_examples(copy_of):
+    run = copy_of("lstm")
+    stored = json.loads((run / "evaluation.json").read_text())
+    assert 0 < research.evaluate(run)["examples"] < stored["examples"]
 
 
 @pytest.mark.exhaustive

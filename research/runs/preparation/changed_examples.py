@@ -92,7 +92,11 @@ def _passes_check(folder: RunFolder, data: Dataset) -> bool:
 def _has_examples_of(folder: RunFolder, setup: RunSetup, has_old_values: bool) -> bool:
     """Returns whether nothing shows that the same files have become other examples."""
     data, config = setup.data, setup.experiment.data
-    if folder.read("data").get("examples", data.sizes()) != data.sizes():
+    sizes = data.sizes()
+    stored = folder.read("data").get("examples", sizes)
+    # Held-out passages that repeat the training text are left out after the files are read.
+    splits = ["train"] if data.is_decontaminated else list(sizes)
+    if any(stored.get(split) != sizes[split] for split in splits):
         return False
     if not fits_model(folder, data):
         return False
