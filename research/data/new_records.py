@@ -24,6 +24,7 @@ from research.base.configuration import nearest
 from research.data.dataset import LabeledArrays
 from research.data.files.download import local_data
 from research.data.files.file_contents import DAMAGE
+from research.data.files.finder import Undecided
 from research.data.images.folders import iter_images, stated_classes
 from research.data.images.pixels import pixels_of, standardized
 from research.data.readers.read import read_chunks
@@ -208,6 +209,8 @@ class NewRecords:
         renamed = partial(re.sub, r"--data\.(separator|decimal|encoding|sheet)\b", r"--\1")
         try:
             for table in read_chunks(source, options, choose, self.chunk_size):
+                for note in (note for note in table.notes if isinstance(note, Undecided)):
+                    raise UserError(note)
                 self.notes = list(map(renamed, table.notes))
                 yield table
         except UserError as error:

@@ -203,6 +203,7 @@ EXAMINED_TEXTS = 1000
 _INDEX = re.compile(
     r"index|level_0|__index_level_0__|Unnamed: 0|(row|record)?[ _]?(id|no|nr)", re.I
 )
+_CODE = re.compile(r"-?99+(\.9+)?")
 _QUANTITY = re.compile(r"([^\w+-]{1,3}|[A-Z]{3} )?[+-]?\d[\d.,]* ?([^\d\s.,][^\d]{0,9})?")
 
 
@@ -254,14 +255,16 @@ def suspicions(name: str, column: Column, lines: np.ndarray, reading: Reading) -
         )
     elif len(values) >= MIN_ROWS:
         first = [value for value in values[:MIN_ROWS] if low < value < high]
-        if first and OUTLIER * np.ptp(first) >= high - low:
-            return  # a few rows are already far enough apart
         for extreme in (low, high):
+            # A code for missing values may be frequent, and nearer to the others than an outlier.
+            is_code = _CODE.fullmatch(f"{extreme:.6g}")
+            factor = 2 if is_code else OUTLIER
+            if first and factor * np.ptp(first) >= high - low:
+                continue  # a few rows are already far enough apart
             others = values[values != extreme]
-            if len(others) < 0.99 * len(values) - 1:
+            if len(others) < (1 if is_code else 0.99 * len(values) - 1):
                 continue
-            spread = np.ptp(others)
-            if 0 < OUTLIER * spread < high - low:
+            if 0 < factor * np.ptp(others) < high - low:
                 line = lines[np.argmax(column.values == extreme)]
                 yield (
                     f"column `{name}` has {extreme:.15g} in {reading.place} {line}, far from all "

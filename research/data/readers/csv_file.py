@@ -37,6 +37,8 @@ BLOCK = 2**22
 ARROW_BLOCK = 2**19
 """Number of bytes that Arrow converts at once, which fit the cache. Python parses longer rows."""
 EXAMINED_CHARACTERS = 2**20
+FITTING_SHARE = 0.8
+"""Share of the lines inside of quotes that must fit a column. Real rows have missing values too."""
 
 
 class _Record(NamedTuple):
@@ -179,9 +181,9 @@ def _rows(block: str, first: int, text: TextFile, reading: Reading, tabs: int = 
                     'closing ", and write "" for a quote inside of quotes',
                 )
                 continue
-            if done > start + 1 and _has_rows(values, separator):
+            if done > start + 1 and (inside := _rows_inside(values, separator)):
                 cause = f"a value in quotes runs from line {first + start} to {first + done - 1}"
-                if _fits_columns(values, rows[-EXAMINED_ROWS:], separator):
+                if _fits_columns(inside, values, rows[-EXAMINED_ROWS:], separator):
                     fix = "remove stray quotes, or save the table as Parquet if this is one value"
                     reading.problem("rows", first + start, f"{cause} and swallows rows: {fix}")
                 reading.note(f"{cause} and is read as one: if these are rows, check its quotes")
@@ -229,28 +231,33 @@ def _has_stray_quotes(lines: Iterator[str], tabs: int) -> bool:
     return len(values) != tabs + 1
 
 
-def _has_rows(values: list[str], separator: str) -> bool:
-    """Returns whether each line of a row with several lines has the separators of a whole row."""
-    lines = separator.join(values).split("\n")
-    return len(values) > 1 and all(line.count(separator) == len(values) - 1 for line in lines)
+def _rows_inside(values: list[str], separator: str) -> list[list[str]]:
+    """Returns the cells of those lines of a row that have the separators of a whole row, if most
+    of its lines do."""
+    lines = [line.split(separator) for line in separator.join(values).split("\n")]
+    whole = [cells for cells in lines if len(cells) == len(values) > 1]
+    return whole if 2 * len(whole) > len(lines) else []
 
 
-def _fits_columns(values: list[str], earlier: list[_Record], separator: str) -> bool:
-    """Returns whether each line of a row that `_has_rows` has a number or a known value in some
+def _fits_columns(
+    inside: list[list[str]], values: list[str], earlier: list[_Record], separator: str
+) -> bool:
+    """Returns whether nearly all `_rows_inside` of a row have a number or a known value in some
     column, or if its separators are no punctuation. A text such as an address can have the
     separators of rows by chance."""
     has_such_texts = any("\n" in value for row in earlier for value in row.values)
     mark = re.escape(separator)
     is_prose = any(re.search(rf"{mark}\s|\d{mark}\d", value) for value in values if "\n" in value)
-    if not (has_such_texts or is_prose):
+    is_two_of_three = len(inside) == 2 == "".join(values).count("\n")  # one separator would decide
+    if not (has_such_texts or is_prose or is_two_of_three):
         return True
-    lines = [line.split(separator) for line in separator.join(values).split("\n")]
-    for place, cells in enumerate(zip(*lines, strict=True)):
+    for place, cells in enumerate(zip(*inside, strict=True)):
         known = {values[place], *(row.values[place] for row in earlier if row.values[place:])}
         if has_such_texts:  # then only a column of numbers tells
             known = set()
         # A space follows the comma of a sentence, as in `May 5, 2020`.
-        if all(cell[:1].strip() and (cell in known or parse_number(cell)) for cell in cells):
+        fitting = [c for c in cells if c[:1].strip() and (c in known or parse_number(c))]
+        if len(fitting) >= FITTING_SHARE * len(cells):
             return True
     return False
 
@@ -328,7 +335,7 @@ class _Parser:
             return None  # the quotes may be stray ones
         if has_quotes and content.count(b"\n") > len(table):
             breaks, separators = (_occurrences(columns, mark) for mark in ("\n", self._separator))
-            if (breaks * (self._values - 1) == separators)[breaks > 0].any():
+            if (breaks * (self._values - 1) <= 2 * separators)[breaks > 0].any():
                 return None  # a value may have taken whole rows
             lines += np.cumsum(breaks) - breaks
         self._last = [str(c[-1].as_py() or "").strip() for c in columns]

@@ -124,9 +124,10 @@ class Reading:
         raise errors[0]
 
     def note(self, sentence: str) -> None:
-        """Adds a sentence for the user, once."""
+        """Adds a sentence for the user, once. It keeps its class, which may refuse a run."""
         is_full = len(self.notes) >= MAX_NOTES
-        self.notes["there are more notes than these" if is_full else printable(sentence)] = None
+        shown = type(sentence)(printable(sentence))
+        self.notes["there are more notes than these" if is_full else shown] = None
 
     def problem(self, kind: Any, line: int | None, sentence: str, count: int = 1) -> None:
         """Records a mistake in the file. Of each `kind`, the first is shown and all are counted."""

@@ -11,8 +11,10 @@ import numpy as np
 from python_calamine import CalamineError, CalamineWorkbook, SheetTypeEnum, SheetVisibleEnum
 
 from research.base.configuration import nearest
+from research.base.plain_text import listed
 from research.data.files.file_contents import DAMAGE
-from research.data.readers.header import EXAMINED_ROWS, Header, find_header
+from research.data.files.finder import Undecided
+from research.data.readers.header import EXAMINED_ROWS, Header, filled, find_header
 from research.data.readers.interface import Batch, Reading, batch_rows, number_as_text
 from research.data.readers.totals import summary_word
 from research.errors import UserError
@@ -86,11 +88,9 @@ def _find_sheet(workbook: Any, reading: Reading) -> tuple[Header, Rows]:
     names = visible if stated is None else [stated]
     errors = []
     for name in names:
-        sheet = workbook.get_sheet_by_name(name)
-        if sheet.start is None:
+        rows = _filled_rows(workbook, name)
+        if not (first := list(itertools.islice(rows, EXAMINED_ROWS))):
             continue
-        rows = (row for row in enumerate(sheet.iter_rows(), 1) if any(map(_text, row[1])))
-        first = list(itertools.islice(rows, EXAMINED_ROWS))
         reading.name = f"{file} (sheet {name})" if len(names) > 1 else file
         reading.notes.clear()
         try:
@@ -98,11 +98,32 @@ def _find_sheet(workbook: Any, reading: Reading) -> tuple[Header, Rows]:
         except UserError as error:
             errors.append(error)
             continue
-        if len(names) > 1:
+        later = names[names.index(name) + 1 :]
+        if alike := [each for each in later if _has_columns(_filled_rows(workbook, each), header)]:
+            cause = f"the sheets {listed([name, *alike], 10)} of {file} have the same columns"
+            fix = "choose one with --data.sheet, or join them in one sheet"
+            reading.note(Undecided(f"{cause}, but only {name} is read: {fix}"))
+        elif len(names) > 1:
             reading.note(f"of the sheets {', '.join(names)}, only {name} is read: see --data.sheet")
         body = (row for row in first if row[0] > header.line - header.is_row)
         return header, itertools.chain(body, rows)
     raise errors[0] if errors else UserError(f"{file} is empty: give a workbook with a table")
+
+
+def _filled_rows(workbook: CalamineWorkbook, name: str) -> Rows:
+    """Yields the rows of a sheet that are not empty, each with its number."""
+    sheet = workbook.get_sheet_by_name(name)
+    if sheet.start is not None:
+        yield from (row for row in enumerate(sheet.iter_rows(), 1) if any(map(_text, row[1])))
+
+
+def _has_columns(rows: Rows, header: Header) -> bool:
+    """Returns whether a sheet has the chosen columns of another one's `header`."""
+    first = ([*map(_text, row)] for _, row in itertools.islice(rows, EXAMINED_ROWS))
+    if header.is_row:
+        return max(map(filled, first), default=0) == len(header.cells)
+    chosen = {header.cells[place] for place in header.places.values()}
+    return any(chosen.issubset(cells) for cells in first)
 
 
 def _batches(header: Header, rows: Rows, reading: Reading) -> Iterator[Batch]:

@@ -121,6 +121,30 @@ def small_blocks(monkeypatch):
     monkeypatch.setattr(csv_file, "BLOCK", 200)
 
 
+@pytest.mark.parametrize("start", [5, 400])
+@pytest.mark.parametrize("odd", ["7", "7,1,ok,good", "", ",,ok"])
+def test_an_odd_line_does_not_hide_swallowed_rows(tmp_path, start, odd):
+    lines = ["a,b,c", *(f"{number},{number + 1},ok" for number in range(500))]
+    lines[start], lines[start + 20], lines[start + 40] = '1,2,"big', odd, '1,2,6 ft 2"'
+    with pytest.raises(UserError, match=f"line {start + 1} to {start + 41} and swallows rows"):
+        read(tmp_path, "\n".join(lines))
+
+
+def test_code_with_a_few_commas_is_one_value(tmp_path):
+    code = "def f():\n  g(a,b)\n  return"
+    assert values(read(tmp_path, f'text,kind\n"{code}",python\n'))["text"] == [code]
+
+
+@pytest.mark.parametrize(("code", "every"), [(-999, 200), (-999, 20), (-99, 3), (9999.9, 20)])
+def test_a_code_for_missing_values_gets_a_note(tmp_path, code, every):
+    def notes(odd):
+        cells = (odd if row % every == 1 else 35 + row % 50 / 10 for row in range(200))
+        return read(tmp_path, "x,y\n" + "".join(f"{cell},a\n" for cell in cells)).notes
+
+    assert f"`x` has {code} in line 3, far from all others" in "".join(notes(code))
+    assert not notes(41.5)
+
+
 def test_all_problems_are_reported_at_once(tmp_path, small_blocks):
     lines = ["a,b,c", *["1,2,x"] * 500]
     lines[149], lines[249], lines[349], lines[449] = "1,2", "one,2,x", "1,inf,x", "two,2,x"

@@ -11,9 +11,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+import research
 from research.data.readers.read import read_chunks, read_table
 from research.data.readers.table import NumberFormat, ReadOptions
 from research.errors import UserError
+from research.runs import opening
+from research.runs.preparation.wrong_results import check_held_out_copies
 
 COLUMNS = {"rooms": [2, 3, 1], "price": [950.5, 1.125, -3e-7], "city": ["Bonn", "Köln", "Ürzig"]}
 FRAME = pd.DataFrame(COLUMNS, index=[7, 3, 5])
@@ -123,6 +126,29 @@ def test_types_of_parquet(tmp_path):
     }
     with pytest.raises(UserError, match=r"2 problems.*`a` has the type list.*`b` has the type"):
         read_table(path)
+
+
+def test_nothing_guesses_among_sheets_with_the_same_columns(tmp_path, monkeypatch):
+    monkeypatch.setattr(opening, "check_held_out_copies", check_held_out_copies)
+    path, frame = tmp_path / "t.xlsx", pd.DataFrame({"x": np.sin(range(40)), "y": ["a", "b"] * 20})
+
+    def save(**sheets):
+        with pd.ExcelWriter(path) as writer:
+            for name, rows in sheets.items():
+                rows.to_excel(writer, sheet_name=name, index=False)
+
+    experiment = research.Experiment(
+        model=research.LinearConfig(), data=research.CSVConfig(str(path), "y", batch=8)
+    ).replace(steps=1, tensorboard=False)
+    save(test=frame, legend=pd.DataFrame({"column": ["x", "y"], "meaning": ["dose", "class"]}))
+    run = research.train(experiment, directory=tmp_path / "run")
+    save(test=frame, train=frame[:30])
+    with pytest.raises(UserError, match="test, train .* same columns.*--data.sheet"):
+        research.train(experiment, directory=tmp_path / "other")
+    with pytest.raises(UserError, match="test, train .* same columns.* --sheet"):
+        research.load(run).predict(path)
+    assert len(research.load(run).predict(path, sheet="train")["prediction"]) == 30
+    assert len(experiment.data.load().train) == 32  # as a stored run reads it
 
 
 def test_sheets(tmp_path):
