@@ -3,7 +3,6 @@
 import contextlib
 import json
 from dataclasses import dataclass, fields, replace
-from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
@@ -41,7 +40,6 @@ from research.data.tables.examples import (
 from research.data.tables.inference import with_all_options
 from research.data.user_examples import specification_of
 from research.errors import UserError
-from research.hosts.group.log import inform_once
 
 if TYPE_CHECKING:
     from research.models.specification import Specification
@@ -180,23 +178,16 @@ class TableFile(TableSettings):
         return specification_of(example, len(config.classes) or None)
 
     def _shared_schema(self) -> Schema:
-        """Returns the schema that all sites get: the stated one, completed from the table."""
+        """Returns the schema that all sites get. It has only what the user has stated, because
+        the table of a simulation has real records."""
         stated = stated_schema(self)
         if self.scaling == "client" or stated.is_complete:
             return stated
-        if not self.path or not Path(self.path).exists():
-            raise UserError(
-                "--data.scaling all uses the mean of all rows, which no site may see: state the "
-                "scales with --data.schema, give a table of examples as --data.path, or leave "
-                "that empty for a first round of the sites"
-            )
-        inferred = self.load().schema
-        assert inferred is not None
-        inform_once(
-            f"all sites get the scales and categories that were inferred from {self.path}, and can "
-            "read them: --data.schema states others"
+        raise UserError(
+            f"every site could read the means and categories of {self.path or 'all rows'}: state "
+            "them with --data.schema, which `research data CONFIG --to FILE` writes from public or "
+            "invented records, or use --data.path '' for a first round of the sites"
         )
-        return replace(inferred, client_column="")
 
     def _choose_columns(self, names: list[str]) -> list[str]:
         """Returns the names of the columns to read, given those of all columns.
@@ -275,7 +266,7 @@ class CSVConfig(TableFile):
     column_1, column_2 and so on."""
 
     sheet: str | None = None
-    """Sheet of a workbook (None: the first visible one that has the columns)."""
+    """Sheet of a workbook (None: the only visible one that has the columns)."""
 
     def read_options(self, stated: Schema) -> ReadOptions:
         options = super().read_options(stated)

@@ -170,6 +170,12 @@ def test_sites_that_agree_get_the_scale_of_their_pooled_rows(tmp_path):
     assert city == Category("city", ("Bern", "Oslo", "Paris", "Rome"), "agreed")
 
 
+def test_sites_get_nothing_from_the_table_of_a_simulation(tmp_path):
+    config = config_of(patients(), tmp_path / "all.csv")
+    with pytest.raises(UserError, match="every site could read .*all.csv.*--data.schema"):
+        config.of_client("")
+
+
 def test_sites_with_a_stated_schema_have_the_examples_of_their_simulation(tmp_path):
     columns = (Number("age", 60.0, 10.0), Category("city", ("Oslo", "Paris", "Rome")))
     stated = Schema(TableInputs(columns), Classes("ill", ("no", "yes"))).to_text()

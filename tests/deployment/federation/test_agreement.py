@@ -40,7 +40,9 @@ def federation(tables, tmp_path_factory):
 
 def test_everybody_learns_that_inferred_scales_break_the_epsilon_of_sites(tables, tmp_path):
     experiment = private(tables)
-    experiment = replace(experiment, data=replace(experiment.data, scaling="all"))
+    pooled = replace(experiment.data, scaling="all")
+    schema = replace(pooled.load().schema, client_column="")
+    experiment = replace(experiment, data=replace(pooled, schema_text=schema.to_text()))
     federation = Federation(tables, tmp_path / "f", experiment, NAMES[:2])
     agreed = federation.folder("east").experiment()
     reason = "ε does not hold, because values are scaled"

@@ -45,6 +45,7 @@ def federation(tables: Any, tmp_path_factory: pytest.TempPathFactory) -> Path:
         (f"--sites a b {OPEN} --algorithm.clients-per-round 2", "needs 3 sites for its secure"),
         (f"--sites a b c {OPEN} {PRIVATE}", "is not covered by --algorithm.privacy"),
         (f"--sites a b c {OPEN} --run.initialize-from none", "does not know the scales"),
+        ("--sites a b c --data.scaling all", "every site could read the means and categories"),
         (f"--sites a b c {OPEN} --data.inputs", "add --data.inputs"),
         (f"--sites a b c {OPEN} --data.inputs age ill", "which is the target"),
         ("--sites a b c --data.ignore age", "the person, the group or ignored"),
