@@ -39,6 +39,7 @@ from research.data.files.finder import (
     Account,
     Count,
     Named,
+    Undecided,
     describe_roles,
     divides,
     find_splits,
@@ -136,7 +137,10 @@ class TokensConfig:
         corpora = self._open()
         changes = self._later_weights(corpora.splits["train"])
         for corpus in corpora.splits["train"]:
-            _check_ends(corpus, corpora.tokenizer)
+            if _lacks_ends(corpus, corpora.tokenizer):
+                cause = f"the documents in {corpus.place} have no end token between them"
+                fix = "repeat `research tokenize` with the model's name as --tokenizer"
+                corpora.notes.append(Undecided(f"{cause}: {fix}, into a new folder"))
         if self.unit is not None:
             return self._load_units(corpora, self.unit)
         sources = corpora.splits["train"]
@@ -415,16 +419,15 @@ def _end_token(tokenizer: SubwordTokenizer) -> int | None:
     return end
 
 
-def _check_ends(corpus: Tokens, tokenizer: SubwordTokenizer) -> None:
-    """Names a folder whose documents lack the token for their end."""
+def _lacks_ends(corpus: Tokens, tokenizer: SubwordTokenizer) -> bool:
+    """Returns whether the documents of a folder lack the token for their end."""
     if not (corpus.place / DESCRIPTION).exists() or not len(corpus.files[-1]):
-        return
-    end = _end_token(tokenizer)
-    if end is not None and corpus.files[-1][-1] != end:
-        inform_once(
-            f"the documents in {corpus.place} have no end token between them: repeat "
-            "`research tokenize` with the model's name as --tokenizer, into a new folder"
-        )
+        return False
+    ends = None, int(corpus.files[-1][-1])
+    if _end_token(tokenizer) in ends:
+        return False
+    # The --data.tokenizer of a chat model may have another end token than the folder's own.
+    return _end_token(pretrained_tokenizer(str(corpus.place))) not in ends
 
 
 def _name_of(corpus: Tokens) -> str:

@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 
 from research.data.corpus import TokensConfig, tokenize_documents
+from research.data.files.finder import Undecided
 from research.data.texts.conversations import ChatTemplate, to_conversation
 from research.data.texts.text import pretrained_tokenizer
-from research.data.tokenizers.tokenizer import SubwordTokenizer
+from research.data.tokenizers.tokenizer import SubwordTokenizer, write_tokenizer
 from research.models.huggingface import hub
 
 pytestmark = pytest.mark.downloads
@@ -135,16 +136,26 @@ def test_a_very_long_line_has_the_tokens_of_the_whole(tokenizers):
     assert ours.encode(text).tolist() == theirs(text).input_ids
 
 
-def test_documents_of_gpt2_end_with_its_token(tmp_path, capsys):
+def test_documents_of_gpt2_end_with_its_token(tmp_path):
+    def refusals(config):
+        return [note for note in config.load().notes if isinstance(note, Undecided)]
+
     documents, tokenizer = ["one two three"] * 200, pretrained_tokenizer(GPT2)
     tokenize_documents(documents, tmp_path / "new", tokenizer)
     assert (np.fromfile(tmp_path / "new" / "00000.bin", "<u2")[3::4] == 50256).all()
     data = TokensConfig((str(tmp_path / "new"),), context=2).load()
     assert tokenizer.has_tokens_of(data.tokenizer)
-    assert "end token" not in capsys.readouterr().err
+    assert not refusals(TokensConfig((str(tmp_path / "new"),), context=2))
 
     # Version 0.3 knew only the settings in GPT-2's tokenizer_config.json.
     earlier = SubwordTokenizer(tokenizer._tokenizer, json.loads('{"model_max_length": 1024}'))
     tokenize_documents(documents, tmp_path / "old", earlier)
-    TokensConfig((str(tmp_path / "old"),), context=2).load()
-    assert "have no end token between them" in capsys.readouterr().err
+    [refusal] = refusals(TokensConfig((str(tmp_path / "old"),), context=2))
+    assert "have no end token between them" in refusal
+
+    # A chat model has the tokens of its base model, but another end token.
+    chat = SubwordTokenizer(tokenizer._tokenizer, {"eos_token": "!"})
+    (tmp_path / "chat").mkdir()
+    write_tokenizer(chat, tmp_path / "chat")
+    stated = str(tmp_path / "chat")
+    assert not refusals(TokensConfig((str(tmp_path / "new"),), context=2, tokenizer=stated))
