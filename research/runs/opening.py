@@ -114,7 +114,6 @@ from research.runs.preparation.refused_changes import (
     check_same_frozen,
     frozen_checksum,
     has_same_data,
-    with_lost_callback,
     without_lost_callback,
 )
 from research.runs.preparation.saved_experiment import (
@@ -130,6 +129,7 @@ from research.runs.preparation.saved_experiment import (
     saved_experiment,
     take_over,
     with_data,
+    with_lost_callback,
     with_lost_data,
 )
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
@@ -208,7 +208,7 @@ class Opening:
             if not self.only_reads:
                 self._close_if_private(setup)
             return setup
-        setup = new_setup(self.given, prepare)
+        setup = new_setup(without_lost_callback(self.given, 0), prepare)
         if self.config is not None and self.config.name == "config.json":
             _check_repeated_data(setup, RunFolder(self.config.parent))
         parent = parent_of_weights(setup) if is_first() else Parent()
@@ -518,8 +518,10 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
         else:
             fork = fork.resolved(folder)
             step = fork.step if isinstance(fork.step, int) else None
-            saved = saved_experiment(folder, None if step is None else step + 1)
-            changed = changed_by(change, in_directory(saved, None))
+            following = None if step is None else step + 1
+            saved = saved_experiment(folder, following)
+            whole = saved if only_reads else with_lost_callback(saved, folder, following)
+            changed = changed_by(change, in_directory(whole, None))
             check_changed_types(saved, changed)
             if only_reads:
                 report_changes(folder)

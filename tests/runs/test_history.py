@@ -163,6 +163,23 @@ def test_a_callback_never_keeps_a_run_from_loading(tmp_path, capsys):
     assert load(run).model(X).shape == (64, 2)
 
 
+def test_no_run_begins_without_a_callback_of_its_origin(tmp_path, capsys):
+    run = train(replace(experiment_in(tmp_path / "run"), callbacks=(lambda record: None,)))
+    with pytest.raises(UserError, match="a callback cannot be imported"):
+        research.branch(run, steps=5, directory=tmp_path / "branch")
+    with pytest.raises(UserError, match="a callback cannot be imported"):
+        train(load(run).experiment, directory=tmp_path / "copy")
+    again = ["train", str(run / "config.json"), "--run.directory", str(tmp_path / "again")]
+    with pytest.raises(SystemExit, match="2"):
+        main(again)
+    assert "a callback cannot be imported" in capsys.readouterr().err
+    assert [path.name for path in tmp_path.iterdir()] == ["run"]
+    assert main([*again, "--run.accept", "changed-training"]) == 0
+    assert main([*again, "--resume"]) == 0
+    assert load(tmp_path / "again").experiment.callbacks == ()
+    research.branch(run, steps=5, directory=tmp_path / "branch", callbacks=())
+
+
 def test_metrics_become_a_data_frame(trained):
     pandas = pytest.importorskip("pandas")
     assert pandas.DataFrame(load(trained).metrics)["step"].tolist() == [1, 2, 3, 4]

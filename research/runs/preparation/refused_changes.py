@@ -25,7 +25,7 @@ from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.saving.checkpoint_reader import OtherState
 from research.runs.migrations.data_digest import read_with_digest
 from research.runs.pages.run_page import changed_options
-from research.runs.preparation.saved_experiment import lost_fields
+from research.runs.preparation.saved_experiment import lost_callback, lost_fields
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.setting_changes import meaning_of, names_with
 
@@ -67,24 +67,12 @@ def naming_changed_state(saved: Experiment | None, changed: Experiment) -> Itera
         ) from None
 
 
-def lost_callback(record: Json) -> None:
-    """Stands for the callbacks that a resume cannot import, unless the user states others."""
-
-
-def with_lost_callback(saved: Experiment, run: RunFolder) -> Experiment:
-    """Returns the `saved` experiment of a `run`, which shows whether it lacks a callback."""
-    stored = run.read("config").get("callbacks")
-    if not isinstance(stored, list) or len(stored) == len(saved.callbacks):
-        return saved
-    return replace(saved, callbacks=(*saved.callbacks, lost_callback))
-
-
 def without_lost_callback(changed: Experiment, step: int) -> Experiment:
-    """Returns the experiment that continues after `step`, if it has all callbacks or no steps."""
+    """Returns the experiment that trains after `step`, if it has all callbacks or no steps."""
     if lost_callback not in changed.callbacks:
         return changed
     if step < changed.run.steps:
-        fix = "state the callbacks, as in research.resume(run, callbacks=...)"
+        fix = "state the callbacks again, with --callbacks (callbacks=... in Python)"
         refuse_unless_accepted("changed-training", "a callback cannot be imported", fix)
     return replace(changed, callbacks=tuple(x for x in changed.callbacks if x is not lost_callback))
 

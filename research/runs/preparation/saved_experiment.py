@@ -128,7 +128,8 @@ def experiment_in(config: Path) -> Iterator[Experiment]:
         )
     report_retired(folder, max(complete_steps(folder.checkpoints), default=0))
     with own_source(folder, for_training=True):
-        yield with_lost_data(saved_experiment(folder), folder).replace(directory=None)
+        saved = with_lost_callback(saved_experiment(folder), folder)
+        yield with_lost_data(saved, folder).replace(directory=None)
 
 
 def config_at(folder: RunFolder, step: int | None) -> dict[str, Any]:
@@ -145,6 +146,18 @@ def context_at(folder: RunFolder, step: int | None) -> int | None:
     data = config_at(folder, step).get("data", {})
     is_text = data.get("type") in ("TextConfig", "TokensConfig", "ChatConfig")
     return data.get("context") if is_text else None
+
+
+def lost_callback(record: formats.Json) -> None:
+    """Stands for the callbacks of a run that cannot be imported, unless the user states others."""
+
+
+def with_lost_callback(saved: Experiment, run: RunFolder, step: int | None = None) -> Experiment:
+    """Returns the `saved_experiment` of a `run` at `step`, which shows if it lacks a callback."""
+    stored = config_at(run, step).get("callbacks")
+    if not isinstance(stored, list) or len(stored) == len(saved.callbacks):
+        return saved
+    return replace(saved, callbacks=(*saved.callbacks, lost_callback))
 
 
 def _found_callbacks(named: Any, folder: RunFolder) -> tuple[Any, ...]:

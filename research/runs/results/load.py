@@ -32,7 +32,12 @@ from research.run_folder.storage.logs.metrics import Record, read
 from research.runs.loop.probe import Arrays, Probe, has_norms, norms_in
 from research.runs.pages.notebook import run_card
 from research.runs.preparation.restore import LoadedRun
-from research.runs.preparation.saved_experiment import own_source, saved_experiment, stored_schema
+from research.runs.preparation.saved_experiment import (
+    own_source,
+    saved_experiment,
+    stored_schema,
+    with_lost_callback,
+)
 from research.runs.results.predictions import Predictions
 from research.runs.results.trained_model import RecordOptions, TrainedModel
 
@@ -116,11 +121,11 @@ class Run(PosixPath):
     @functools.cached_property
     def experiment(self) -> Experiment:
         """The experiment with all its settings, as they were at the chosen step, if any."""
-        experiment = saved_experiment(self._folder)
-        if self._step is None or not self._folder.earlier_configs():
-            return experiment
-        step = fetch_chosen(self._folder, self._step, experiment.run.keep_best)
-        return saved_experiment(self._folder, step)
+        experiment, step = saved_experiment(self._folder), None
+        if self._step is not None and self._folder.earlier_configs():
+            step = fetch_chosen(self._folder, self._step, experiment.run.keep_best)
+            experiment = saved_experiment(self._folder, step)
+        return with_lost_callback(experiment, self._folder, step)
 
     @property
     def metrics(self) -> "Metrics":
