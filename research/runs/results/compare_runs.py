@@ -286,9 +286,10 @@ def tuned_methods(settings: Sequence[str], groups: Sequence[RunGroup]) -> list[T
     """Returns each method with the values of `settings` that have the best mean `shared_criterion`.
     Warns of each value at the edge of its grid."""
     criterion = shared_criterion(groups)
-    if not any(group.values(criterion.name) for group in groups):
-        inform(
-            f"no run has a {criterion.name}, so each method shows its first values, not its best"
+    if settings and not any(group.values(criterion.name) for group in groups):
+        raise UserError(
+            f"no run has a {criterion.name} by which --best could choose: leave --best out, wait "
+            "for an evaluation, or name the metric of your own loop as `keep_best`"
         )
 
     def rank(group: RunGroup) -> tuple[bool, float]:  # one lucky seed must not hide diverged ones

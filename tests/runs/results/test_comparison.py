@@ -13,7 +13,7 @@ import pytest
 import scipy.stats
 from rich.console import Console
 
-from research import TokensConfig, scaling_laws
+from research import TokensConfig, open_run, scaling_laws
 from research.errors import UserError
 from research.experiment import SGD, Experiment, ImagesConfig, RunConfig
 from research.runs.results.compare_runs import compare_runs, describe, differences, print_runs
@@ -215,6 +215,16 @@ def test_a_study_has_each_method_over_a_setting_and_at_its_best_rate(make_run, c
     assert main(["runs", str(root), "--at=last", "--best=learning-rate"]) == 0
     assert "the last evaluation" in capsys.readouterr().out
     assert "the best evaluation" in compare_runs(root).to_markdown()
+
+
+def test_no_value_is_the_best_without_a_score(tmp_path):
+    for rate in (1, 2):
+        with open_run(tmp_path / f"r{rate}", 1, config={"rate": rate}) as run:
+            weights = run.restore_or(lambda: np.zeros(1, np.float32))
+            for _ in run:
+                run.record(weights, reward=rate)
+    with pytest.raises(UserError, match="no run has a .*loss.* --best"):
+        compare_runs(tmp_path, ["reward"], split="train", best="rate")
 
 
 @pytest.mark.parametrize(("best", "edge"), [(1, "lowest"), (2, ""), (3, "highest")])
