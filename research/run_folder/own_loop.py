@@ -179,7 +179,7 @@ class OwnLoop(RestoredLoop):
             self._claims.end_step()
             return
         on_process_0(partial(self._claims.check_step, self._source(), self._ended_epochs()))
-        if self.step == self._start and self._opening.is_new and not self._claims.training.has_step:
+        if self.step == self._start and not self._claims.training.has_step:
             sees_batches = self._claims.has_calls or self._position
             unseen = "model, loss or rate" if sees_batches else "model, loss, rate or batches"
             log(f"without `research.jit`, a resume of this loop does not verify its {unseen}")

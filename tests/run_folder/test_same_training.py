@@ -238,7 +238,7 @@ def test_a_plain_script_keeps_a_checkpoint_before_an_edit_and_is_no_other_script
     start("renamed.py", "1  # a comment", 1)
     start("renamed.py", "2", 2)
     assert saved(tmp_path / "run") == [2, 3]
-    assert "".join(capsys.readouterr()).count("does not verify its model, loss, rate or batch") == 1
+    assert "".join(capsys.readouterr()).count("does not verify its model, loss, rate or batch") == 3
     with pytest.raises(UserError, match="copy.py is another script than renamed.py"):
         start("copy.py", "3", 3)
 
