@@ -186,7 +186,8 @@ def _rows(block: str, first: int, text: TextFile, reading: Reading, tabs: int = 
                 if _fits_columns(inside, values, rows[-EXAMINED_ROWS:], separator):
                     fix = "remove stray quotes, or save the table as Parquet if this is one value"
                     reading.problem("rows", first + start, f"{cause} and swallows rows: {fix}")
-                reading.note(f"{cause} and is read as one: if these are rows, check its quotes")
+                if len(inside) == done - start:
+                    reading.note(f"{cause} and is read as one: if these are rows, check its quotes")
             as_written = values
             if reading.options.keeps_white_space:
                 as_written = _with_indentation(values, lines[start:done], separator)
@@ -236,6 +237,8 @@ def _rows_inside(values: list[str], separator: str) -> list[list[str]]:
     of its lines do."""
     lines = [line.split(separator) for line in separator.join(values).split("\n")]
     whole = [cells for cells in lines if len(cells) == len(values) > 1]
+    if (len(values), len(lines), len(whole)) == (2, 3, 2):  # one comma in a text would decide
+        return []
     return whole if 2 * len(whole) > len(lines) else []
 
 
@@ -248,8 +251,7 @@ def _fits_columns(
     has_such_texts = any("\n" in value for row in earlier for value in row.values)
     mark = re.escape(separator)
     is_prose = any(re.search(rf"{mark}\s|\d{mark}\d", value) for value in values if "\n" in value)
-    is_two_of_three = len(inside) == 2 == "".join(values).count("\n")  # one separator would decide
-    if not (has_such_texts or is_prose or is_two_of_three):
+    if not (has_such_texts or is_prose):
         return True
     for place, cells in enumerate(zip(*inside, strict=True)):
         known = {values[place], *(row.values[place] for row in earlier if row.values[place:])}
