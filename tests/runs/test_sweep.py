@@ -315,7 +315,7 @@ def test_a_run_is_reused_only_with_its_settings_code_and_data(tmp_path):
         )
 
     (table := tmp_path / "t.csv").write_text(
-        "a,b,y\n" + "".join(f"{i},{i % 7},{'uv'[i % 2]}\n" for i in range(99))
+        "a,b,y\n" + "".join(f"{i / 2},{i % 7},{'uv'[i % 2]}\n" for i in range(99))
     )
     assert sweep([experiment()], tmp_path)[0].state == "finished"
     assert sweep([experiment()], tmp_path)[0].state == "finished"
