@@ -277,3 +277,27 @@ def test_a_config_may_follow_the_job_the_length_and_the_devices():
         "n",
         "warmup_steps",
     ]
+
+
+@pytest.mark.parametrize("rate", ["RATE", "rate", "0.5 * rate", "options.rate", "table['rate']"])
+def test_a_finished_run_notices_another_rate_among_the_arguments(rate, tmp_path):
+    script = f"""
+import types, jax.numpy as jnp, research
+rate, alpha = RATE, ALPHA
+options, table = types.SimpleNamespace(rate=rate, alpha=alpha), dict(rate=rate)
+step = research.jit(lambda w, rate: w - rate * jnp.sin(w))
+with research.open_run({str(tmp_path / "run")!r}, 2, tensorboard=False) as run:
+    weights = run.restore_or(lambda: jnp.ones(4))
+    for _ in run:
+        weights = step(weights, {rate})
+        run.record(weights)
+"""
+
+    def start(rate, alpha):
+        (tmp_path / "train.py").write_text(script.replace("RATE", rate).replace("ALPHA", alpha))
+        runpy.run_path(str(tmp_path / "train.py"))
+
+    start("0.1", "0.7")
+    start("0.1", "0.8")
+    with pytest.raises(UserError, match="0.1.*changed-training"):
+        start("0.2", "0.8")

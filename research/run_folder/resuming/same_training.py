@@ -2,7 +2,8 @@
 
 A checkpoint has digests of the user's files, and a fingerprint of each step of `research.jit`. A
 resume compares the first call of each step. A finished run has no call, so it traces the steps of
-the script again, with arguments like those of the stored call.
+the script again, with arguments like those of the stored call. It also compares the variables from
+which that call took its floats.
 """
 
 import ast
@@ -26,6 +27,7 @@ from research.base.step_calls import TracedStep, live_steps
 from research.base.user_code.modules import is_installed
 from research.hosts.system.jax_internals import is_tracing
 from research.run_folder.resuming.fingerprint import Circumstances, Fingerprint
+from research.run_folder.resuming.loop_floats import LoopFloats
 
 MAX_PROGRAMS = 16
 """Number of fingerprints that a run keeps. Each shape of the batch and each phase has one."""
@@ -86,10 +88,16 @@ class SameTraining:
         self._floats: dict[str, list[float] | None] = dict(saved.get("floats", {}))
         """The floats among each step's arguments, such as a rate (None: they have changed)."""
         self._first_floats: dict[str, list[float]] = {}
+        self._loop: LoopFloats | None = None
+        self._sources: dict[str, dict[str, float]] = {}
+        """The loop's variables from which each step gets these floats."""
 
     def to_json(self) -> Json:
         """Returns what a checkpoint has."""
-        return self._start | {"programs": self._programs[-MAX_PROGRAMS:], "floats": self._floats}
+        programs = self._programs[-MAX_PROGRAMS:]
+        constant = [each for name, each in self._sources.items() if self._floats[name]]
+        sources = {name: value for each in constant for name, value in each.items()}
+        return self._start | {"programs": programs, "floats": self._floats, "sources": sources}
 
     @property
     def has_step(self) -> bool:
@@ -123,6 +131,8 @@ class SameTraining:
             self._plans[id(plan)] = plan
             if program := _program_of(step, call, state):
                 self._unchecked.append(program)
+                if self._loop and (floats := self._floats[step._name]):
+                    self._sources[step._name] = self._loop.of_call(floats)
 
     def follow_floats(self, step: TracedStep, arguments: tuple[Tree, ...], named: Json) -> None:
         """Takes the floats among the arguments of a call."""
@@ -133,6 +143,7 @@ class SameTraining:
 
     def check_script(self) -> None:
         """Raises UserError for another script. One that is only renamed or only edited passes."""
+        self._loop = LoopFloats()
         name, old_name = self._start["script"], self._saved.get("script")
         is_renamed = name and old_name and name != old_name
         if is_renamed and self._start["files"][""] != self._saved["files"][""]:
@@ -162,6 +173,8 @@ class SameTraining:
 
     def check_uncalled(self, state: Tree) -> None:
         """Raises UserError if the script of a finished run defines other steps than it had."""
+        if self._loop and (change := self._loop.first_change(self._saved.get("sources", {}))):
+            refuse_other_training(change)
         if self._old:
             gc.collect()  # a notebook's cell leaves its earlier steps in cycles
         for name, newest in {old.name: old for old in self._old if old.call}.items():
