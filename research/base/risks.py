@@ -13,7 +13,13 @@ from typing import NamedTuple
 from research.base.scoped import Scoped
 from research.errors import UserError
 
-STANDING = ("simulated-privacy", "leaked-validation", "weak-estimates", "uneven-examples")
+STANDING = (
+    "simulated-privacy",
+    "leaked-validation",
+    "weak-estimates",
+    "uneven-examples",
+    "fewer-layers",
+)
 """Risks that follow from a run's settings. Their acceptance stays in these settings."""
 
 EVENTS = ("changed-examples", "changed-training")

@@ -21,6 +21,7 @@ from research.errors import UserError
 from research.hosts.group.log import inform
 from research.hosts.group.processes import to_host
 from research.hosts.system.jax_internals import is_tracing
+from research.models.further_layers import further_layers
 from research.models.huggingface.hub import find_model
 from research.models.huggingface.tensors import FLOATS, WeightFiles
 from research.models.wrapping.building import mesh_of_build
@@ -112,6 +113,12 @@ def _stored_values(
                 f"{tensors[name].dtype}{list(shape)}: use the config of these weights"
             )
     unused = sorted(files.tensors.keys() - used)
+    shapes = {key: stored.shape for key, stored in files.tensors.items()}
+    if further := further_layers(shapes, used, unused):
+        raise UserError(
+            f"{place} has more layers than the module, such as {_some(further)}: use the config of "
+            "these weights, or load the layers that you want with PyTorch"
+        )
     new = [name for name in module.state_dict() if name in tensors and name not in keys]
     matrices = {
         n for n in new if tensors[n].ndim > 1 and isinstance(tensors[n], torch.nn.Parameter)

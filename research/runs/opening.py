@@ -95,7 +95,7 @@ from research.runs.preparation.evaluated import (
     evaluated_digests,
     evaluation_settings,
 )
-from research.runs.preparation.initial_weights import Fit
+from research.runs.preparation.initial_weights import check_initial_layers
 from research.runs.preparation.kernels import choose_kernels, record_kernels
 from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
@@ -434,11 +434,11 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
     _ = setup.training.batches  # raises UserError if the data is too small
     if (place := setup.experiment.run.initialize_from) is not None:
         check_tokenizer(place, setup.data)
-        if (weights := setup.given_weights()) is not None:
-            Fit(setup.experiment, setup.training.functions.single, weights).check_new_layers()
+        learner = setup.training.functions.single
+        check_initial_layers(setup.experiment, learner, setup.given_weights())
         model = setup.experiment.model
         if isinstance(model, ConvertedConfig) and is_hugging_face(place):
-            architecture = model.architecture(setup.training.functions.single.specification)
+            architecture = model.architecture(learner.specification)
             on_process_0(lambda: architecture.compare(find_model(place)))
     check_repeated_examples(setup)
     check_influence(setup)

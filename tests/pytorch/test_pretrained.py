@@ -106,6 +106,13 @@ def test_weights_that_do_not_fit_are_refused(tmp_path):
         model.to_torch(llama(1))
 
 
+def test_files_may_have_a_further_head_but_no_further_layer(tmp_path):
+    llama(2).save_pretrained(tmp_path)
+    with pytest.raises(UserError, match="more layers than the module, such as `model.layers.1"):
+        research.from_torch(on_meta(1), **BATCH, safetensors=tmp_path, check=False)
+    research.from_torch(on_meta(2).model, BATCH["input_ids"], safetensors=tmp_path, check=False)
+
+
 def from_file(path, tensor):
     """Returns the value that a buffer on `meta` gets from a file with this tensor."""
     save_file({"table": tensor}, path)

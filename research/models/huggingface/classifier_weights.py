@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ import numpy as np
 
 from research.errors import UserError
 from research.models.classifiers import ImageClassifierConfig
+from research.models.further_layers import further_layers
 from research.models.huggingface.classifiers import Classifier, read_classifier
 from research.models.huggingface.tensors import SHARD_BYTES, WeightFiles, read_json, write_files
 
@@ -39,6 +40,12 @@ class ClassifierWeights:
     def has(self, path: str) -> bool:
         """Returns whether the files have the parameter with this path."""
         return self._stored(_name_in_file(self._classifier, path)) in self.files.tensors
+
+    def further_layers(self, paths: Iterable[str]) -> list[str]:
+        """Returns the tensors of the layers that a model with these parameters would lose."""
+        shapes = {name: stored.shape for name, stored in self.files.tensors.items()}
+        used = {self._stored(_name_in_file(self._classifier, path)) for path in paths}
+        return further_layers(shapes, used & shapes.keys(), sorted(shapes.keys() - used))
 
     def read(self, path: str, shape: tuple[int, ...]) -> np.ndarray:
         """Returns a parameter in float32. Raises UserError if the files have none of this shape."""

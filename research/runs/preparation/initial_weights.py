@@ -25,6 +25,7 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from research.algorithms import Functions
 from research.base import Tree
 from research.base.plain_text import listed
+from research.base.risks import refuse_unless_accepted
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log
@@ -32,6 +33,7 @@ from research.learner import Learner
 from research.learner.state import as_weights
 from research.models import huggingface
 from research.models.classifiers import ClassifierConfig
+from research.models.further_layers import further_layers
 from research.models.huggingface.classifier_weights import ClassifierWeights, path_of
 from research.models.huggingface.transformer_weights import TransformerWeights
 from research.models.wrapping.lora import ADAPTER_MATRICES
@@ -165,6 +167,11 @@ class Fit:
         self.new = [path for path in self._shapes if path not in self.loaded]
         self.left_out = sorted(weights.shapes.keys() - self.loaded.values())
         self._check_result(weights)
+        # The model may be one part of the weights, such as `member_0` of an ensemble.
+        path, there = map(_plain, next(iter(self.loaded.items())))
+        part = there.removesuffix(path) if there.endswith(path) else ""
+        unused = [name for name in self.left_out if _plain(name).startswith(part)]
+        self.further = further_layers(weights.shapes, self.loaded.values(), unused)
 
     def _match(self, weights: Weights) -> tuple[Weights, dict[str, Match]]:
         """Returns the `weights` under the model's paths, and the match of each array with one."""
@@ -271,6 +278,22 @@ class Fit:
         }
         start: dict[str, jax.Array] = jax.jit(chosen, out_shardings=shardings)()
         return start
+
+
+def check_initial_layers(experiment: Experiment, learner: Learner, weights: Weights | None) -> None:
+    """Raises UserError if the model of a new run has other layers than its initial `weights`
+    (None: those of a ported family)."""
+    further: list[str] = []
+    if weights is not None:
+        fit = Fit(experiment, learner, weights)
+        fit.check_new_layers()
+        further = fit.further
+    elif isinstance(experiment.model, ClassifierConfig):  # `check_form` checks a transformer
+        files = ClassifierWeights(huggingface.find_model(experiment.run.initialize_from or ""))
+        further = files.further_layers(_report_of_hugging_face(experiment, learner).loaded)
+    if further:
+        cause = f"the initial weights have more layers than the model, such as {further[0]}"
+        refuse_unless_accepted("fewer-layers", cause, "use the --model of these weights")
 
 
 def misfit_shapes(there: Mapping[str, Any], here: Mapping[str, Any], names: Iterable[str]) -> str:

@@ -234,9 +234,12 @@ def converted_weights(model: ConvertedConfig, specification: Specification, plac
     """Returns the arrays that `transformers` loads from `place`, under the paths of a converted
     model. They lack a head for other classes."""
     architecture = model.architecture(specification)
-    tensors, unused = architecture.pretrained(huggingface.find_model(place), model.new_head)
+    folder = huggingface.find_model(place)
+    tensors, unused = architecture.pretrained(folder, model.new_head)
     arrays = {f"network.{name}": tensor for name, tensor in tensors.items()}
-    shapes = {name: array.shape for name, array in arrays.items()} | dict.fromkeys(unused, ())
+    shapes = {name: array.shape for name, array in arrays.items()}
+    stored = WeightFiles(folder).tensors
+    shapes |= {f"network.{name}": stored[name].shape if name in stored else () for name in unused}
     return _weights(shapes, lambda name, slices: arrays[name][slices])
 
 

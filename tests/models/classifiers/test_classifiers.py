@@ -243,3 +243,14 @@ def test_a_stated_size_of_images_is_kept(stated, expected):
     data = research.ImageFolderConfig("photos", size=stated)
     experiment = with_data_for_model(Experiment(ImageNetResNetConfig(size=224), data))
     assert experiment.model.size == experiment.data._completed().size == expected
+
+
+def test_a_smaller_classifier_does_not_start_from_the_first_layers(photos, tmp_path):
+    import transformers
+
+    sizes = ENCODER | {"num_hidden_layers": 2, "image_size": 16, "patch_size": 8}
+    saved(transformers.ViTForImageClassification(transformers.ViTConfig(**sizes)), tmp_path / "vit")
+    model = replace(read_classifier(tmp_path / "vit").config, layers=1)
+    experiment = Experiment(model, ImageFolderConfig(path=str(photos), batch=8))
+    with pytest.raises(UserError, match="more layers than the model.*accept fewer-layers"):
+        research.Stepper(experiment, initialize_from=str(tmp_path / "vit"))

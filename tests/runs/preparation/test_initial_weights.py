@@ -196,3 +196,15 @@ def test_a_stated_tokenizer_is_not_replaced_by_another_kind(words, is_replaced, 
     experiment = override(Experiment(), words.split(), "research train")
     tokenizer = with_encoding_of(tmp_path, experiment).data.tokenizer
     assert (tokenizer == str(tmp_path)) == is_replaced
+
+
+def test_weights_with_more_layers_are_not_cut_without_consent(tmp_path):
+    def mlp(*widths, **settings):
+        return EXPERIMENT.replace(model=research.MLPConfig(widths=widths), **settings)
+
+    deep = research.train(mlp(8, 8), steps=1, directory=tmp_path / "deep")
+    weights = research.export(deep, tmp_path / "export") / "weights.safetensors"
+    for place in (deep, weights):
+        with pytest.raises(UserError, match="more layers.*layer_1.*accept fewer-layers"):
+            research.Stepper(mlp(8), initialize_from=str(place))
+    research.Stepper(mlp(8, accept="fewer-layers"), initialize_from=str(weights))
