@@ -176,4 +176,4 @@ class SecureFunctions(PrivateClientFunctions):
     """Functions of a run that goes on after a round with too few clients."""
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
-        return None
+        return self._many_dropped(metrics)

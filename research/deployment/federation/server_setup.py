@@ -6,7 +6,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
+from research.algorithms.federated.engine.example_privacy import ExamplePrivacy, without_count
 from research.algorithms.federated.engine.functions import FederatedTraining, split_client_info
 from research.algorithms.federated.engine.round import ClientResults
 from research.base.configuration import nearest, option_name
@@ -63,7 +63,8 @@ def results_of_site(training: FederatedTraining, site: int = 0) -> ClientResults
     if isinstance(training.algorithm, ExamplePrivacy):  # its state is a secret
         size = sum(leaf.size for leaf in jax.tree.leaves(state.parameters))
         client_states = training.algorithm.secret_of(bytes(KEY_BYTES), site, size)[None]
-    return functions.jit(functions.run_clients).eval_shape(state, info, client_states, data)[0]
+    results, _ = functions.jit(functions.run_clients).eval_shape(state, info, client_states, data)
+    return without_count(results)
 
 
 def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTraining:

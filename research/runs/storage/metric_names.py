@@ -113,6 +113,7 @@ METRICS = {
         "share_clipped": Metric("share", "of the step's examples whose gradient was clipped"),
         "examples_drawn": Metric("examples", "in the batch of this step; keep it secret"),
         "examples_dropped": Metric("examples", "left out so far, since they were not finite"),
+        "examples_not_finite": Metric("examples", "that clients have left out in this round"),
     },
     "Ensembles": {
         "loss_lowest": Metric("nats", "loss of the best member"),

@@ -26,7 +26,12 @@ from research.algorithms.federated.engine.functions import FederatedFunctions, s
 from research.algorithms.federated.engine.method import Client, LocalBatches
 from research.algorithms.federated.engine.round import ClientResults, FederatedState
 from research.algorithms.functions import zeros_of
-from research.algorithms.private.engine.base import budget_of_units, check_separable, releases_of
+from research.algorithms.private.engine.base import (
+    budget_of_units,
+    check_separable,
+    releases_of,
+    why_failed,
+)
 from research.algorithms.private.engine.clipping import ClippedSum, per_example
 from research.algorithms.sensitivity import Clipping
 from research.algorithms.setup import Setup
@@ -38,7 +43,7 @@ from research.communication.collective import DEVICE
 from research.data import IID, Dataset, FederatedDataset, Natural, Quantity
 from research.data.dataset import by_unit
 from research.errors import UserError
-from research.learner import Batch, StepMetrics
+from research.learner import Batch, StepMetrics, Sums
 from research.parallel.spmd.layout import BatchLayout
 from research.privacy import Account, Budget, Event, Groups, SimulationSeed, StepKeys, accounting
 from research.privacy.accounting import Spent
@@ -50,6 +55,8 @@ MICROBATCH = 16
 """Number of examples whose gradients are in memory at once."""
 STEPS, SAMPLING, DROPOUT = 16, 17, 18
 """Purposes of the random numbers of a key. `research.privacy.noise` uses lower ones."""
+NOT_FINITE = "examples_not_finite"
+"""The metric that counts the examples which the clients of a round have dropped."""
 
 
 @dataclass(frozen=True)
@@ -154,7 +161,8 @@ class ExamplePrivacy(FederatedAlgorithm):
             lambda i, total: jax.tree.map(jnp.add, total, clipped(i)),
             zeros_of(clipped, jnp.int32(0)),
         )
-        return total
+        counted = total.metrics.extras.statistics | {NOT_FINITE: total.dropped.astype(jnp.float32)}
+        return total._replace(metrics=_with_statistics(total.metrics, counted))
 
     def prepare_data(self, data: Dataset, seed: int) -> Dataset:
         return super().prepare_data(self.by_unit(data), seed)
@@ -209,10 +217,34 @@ def subkey(key: jax.Array, number: jax.Array | int, purpose: int = STEPS) -> jax
     return blocks(key[:KEY_WORDS], counter, (0, purpose, 0))[:KEY_WORDS, 0]
 
 
+def _with_statistics(sums: Sums, statistics: dict[str, jax.Array]) -> Sums:
+    return sums._replace(extras=sums.extras._replace(statistics=statistics))
+
+
+def without_count(results: ClientResults) -> ClientResults:
+    """Returns `results` without `NOT_FINITE`, which is not in the messages of real sites."""
+    sums = results.sums.metrics
+    others = {name: x for name, x in sums.extras.statistics.items() if name != NOT_FINITE}
+    return results._replace(sums=results.sums._replace(metrics=_with_statistics(sums, others)))
+
+
 class PrivateClientFunctions(FederatedFunctions):
     """Functions that give each client its secret, and count each round in the ledger."""
 
     algorithm: ExamplePrivacy
+    _dropped = 0.0
+    """Number of examples that were not finite in the `_rounds` of this start."""
+    _rounds = 0
+
+    def stop_reason(self, metrics: dict[str, float]) -> str | None:
+        return super().stop_reason(metrics) or self._many_dropped(metrics)
+
+    def _many_dropped(self, metrics: dict[str, float]) -> str | None:
+        self._dropped += metrics.get(NOT_FINITE, 0.0)
+        self._rounds += 1
+        q, (clients, cohort, _) = self.algorithm.sampling_probability, self.population
+        expected = q * (self.round.examples or 0) * cohort / clients
+        return why_failed(self._dropped, self._rounds * self.algorithm.steps_per_round, expected, q)
 
     def _compile(self) -> None:
         check_separable(self.single)
@@ -245,7 +277,8 @@ class PrivateClientFunctions(FederatedFunctions):
     def _step(self, state: FederatedState, batch: Batch) -> tuple[FederatedState, StepMetrics]:
         info, secrets, examples = self._clients_of(state, batch)
         results, _ = self.run_clients(state, info, secrets, examples)
-        return self.run_server(state, info, results)
+        after, metrics = self.run_server(state, info, results)
+        return after, metrics | {NOT_FINITE: results.sums.metrics.extras.statistics[NOT_FINITE]}
 
     def _clients_of(self, state: FederatedState, batch: Batch) -> tuple[Batch, Tree, Batch]:
         info, examples = split_client_info(batch)

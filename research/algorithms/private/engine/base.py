@@ -158,15 +158,9 @@ class PrivateGradient:
         return Grid.finest(size, summands, self.noise_multiplier), counts
 
     def why_failed(self, dropped: float, steps: float) -> str | None:
-        """Returns a sentence if so many `steps` have dropped more than 1 % of their examples. The
-        limit is far above the q·steps draws of one example. ε would not cover a count in it."""
-        of_one = self.mechanism.event.sampling_probability
-        if dropped <= steps * max(0.01 * self.mechanism.expected, 2 * of_one) + 20:
-            return None
-        return (
-            "the gradients of many examples are not finite, so the model does not learn from them: "
-            "look for NaN in the data, or for a square root or a logarithm of 0 in the loss"
-        )
+        """Returns a sentence if so many `steps` have dropped too many of their examples."""
+        mechanism = self.mechanism
+        return why_failed(dropped, steps, mechanism.expected, mechanism.event.sampling_probability)
 
     def _stated_bounds(self) -> np.ndarray:
         return self.groups.bounds(self.mechanism.clip_norm)
@@ -436,6 +430,17 @@ class PrivateFunctions(PrivateGradient, Functions):
 
         jax.eval_shape(examine, single.frozen.abstract)
         return reasons[0]
+
+
+def why_failed(dropped: float, steps: float, expected: float, q: float) -> str | None:
+    """Returns a sentence if so many `steps` have dropped more than 1 % of their `expected` batches.
+    The limit is far above the q·steps draws of one example. ε would not cover a count in it."""
+    if dropped <= steps * max(0.01 * expected, 2 * q) + 20:
+        return None
+    return (
+        "the gradients of many examples are not finite, so the model does not learn from them: "
+        "look for NaN in the data, or for a square root or a logarithm of 0 in the loss"
+    )
 
 
 def check_separable(single: Learner) -> None:

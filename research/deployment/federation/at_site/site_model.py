@@ -19,7 +19,7 @@ import numpy as np
 
 from research.aggregation import Clip
 from research.algorithms.federated.engine.base import FederatedAlgorithm
-from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
+from research.algorithms.federated.engine.example_privacy import ExamplePrivacy, without_count
 from research.algorithms.federated.engine.functions import (
     FederatedFunctions,
     FederatedTraining,
@@ -289,6 +289,6 @@ class PrivateSiteModel(SiteModel):
             key = SimulatedKeys(algorithm.seed).at(int(state.step), NOISE)
         size = sum(leaf.size for leaf in jax.tree.leaves(state.parameters))
         secret = algorithm.secret_of(key, self._number, size)
-        results: ClientResults = self._run(state, info, secret[None], examples)[0]
+        results = without_count(self._run(state, info, secret[None], examples)[0])
         withheld = jax.tree.map(np.zeros_like, results.sums.metrics)
         return results._replace(sums=results.sums._replace(metrics=withheld)), ()
