@@ -142,6 +142,12 @@ def hold_arrays(config: object) -> None:
     _held.update({each.digest: each for each in _small_arrays(config) if not each._is_stored})
 
 
+def hold_transform(config: object) -> None:
+    """Keeps a lambda that `predict` needs, also after the program has dropped the config."""
+    if isinstance(transform := getattr(config, "evaluation_transform", None), InMemory):
+        _held[transform.digest] = transform
+
+
 def _small_arrays(config: Any) -> list[InMemory]:
     values = (getattr(config, field.name) for field in fields(config))
     return [value for value in values if isinstance(value, InMemory) and value.is_kept]
@@ -244,8 +250,9 @@ class ArraysConfig:
     """Weight of each class in the training loss. balanced: all classes count equally."""
 
     persons: InMemory | Any = field(default=None, kw_only=True)
-    """Name or number of the person of each training example. All examples of a person are in one
-    split, and are the unit of privacy."""
+    """Name or number of the person of each training example. All examples of a person are the unit
+    of privacy, and a held-out share takes whole persons. Your own `validation` has no names, so
+    give it the examples of other persons."""
 
     schema_text: str = field(default="", kw_only=True, repr=False, metadata=declare(SCHEMA))
     """The split and the estimated classes of a private run, which sets this itself."""
@@ -257,7 +264,8 @@ class ArraysConfig:
     evaluation_transform: InMemory | Any = field(
         default=None, kw_only=True, metadata=declare(TRAINING)
     )
-    """Such a function for validation and test examples. Its generator depends only on the index."""
+    """Such a function for validation and test examples, and for the records of `predict`. Its
+    generator depends only on the index."""
 
     inputs: tuple[str, ...] = field(default=(), kw_only=True, metadata=declare(ENCODING))
     """Columns that are the inputs, such as those of a Hugging Face data set (empty: all others)."""
@@ -340,6 +348,24 @@ class ArraysConfig:
     def _preparation(self) -> Preparation:
         transforms = value_of(self.transform), value_of(self.evaluation_transform)
         return Preparation(*transforms, self.inputs, self.target)
+
+
+def preparation_of_records(config: object) -> Preparation | None:
+    """Returns the steps that new records need, if held-out examples get a transform.
+
+    Raises UserError if this process does not have that function.
+    """
+    if not isinstance(config, ArraysConfig) or config.evaluation_transform is None:
+        return None
+    try:
+        return Preparation(
+            None, value_of(config.evaluation_transform), config.inputs, config.target
+        )
+    except UserError:
+        raise UserError(
+            "new records need the `evaluation_transform` of this run, which only the program that "
+            "started it had: transform them yourself, and call `research.load(RUN).model(inputs)`"
+        ) from None
 
 
 def refuse_stream(config: Any) -> None:

@@ -11,15 +11,17 @@ import os
 import re
 import zipfile
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.lib import format as npy
 
+from research.base import Tree
 from research.base.configuration import nearest
 from research.data.dataset import LabeledArrays
 from research.data.files.download import local_data
@@ -56,8 +58,17 @@ from research.data.schema.record import (
     TextInputs,
     Values,
 )
-from research.data.source import map_arrays
-from research.data.user_examples import count, describe, leaves, to_device_types
+from research.data.source import Example, map_arrays
+from research.data.user_examples import (
+    Preparation,
+    checked_example,
+    count,
+    describe,
+    leaves,
+    stacked,
+    to_device_types,
+    to_example,
+)
 from research.errors import UserError
 
 if TYPE_CHECKING:
@@ -97,6 +108,8 @@ class NewRecords:
     options: ReadOptions = field(default_factory=ReadOptions)
     """Separator, encoding and so on, for a file that does not show them."""
     with_targets: bool = False
+    preparation: Preparation | None = None
+    """The transform and the columns of held-out examples, if these have a transform."""
     notes: list[str] = field(default_factory=list)
     """Sentences about all that was replaced or left out. They are complete after the last chunk."""
 
@@ -363,8 +376,62 @@ def _classes_of_files(
 
 def array_chunks(records: "NewRecords", source: Any, inputs: ArrayInputs) -> Iterator[Chunk]:
     """Yields the records of arrays, or of a .npy or .npz file."""
-    for part in array_parts(source) if isinstance(source, Path) else [source]:
+    parts = array_parts(source) if isinstance(source, Path) else iter([source])
+    if records.preparation is not None:
+        parts = _transformed(records, records.preparation, parts)
+    for part in parts:
         yield from _given_arrays(records, part, inputs)
+
+
+def _transformed(records: NewRecords, steps: Preparation, parts: Iterator[Tree]) -> Iterator[Tree]:
+    """Yields the arrays of all records after the transform of held-out examples."""
+    kind = records.specification.example_of("examples").get("targets", {})
+    # A transform takes whole examples, so a prediction gives it zeros for the unknown targets.
+    blank = map_arrays(lambda each: np.zeros(each.shape, each.dtype)[()], kind)
+
+    def prepared(index: int, row: Tree) -> Example:
+        row = row if isinstance(row, Mapping) else {"inputs": row}
+        if not records.with_targets:
+            row = {"targets": blank, **row}
+        elif not {"targets", steps.target} & row.keys():
+            raise UserError("an evaluation needs the records' targets: give (inputs, targets)")
+        errors = []
+        for example in _forms_of(row, steps):
+            try:
+                return checked_example(partial(steps, example, index), f"record {index}")
+            except UserError as error:
+                errors.append(str(error).removesuffix(": correct the code or the data"))
+        raise UserError(
+            f"{'; '.join(dict.fromkeys(errors))}: give records as `evaluation_transform` takes them"
+        )
+
+    rows = enumerate(row for part in parts for row in _rows_of(part))
+    while chunk := list(itertools.islice(rows, records.chunk_size)):
+        indexes = [index for index, _ in chunk]
+        yield stacked([*itertools.starmap(prepared, chunk)], indexes, "the records")
+
+
+def _rows_of(part: Tree) -> Iterable[Tree]:
+    """Returns the single records in a pair or a dict of columns, or in a sequence."""
+    if isinstance(part, tuple):
+        part = to_example(part, "the records", is_batch=True)
+    if not isinstance(part, Mapping):
+        return part
+    if "inputs" in part:  # a file may have further arrays
+        part = {name: part[name] for name in ("inputs", "targets") if name in part}
+    if len({len(column) for _, column in leaves(part)}) > 1:
+        raise UserError(f"{', '.join(part)} differ in length: give each one all records")
+    return (map_arrays(itemgetter(index), part) for index in range(count(dict(part))))
+
+
+def _forms_of(row: Mapping[str, Tree], steps: Preparation) -> list[Tree]:
+    """Returns the forms in which a user may have written an example. The training examples, which
+    would show the right one, may be gone."""
+    example = to_example(row, "a record")
+    inputs, targets = example["inputs"], example.get("targets")
+    columns = inputs if isinstance(inputs, Mapping) else {(*steps.inputs, "inputs")[0]: inputs}
+    flat = {steps.target or "targets": targets, **columns}
+    return [flat] if steps.inputs or steps.target else [(inputs, targets), example, flat]
 
 
 def _given_arrays(records: "NewRecords", source: Any, inputs: ArrayInputs) -> Iterator[Chunk]:

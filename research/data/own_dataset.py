@@ -101,8 +101,8 @@ def own_dataset(
         name: name of the data in the run's summary and in errors.
         clients: the client of each training example.
         classes: number of classes (None: the largest label plus 1).
-        persons: the person of each training example. All examples of a person are in one split,
-            and are the unit of privacy.
+        persons: the person of each training example. A held-out share takes whole persons, and
+            these are the unit of privacy.
         schema: the schema of a private run.
         transform: `transform(example, generator)` changes each training example. The NumPy
             generator is seeded by (seed, epoch, index).

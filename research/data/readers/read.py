@@ -298,8 +298,8 @@ def _tables(source: Any, reading: "Reading") -> Iterator[Table]:
         empty = reading.first_empty if reading.options.keeps_positions else None
         if empty is not None and empty < batch.lines.max():
             raise UserError(
-                f"{reading.name}: all cells of line {empty} are empty, so later results would "
-                "have the wrong position: fill or delete that line"
+                f"{reading.name}: all cells of {reading.place} {empty} are empty, so later results "
+                "would have the wrong position: fill or delete it, or --keep a column of IDs"
             )
         rows += len(batch.lines)
         size += sum(cells.values.get_total_buffer_size() for cells in batch.columns.values())

@@ -129,8 +129,12 @@ def _has_columns(rows: Rows, header: Header) -> bool:
 def _batches(header: Header, rows: Rows, reading: Reading) -> Iterator[Batch]:
     width = len(header.cells)
     last = 0, [""]
+    expected = header.line + (not header.is_row)
     while part := list(itertools.islice(rows, batch_rows(width))):
         for line, row in part:
+            if line != expected and reading.first_empty is None:
+                reading.first_empty = expected
+            expected = line + 1
             if any(map(_text, row[width:])):
                 sentence = f"a value is right of the {width} columns of row {header.line}"
                 reading.problem("width", line, f"{sentence}: name its column, or delete it")

@@ -50,7 +50,7 @@ from research.base.user_code.source import (
     write_source,
 )
 from research.data import DataConfig, Dataset, load_data
-from research.data.arrays import InMemory, hold_arrays, save_arrays
+from research.data.arrays import InMemory, hold_arrays, hold_transform, save_arrays
 from research.data.schema import Schema, TokenInputs
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.data.source import reading
@@ -392,6 +392,7 @@ def _save_weights(experiment: Experiment, folder: RunFolder) -> None:
 
 def _save_data(experiment: Experiment, folder: RunFolder) -> None:
     """Writes the arrays of the data. Of private records, a run has only the digests."""
+    hold_transform(experiment.data)
     if reads_private_data(experiment):
         hold_arrays(experiment.data)
     else:

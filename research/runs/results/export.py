@@ -176,6 +176,7 @@ def export(
     is_free = format == "auto" and not is_named
     experiment = loaded.experiment
     model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
+    model.check_predicts()
     with (
         accepting_in(folder.path, [*experiment.run.accept, *accept]) as met,
         _exporting(destination, folder, f"step {loaded.step}", guarantee, experiment),
@@ -354,6 +355,7 @@ def export_site_model(
     """Writes the final or personal model of a site with its `guarantee`, as `export` does."""
     is_named, problem = function is not None or inputs is not None, None
     _check_options(is_named, only_adapter, format)
+    model.check_predicts()
     earlier_files = _files_in(destination)
     is_free = format == "auto" and not is_named
     tokenizer = site_tokenizer(experiment.data) if isinstance(experiment.data, Texts) else None

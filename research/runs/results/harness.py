@@ -308,6 +308,7 @@ class HarnessModel(Scorer):
         folder = RunFolder.existing(path)
         with own_source(folder), spinner("restoring"):
             loaded = LoadedRun(folder, change, chosen_step(path, step), only_weights=True)
+        loaded.functions.check_predicts()
         super().__init__(
             experiment=loaded.experiment,
             specification=loaded.specification,

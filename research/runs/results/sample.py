@@ -50,6 +50,7 @@ def sample(
     folder = RunFolder.existing(path)
     with spinner("restoring"):
         loaded = LoadedRun(folder, change, step, only_weights=True)
+    loaded.functions.check_predicts()
     tokenizer = _stored_tokenizer(folder)
     prompts = [prompt for prompt in prompts for _ in range(samples)]
     data = loaded.experiment.data

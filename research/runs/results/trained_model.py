@@ -19,6 +19,7 @@ from research.algorithms import Functions
 from research.algorithms.own_loss import TreeModule, Trees
 from research.base import Tree
 from research.base.plain_text import printable
+from research.data.arrays import preparation_of_records
 from research.data.new_records import NewRecords
 from research.data.readers.table import Decimal, ReadOptions
 from research.data.schema import Schema
@@ -78,14 +79,17 @@ class TrainedModel:
         state: Tree,
         step: int,
         schema: Callable[[], Schema] = Schema,
+        data: object = None,
     ):
-        """`schema()` is called when the schema is first needed."""
+        """`schema()` is called when the schema is first needed. `data` is the config of the run's
+        data, whose transform new records get."""
         self.step = step
         """Number of training steps."""
         self._functions = functions
         self._mesh = mesh
         self._state = state
         self._schema = schema
+        self._data = data
         with jax.set_mesh(self._mesh):
             self._parts = num_parts("batch")
 
@@ -99,7 +103,8 @@ class TrainedModel:
     @classmethod
     def of(cls, loaded: LoadedRun, schema: Callable[[], Schema]) -> "TrainedModel":
         """Returns the model of a loaded checkpoint."""
-        return cls(loaded.functions, loaded.mesh, loaded.state, loaded.step, schema)
+        data = loaded.experiment.data
+        return cls(loaded.functions, loaded.mesh, loaded.state, loaded.step, schema, data)
 
     def __call__(self, inputs: Tree) -> Tree:
         """Returns the outputs for `inputs` [examples, ...], such as the logits of classes.
@@ -166,8 +171,7 @@ class TrainedModel:
         (None: as in training). `keep` are columns to copy, such as an ID. `dialect` has the
         `separator`, `decimal`, `encoding` or `sheet` of a file that does not show them.
         """
-        if not isinstance(self._functions, Learner):
-            self._functions.check_predicts()
+        self.check_predicts()
         if self.schema.inputs is None and not self.schema.by_client:
             raise UserError(
                 "the scales of these data are at the sites of the federation: predict with the "
@@ -178,9 +182,15 @@ class TrainedModel:
         columns = (keep,) if isinstance(keep, str) else tuple(keep)
         specification = self._functions.specification
         options = ReadOptions(**dialect)
+        steps = preparation_of_records(self._data)
         return NewRecords(
-            self.schema, specification, client, missing, columns, options, with_targets
+            self.schema, specification, client, missing, columns, options, with_targets, steps
         )
+
+    def check_predicts(self) -> None:
+        """Raises UserError if the algorithm has left a part of this model untrained."""
+        if not isinstance(self._functions, Learner):
+            self._functions.check_predicts()
 
     # What the outputs are -------------------------------------------------------------------------
 

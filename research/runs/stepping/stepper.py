@@ -344,8 +344,9 @@ class Stepper:
         """The model of this step, like `Run.model`."""
         schema: Any = self._setup.data.schema
         functions = self._training.functions
+        data = self._setup.experiment.data
         return TrainedModel(
-            functions, self._setup.mesh, self._run.state, self.steps, lambda: schema
+            functions, self._setup.mesh, self._run.state, self.steps, lambda: schema, data
         )
 
     @property

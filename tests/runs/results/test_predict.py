@@ -1,5 +1,6 @@
 """From raw records to names and units: `predict`, `evaluate` on a new file, and `export`."""
 
+import gc
 import io
 import json
 import subprocess
@@ -335,3 +336,38 @@ def test_a_server_without_a_trained_head_predicts_nothing(tmp_path, new):
     run = trained(tmp_path, steps=1, algorithm=FedPer(clients_per_round=2))
     with pytest.raises(UserError, match="fedper trains only the clients' own models"):
         research.load(run).predict(new)
+    with pytest.raises(UserError, match="fedper trains only the clients' own models"):
+        export(run, tmp_path / "model")
+    assert not (tmp_path / "model").exists()
+
+
+def shrunk(example, generator):
+    inputs, target = example
+    return inputs / 50 - 1, target
+
+
+def test_new_records_get_the_transform_of_held_out_examples(tmp_path):
+    x = np.random.default_rng(0).uniform(0, 100, (60, 3)).astype("float32")
+    y = (x[:, 0] > 50).astype(int)
+    transforms = {"transform": shrunk, "evaluation_transform": lambda *both: shrunk(*both)}
+    data = research.ArraysConfig((x[:40], y[:40]), (x[40:], y[40:]), batch=8, **transforms)
+    experiment = Experiment(model=MLPConfig(widths=(8,)), data=data)
+    run = research.train(experiment, steps=2, directory=tmp_path / "run")
+    del transforms, data, experiment
+    gc.collect()  # the run must hold the lambda
+    expected = special.softmax(run.model(x / 50 - 1), axis=1)
+    np.testing.assert_allclose(run.predict(x).probabilities, expected, rtol=1e-5)  # float32
+    np.savez(tmp_path / "new.npz", inputs=x[40:], targets=y[40:])
+    loss = research.evaluate(run, file=tmp_path / "new.npz")["loss"]
+    assert loss == pytest.approx(research.evaluate(run)["loss"], rel=1e-5)
+
+
+def test_an_empty_row_of_a_workbook_shifts_no_prediction(loaded, tmp_path):
+    rows, path = payments(4, 1).assign(shop="store"), tmp_path / "new.xlsx"
+    for empty in (0, 2):
+        rows.drop(empty).reindex(range(4)).to_excel(path, index=False)
+        with pytest.raises(UserError, match=f"all cells of row {empty + 2} are empty"):
+            loaded.predict(path)
+    assert len(loaded.predict(path, keep="id")["id"]) == 3
+    rows.reindex(range(6)).to_excel(path, index=False, startrow=2)
+    assert len(loaded.predict(path)["prediction"]) == 4

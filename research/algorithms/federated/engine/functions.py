@@ -181,10 +181,13 @@ class FederatedFunctions(Functions):
         return self.round.traffic(state.parameters, state.server, step)
 
     def check_predicts(self) -> None:
-        if not self.algorithm.trains_server_model:
+        algorithm = self.algorithm
+        if algorithm.local_statistics or not algorithm.trains_server_model:
+            setting = " with --algorithm.local-statistics" * algorithm.local_statistics
             raise UserError(
-                f"{option_name(self.algorithm)} trains only the clients' own models, so that of "
-                "the server predicts nothing useful: read the `personal_` metrics of `evaluate RUN`"
+                f"{option_name(algorithm)}{setting} trains only the clients' own models, so that "
+                "of the server predicts nothing useful: read the `personal_` metrics of `evaluate "
+                "RUN`, or add --personal for the folder of a site"
             )
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
