@@ -220,6 +220,11 @@ def embed_tokens(table: nnx.Variable, tokens: jax.Array, dtype: DTypeLike) -> ja
 
     With `--mesh.tensor`, each device looks up the tokens of its own part of the vocabulary.
     """
+    if jnp.issubdtype(tokens.dtype, jnp.floating):
+        raise UserError(
+            f"the inputs are {tokens.dtype}, which are no tokens of a vocabulary: encode your "
+            "texts as integers, or choose another --model"
+        )
     return take_rows(whole(table, dtype), tokens)
 
 
