@@ -231,7 +231,8 @@ def test_a_stream_that_repeats_never_trains_on_held_out_examples(make, options):
 
 
 def test_a_run_counts_the_held_out_examples_that_it_skips(tmp_path):
-    given = experiment(tmp_path, cycle(4), steps=2).replace({"data.validation": 0.1})
+    given = experiment(tmp_path, cycle(4), steps=2)
+    given = given.replace({"data.validation": 0.1, "run.accept": ("leaked-validation",)})
     [held_out] = numbers_in(given.data.load().validation)
     places = [i for i in range(100) if i % 4 != held_out]
     run = research.resume(research.train(given), steps=4)

@@ -79,8 +79,7 @@ def test_a_model_that_needs_groups_of_examples_states_their_size():
     stepper = research.Stepper(experiment_of(Grouped(), loss=loss).replace(settings))
     weights = {"params": jax.device_get(nnx.to_pure_dict(nnx.state(stepper.module, nnx.Param)))}
     batch = jax.device_get(dict(stepper.next_batch()))
-    parts = [jax.tree.map(lambda x, n=n: x[n::2], batch) for n in range(2)]
-    total = sum(loss(InGroups().apply(weights, part["inputs"]), part)[0] for part in parts)
+    total = loss(InGroups().apply(weights, batch["inputs"]), batch)[0]
     three, four = batch["inputs"][:3], batch["inputs"][[0, 1, 2, 0]]
     expected = InGroups().apply(weights, four)[:3]
     np.testing.assert_allclose(forward(stepper.module, three)[0], expected, atol=1e-6)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import research
+from research.data.texts.text import without_copies
 from research.data.tokenizers.tokenizer import (
     ByteTokenizer,
     CharacterTokenizer,
@@ -178,15 +179,15 @@ def test_another_tokenizer_is_refused(exported: tuple[Path, float], tmp_path: Pa
 def test_arrays_of_tokens_are_accepted(exported: tuple[Path, float], tmp_path: Path) -> None:
     """Arrays of tokens have the loss of the same tokens as text."""
     experiment = further(exported[0], tmp_path, steps=0)
-    held_out = experiment.data.load().validation
+    held_out = without_copies(experiment.data.load()).validation
     rows = held_out.rows(np.arange(len(held_out)))
     pair = rows["inputs"], rows["targets"]
-    arrays = research.ArraysConfig(train=pair, validation=pair, batch=8)
+    arrays = research.ArraysConfig(train=pair, validation=pair, batch=4)
     run = train(experiment, data=arrays, directory=str(tmp_path / "arrays"))
     assert evaluate(run)["loss"] == pytest.approx(exported[1], rel=1e-5)  # sums in another order
     for inputs in (pair[0] + 270, pair[0] / 2):  # the vocabulary has 270 tokens
         wrong = research.ArraysConfig(
-            train=(inputs, pair[1]), validation=(inputs, pair[1]), batch=8
+            train=(inputs, pair[1]), validation=(inputs, pair[1]), batch=4
         )
         with pytest.raises(UserError, match="which are no tokens of"):
             train(experiment, data=wrong)

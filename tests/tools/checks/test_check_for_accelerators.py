@@ -195,9 +195,9 @@ def test_a_forced_grouped_kernel_is_refused(topology, reason):
 
 
 def test_a_ring_says_that_it_has_no_flash_attention(capsys):
-    assert "__cudnn$" not in lowered("h100:2", "--mesh.context 2")
-    assert "use --model.context-parallelism all_to_all" in capsys.readouterr().err
-    assert "__cudnn$" in lowered("h100:2", "--mesh.context 2 --model.context-parallelism auto")
+    assert "__cudnn$" not in lowered("h100:2", "--mesh.context 2 --model.context-parallelism ring")
+    assert "use --model.context-parallelism auto" in capsys.readouterr().err
+    assert "__cudnn$" in lowered("h100:2", "--mesh.context 2")
     more_devices_than_heads = "--mesh.context 4 --model.context-parallelism auto --data.context 512"
     assert "__cudnn$" in lowered("h100:4", more_devices_than_heads)
 
