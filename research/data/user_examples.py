@@ -507,22 +507,20 @@ class Preparation:
         )
 
     def rescales(self, example: object) -> bool:
-        """Returns whether all draws have another scale, as for `x / 255 + noise`."""
+        """Returns whether an array has another scale in all draws, as for `x / 255 + noise`."""
 
-        def inputs() -> object:
-            return checked_example(lambda: self(example, 0), "").get("inputs")
+        def arrays() -> dict[str, np.ndarray]:
+            prepared = checked_example(lambda: self(example, 0), "")
+            return {name: array for name, array in leaves(prepared) if name != "weights"}
 
-        plain = inputs()
-        if not isinstance(plain, np.ndarray) or plain.dtype.kind not in "fu" or not plain.std() > 0:
-            return False
         draws = []
         for seed in range(20):
             with reading(seed=seed):
-                draws.append(np.asarray(inputs()))
-        spreads = np.array([draw.std() for draw in draws]) / plain.std()
-        shifts = (np.array([draw.mean() for draw in draws]) - plain.mean()) / plain.std()
-        is_scaled = spreads.min() > OTHER_SCALE or spreads.max() < 1 / OTHER_SCALE
-        return bool(is_scaled or shifts.min() > 1 or shifts.max() < -1)
+                draws.append(arrays())
+        return any(
+            _has_other_scale(np.asarray(plain), [draw[name] for draw in draws])
+            for name, plain in arrays().items()
+        )
 
     def is_preprocessing(self, example: Any) -> bool:
         """Returns whether the transform changes an `example` in the same way each time. It gets no
@@ -535,6 +533,21 @@ class Preparation:
             return False
         is_changed = not are_equal(first, checked_example(lambda: self(example, 0), ""))
         return is_changed and all(are_equal(first, other) for other in others)
+
+
+def _has_other_scale(plain: np.ndarray, draws: list[np.ndarray]) -> bool:
+    """Returns whether all `draws` of a transform differ from the `plain` array in their scale."""
+    if plain.dtype.kind not in "fu":
+        return False
+    if plain.size == 1:  # a single number has no spread, so only a change without noise shows
+        is_fixed = all(np.array_equal(draw, draws[0]) for draw in draws)
+        return is_fixed and not np.allclose(draws[0], plain, equal_nan=True)
+    if not plain.std() > 0:
+        return False
+    spreads = np.array([np.std(draw) for draw in draws]) / plain.std()
+    shifts = (np.array([np.mean(draw) for draw in draws]) - plain.mean()) / plain.std()
+    is_scaled = spreads.min() > OTHER_SCALE or spreads.max() < 1 / OTHER_SCALE
+    return bool(is_scaled or shifts.min() > 1 or shifts.max() < -1)
 
 
 def is_image(value: Any) -> bool:

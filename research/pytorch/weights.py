@@ -120,6 +120,12 @@ def _stored_values(
             "these weights, or load the layers that you want with PyTorch"
         )
     new = [name for name in module.state_dict() if name in tensors and name not in keys]
+    own_shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+    if lacking := further_layers(own_shapes, keys, new):
+        raise UserError(
+            f"{place} has fewer layers than the module, and lacks {_some(lacking)}: use the config "
+            "of these weights, or load the layers that you want with PyTorch"
+        )
     matrices = {
         n for n in new if tensors[n].ndim > 1 and isinstance(tensors[n], torch.nn.Parameter)
     }
@@ -139,6 +145,8 @@ def _stored_values(
                 f"{name} would keep its initial values, although {place} has the weights of its "
                 "layer: save the module's whole `state_dict()`, or load the weights with PyTorch"
             )
+    if not keys:
+        raise UserError(f"{place} has no weight of the module: give the files of this model")
     if new:  # such as the head of a new task
         inform(f"{place} lacks {_some(new)}, so the module keeps its own values there")
     if unused:  # such as the head of the pretraining task

@@ -238,6 +238,20 @@ def test_a_transform_that_is_no_augmentation_must_say_what_held_out_examples_get
         started(research.ArraysConfig((x, y), transform=noisy_and_scaled, batch=8))
 
 
+@pytest.mark.parametrize("scaled", ["a column", "the target", "nothing"])
+def test_a_transform_with_noise_may_scale_no_array(scaled):
+    def transform(pair, generator):
+        inputs = {"a": pair[0]["a"] + generator.normal(0, 0.01, 3), "b": pair[0]["b"]}
+        if scaled == "a column":
+            return inputs | {"a": inputs["a"] / 255}, pair[1]
+        return inputs, pair[1] / 255 if scaled == "the target" else pair[1] + generator.normal()
+
+    x = np.random.default_rng(0).normal(size=(100, 3))
+    data = research.ArraysConfig(({"a": x, "b": -x}, x[:, 0] / 1000), transform=transform, batch=8)
+    is_refused = any("also give it as `evaluation_transform`" in note for note in data.load().notes)
+    assert is_refused == (scaled != "nothing")
+
+
 def test_a_held_out_stream_is_not_cut_without_consent(monkeypatch):
     def data(size):
         def validation():

@@ -157,12 +157,9 @@ def test_batch_norm_leaves_padding_out(build, microbatches, fit):
     algorithm = FedAvg(Natural(), clients_per_round=1)
     run = fit(build, clients, algorithm=algorithm, optimizer=SGD(microbatches=microbatches))
     mean, variance = jax.tree.leaves(run.state.buffers)
-    if microbatches == 1:
-        assert mean == pytest.approx(X[:5].mean(0), abs=1e-6)
-        assert variance == pytest.approx(X[:5].var(0), abs=1e-5)
-    else:  # the last microbatch with an example has set them, and the 3 others nothing
-        assert np.isclose(mean, X[:5], atol=1e-6).all(axis=1).any()
-        assert np.isfinite(jax.tree.leaves(run.parameters)).all()
+    assert mean == pytest.approx(X[:5].mean(0), abs=1e-6)
+    assert variance == pytest.approx(X[:5].var(0), abs=1e-5)
+    assert np.isfinite(jax.tree.leaves(run.parameters)).all()
 
 
 class Attending(nnx.Module):

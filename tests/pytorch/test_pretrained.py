@@ -113,6 +113,14 @@ def test_files_may_have_a_further_head_but_no_further_layer(tmp_path):
     research.from_torch(on_meta(2).model, BATCH["input_ids"], safetensors=tmp_path, check=False)
 
 
+def test_files_must_have_all_layers_of_a_module_with_values(tmp_path):
+    llama(1).save_pretrained(tmp_path)
+    with pytest.raises(UserError, match="fewer layers than the module, and lacks `model.layers.1"):
+        research.from_torch(llama(2), **BATCH, safetensors=tmp_path, check=False)
+    with pytest.raises(UserError, match="has no weight of the module"):
+        research.from_torch(torch.nn.Linear(3, 5), torch.ones(1, 3), safetensors=tmp_path)
+
+
 def from_file(path, tensor):
     """Returns the value that a buffer on `meta` gets from a file with this tensor."""
     save_file({"table": tensor}, path)

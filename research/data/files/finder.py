@@ -25,6 +25,7 @@ from pathlib import Path, PurePosixPath
 from urllib.parse import unquote
 
 from research.base.plain_text import quoted
+from research.base.risks import refuse_unless_accepted
 from research.data.files.file_contents import COMPRESSED, ending, is_hidden, open_bytes
 from research.errors import UserError
 
@@ -126,6 +127,15 @@ class Undecided(Leak):
     """Such a note about a setting that the user must state."""
 
     risk = None
+
+
+def refuse_leaks(notes: Iterable[str]) -> None:
+    """Raises UserError for the first `Leak` among the `notes` that the user has not accepted."""
+    for note in (note for note in notes if isinstance(note, Leak)):
+        if note.risk is None:
+            raise UserError(note)
+        cause, _, fix = note.rpartition(": ")
+        refuse_unless_accepted(note.risk, cause, fix)
 
 
 def count_fields(used: int, others: Mapping[str, str]) -> Count:

@@ -26,6 +26,7 @@ from research.data.files.finder import (
     SPLIT_WORDS,
     Count,
     Found,
+    Undecided,
     find_files,
     no_copy,
     split_of_name,
@@ -147,6 +148,8 @@ def _spreadsheet_records(
     reading = _reading(path, options, iter, whole=False)
     try:
         for table in _tables(path, reading):
+            for note in (note for note in reading.notes if isinstance(note, Undecided)):
+                raise UserError(note)
             columns = [column.texts.values() for column in table.columns.values()]
             for number, *cells in zip(table.lines, *columns, strict=True):
                 row = {name: cell or "" for name, cell in zip(table.columns, cells, strict=True)}

@@ -6,7 +6,7 @@ from research.algorithms.own_batches import check_short_batches
 from research.base.plain_text import listed
 from research.base.risks import refuse_unless_accepted
 from research.data.federated.cohorts import Cohorts
-from research.data.files.finder import Leak
+from research.data.files.finder import Leak, refuse_leaks
 from research.data.overlap import held_out_in_training
 from research.data.schema import Category, Number
 from research.data.streams import Stream
@@ -84,12 +84,8 @@ def check_held_out_copies(setup: RunSetup) -> None:
         return
     # An export repeats the cause, and ε would not cover what a search finds in the examples.
     is_hidden = setup.needs_secret and "leaked-validation" in setup.experiment.run.accept
-    for note in (note for note in data.notes if isinstance(note, Leak)):
-        if note.risk is None:
-            raise UserError(note)
-        if not (is_hidden and note.risk == Leak.risk):
-            cause, _, fix = note.rpartition(": ")
-            refuse_unless_accepted(note.risk, cause, fix)
+    hidden = [n for n in data.notes if is_hidden and isinstance(n, Leak) and n.risk == Leak.risk]
+    refuse_leaks(note for note in data.notes if note not in hidden)
     if is_hidden:
         refuse_unless_accepted("leaked-validation", "training may see held-out examples", "")
         return

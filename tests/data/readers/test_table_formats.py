@@ -151,6 +151,15 @@ def test_nothing_guesses_among_sheets_with_the_same_columns(tmp_path, monkeypatc
     assert len(experiment.data.load().train) == 32  # as a stored run reads it
 
 
+def test_texts_leave_out_no_sheet_with_the_same_columns(tmp_path):
+    with pd.ExcelWriter(tmp_path / "t.xlsx") as writer:
+        for month in ("January", "February"):
+            texts = pd.DataFrame({"text": [f"Day {day} of {month} was cold." for day in range(28)]})
+            texts.to_excel(writer, sheet_name=month, index=False)
+    with pytest.raises(UserError, match="January, February .* same columns.*join them"):
+        research.TextConfig(str(tmp_path / "t.xlsx"), context=4).load()
+
+
 def test_sheets(tmp_path):
     path, workbook = tmp_path / "t.xlsx", openpyxl.Workbook()
     workbook.active.append(["Read me"])

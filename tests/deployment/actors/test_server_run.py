@@ -77,7 +77,7 @@ def test_the_server_leaves_a_folder_that_has_taken_its_path(has_begun, folder, m
 
 def test_a_resume_keeps_the_best_step_saves_by_time_and_stores_its_changes_once(folder):
     resume(folder, checkpoint_minutes=1e-9)
-    assert complete_steps(folder.checkpoints) == [2, 9, 10]
+    assert complete_steps(folder.checkpoints) == [2, 4, 9, 10]  # 4 was its first end
     assert folder.read("config")["run"]["steps"] == 10
     assert [(e["before"], e["config"]["run"]["steps"]) for e in folder.earlier_configs()] == [
         (5, 4)

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pandas as pd
 import pytest
 
 pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
@@ -90,6 +91,16 @@ def test_folders(federation: Path, tables: Any, mistake: Any, tmp_path: Path) ->
         "federate", "join", site, *data
     )
     (site / "certificate.pem").write_bytes(certificate)
+
+
+def test_a_site_leaves_out_no_sheet(federation, tables, mistake, tmp_path):
+    rows = pd.read_csv(tables.files[2])
+    with pd.ExcelWriter(tmp_path / "months.xlsx") as writer:
+        rows[:30].to_excel(writer, sheet_name="January", index=False)
+        rows[30:].to_excel(writer, sheet_name="February", index=False)
+    words = ["--data", tmp_path / "months.xlsx", "--give-up-seconds", "1"]
+    said = mistake("federate", "join", federation / "sites" / "south", *words)
+    assert "only January is read" in said
 
 
 def test_a_folder_has_no_path_and_no_key_of_others(federation: Path, tables: Any) -> None:

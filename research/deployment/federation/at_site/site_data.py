@@ -15,9 +15,11 @@ import numpy as np
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.base.private_folders import write_private
+from research.base.risks import accepting
 from research.data import Dataset, read_rows
 from research.data.dataset import SPLITS
 from research.data.federated.one_site import check_counts, read_site
+from research.data.files.finder import refuse_leaks
 from research.data.schema_report import SHOWS_COUNTS, short_form
 from research.deployment.federation.at_site.columns import differences
 from research.deployment.federation.at_site.policy import Policy, Refusal
@@ -36,6 +38,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform, log
 from research.privacy.keys import KEY_BYTES, derive
+from research.run_folder.storage.risk_records import record_risks
 from research.runs.preparation.saved_experiment import SCHEMA
 
 
@@ -105,6 +108,10 @@ class SiteData:
         with _only_data_can_change():
             data = read_site(self.experiment.data, self._file, self._min_examples)
             self.dataset = self._by_unit(data)
+            is_new = not (self._folder.path / SCHEMA).exists()
+            with accepting([*self.experiment.run.accept, *self._folder.accept]) as met:
+                refuse_leaks(data.notes if is_new else ())
+        record_risks(self._folder.run, met, 0)
         for subject, text in short_form(self.dataset, is_private=self._is_private):
             if subject in ("files", "records", "fields", "dropped", "note"):
                 log(f"{subject}: {text.removesuffix(SHOWS_COUNTS)}")
@@ -114,7 +121,7 @@ class SiteData:
                 inform(f"{self._folder.owner}: {found[name]}")
             self._differing = list(found)
             self._policy.check_columns(self._differing)
-        if not (self._folder.path / SCHEMA).exists():  # the server may refuse other data
+        if is_new:  # the server may refuse other data
             write_schema(self._folder, self.dataset)
         self.violations = self.dataset.privacy_violations("example")
         self.follow(self._policy)
