@@ -149,7 +149,6 @@ class WithStatistics:
     ("form", "pipeline"),
     [
         ("list", {"schedule": "zb-v"}),
-        ("Blocks", {"skip_idle": False}),
         ("scan", {}),
         ("between", {}),
     ],
@@ -157,6 +156,23 @@ class WithStatistics:
 def test_batch_statistics_are_those_of_whole_microbatches_without_stages(form, pipeline):
     place = {"mesh": {"stage": 2, "data": 2}, "pipeline": {"blocks": "layers"} | pipeline}
     assert_same_steps(place, model=WithStatistics(form), independent_examples=True)
+
+
+@RARELY
+def test_a_loop_over_stacked_blocks_on_stages_has_the_statistics_of_a_list():
+    """Without stages, such blocks run in a scan, whose variances are averaged and not pooled."""
+    place = {"mesh": {"stage": 2, "data": 2}, "pipeline": {"blocks": "layers", "skip_idle": False}}
+    stacked, listed = (
+        research.Stepper(BASE, model=WithStatistics(form), independent_examples=True, **each)
+        for form, each in (("Blocks", place), ("list", {}))
+    )
+    for _ in range(2):
+        assert stacked.step()["loss"] == pytest.approx(listed.step()["loss"], rel=RELATIVE)
+    buffers = listed.state.buffers
+    rows = [buffers["layers"][number] for number in range(LAYERS)]
+    expected = buffers | {"layers": jax.tree.map(lambda *each: np.stack(each), *rows)}
+    for got, wanted in zip(*map(jax.tree.leaves, (stacked.state.buffers, expected)), strict=True):
+        np.testing.assert_allclose(got, wanted, rtol=1e-4, atol=1e-5)
 
 
 def assert_same_steps(place, **settings):

@@ -107,6 +107,8 @@ class LayerGraph:
         self.constants: dict[Var, ArrayLike] = {}
         self.rows: dict[Var, Sequence[Var]] = {}
         """The part of each layer in a stacked result of the layers."""
+        self._last_writer: dict[Var, int] = {}
+        """The highest layer that has written into a stack of buffers."""
         self.remat: dict[str, Any] | None = None
         """The options of a `jax.checkpoint` that was around layers."""
 
@@ -210,7 +212,7 @@ class LayerGraph:
         if name in ("slice", "dynamic_slice") and self._unrolls:
             self._follow_read(equation, inputs, outputs[0])
         if name == "dynamic_update_slice" and self._unrolls:
-            self._follow_write(equation, inputs, outputs[0], scope)
+            return [self._follow_write(equation, inputs, outputs[0], scope)]
         return outputs
 
     def _add_call(
@@ -285,17 +287,22 @@ class LayerGraph:
 
     def _follow_write(
         self, equation: JaxprEqn, inputs: list[Var], result: Var, scope: int | None
-    ) -> None:
-        """Notes the row that a layer writes into a stack of buffers."""
+    ) -> Var:
+        """Notes the row that a layer writes into a stack of buffers, and returns the new stack."""
         stack, update, *starts = inputs
         number = self._row_number(equation, stack, update, starts)
         if number is None or scope is None or stack in self.stacks:
-            return
+            return result
         rows = list(self.rows.get(stack, ()))
         if not rows:
             rows = [self._add_row(stack, j) for j in range(len(self.parameters))]
         rows[number] = self._add_row(update, 0, scope)
+        last_writer = self._last_writer.get(stack, -1)
+        if scope <= last_writer:  # in a second call, this layer must not wait for later ones
+            result = self._add_call(lambda *rows: jnp.stack(rows), rows, None)
+        self._last_writer[result] = max(scope, last_writer)
         self.rows[result] = rows
+        return result
 
     def _row_number(
         self, equation: JaxprEqn, stack: Var, part: Var, starts: list[Var]
