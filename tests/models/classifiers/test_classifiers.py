@@ -101,6 +101,8 @@ def test_image_files_get_the_outputs_of_transformers(family, adapter, photos, tm
 def text_model(family, folder):
     import transformers
 
+    torch.manual_seed(0)  # or the outputs of two records can be equal by chance
+
     name = TOKENIZERS.get(family, TOKENIZERS["Bert"])
     tokenizer = transformers.AutoTokenizer.from_pretrained(find_model(name, weights=False))
     sizes = {"dim": 16, "n_layers": 1, "n_heads": 2, "hidden_dim": 24}
