@@ -79,12 +79,12 @@ class Data:
     batch: int
 
     def load(self) -> Any:
-        """Returns the examples. One batch of them is also the validation split."""
+        """Returns the examples. One batch of them, reversed, is the validation split."""
         from research.data import own_dataset
 
         problem = np.load(self.path)
         x, y = problem["inputs"], problem["targets"]
-        validation = x[: self.batch], y[: self.batch]
+        validation = x[: self.batch, ::-1], y[: self.batch]
         return own_dataset((x, y), validation, name="noise", classes=int(y.max()) + 1)
 
 
