@@ -1,5 +1,6 @@
 """A held-out score is one of new examples, and an ordinary table reads as its clean form does."""
 
+import json
 import sys
 from dataclasses import replace
 
@@ -295,6 +296,36 @@ def test_a_label_that_may_be_missing_must_be_stated(tmp_path):
     with pytest.raises(UserError, match="label NA may mean a missing value"):
         started(data)
     started(replace(data, classes=("NA", "no", "yes")))
+
+
+def test_two_spellings_of_a_label_must_be_stated(tmp_path):
+    TABLE.assign(ill=np.resize(["yes", "no", "Yes"], 60)).to_csv(tmp_path / "t.csv", index=False)
+    data = CSVConfig(str(tmp_path / "t.csv"), target="ill", batch=8)
+    with pytest.raises(UserError, match="labels have similar names.*--data.classes"):
+        started(data)
+    started(replace(data, classes=("Yes", "no", "yes")))
+
+
+@pytest.mark.parametrize(
+    ("column", "code", "is_refused"), [("x", -999, True), ("y", 999, True), ("x", 999, False)]
+)
+def test_a_code_for_missing_values_must_be_stated(tmp_path, column, code, is_refused):
+    table = pd.DataFrame(np.random.default_rng(0).uniform(0, 10, (200, 2)), columns=["x", "y"])
+    table.loc[::20, column] = code
+    table.to_csv(tmp_path / "t.csv", index=False)
+    data = CSVConfig(str(tmp_path / "t.csv"), target="y", batch=8)
+    if is_refused:
+        with pytest.raises(UserError, match=f"has {code} in line 2.*--data.missing-values"):
+            started(data)
+        data = replace(data, missing_values=("NA",))
+    started(data)
+
+
+def test_no_list_of_a_split_is_left_out(tmp_path):
+    rows = TABLE[["a", "ill"]].to_dict("records")
+    (tmp_path / "t.json").write_text(json.dumps({"data": rows[:40], "test": rows[40:]}))
+    with pytest.raises(UserError, match="only `data` is read.*call that one `train`"):
+        started(CSVConfig(str(tmp_path / "t.json"), target="ill", batch=8))
 
 
 def test_a_late_field_is_not_left_out_without_consent(tmp_path, monkeypatch):

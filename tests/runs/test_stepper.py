@@ -329,9 +329,9 @@ def test_every_algorithm_can_be_stepped_and_looked_into(name):
         assert np.isfinite(stepper.drift()).all(axis=None)
 
 
-def test_a_stepper_warns_when_its_schedule_has_ended_at_a_rate_of_0(capsys):
+def test_a_stepper_stops_when_its_schedule_has_ended_at_a_rate_of_0():
     experiment = Experiment(research.LinearConfig(), ArraysConfig(train=(X, Y), batch=8))
     stepper = Stepper(experiment, steps=2, optimizer=research.AdamW(warmup_steps=0))
-    for step in (1, 2, 3):
+    assert [stepper.step()["learning_rate"] > 0 for _ in range(3)] == [True, True, False]
+    with pytest.raises(UserError, match="learning rate is 0 after step 2.*more `steps`"):
         stepper.step()
-        assert ("learning rate is 0" in capsys.readouterr().err) == (step == 3)

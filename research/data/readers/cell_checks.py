@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from research.base.plain_text import quoted, similar_names
+from research.data.files.finder import Undecided
 from research.data.readers.columns import (
     MAX_NUMBER,
     MAX_WORDS,
@@ -266,10 +267,13 @@ def suspicions(name: str, column: Column, lines: np.ndarray, reading: Reading) -
                 continue
             if 0 < factor * np.ptp(others) < high - low:
                 line = lines[np.argmax(column.values == extreme)]
-                yield (
+                sentence = (
                     f"column `{name}` has {extreme:.15g} in {reading.place} {line}, far from all "
                     "others, which then look alike: correct it, or add it to --data.missing-values"
                 )
+                # In an input, 999 is as often a cap, or stands for "never".
+                is_open = is_code and options.missing_values == MISSING_VALUES
+                yield Undecided(sentence) if is_open and (extreme < 0 or not is_input) else sentence
 
 
 def _numbers_as_texts(texts: set[str]) -> str | None:

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from research.data.files.file_contents import check_nesting, parse_json
-from research.data.files.finder import SPLIT_WORDS, split_of_name
+from research.data.files.finder import SPLIT_WORDS, Undecided, split_of_name
 from research.data.readers.frames import python_batches
 from research.data.readers.interface import BATCH_ROWS, Batch, Reading, TextFile
 from research.data.readers.table import ONLY_LATE
@@ -133,7 +133,10 @@ def _table_in(value: Any, reading: Reading, is_record: Callable[[Any], bool]) ->
             return [dict(zip(map(str, names), row, strict=True)) for row in data]
     elif len(usual) == 1 and isinstance(value[usual[0]][0], dict | list):
         if len(lists) > 1:
-            reading.note(f"of its {len(lists)} lists, only `{usual[0]}` is read")
+            cause = f"of its {len(lists)} lists, only `{usual[0]}` is read"
+            has_held_out = any(split != "train" for split, _ in parts)
+            fix = "call that one `train`, so that the others are held out"
+            reading.note(Undecided(f"{cause}: {fix}") if has_held_out else cause)
         return value[usual[0]]
     elif is_record(value):
         return [value]

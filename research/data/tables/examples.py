@@ -19,7 +19,7 @@ import numpy as np
 from research.base.configuration import Decay, InnerShare, PositiveInt, nearest
 from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, SCHEMA, TRAINING, declare
 from research.base.paths import FilePath
-from research.base.plain_text import quoted
+from research.base.plain_text import quoted, similar_names
 from research.data.class_weights import ClassWeights
 from research.data.dataset import SPLITS, Dataset, LabeledArrays, NaturalClients, dataset_of_splits
 from research.data.files.finder import Leak, Undecided, split_of_name
@@ -372,6 +372,8 @@ def with_open_questions(rows: Rows, has_inputs: bool) -> Rows:
             for marker in MISSING_VALUES
             if marker in labels
         ]
+        if sentence := similar_names(labels - {None}):
+            questions.append(f"the labels have {sentence}, or name all with --data.classes")
     notes = (*rows.table.notes, *map(Undecided, questions))
     return rows._replace(table=replace(rows.table, notes=notes))
 

@@ -198,7 +198,12 @@ class Stepper:
 
         Raises Diverged, which names the layer, if a metric is not finite. The state then stays.
         """
-        run = self._run
+        run, planned = self._run, self.experiment.run.steps
+        if run.step > planned and self._last.get("learning_rate") == 0:
+            raise UserError(
+                f"the learning rate is 0 after step {planned}, where its schedule ends: to train "
+                "longer, give the Stepper more `steps`"
+            )
         if batch is not None:
             self._check_private("a batch of your own")
             with jax.set_mesh(self._setup.mesh):
@@ -219,14 +224,8 @@ class Stepper:
             self._feed = None
         self._next = None
 
-        config = self.experiment.run
-        if is_recorded(config, run.step):
+        if is_recorded(self.experiment.run, run.step):
             run.records.append(self._last)
-        if run.step == config.steps + 1 and self._last.get("learning_rate") == 0:
-            inform(
-                f"the learning rate is 0 after step {config.steps}, where its schedule ends: "
-                "to train longer, give the Stepper more `steps`"
-            )
         return dict(self._last)
 
     @functools.cached_property
