@@ -509,9 +509,19 @@ class Sequence(RuleBasedStateMachine):
                 config = config_at(folder, step)
                 found = config["optimizer"]["learning_rate"], config["data"]["batch"]
                 assert found == (settings.rate, settings.batch), f"the settings of step {step}"
+            if reads_weights and self._is_newest_damaged():
+                with pytest.raises(UserError, match="is damaged"):
+                    _ = run.model
+                run = research.load(line.place, step=max(line.saved))
             if reads_weights:
                 assert run.model.step == max(line.saved)
                 assert_weights(weights_of(run.model.module), line.states[run.model.step].weights)
+
+    def _is_newest_damaged(self) -> bool:
+        line = self.line
+        later = (step for step in line.unusable if step > max(line.saved))
+        files = (Path(line.place, f"checkpoints/{step}/default/_METADATA") for step in later)
+        return any(file.read_text() == "{}" for file in files)
 
     @contextlib.contextmanager
     def _operation(

@@ -159,7 +159,12 @@ def test_a_loop_names_the_process_whose_loader_is_slow(tmp_path):
     launch = "-m", "research", "launch", "--processes", "2", "--", "python", "train.py"
     environment = os.environ | {"PYTHONPATH": str(PACKAGE.parent), "JAX_NUM_CPU_DEVICES": "1"}
     output = subprocess.check_output(
-        [sys.executable, *launch], cwd=tmp_path, env=environment, text=True, timeout=120
+        [sys.executable, *launch],
+        cwd=tmp_path,
+        env=environment,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=120,
     )
     for name, lines in zip(["jit", "pmap"], output.split("loop with")[-2:], strict=True):
         assert research.load(tmp_path / name).metrics["slowest_process"][-1] == 1

@@ -166,5 +166,6 @@ def test_interleaved_keeps_no_weights_for_a_microbatch() -> None:
     growth = many.memory_analysis().temp_size_in_bytes - few.memory_analysis().temp_size_in_bytes
     assert 0 < growth < weights  # for 8 more ticks
     tokens, ticks = 2 * 4, 2 * 8 + STAGES - 1
-    layer, head = 2 * tokens * 256 * (12 * 256 + 2 * 4), 2 * tokens // STAGES * 256 * 65
+    layer = 2 * tokens * 256 * (12 * 256 + 2 * 4)
+    head = 2 * tokens * 256 * 65  # it is too small for the stages to share it
     assert matrix_flops(parse(many.as_text())) == 3 * ticks * layer + 3 * 8 * head  # no layer twice
