@@ -154,6 +154,16 @@ FIGURES = {
     "axes_mlp_stage": of_stages("ZBVZeroBubble"),
     "axes_unet_stage": of_axis("1F1B", "1f1b"),
     "axes_gpt_stage": of_stages("InterleavedZeroBubble"),
+    "axes_mlp_data_zen5": of_axis("DDP", "data"),
+    "axes_mlp_tensor_zen5": of_axis("DTensor", "tensor"),
+    "axes_mlp_stage_zen5": of_axis("ZBVZeroBubble", "1f1b"),
+    "axes_gpt_stage_zen5": of_axis("InterleavedZeroBubble", "1f1b"),
+    "axes_unet_stage_zen5": of_axis("1F1B", "1f1b"),
+    "nanogpt_cpu_2_threads_zen5": [beside("compiled, memory kept, fused AdamW")],
+    "resnet_step_1_threads_zen5": [
+        f"{times('reigen, JAX 0.12', peer)} {{reigen, JAX 0.12/over {peer}:1/speed}} |"
+        for peer in ("PyTorch, channels last",)
+    ],
     "nanogpt_cpu_1_threads": [beside("eager"), beside("eager, memory kept")],
     "nanogpt_cpu_2_threads": [
         *map(beside, ("eager", "compiled", "compiled, memory kept, fused AdamW")),
