@@ -148,8 +148,9 @@ def _spreadsheet_records(
     reading = _reading(path, options, iter, whole=False)
     try:
         for table in _tables(path, reading):
-            for note in (note for note in reading.notes if isinstance(note, Undecided)):
-                raise UserError(note)
+            undecided = [note for note in reading.notes if isinstance(note, Undecided)]
+            if undecided:
+                raise UserError(undecided[0])
             columns = [column.texts.values() for column in table.columns.values()]
             for number, *cells in zip(table.lines, *columns, strict=True):
                 row = {name: cell or "" for name, cell in zip(table.columns, cells, strict=True)}
