@@ -147,7 +147,7 @@ def _bpe_to_subword(tokenizer: Json) -> Json:
     return tokenizer
 
 
-# Formats 4, 5 and 8 to 12 only add settings and files.
+# Formats 4, 5 and 8 to 13 only add settings and files.
 RUN = Format(
     "run folders",
     (
@@ -156,6 +156,7 @@ RUN = Format(
         _unchanged,
         _config_of_format_5,
         _config_of_format_6,
+        _unchanged,
         _unchanged,
         _unchanged,
         _unchanged,
