@@ -2,7 +2,7 @@
 #
 #   docker build -t research:latest .                        for NVIDIA GPUs; EXTRA=cuda12 for a V100
 #   docker build -t research:latest --build-arg EXTRA=tpu .  for TPUs; EXTRA= for CPUs only
-FROM python:3.12-slim
+FROM python:3.14-slim
 
 ARG EXTRA=cuda13
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore

@@ -27,14 +27,14 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup train test test-oldest test-newest test-installed test-rest test-all lint format lab notebooks docs bench confirm lock clean
+.PHONY: help setup train test test-newest test-installed test-rest test-all lint format lab notebooks docs bench confirm lock clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 setup: $(SETUP) $(EXTRA:%=$(SETUP)-%)  ## install the locked dependencies and `research` into .venv/; EXTRA=cuda13 (cuda12, tpu, compilers, gpu-compiler, torch, ray, federate, lm-eval, remote, sweeps, wandb) adds to it
 
-$(SETUP): pyproject.toml requirements/dev.txt scripts/setup
+$(SETUP): .python-version pyproject.toml requirements/dev.txt scripts/setup
 	@scripts/setup
 	@touch $@
 
@@ -66,11 +66,7 @@ train: $(SETUP)  ## train a small language model on the accelerators, or on a me
 test: $(SETUP)  ## the quick tests: the main laws, for one algorithm of each family
 	$(PYTEST) $(PARALLEL) -m quick $(ARGS)
 
-test-oldest:  ## the quick tests with Python 3.11 and its JAX, in build/oldest/
-	@scripts/setup oldest
-	build/oldest/bin/python -m pytest $(PARALLEL) -m quick $(ARGS)
-
-test-newest:  ## the quick tests with Python 3.12 and the newest allowed versions, whatever the lock says
+test-newest:  ## the quick tests with the newest allowed versions, whatever the lock says
 	@scripts/setup newest
 	build/newest/bin/python -m pytest $(PARALLEL) -m quick $(ARGS)
 
