@@ -15,7 +15,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from importlib.metadata import version
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -35,8 +34,6 @@ os.environ.setdefault("RESEARCH_HEARTBEAT_SECONDS", "10")
 # commands that tests start. The programs are slower, and the partitioner works as usual.
 os.environ.setdefault("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")
 os.environ.setdefault("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
-if version("jaxlib").startswith("0.10."):  # later ones do not know this option
-    os.environ.setdefault("XLA_FLAGS", "--xla_cpu_use_fusion_emitters=false")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # In the background of a script, processes ignore Ctrl-C. The commands that tests start would
     # inherit this, but some tests interrupt them.

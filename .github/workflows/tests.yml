@@ -17,15 +17,11 @@ jobs:
   quick:
     runs-on: ubuntu-latest
     timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12"]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: make lint test test-installed PYTHON=python ARGS=--no-skips
 
   rest:
@@ -37,7 +33,7 @@ jobs:
       matrix:
         part: [1, 2, 3, 4, 5, 6]
     container:
-      image: python:3.12-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged # several hosts are network namespaces
     env:
       FUZZ_EXAMPLES: 60 # as in .ci/run
@@ -57,7 +53,7 @@ jobs:
         part: [1, 2, 3, 4, 5, 6, 7, 8]
     container:
       # DiLoCo's paper trains on Python's own source, so its stored curves need this patch.
-      image: python:3.12.15-bookworm
+      image: python:3.14.8-bookworm
       options: --init --privileged # several hosts are network namespaces
     steps:
       - uses: actions/checkout@v5
@@ -78,7 +74,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           # Three notebooks train on Python's own source, so their numbers depend on its patch.
-          python-version: "3.12.15"
+          python-version: "3.14.8"
       - run: make setup PYTHON=python EXTRA='torch ray federate lm-eval remote gpu-compiler sweeps wandb docs'
       - run: make ${{ matrix.target }}
       - if: matrix.target == 'notebooks'
@@ -92,15 +88,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { python: "3.11", jax: supported }
-          - { python: "3.12", jax: supported }
-          - { python: "3.12", jax: newest }
+        jax: [supported, newest]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: python -m pip install -e .
       - if: matrix.jax == 'newest'
         run: python -m pip install --upgrade jax jaxlib flax
@@ -115,7 +108,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
-      image: python:3.12-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged # several hosts are network namespaces
     env:
       JAX_REMAT3: 1
@@ -139,7 +132,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: python -m pip install -e '.[dev]'
       - run: python -m pip install --upgrade jax jaxlib flax
       - run: python -m pytest -n 2 -m quick

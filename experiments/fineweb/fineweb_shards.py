@@ -193,7 +193,7 @@ def download(data: FineWeb) -> None:
         log(f"shard {number} of {len(paths)}: {path.name}")
         try:
             digest = despite_outages(partial(_fetch, path), "the Hugging Face Hub")
-        except (RunError, UserError):
+        except RunError, UserError:
             raise
         except Exception as error:  # the errors of the HTTP library have no common base
             reason = getattr(error, "strerror", None) or type(error).__name__

@@ -84,5 +84,6 @@ CUDA_TEST = Experiment(
         keep_best=None,
         sample_tokens=0,
         tensorboard=False,
+        accept=("leaked-validation",),  # llm.c's tests have one batch, and hold nothing out
     ),
 )

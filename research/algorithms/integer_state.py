@@ -99,9 +99,9 @@ def find_seeds(loss: Callable[[Tree], jax.Array], trees: Tree) -> Seeds:
 
     values = {leaf.name: leaf.value for leaf in integers}
     program = make_jaxpr(of_integers)(values)
-    constants = zip(program.jaxpr.constvars, program.consts, strict=True)
+    constants = zip(program.constvars, program.consts, strict=True)
     traced = {variable for variable, value in constants if isinstance(value, jax.core.Tracer)}
-    drawn_from = _sources_of_draws(program.jaxpr, sorted(values), traced)
+    drawn_from = _sources_of_draws(program, sorted(values), traced)
     pairs = {name for name in drawn_from if may_be_legacy_key(name, values[name])}
     return Seeds(pairs, drawn_from - pairs)
 

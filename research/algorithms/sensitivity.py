@@ -134,7 +134,7 @@ def _changes(clipping: Clipping, state: State, rows: Batch, clip_norm: jax.Array
     # A loop compiles the model once, and compares each sum with the one before it. No row is -1.
     chosen = np.unique(np.linspace(0, count - 1, EXAMPLES).astype(np.int32))
     trials = [(-1, -1)]
-    for row in chosen:
+    for row in map(int, chosen):
         trials += [(-1, -1), (row, -1), (row, row)]
     zeros = optax.tree.zeros_like(state.parameters, dtype)
     _, distances = jax.lax.scan(next_sum, zeros, jnp.array(trials))

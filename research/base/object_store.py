@@ -191,7 +191,7 @@ class Store:
         first line, except the outages that a job waits for."""
         try:
             return despite_outages(request, self.address)
-        except (RunError, UserError):
+        except RunError, UserError:
             raise
         except Exception as error:
             reason = (str(error).strip() or type(error).__name__).splitlines()[0][:200]

@@ -8,7 +8,7 @@ from weakref import WeakSet
 from research.base import Tree
 
 if TYPE_CHECKING:
-    from jax.extend.core import ClosedJaxpr
+    from jax.extend.core import Jaxpr
     from jax.sharding import Mesh
 
 
@@ -73,7 +73,7 @@ class TracedStep(Protocol):
 class AsWritten(NamedTuple):
     """A step as the user has written it: on one device, and without backward passes."""
 
-    program: "ClosedJaxpr"
+    program: "Jaxpr"
     static: list[bool | int | float | str]
     """The flags, numbers and texts that Python gets as arguments."""
 

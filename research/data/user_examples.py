@@ -529,7 +529,7 @@ class Preparation:
         fixed = replace(self, evaluation_transform=lambda each, _: transform(each, object()))
         try:
             first, *others = (checked_example(lambda: fixed(example, 0), "") for _ in range(20))
-        except (UserError, RunError):
+        except UserError, RunError:
             return False
         is_changed = not are_equal(first, checked_example(lambda: self(example, 0), ""))
         return is_changed and all(are_equal(first, other) for other in others)

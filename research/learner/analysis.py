@@ -122,13 +122,13 @@ class Analysis:
         trace = self.trace(True)
         flat = nnx.traversals.flatten_mapping(trace.inputs.parameters)
         paths = {"/".join(map(str, path)): path for path in flat}
-        counts = scanned_dimensions(trace.program.jaxpr, trace.inputs.parameters)
+        counts = scanned_dimensions(trace.program, trace.inputs.parameters)
         return {paths[name]: count for name, count in counts.items()}
 
     def uses_of_weights(self, zero: int, examples: float) -> dict[Path, Use]:
         """Returns how a microbatch of so many `examples` uses each weight."""
         trace = self.trace(True)
-        jaxpr = trace.program.jaxpr
+        jaxpr = trace.program
         uses = uses_of_inputs(jaxpr, self._mesh, zero, self._rows / examples)
         inputs = trace.as_inputs(jaxpr.invars)
         variables = nnx.traversals.flatten_mapping(inputs.parameters)
@@ -150,7 +150,7 @@ class Analysis:
         # The trace is for one device, on which a model may compute otherwise than with ZeRO.
         with whole_parameters():
             trace = self.traced(step, ROWS)
-        return types_in_use(trace.program.jaxpr, trace.inputs.parameters)
+        return types_in_use(trace.program, trace.inputs.parameters)
 
     def _mixing(self, train: bool) -> Mixing | None:
         module = self.structure.shapes()

@@ -185,7 +185,7 @@ def _unused_mesh_axes(learner: Learner) -> Iterator[str]:
             )
     if learner.mesh.shape["context"] > 1 and not learner.structure.is_model:
         trace = learner.analysis.trace(True)
-        loss = trace.program.jaxpr
+        loss = trace.program
         batch = jax.tree.leaves(trace.as_inputs(loss.invars).batch)
         rows = learner.batch_size or learner.mesh.size
         if warning := warning_of_idle_context(loss, batch, learner.mesh, rows):
@@ -283,7 +283,7 @@ def check_modes(learner: Learner) -> None:
         return
     # Other noise, as in a VAE or a diffusion model, is a part of the loss in both modes.
     evaluation = learner.analysis.trace(False)
-    if place := place_of_noise(evaluation.program.jaxpr, evaluation.layers, only_masks=True):
+    if place := place_of_noise(evaluation.program, evaluation.layers, only_masks=True):
         raise UserError(
             f"{name} draws dropout or another random mask in evaluation (at {place}), which spoils "
             f"its scores: {fix}"

@@ -49,7 +49,7 @@ class Traits(NamedTuple):
 
 def traits_of(trace: Trace) -> Traits:
     """Returns the traits of a traced call."""
-    jaxpr = trace.program.jaxpr
+    jaxpr = trace.program
     layers = trace.layers
     equations = list(equations_of(jaxpr))
     results = [result for equation in equations for result in equation.outvars]
@@ -70,7 +70,7 @@ def traits_of(trace: Trace) -> Traits:
 
 def _written_parameters(trace: Trace) -> tuple[str, ...]:
     """Returns the names of the parameters to which a call assigns another value."""
-    jaxpr = trace.program.jaxpr
+    jaxpr = trace.program
     numbered = trace.as_inputs(range(len(jaxpr.invars)))
     input_numbers = nnx.traversals.flatten_mapping(numbered.parameters)
     input_numbers |= nnx.traversals.flatten_mapping(numbered.frozen)

@@ -250,7 +250,7 @@ class Formulas:
         of_arguments = self._reached([*self.traced.weights, *self.traced.others])
         fixed = of_arguments - self._of_batch - self._random
         equations = [each for each in self.traced.equations if fixed.isdisjoint(each.outvars)]
-        return self.program.jaxpr.replace(eqns=equations, outvars=[*results])
+        return self.program.replace(eqns=equations, outvars=[*results])
 
     def count_of(self, result: int, batch: Tree, others: Tree) -> jax.Array | None:
         """Computes the count of a `result` for these arguments, if it has one."""

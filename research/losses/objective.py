@@ -262,7 +262,7 @@ def traced_objective(
         shapes = jax.tree.map(lambda leaf: leaf.shape, batch)
         with explaining("the objective", function, f" for a batch of {rows} examples {shapes}"):
             trace = trace_of(structure, call, batch | {"weights": weights})
-        return _Trace(trace, count_draws(trace.program.jaxpr), changes[-1], switches, streams)
+        return _Trace(trace, count_draws(trace.program), changes[-1], switches, streams)
 
     def with_streams(train: bool, switches: bool) -> _Trace:
         trace = partial(traced, train, switches)
@@ -283,7 +283,7 @@ def traced_objective(
 
     evaluation, training = in_mode(False), in_mode(True)
     larger = traced(True, training.switches, training.streams, 2 * ROWS)
-    growths = growth_of_results(training.call.program.jaxpr, larger.call.program.jaxpr)
+    growths = growth_of_results(training.call.program, larger.call.program)
     _check_sums(function, training.call.outputs, growths)
     traits = ObjectiveTraits(
         training.call.used().batch["weights"],

@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
+from jax.extend.core import Literal, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.errors import UserError
@@ -114,9 +114,8 @@ def _on_layers(function: Callable[..., Any], trees: Tree, lists: StackedLists) -
 
 def _run(program: Any, arguments: list[Any], done: dict[Any, Any]) -> list[Any]:
     """Returns the results of a closed jaxpr, for arrays and `_Layer`s."""
-    jaxpr = program.jaxpr
     values = dict(
-        zip([*jaxpr.constvars, *jaxpr.invars], [*program.consts, *arguments], strict=True)
+        zip([*program.constvars, *program.invars], [*program.consts, *arguments], strict=True)
     )
 
     def read(x: Any) -> Any:  # equal literals become one object
@@ -127,7 +126,7 @@ def _run(program: Any, arguments: list[Any], done: dict[Any, Any]) -> list[Any]:
             else values[x]
         )
 
-    for each in jaxpr.eqns:
+    for each in program.eqns:
         inputs, name = [*map(read, each.invars)], each.primitive.name
         if name == "jit":
             results = _run(each.params["jaxpr"], inputs, done)
@@ -136,13 +135,13 @@ def _run(program: Any, arguments: list[Any], done: dict[Any, Any]) -> list[Any]:
             results = [_once(name, jax.lax.select_n, [inputs[0], *case], done) for case in cases]
         else:
             own = [Var(variable.aval) for variable in each.invars]
-            alone = jaxpr.replace(
+            alone = program.replace(
                 constvars=[], invars=own, outvars=each.outvars, eqns=[each.replace(invars=own)]
             )
             operation = object() if each.effects else (name, str(each.params))
-            results = _once(operation, jaxpr_as_fun(ClosedJaxpr(alone, [])), inputs, done)
+            results = _once(operation, jaxpr_as_fun(alone), inputs, done)
         values.update(zip(each.outvars, results, strict=True))
-    return [*map(read, jaxpr.outvars)]
+    return [*map(read, program.outvars)]
 
 
 def _once(operation: Any, function: Callable[..., Any], inputs: list[Any], done: Any) -> Any:

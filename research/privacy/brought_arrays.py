@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
+from jax.extend.core import Jaxpr, Literal
 
 from research.base.user_code.closures import Array, values_in_reach
 from research.data.arrays import InMemory
@@ -38,7 +38,7 @@ class Program(NamedTuple):
 
     place: str
     """The name by which a verdict refers to this program."""
-    trace: Callable[[], ClosedJaxpr]
+    trace: Callable[[], Jaxpr]
 
 
 def origins_in_programs(
@@ -100,25 +100,24 @@ def _unknown(name: str) -> Origin:
     return Origin("arrays", name, "unknown", PUBLIC_WEIGHTS)
 
 
-def constants_of(program: Jaxpr | ClosedJaxpr) -> Iterator[Array]:
+def constants_of(program: Jaxpr) -> Iterator[Array]:
     """Yields the constant arrays of a program and of its calls, except for raw random keys."""
-    jaxpr: Jaxpr = getattr(program, "jaxpr", program)
-    values = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False))
-    readers = [equation for equation in jaxpr.eqns if equation.primitive.name != "random_wrap"]
-    for atom in (*jaxpr.outvars, *(atom for equation in readers for atom in equation.invars)):
+    values = dict(zip(program.constvars, program.consts, strict=False))
+    readers = [equation for equation in program.eqns if equation.primitive.name != "random_wrap"]
+    for atom in (*program.outvars, *(atom for equation in readers for atom in equation.invars)):
         if isinstance(atom, Literal):
             if np.ndim(atom.val):
                 yield np.asarray(atom.val)
         elif atom in values:
             value = values.pop(atom)
             yield value if isinstance(value, jax.Array) else np.asarray(value[...])
-    for equation in jaxpr.eqns:
+    for equation in program.eqns:
         for body in jax.tree.leaves(equation.params):
             if hasattr(body, "eqns"):
                 yield from constants_of(body)
 
 
-def _has_callback(program: ClosedJaxpr) -> bool:
+def _has_callback(program: Jaxpr) -> bool:
     """Returns whether a program gets values from Python while it runs."""
     equations = equations_of(program)
     return any("callback" in each.primitive.name and each.outvars for each in equations)

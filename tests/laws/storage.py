@@ -283,7 +283,7 @@ def checkpoints_in(folder: Path) -> dict[int, dict[str, bytes]]:
             try:
                 names = [name for name in store.list().result() if re.search(rb"/[\d.]+$", name)]
                 found[int(file.parent.name)] = {name: store[name] for name in names}
-            except (ValueError, KeyError):
+            except ValueError, KeyError:
                 found[int(file.parent.name)] = {}
     return found
 

@@ -77,9 +77,9 @@ def test_the_other_entry_points_get_the_cache_too(entry, cache, tmp_path):
     assert jax.config.values[CACHE] == str(cache)
 
 
-def test_several_cpu_processes_get_no_cache_in_an_own_loop(cache, monkeypatch):
+def test_several_processes_get_no_cache_in_an_own_loop(cache, monkeypatch):
     monkeypatch.setattr(compilation, "count", lambda: 2)
-    monkeypatch.setattr(compilation, "_needs_equal_fingerprints", lambda: False)  # as in JAX 0.10
+    monkeypatch.setattr(compilation, "_needs_equal_fingerprints", lambda: False)  # as on GPUs
     compilation.prepare_own_loop()
     assert jax.config.values[CACHE] is None
 

@@ -14,8 +14,6 @@ import research
 from research.base.paths import PACKAGE, source_files
 from research.parallel.jaxprs.tracing import NEW_PRIMITIVES
 
-# JAX 0.10 reads the flag for `custom_vjp` when a function is defined, so no context can undo it.
-FLAGS = NEW_PRIMITIVES if jax.__version_info__ >= (0, 12) else ("jax_remat3", "jax_scan3")
 NUMBERS = np.random.default_rng(0)
 X = NUMBERS.normal(size=(8, 16)).astype("float32")
 WEIGHTS = [
@@ -27,7 +25,7 @@ WEIGHTS = jax.tree.map(np.float32, WEIGHTS)
 
 @contextmanager
 def flags(value):
-    before = {name: jax.config.values[name] for name in FLAGS}
+    before = {name: jax.config.values[name] for name in NEW_PRIMITIVES}
     for name in before:
         jax.config.update(name, value)
     try:

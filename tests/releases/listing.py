@@ -2,8 +2,8 @@
 
     cd RELEASE && PYTHONPATH=. python PATH/tests/releases/listing.py
 
-This replaces `last/examples.json` and `last/interface.txt`. Use the oldest Python: with later ones,
-`Run` has a hook of pathlib that the oldest lacks. The interface has one kind of line for each part:
+This replaces `last/examples.json` and `last/interface.txt`. The interface has
+one kind of line for each part:
 
     name research:train (experiment, name='run', prepare=...)
     name research:Experiment.check (self)
@@ -98,7 +98,7 @@ def parameters(value):
     """Returns the parameters as in a definition. Defaults that are no simple values are `...`."""
     try:
         signature = inspect.signature(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""
     if not is_ours(value) or typing.get_origin(value) or getattr(value, "_is_protocol", False):
         return ""

@@ -43,7 +43,6 @@ def cases(names):
 def unpacked(tmp_path_factory):
     folder = tmp_path_factory.mktemp("runs")
     with tarfile.open(RELEASE / "runs.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
         archive.extractall(folder)
     return folder
 

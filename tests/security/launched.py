@@ -29,5 +29,5 @@ def is_running(pid: int) -> bool:
     """Returns whether a process exists and has not ended."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):  # the second one if it ends meanwhile
+    except FileNotFoundError, ProcessLookupError:  # the second one if it ends meanwhile
         return False

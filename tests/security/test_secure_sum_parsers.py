@@ -135,7 +135,7 @@ def test_whatever_a_client_signs_the_server_handles_it(data: st.DataObject, stag
         pass
     try:
         check_rest(game)
-    except (Refused, AssertionError):  # a client may add any values
+    except Refused, AssertionError:  # a client may add any values
         hypothesis.event("another sum, or none")
     assert not game.server.cheaters.keys() - {2}
 

@@ -216,7 +216,7 @@ def proven_secret(proof: SecretProof, prover: bytes, other: bytes, context: byte
             crypto_core_ed25519_sub(_multiply(response), _multiply(challenge, public)),
             crypto_core_ed25519_sub(_multiply(response, base), _multiply(challenge, proof.secret)),
         )
-    except (CryptoError, ValueError):  # a point outside of the group
+    except CryptoError, ValueError:  # a point outside of the group
         return None
     if _challenge(context, public, base, proof.secret, *commitments) != proof.challenge:
         return None

@@ -55,7 +55,7 @@ def verify(identity: bytes, signature: bytes, message: bytes) -> bool:
     """Returns whether the owner of the public key `identity` signed `message`."""
     try:
         Ed25519PublicKey.from_public_bytes(identity).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -22,7 +22,7 @@ Array = jax.Array | np.ndarray | np.generic
 
 FORM = "shape", "ndim", "dtype"
 """The attributes of an array that tell nothing about its values."""
-_READS = "LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"
+_READS = "LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_FROM_DICT_OR_DEREF"
 
 
 def values_in_reach(
@@ -85,7 +85,7 @@ def _variables_of(function: FunctionType) -> Iterator[tuple[str, object]]:
             continue
         if name in used or not _is_table(value):
             yield name, value
-    attributes = _names_in(function.__code__, ("LOAD_ATTR", "LOAD_METHOD"))
+    attributes = _names_in(function.__code__, ("LOAD_ATTR",))
     for name in _names_in(function.__code__, ("LOAD_GLOBAL", "LOAD_NAME")):
         value = function.__globals__.get(name)
         if _is_table(value) and name not in used:

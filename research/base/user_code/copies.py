@@ -110,7 +110,7 @@ def _is_loaded_from(module: ModuleType, file: SourceFile) -> bool:
         is_given = isinstance(loader, FileLoader)
         content = namespace["__loader__"].content if is_given else imported_content(namespace, [])
         return content == file.content and is_as_it_was(namespace, content, file.script)
-    except (UserError, OSError):
+    except UserError, OSError:
         return False
 
 

@@ -522,7 +522,7 @@ def _is_written_in(module: str | None, member: Any) -> bool:
 def _of_array(value: Any) -> Any:
     try:
         array = np.ascontiguousarray(value)
-    except (TypeError, RuntimeError):  # random keys, or an array of several hosts
+    except TypeError, RuntimeError:  # random keys, or an array of several hosts
         return repr(value)
     content = repr(array.tolist()).encode() if array.dtype.hasobject else array.tobytes()
     return [array.shape, str(array.dtype), hashlib.sha256(content).hexdigest()]

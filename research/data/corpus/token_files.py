@@ -164,7 +164,7 @@ def _roles_in_plan(folder: Path, count: int) -> tuple[list[str], Named]:
     try:
         plan = json.loads((folder / PLAN).read_text(encoding="utf-8"))
         paths = [Path(part["path"]) for part in plan["parts"]]
-    except (OSError, ValueError, KeyError, TypeError):  # the documents came from Python
+    except OSError, ValueError, KeyError, TypeError:  # the documents came from Python
         return [], {}
     if len(paths) != count:
         return [], {}

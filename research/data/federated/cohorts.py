@@ -229,7 +229,7 @@ class Cohorts:
         row_size = self.steps * self.batch
         numbers = np.zeros((self.cohort, row_size), np.int32)
         steps = np.zeros(self.cohort, np.int32)
-        for row, size in enumerate(sizes):
+        for row, size in enumerate(map(int, sizes)):
             epoch = np.pad(np.arange(1, size + 1), (0, -size % self.batch))
             order = np.tile(epoch, self.epochs)[:row_size]
             numbers[row, : len(order)] = order

@@ -398,7 +398,7 @@ class Dirichlet(LabelPartition):
         for label, share in enumerate(q[:-1].tolist()):
             if left and share:
                 counts[label] = random.binomial(left, min(share / rest, 1.0))
-                left, rest = left - counts[label], rest - share
+                left, rest = left - int(counts[label]), rest - share
         counts[-1] = left
         return counts
 

@@ -309,7 +309,7 @@ def read_idx(content: bytes) -> np.ndarray:
     shape = np.frombuffer(content[4:header], ">u4").astype(int)
     if not dimensions or len(shape) != dimensions or header + shape.prod() != len(content):
         raise UserError(f"a file of {len(content)} bytes is not in the IDX format for uint8")
-    return np.frombuffer(content, np.uint8, offset=header).reshape(shape)
+    return np.frombuffer(content, np.uint8, offset=header).reshape(shape.tolist())
 
 
 def _files_in(folder: str, archive: PublishedFile) -> dict[str, bytes]:

@@ -108,7 +108,7 @@ def _pandas_batches(frame: Any, reading: Reading) -> Iterator[Batch]:
             part = columns[name].iloc[start : start + BATCH_ROWS]
             try:
                 cells[name] = arrow_cells(name, pa.array(part, from_pandas=True), reading)
-            except (pa.ArrowException, OverflowError, UnicodeError):  # values of several types
+            except pa.ArrowException, OverflowError, UnicodeError:  # values of several types
                 objects = part.astype(object).where(part.notna(), None)
                 cells[name] = reading.cells(name, objects, lines)
         yield Batch(cells, lines)

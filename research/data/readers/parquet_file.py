@@ -123,7 +123,7 @@ def _pandas_index(schema: Any) -> dict[str, str]:
     """Returns the columns that pandas does not show as columns, with the reason."""
     try:
         index = list(json.loads(schema.metadata[b"pandas"])["index_columns"])
-    except (TypeError, KeyError, ValueError, RecursionError):
+    except TypeError, KeyError, ValueError, RecursionError:
         index = []
     return {
         name: "it is the index that pandas stored"

@@ -170,7 +170,7 @@ def check_patients(content: bytes, file: str) -> None:
 
 def _is_number(text: str) -> bool:
     try:
-        return np.isfinite(float(text))
+        return bool(np.isfinite(float(text)))
     except ValueError:
         return False
 

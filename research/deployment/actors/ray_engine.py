@@ -167,7 +167,7 @@ class Engine:
             try:
                 self._replace_dead(ended, status)
                 self._replace_hung(status)
-            except (UserError, RunError):
+            except UserError, RunError:
                 display(self._send("stop", "a worker has failed"))
                 raise
             self._restart_due()

@@ -258,7 +258,7 @@ class Listener:
                 continue
             try:
                 wrapped = self._credentials.wrap(link)
-            except (OSError, ValueError):  # it has ended already
+            except OSError, ValueError:  # it has ended already
                 link.close()
                 continue
             with self._lock:
@@ -273,7 +273,7 @@ class Listener:
     def _handle(self, link: ssl.SSLSocket) -> None:
         try:
             channel = accept(link)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             link.close()
             return
         finally:

@@ -155,7 +155,7 @@ class Listener:
             context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(refusal))
         except RefusedSite as refusal:
             context.abort(grpc.StatusCode.PERMISSION_DENIED, str(refusal))
-        except (EOFError, grpc.RpcError):
+        except EOFError, grpc.RpcError:
             context.abort(grpc.StatusCode.CANCELLED, "the site has left")
         except ValueError as error:
             warn_of_failure(f"the message of {name} is refused: {error}")

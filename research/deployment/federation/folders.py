@@ -220,7 +220,7 @@ class FederationFolder:
             if connects and name == owner:
                 identity.check_dates()
                 identity.check_origin()
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise UserError(
                 f"a key or a certificate in {path} is damaged: copy the whole folder again"
             ) from None
@@ -441,7 +441,7 @@ def accept(path: Path, received: Path) -> FederationFolder:
             text = sent["members"]
         else:
             text = received.read_text()
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         raise UserError(
             f"{received} is nothing that a coordinator sends: give the folder that `prepare` or "
             f"`add` has written for this site, or {MEMBERS}"

@@ -82,7 +82,7 @@ def read_request(path: Path) -> Request:
             return Request(str(name.value), key, signing_key)
     except OSError as error:
         raise UserError(f"{path} cannot be read ({error.strerror}): give a {REQUEST}") from None
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, UnsupportedAlgorithm):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError, UnsupportedAlgorithm:
         pass
     raise UserError(
         f"{path} is no valid request: ask the site for the {REQUEST} that `research federate "

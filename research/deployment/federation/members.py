@@ -68,7 +68,7 @@ class Identity(NamedTuple):
         certificate = x509.load_pem_x509_certificate(self.certificate)
         try:
             certificate.verify_directly_issued_by(x509.load_pem_x509_certificate(self.authority))
-        except (InvalidSignature, ValueError, TypeError):
+        except InvalidSignature, ValueError, TypeError:
             raise UserError(
                 f"the certificate of {self.name} is of another federation than authority.pem: use "
                 "the files that the coordinator of this federation has sent"
@@ -225,7 +225,7 @@ class Members:
                 members = cls(**found["members"])
                 check_names(members.sites, "the list of members")
                 return members
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             pass
         raise UserError(
             "the list of members has no valid signature of this federation's authority: ask the "

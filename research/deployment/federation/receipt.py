@@ -153,7 +153,7 @@ def read_receipt(folder: FederationFolder, text: str | None = None) -> dict[str,
         raise UserError(
             f"{path} does not exist: only a finished experiment has one, for those who took part"
         ) from None
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         raise UserError(f"{path} is damaged: ask the owner of the server for a copy") from None
     if not is_signed_by(folder.public_keys[SERVER], signature, signed):
         raise UserError(f"{path} has no valid signature of the server: somebody has changed it")

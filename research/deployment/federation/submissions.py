@@ -62,7 +62,7 @@ class Submission:
             is_signed = is_signed_by((home / "authority.pem").read_bytes(), signature, signed)
             if is_signed and is_name(read.name) and all(map(_is_allowed, read.files)):
                 return read
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             pass
         raise UserError(
             f"{SUBMISSION} is damaged, or has no valid signature of this federation's authority: "

@@ -96,7 +96,7 @@ def _highest(folder: Path) -> int:
     """Returns the number of the newest lease. `glob` would take a failing disk for no lease."""
     try:
         names = os.listdir(folder)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return 0
     return max((int(name) for name in names if name.isdecimal()), default=0)
 
@@ -154,7 +154,7 @@ def _start_time(pid: str) -> str:
     # psutil's `create_time` moves when the clock is set, so a living holder would count as dead.
     try:
         fields = Path(f"/proc/{int(pid)}/stat").read_text().rpartition(")")[2].split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return "" if fields[0] == "Z" else fields[19]
 

@@ -145,12 +145,11 @@ class Child:
                     target.flush()
 
     def _await_end(self) -> None:
-        if hasattr(os, "waitid"):  # not on macOS before Python 3.13
-            # Kills its child processes before it is reaped. After that, the number of its process
-            # group may belong to other processes.
-            with contextlib.suppress(ChildProcessError, ProcessLookupError, PermissionError):
-                os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
-                os.killpg(self.pid, signal.SIGKILL)
+        # Kills its child processes before it is reaped. After that, the number of its process
+        # group may belong to other processes.
+        with contextlib.suppress(ChildProcessError, ProcessLookupError, PermissionError):
+            os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
+            os.killpg(self.pid, signal.SIGKILL)
         status = self.process.wait()
         for reader in self._readers:
             reader.join(1.0)  # with a limit, because child processes may hold a pipe open

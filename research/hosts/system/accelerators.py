@@ -25,7 +25,7 @@ VISIBLE = "CUDA_VISIBLE_DEVICES"
 JAX_MEMORY_SHARE, RAISED_SHARE = 0.75, 0.95
 """Shares of a GPU's memory that JAX takes: by default, and as we advise for a larger step."""
 
-TORCH_FOR = {"cuda12": "torch>=2.10,<2.11", "cuda13": "torch>=2.11,<2.15"}
+TORCH_FOR = {"cuda12": "torch>=2.10,<2.11", "cuda13": "torch>=2.11,<2.17"}
 """The tested releases of PyTorch whose default wheels have the CUDA of each of JAX's extras.
 If both plugins are installed, the first one counts, because it also serves old drivers."""
 
@@ -170,7 +170,7 @@ def broken_cuda_installation() -> str | None:
 def _mismatched_plugin() -> str | None:
     """Returns a sentence for a CUDA plugin whose version is not that of jaxlib.
 
-    pip leaves such a plugin when it upgrades JAX without the extra for CUDA, as on Colab.
+    pip leaves such a plugin when it upgrades JAX without the extra for CUDA.
     """
     jaxlib = _release_of("jaxlib")
     for extra in ("cuda12", "cuda13"):

@@ -317,7 +317,7 @@ def reported_hardware(path: Path) -> tuple[Hardware, int]:
         raise UserError(f"--hardware {path} {error}") from None
     except OSError as error:
         raise UserError(f"--hardware {path} cannot be read ({error.strerror}): {AGAIN}") from None
-    except (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError):
+    except ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError:
         raise UserError(f"--hardware {path} is no report of a cluster: {AGAIN}") from None
 
 

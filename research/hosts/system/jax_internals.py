@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from jax import Array
-    from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+    from jax.extend.core import Jaxpr, JaxprEqn
     from jax.sharding import AbstractMesh
 
 Function = TypeVar("Function", bound=Callable[..., object])
@@ -173,10 +173,10 @@ def traced_like(
                 yield
 
 
-def named_like(function: Function, program: "Jaxpr | ClosedJaxpr") -> Function:
+def named_like(function: Function, program: "Jaxpr") -> Function:
     """Returns `function`, whose trace will name the function and the file of another `program`.
     JAX otherwise reads both from the function's code."""
-    source = getattr(program, "jaxpr", program).debug_info
+    source = program.debug_info
     function.__fun_debug_info__ = source.with_unknown_names()  # type: ignore[attr-defined]
     return function
 
@@ -186,6 +186,7 @@ def options_with_constants(call: "JaxprEqn", count: int) -> dict[str, object]:
 
     Tracing its body again would take as long as the model's own trace, and lose its source lines.
     """
+    from jax._src import flattree
     from jax._src.sharding_impls import UNSPECIFIED
 
     options = dict(call.params)
@@ -200,9 +201,7 @@ def options_with_constants(call: "JaxprEqn", count: int) -> dict[str, object]:
             options[name] = (entry,) * count + options[name]
     if "num_consts" in options:
         options["num_consts"] += count
-    if "ft_in" in options:  # newer versions have a tree of the constants, the carry and the stacks
-        from jax._src import flattree
-
+    if "ft_in" in options:  # a scan has a tree of the constants, the carry and the stacks
         constants, *others = options["ft_in"].unpack()
         options["ft_in"] = flattree.pack(((flattree.nones(count), constants), *others))
     return options

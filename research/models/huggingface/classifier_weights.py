@@ -52,7 +52,8 @@ class ClassifierWeights:
         layer, _, kind = path.rpartition(".")
         order = TO_FILE[len(shape)] if kind == "kernel" else tuple(range(len(shape)))
         name = _name_in_file(self._classifier, path)
-        value = self._read(name, tuple(shape[axis] for axis in order)).transpose(np.argsort(order))
+        stored = self._read(name, tuple(shape[axis] for axis in order))
+        value = stored.transpose(np.argsort(order).tolist())
         norm = self._classifier.names.get(f"{layer.removesuffix('.convolution')}.statistics")
         if norm is None or kind == "scale":
             return value

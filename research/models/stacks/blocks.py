@@ -59,7 +59,6 @@ def stack(blocks: Sequence[nnx.Module], name: str) -> nnx.Module:
                 f"{name}.{number} is a {type(block).__name__}, but a block must be an nnx.Module: "
                 "move it into the blocks, or keep it outside of them"
             )
-        arrays_as_data(block)
     first = _form(blocks[0])
     for number, block in enumerate(blocks[1:], 1):
         _check_equal(first, _form(block), name, number)
@@ -69,17 +68,6 @@ def stack(blocks: Sequence[nnx.Module], name: str) -> nnx.Module:
         for path in states[0]
     }
     return nnx.merge(nnx.graphdef(blocks[0]), nnx.from_flat_state(stacked))
-
-
-def arrays_as_data(module: nnx.Module) -> None:
-    """Makes the arrays that are plain attributes part of the state of `module`.
-
-    With Python 3.11, Flax takes a traced array for a static setting, which then outlives its trace.
-    """
-    for _, node in list(nnx.iter_graph(module)):
-        for name, value in list(vars(node).items()) if isinstance(node, nnx.Pytree) else ():
-            if isinstance(value, jax.core.Tracer):
-                setattr(node, name, nnx.data(value))
 
 
 def _stack(leaves: list[Any], name: str) -> Any:

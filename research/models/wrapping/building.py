@@ -23,7 +23,7 @@ from research.errors import UserError
 from research.models.frozen import with_frozen_parameters
 from research.models.model import Model, Rows, inputs_of
 from research.models.specification import Specification
-from research.models.stacks.blocks import arrays_as_data, find_blocks
+from research.models.stacks.blocks import find_blocks
 from research.models.wrapping.any_module import (
     batch_multiple,
     buffers_of,
@@ -142,7 +142,7 @@ def plain_module(config: Any, specification: Specification, rngs: nnx.Rngs) -> n
     """
 
     def build(rngs: nnx.Rngs) -> nnx.Module:
-        arrays_as_data(module := _initialized(config, specification, rngs))
+        module = _initialized(config, specification, rngs)
         unpack_parameters(module)
         return _knowing_hidden_flags(with_frozen_parameters(module), specification)
 
@@ -258,7 +258,7 @@ def _effects(module: Any, inputs: Any, flags: dict[str, bool]) -> tuple[int, int
         keys = jax.eval_shape(lambda: jax.random.split(jax.random.key(0)))
         with collecting_names():
             program = make_jaxpr(partial(call, streams))(state, inputs, keys)
-        effects.append((count_draws(program.jaxpr), changes[-1]))
+        effects.append((count_draws(program), changes[-1]))
 
     find_streams(trace, train=True)
     return effects[-1] if effects else None

@@ -186,11 +186,11 @@ def _build_mixed(build: Callable[[], Any], trace: Callable[[Any], Any]) -> Any:
     for types in first, replace(first, pins=False, overridden=names):
         try:
             program = trace(_with_types(nnx.clone(module), types))
-        except (TypeError, ValueError, NotImplementedError, UserError):
+        except TypeError, ValueError, NotImplementedError, UserError:
             continue  # for example, cuDNN after a layer that states float32
         except Exception:
             break  # the real call explains it, or an objective calls the model in another way
-        place = place_of_rounded_positions(list(equations_of(program.jaxpr)))
+        place = place_of_rounded_positions(list(equations_of(program)))
         return _with_types(module, replace(types, rounded_positions=place))
     return _with_types(module, first)
 

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from flax import nnx
-from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
 
 from research.base import Tree
@@ -56,16 +55,17 @@ class Trace(NamedTuple):
 
     def used(self) -> Inputs:
         """Returns whether the outputs depend on each input."""
-        jaxpr = self.program.jaxpr
-        return self.as_inputs(pruned(jaxpr)[1][-len(jaxpr.invars) :])  # without constants
+        return self.as_inputs(
+            pruned(self.program)[1][-len(self.program.invars) :]
+        )  # without constants
 
     def work(self) -> Work:
         """Returns the work and the activations of the call."""
         trained = jax.tree.leaves_with_path(self.inputs.parameters)
         frozen = jax.tree.leaves_with_path(self.inputs.frozen)
         paths = [keys_of(path) for path, _ in (*trained, *frozen)]
-        program = with_scanned_stacks(self.program, self.program.jaxpr.invars[: len(paths)])
-        return Work(program.jaxpr, paths, len(trained))
+        program = with_scanned_stacks(self.program, self.program.invars[: len(paths)])
+        return Work(program, paths, len(trained))
 
 
 def trace_of(
@@ -103,9 +103,9 @@ def trace_of(
     inputs = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), given)
     with on_one_device(mesh) if mesh else nullcontext(), collecting_names() as names:
         program, (_, outputs) = make_jaxpr(traced, return_shape=True)(inputs)
-    (changes, paths, layers), results = facts, program.jaxpr.outvars
+    (changes, paths, layers), results = facts, program.outvars
     if paths:
-        program = ClosedJaxpr(program.jaxpr.replace(outvars=results[len(paths) :]), program.consts)
+        program = program.replace(outvars=results[len(paths) :])
     assigned = dict(zip(paths, results, strict=False))
     return Trace(program, inputs, outputs, changes, assigned, layers, frozenset(names))
 

@@ -28,7 +28,7 @@ def brought_weights(init: Callable[[jax.Array], Tree]) -> set[str]:
     """Returns the names of the weights of `init(key)` that come from existing arrays. It only
     traces `init`."""
     program, shapes = make_jaxpr(init, return_shape=True)(jax.random.key(0))
-    values = dict(zip(program.jaxpr.constvars, program.consts, strict=True))
+    values = dict(zip(program.constvars, program.consts, strict=True))
 
     def of_constant(atom: Var | Literal) -> Sources:
         if not _is_array_of_floats(atom):
@@ -36,7 +36,7 @@ def brought_weights(init: Callable[[jax.Array], Tree]) -> set[str]:
         value = atom.val if isinstance(atom, Literal) else values.get(atom)
         return frozenset({"uniform" if _is_uniform(value) else "varied"})
 
-    reads = follow_sources(program.jaxpr, [frozenset()], of_constant)
+    reads = follow_sources(program, [frozenset()], of_constant)
     # Alone, an array of ones is an initializer. Beside trained weights, it is one of them.
     if not any("varied" in read for read in reads):
         return set()

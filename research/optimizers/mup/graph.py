@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.extend import core
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.optimizers.mup.dependencies import follow
 from research.optimizers.mup.products import COPIES, is_kernel, terms_of
@@ -96,7 +96,7 @@ class Operand(NamedTuple):
 class Graph:
     """The operations of one run of a program, on which its results depend."""
 
-    def __init__(self, program: ClosedJaxpr, inputs: Sequence[Operand]):
+    def __init__(self, program: Jaxpr, inputs: Sequence[Operand]):
         self._recorded: list[Node] = []
         self._calls: list[int] = []  # the equations around the present one, by their `id`
         self._identities: dict[tuple[int, ...], Identity] = {}
@@ -111,16 +111,15 @@ class Graph:
         self.nodes = [node for node in self._recorded if node.users or node in self.results]
         """The nodes in the order of their computation."""
 
-    def _evaluate(self, program: Jaxpr | ClosedJaxpr, inputs: Sequence[Operand]) -> list[Operand]:
-        jaxpr = getattr(program, "jaxpr", program)
-        constants = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=True))
+    def _evaluate(self, program: Jaxpr, inputs: Sequence[Operand]) -> list[Operand]:
+        constants = dict(zip(program.constvars, program.consts, strict=True))
 
         def constant(atom: Var | core.Literal) -> Operand:
             if isinstance(atom, core.Literal):
                 return Operand(jnp.asarray(atom.val, atom.aval.dtype), Node())  # type: ignore[attr-defined]
             return Operand(constants[atom], Node())
 
-        return follow(jaxpr, inputs, self._results, constant)
+        return follow(program, inputs, self._results, constant)
 
     def _results(self, equation: JaxprEqn, operands: list[Operand]) -> list[Operand]:
         self._calls.append(id(equation))

@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import bind
@@ -28,7 +28,6 @@ from research.parallel.jaxprs.rewriting import Atom
 from research.parallel.jaxprs.tracing import make_jaxpr
 
 Arrays = Sequence[jax.Array]
-Program = Jaxpr | ClosedJaxpr
 Body = Callable[..., Arrays]
 
 
@@ -43,14 +42,11 @@ class Constant(NamedTuple):
 Replacement = Callable[[Constant], jax.Array | float]
 
 
-def run_with(
-    replacement: Replacement, program: Program, twin: Program, *inputs: jax.Array
-) -> Arrays:
-    """Returns the outputs of `program`, with a `replacement` for each constant that differs in
+def run_with(replacement: Replacement, jaxpr: Jaxpr, twin: Jaxpr, *inputs: jax.Array) -> Arrays:
+    """Returns the outputs of `jaxpr`, with a `replacement` for each constant that differs in
     `twin`. Nothing may differentiate them, since custom derivatives can be lost."""
-    jaxpr = _open(program)
-    other = _open(twin) if _has_same_operations(jaxpr, _open(twin)) else jaxpr
-    given = [*getattr(program, "consts", ()), *inputs]
+    other = twin if _has_same_operations(jaxpr, twin) else jaxpr
+    given = [*jaxpr.consts, *inputs]
     values = dict(zip([*jaxpr.constvars, *jaxpr.invars], given, strict=True))
     replaced = cache(replacement)  # each body has its own, since it has its own trace
 
@@ -77,10 +73,6 @@ def run_with(
 # Where the programs differ ------------------------------------------------------------------------
 
 
-def _open(program: Program) -> Jaxpr:
-    return getattr(program, "jaxpr", program)
-
-
 def _has_same_operations(jaxpr: Jaxpr, other: Jaxpr) -> bool:
     def outline(program: Jaxpr) -> list[tuple[str, int]]:
         operations = [(each.primitive.name, len(each.invars)) for each in program.eqns]
@@ -104,7 +96,7 @@ def _is_float_constant(atom: Atom) -> bool:
     return is_scalar and aval.dtype in (jnp.float32, jnp.bfloat16, jnp.float16)
 
 
-def _programs(equation: JaxprEqn) -> list[Program]:
+def _programs(equation: JaxprEqn) -> list[Jaxpr]:
     """Returns the programs in an equation that can be traced again around other ones."""
     name = equation.primitive.name
     options = equation.params
@@ -122,8 +114,7 @@ def _has_differing_body(equation: JaxprEqn, counterpart: JaxprEqn) -> bool:
     return len(programs) == len(twins) and any(map(_has_differing_constant, programs, twins))
 
 
-def _has_differing_constant(program: Program, twin: Program) -> bool:
-    jaxpr, other = _open(program), _open(twin)
+def _has_differing_constant(jaxpr: Jaxpr, other: Jaxpr) -> bool:
     if jaxpr is other or not _has_same_operations(jaxpr, other):
         return False
     for equation, counterpart in zip(jaxpr.eqns, other.eqns, strict=True):
@@ -169,8 +160,7 @@ def _scan(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arrays:
 def _remat(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arrays:
     # `jax.checkpoint` would forget that this is a backward pass, which XLA must not merge.
     body = make_jaxpr(bodies[0])(*operands)
-    inputs = [*body.jaxpr.constvars, *body.jaxpr.invars]
-    jaxpr = ClosedJaxpr(body.jaxpr.replace(constvars=[], invars=inputs), []).jaxpr
+    jaxpr = body.replace(constvars=[], invars=[*body.constvars, *body.invars])
     options = equation.params | {"jaxpr": jaxpr}
     if isinstance(barriers := options["prevent_cse"], tuple):
         options["prevent_cse"] = (False,) * len(body.consts) + barriers

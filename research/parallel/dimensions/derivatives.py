@@ -5,7 +5,7 @@ from functools import partial
 from itertools import compress
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of, traced_rule
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -19,7 +19,7 @@ def differentiable(equation: JaxprEqn) -> list[bool]:
     return [number >= fixed and is_float(atom) for number, atom in enumerate(equation.invars)]
 
 
-def rule_programs(equation: JaxprEqn) -> list[ClosedJaxpr] | None:
+def rule_programs(equation: JaxprEqn) -> list[Jaxpr] | None:
     """Returns the programs of a custom derivative, or None if JAX cannot trace them.
 
         custom_jvp    (operands, tangents)    -> (results, tangents)
@@ -37,7 +37,7 @@ def rule_programs(equation: JaxprEqn) -> list[ClosedJaxpr] | None:
     return None if has_closure else programs
 
 
-def _jvp_programs(equation: JaxprEqn) -> list[ClosedJaxpr]:
+def _jvp_programs(equation: JaxprEqn) -> list[Jaxpr]:
     def pushforward(operands: Arrays, tangents: Arrays) -> tuple[Arrays, Arrays]:
         function, varying = _of_floats(equation, operands)
         _, tangents, results = jax.jvp(function, (varying,), (tangents,), has_aux=True)
@@ -47,7 +47,7 @@ def _jvp_programs(equation: JaxprEqn) -> list[ClosedJaxpr]:
     return [make_jaxpr(pushforward)(shapes, [*compress(shapes, differentiable(equation))])]
 
 
-def _vjp_programs(equation: JaxprEqn) -> list[ClosedJaxpr]:
+def _vjp_programs(equation: JaxprEqn) -> list[Jaxpr]:
     def forward(operands: Arrays) -> tuple[Arrays, object]:
         _, pullback, results = jax.vjp(*_of_floats(equation, operands), has_aux=True)
         return results, pullback  # the leaves of a pullback are its residuals

@@ -13,14 +13,11 @@ The conditions come from a comparison with one device. Run it before you widen o
     python -m research.tools.doctor.partitioning --seeds 0 2000
 """
 
-import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-import jax
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
-from research.hosts.system import jax_internals
 from research.parallel.dimensions.along_tokens import runs_along
 from research.parallel.dimensions.propagation import Places, Splits, splits_of
 from research.parallel.dimensions.rules import (
@@ -35,13 +32,9 @@ from research.parallel.dimensions.tokens import Tokens
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import CUSTOM
 from research.parallel.jaxprs.rewriting import PACKAGE, equations_of, is_from
-from research.parallel.spmd.layout import LAYOUT
 
 Condition = Callable[[JaxprEqn, int, int], bool]
 """`condition(equation, axis, parts)` says whether so many devices may split an operand's axis."""
-
-IS_RECENT = jax.__version_info__ >= (0, 12)
-"""Whether XLA has repaired the faults of sorts, scatters and kernels that JAX 0.10 shows."""
 
 
 # Windows ------------------------------------------------------------------------------------------
@@ -70,7 +63,7 @@ class _Window(NamedTuple):
             return False
         is_aligned = self.is_aligned(parts)
         if max(self.stride, self.input_dilation) > 2:
-            # JAX 0.10 has wrong gradients of the kernel for other strides of 4.
+            # XLA has had wrong gradients of the kernel for other strides of 4.
             reads_last_row = self.padding[0] <= self.size - self.stride
             if not (is_aligned and reads_last_row):
                 return False
@@ -87,7 +80,7 @@ class _Window(NamedTuple):
 def _convolution(equation: JaxprEqn, axis: int, parts: int) -> bool:
     options = equation.params
     image_axes, kernel_axes, result_axes = options["dimension_numbers"]
-    if options["batch_group_count"] > 1 or not (IS_RECENT or _has_no_copies(equation, parts)):
+    if options["batch_group_count"] > 1:
         return False
     number = image_axes[2:].index(axis)
     window = _Window(
@@ -104,19 +97,6 @@ def _convolution(equation: JaxprEqn, axis: int, parts: int) -> bool:
         # In a periodic U-Net, `grouped_convolutions.py` crops the result instead.
         window = window._replace(padding=(0, high), result_length=window.result_length - low)
     return window.is_known(parts)
-
-
-def _has_no_copies(convolution: JaxprEqn, parts: int) -> bool:
-    """Returns whether each device has other rows or other examples of a convolution's input.
-
-    JAX 0.10 sums the kernel's gradient over all devices. With `tensor` 2, it is twice too large.
-    """
-    mesh = jax_internals.mesh_of(convolution)
-    devices = math.prod(mesh.shape[axis] for axis in mesh.auto_axes)
-    batch_axes = LAYOUT["batch"].mesh_axes
-    of_batch = math.prod(mesh.shape[axis] for axis in mesh.auto_axes if axis in batch_axes)
-    examples = shape(convolution.invars[0])[convolution.params["dimension_numbers"].lhs_spec[0]]
-    return devices <= parts or (devices == parts * of_batch and examples % of_batch == 0)
 
 
 def _window_of_pooling(equation: JaxprEqn, axis: int) -> _Window:
@@ -173,32 +153,6 @@ def _dynamic_slice(equation: JaxprEqn, axis: int, parts: int) -> bool:
     return isinstance(start, Literal) and 0 <= start.val <= sizes[axis] - window[axis]
 
 
-def _has_one_index(scatter: JaxprEqn) -> bool:
-    return math.prod(shape(scatter.invars[1])[:-1]) == 1
-
-
-def _scatter(equation: JaxprEqn, axis: int, parts: int) -> bool:
-    """JAX 0.10 has wrong results and gradients for a single row, as in `x.at[:, 0].set(y)`."""
-    table, _, updates = equation.invars
-    numbers = equation.params["dimension_numbers"]
-    dropped = {*numbers.inserted_window_dims, *numbers.operand_batching_dims}
-    kept = [each for each in range(len(shape(table))) if each not in dropped]
-    sizes = [shape(updates)[each] for each in numbers.update_window_dims]
-    window = dict(zip(kept, sizes, strict=True))
-    has_one_row = any(window.get(each, 1) == 1 for each in numbers.scatter_dims_to_operand_dims)
-    return IS_RECENT or not (_has_one_index(equation) and has_one_row)
-
-
-def _scatter_sum(equation: JaxprEqn, axis: int, parts: int) -> bool:
-    """JAX 0.10 has wrong results for a single index."""
-    return IS_RECENT or not _has_one_index(equation)
-
-
-def _if_recent(equation: JaxprEqn, axis: int, parts: int) -> bool:
-    """JAX 0.10 ends the process at some sorts, and has wrong gradients of a scatter's maximum."""
-    return IS_RECENT
-
-
 def _always(equation: JaxprEqn, axis: int, parts: int) -> bool:
     return True
 
@@ -211,16 +165,14 @@ KNOWN: dict[str, Condition] = {
     "dynamic_slice": _dynamic_slice,
     "dynamic_update_slice": _dynamic_slice,
     "pad": _pad,
-    "scatter": _scatter,
     "slice": _slice,
     **dict.fromkeys(("concatenate", "reshape", "rev", "split", "tile"), _always),
     **dict.fromkeys(("iota", "stack", "unstack", "bitcast_convert_type"), _always),
     **dict.fromkeys(("argmax", "argmin", "reduce_prod", "top_k", "fft"), _always),
     **dict.fromkeys((*CUMULATIVE, *OF_MATRICES), _always),
     **dict.fromkeys(("random_bits", "random_split", "random_unwrap", "random_wrap"), _always),
-    "gather": _always,
-    **dict.fromkeys(("scatter-add", "scatter-sub"), _scatter_sum),
-    **dict.fromkeys(("scatter-max", "scatter-min", "sort"), _if_recent),
+    **dict.fromkeys(("gather", "sort", "scatter", "scatter-add", "scatter-sub"), _always),
+    **dict.fromkeys(("scatter-max", "scatter-min"), _always),
     # These bring their own partitioning, or get it from `rewrites/`.
     **dict.fromkeys(("shard_map", "custom_partitioning", "ragged_dot_general"), _always),
     **dict.fromkeys(CUDNN_ATTENTION, _always),

@@ -16,7 +16,7 @@ from functools import cached_property
 from itertools import compress
 
 import jax
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.parallel.dimensions import sorted_rows
 from research.parallel.dimensions.derivatives import differentiable, rule_programs
@@ -66,19 +66,15 @@ class Options:
     """Whether the program is the rule of a derivative, which nobody differentiates again."""
 
 
-AnyJaxpr = Jaxpr | ClosedJaxpr
-
-
-def follow(program: AnyJaxpr, facts: Sequence[Fact], count: int) -> "Proof":
+def follow(program: Jaxpr, facts: Sequence[Fact], count: int) -> "Proof":
     """Returns the proof for a program whose inputs have `count` rows at some `facts`."""
     return Proof(Options(count)).of_body(program, facts)
 
 
-def as_steps(program: AnyJaxpr) -> Program | None:
+def as_steps(program: Jaxpr) -> Program | None:
     """Returns the steps that repeat all of a program, or None if one of its bodies has none."""
-    jaxpr = _jaxpr(program)
-    proof = follow(program, [None] * len(jaxpr.invars), count=1)
-    return proof._complete(program, [None] * len(jaxpr.outvars))
+    proof = follow(program, [None] * len(program.invars), count=1)
+    return proof._complete(program, [None] * len(program.outvars))
 
 
 @dataclass
@@ -90,7 +86,7 @@ class Proof:
     facts: dict[Var, Fact] = field(default_factory=dict)
     steps: list[Step] = field(default_factory=list)
     sources: dict[Var, Step] = field(default_factory=dict)
-    _bodies: dict[object, tuple[AnyJaxpr, "Proof"]] = field(default_factory=dict)
+    _bodies: dict[object, tuple[Jaxpr, "Proof"]] = field(default_factory=dict)
     """The proofs of bodies. All layers of a model share those of JAX's functions."""
 
     def fact(self, atom: Atom) -> Fact:
@@ -120,17 +116,16 @@ class Proof:
         return [Step.whole(equation, _first_late(facts) or Late(equation))]
 
     def of_body(
-        self, body: AnyJaxpr, facts: Sequence[Fact], options: Options | None = None
+        self, body: Jaxpr, facts: Sequence[Fact], options: Options | None = None
     ) -> "Proof":
         """Returns the proof for another program, whose inputs have these `facts`."""
         options = options or self.options
         key = id(body), tuple(facts), options
         if key not in self._bodies:
-            jaxpr = _jaxpr(body)
-            constants = dict(zip(jaxpr.constvars, getattr(body, "consts", ()), strict=False))
-            known = dict(zip(jaxpr.invars, facts, strict=True))
+            constants = dict(zip(body.constvars, body.consts, strict=False))
+            known = dict(zip(body.invars, facts, strict=True))
             proof = Proof(options, constants, known, _bodies=self._bodies)
-            for equation in jaxpr.eqns:
+            for equation in body.eqns:
                 proof.add(proof.prove(equation, [*map(proof.fact, equation.invars)]))
             self._bodies[key] = body, proof
         return self._bodies[key][1]
@@ -176,7 +171,7 @@ class Proof:
     def _call(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
         body = body_of(equation)
         inner = self.of_body(body, facts)
-        return inner._halves(_Call(equation, [*map(inner.fact, _jaxpr(body).outvars)]), facts)
+        return inner._halves(_Call(equation, [*map(inner.fact, body.outvars)]), facts)
 
     def _scan(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
         body = body_of(equation)
@@ -186,7 +181,7 @@ class Proof:
             return self._loop_over_rows(equation, loop, facts)
         rows = [_shifted(fact, -1) for fact in stacks]
         inner, carry = self._carried(equation, body, fixed, start, rows)
-        outputs = [*carry, *map(inner.fact, _jaxpr(body).outvars[len(carry) :])]
+        outputs = [*carry, *map(inner.fact, body.outvars[len(carry) :])]
         return inner._halves(_Call(equation, outputs, loop), facts)
 
     def _loop_over_rows(self, equation: JaxprEqn, loop: Loop, facts: Sequence[Fact]) -> list[Step]:
@@ -206,7 +201,7 @@ class Proof:
     def _carried(
         self,
         equation: JaxprEqn,
-        body: AnyJaxpr,
+        body: Jaxpr,
         fixed: Sequence[Fact],
         start: Sequence[Fact],
         rows: Sequence[Fact] = (),
@@ -222,7 +217,7 @@ class Proof:
         carry = [joined(fact, fact) for fact in start]
         while True:
             inner = self.of_body(body, [*fixed, *carry, *rows])
-            new = [*map(joined, carry, map(inner.fact, _jaxpr(body).outvars))]
+            new = [*map(joined, carry, map(inner.fact, body.outvars))]
             if new == carry:
                 return inner, carry
             carry = new
@@ -245,7 +240,7 @@ class Proof:
         options = replace(self.options, follows_sums=True)  # a branch has no second half
         proofs = [self.of_body(branch, facts[1:], options) for branch in branches]
         by_branch = [
-            [*map(proof.fact, _jaxpr(branch).outvars)]
+            [*map(proof.fact, branch.outvars)]
             for proof, branch in zip(proofs, branches, strict=True)
         ]
         results = [_common(equation, column) for column in zip(*by_branch, strict=True)]
@@ -265,7 +260,7 @@ class Proof:
             return []
         body = body_of(equation)
         inner = self.of_body(body, facts, replace(self.options, follows_sums=True))
-        results = [*map(inner.fact, _jaxpr(body).outvars)]
+        results = [*map(inner.fact, body.outvars)]
         call = inner._complete(body, results, selects_inputs=True)
         rules = rule_programs(equation) if call else None
         if call is None or rules is None:
@@ -275,20 +270,20 @@ class Proof:
         programs = self._jvp(step, *rules) if is_jvp else self._vjp(step, *rules)
         return [replace(step, bodies=(call, *programs))] if programs else []
 
-    def _of_rule(self, rule: AnyJaxpr, facts: Sequence[Fact]) -> "Proof":
+    def _of_rule(self, rule: Jaxpr, facts: Sequence[Fact]) -> "Proof":
         options = replace(self.options, follows_sums=True, is_derivative=True)
         return self.of_body(rule, facts, options)
 
-    def _jvp(self, step: Step, rule: AnyJaxpr) -> list[Program]:
+    def _jvp(self, step: Step, rule: Jaxpr) -> list[Program]:
         tangents = compress(step.operands, differentiable(step.equation))
         inner = self._of_rule(rule, [*step.operands, *tangents])
         of_floats = compress(step.results, map(is_float, step.equation.outvars))
         program = inner._complete(rule, [*step.results, *of_floats])
         return [program] if program else []
 
-    def _vjp(self, step: Step, forward: AnyJaxpr, backward: AnyJaxpr) -> list[Program]:
+    def _vjp(self, step: Step, forward: Jaxpr, backward: Jaxpr) -> list[Program]:
         first = self._of_rule(forward, step.operands)
-        residuals = [*map(first.fact, _jaxpr(forward).outvars[len(step.results) :])]
+        residuals = [*map(first.fact, forward.outvars[len(step.results) :])]
         floats = [*compress(step.results, map(is_float, step.equation.outvars))]
         has_extreme = Reduction.MAX in floats or Reduction.MIN in floats
         if has_extreme or any(isinstance(fact, Reduction) for fact in residuals):
@@ -311,17 +306,16 @@ class Proof:
     # From the proof of a body to its programs -----------------------------------------------------
 
     def _complete(
-        self, body: AnyJaxpr, forms: Sequence[Fact], selects_inputs: bool = False
+        self, body: Jaxpr, forms: Sequence[Fact], selects_inputs: bool = False
     ) -> Program | None:
         """Returns the program with all results of a body in these `forms`, if a part has them."""
-        jaxpr = _jaxpr(body)
-        pairs = zip(jaxpr.outvars, forms, strict=True)
+        pairs = zip(body.outvars, forms, strict=True)
         if not all(_fits(self.fact(atom), form) for atom, form in pairs):
             return None
         if any(step.is_late and step.prints for step in self.steps):
             return None
-        program = self.program([*map(Value, jaxpr.outvars, forms)], must_run=_prints_early)
-        return self._taking(program, jaxpr.invars, jaxpr.invars if selects_inputs else ())
+        program = self.program([*map(Value, body.outvars, forms)], must_run=_prints_early)
+        return self._taking(program, body.invars, body.invars if selects_inputs else ())
 
     def _taking(
         self, program: Program, inputs: Sequence[Var], selectable: Container[Var]
@@ -454,7 +448,7 @@ class Proof:
         if not isinstance(form, Split) or name == "random_gamma":  # it would draw all anyway
             return None
         if name == "jit":
-            jaxpr = _jaxpr(body_of(equation))
+            jaxpr = body_of(equation)
             inner = self.of_body(body_of(equation), step.operands)
             if any(inner_step.is_late for inner_step in inner.steps):
                 return None
@@ -487,7 +481,7 @@ class _Call:
 
     @property
     def body(self) -> Jaxpr:
-        return _jaxpr(body_of(self.equation))
+        return body_of(self.equation)
 
     @property
     def is_late(self) -> list[bool]:
@@ -586,10 +580,6 @@ def _shifted(fact: Fact, axes: int) -> Fact:
     return replace(fact, axis=fact.axis + axes) if isinstance(fact, Split) else fact
 
 
-def body_of(equation: JaxprEqn) -> AnyJaxpr:
+def body_of(equation: JaxprEqn) -> Jaxpr:
     """Returns the program of a call, a scan or a custom derivative."""
     return equation.params["jaxpr" if "jaxpr" in equation.params else "call_jaxpr"]
-
-
-def _jaxpr(body: AnyJaxpr) -> Jaxpr:
-    return getattr(body, "jaxpr", body)

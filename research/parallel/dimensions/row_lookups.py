@@ -13,7 +13,7 @@ from functools import cache
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, shape
@@ -23,11 +23,11 @@ Origins = Mapping[Var, JaxprEqn | np.ndarray]
 """The equation or the constant behind each variable."""
 
 
-def with_batched_lookups(program: ClosedJaxpr) -> ClosedJaxpr:
+def with_batched_lookups(program: Jaxpr) -> Jaxpr:
     """Returns a program with the same results, whose lookups have no column of row numbers."""
     constants = {
         variable: np.asarray(value)
-        for variable, value in zip(program.jaxpr.constvars, program.consts, strict=True)
+        for variable, value in zip(program.constvars, program.consts, strict=True)
         if len(shape(variable)) <= 2 and _is_concrete_index(value)
     }
 

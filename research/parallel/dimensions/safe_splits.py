@@ -28,7 +28,7 @@ from jax.extend.core import JaxprEqn
 
 from research.errors import UserError
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.known_splits import ALWAYS_KNOWN, IS_RECENT, Crossing, whole_axes
+from research.parallel.dimensions.known_splits import ALWAYS_KNOWN, Crossing, whole_axes
 from research.parallel.dimensions.rules import RULES, WINDOWS, Dimensions, rule_of, shape
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float
@@ -128,10 +128,6 @@ def _whole_axes_of(equation: JaxprEqn, split_axis: int | None) -> _WholeAxes:
         spatial = [number for number in range(2, len(of_input)) if of_input[number] != split_axis]
         operands = [[of_input[number] for number in spatial], [*of_kernel[2:]]]
         results = [[of_result[number] for number in spatial]]
-        if split_axis is not None and not IS_RECENT:
-            # If channels are split beside the rows, JAX 0.10 adds some partial sums several times.
-            operands = [[*operands[0], of_input[1]], [*of_kernel]]
-            results[0].append(of_result[1])
         return _WholeAxes(operands, results)
     rule = rule_of(equation)
     if rule is None:
@@ -161,8 +157,7 @@ def _unknown_axes(equation: JaxprEqn, axes: _WholeAxes, devices: int) -> set[int
 def _is_plain_window(equation: JaxprEqn) -> bool:
     """Returns whether a window is a sum without strides and dilations. Its derivatives are too."""
     options = equation.params
-    # JAX 0.10 has wrong gradients of a kernel whose window is split.
-    if equation.primitive.name == "conv_general_dilated" and IS_RECENT:
+    if equation.primitive.name == "conv_general_dilated":
         steps = *options["window_strides"], *options["lhs_dilation"], *options["rhs_dilation"]
         kernel = shape(equation.invars[1])
         sizes = [kernel[axis] for axis in options["dimension_numbers"].rhs_spec[2:]]

@@ -58,7 +58,7 @@ def probed_saving(step: Callable[[Tree], Tree], call: Tree, is_of_replica: bool)
 
     def saved_shares(call: Tree) -> list[jax.Array]:
         program = make_jaxpr(lambda: step(call))()
-        constants = dict(zip(program.jaxpr.constvars, program.consts, strict=True))
+        constants = dict(zip(program.constvars, program.consts, strict=True))
         traced = Traced([], [], [], program.eqns, [], constants, result=None)
         traced = opened(traced, PLAIN_CALLS)
         marks = [

@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import NamedSharding
 
 from research.base import Tree
@@ -311,7 +311,7 @@ class SummedFunction:
             return self._rewritten(call, weights, self._local_examples(batch))
         return self._rewritten(call, weights)
 
-    def _local_examples(self, batch: Batch) -> Callable[[ClosedJaxpr], ClosedJaxpr]:
+    def _local_examples(self, batch: Batch) -> Callable[[Jaxpr], Jaxpr]:
         return partial(with_local_examples, batch, warns=not self.rewrites.is_chosen)
 
     def _layered(self, layers: ModelLayers) -> Layered:
@@ -365,7 +365,7 @@ class SummedFunction:
         self,
         call: Callable[[], Tree],
         weights: Tree,
-        finish: Callable[[ClosedJaxpr], ClosedJaxpr] | None = None,
+        finish: Callable[[Jaxpr], Jaxpr] | None = None,
     ) -> Tree:
         """Returns `call()` with kernels and mixed precision, and the constraints of `finish`.
 
@@ -409,9 +409,7 @@ def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callab
     return guarded
 
 
-def with_passes_of_step(
-    program: ClosedJaxpr, shards: Sequence[jax.ShapeDtypeStruct] = ()
-) -> ClosedJaxpr:
+def with_passes_of_step(program: Jaxpr, shards: Sequence[jax.ShapeDtypeStruct] = ()) -> Jaxpr:
     """Returns a whole step after the passes that follow the optimizer too. No derivative may come
     after them. The `shards` of the weights tell it which device can own a matrix."""
     return with_streaming(with_owners(shards, sparse_update.with_sparse_updates(program)))

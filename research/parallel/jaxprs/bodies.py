@@ -72,12 +72,12 @@ def bodies_of(equation: JaxprEqn, kinds: Container[str] = WITH_BODIES) -> list[B
     if name not in kinds:
         return []
     if name == "scan":
-        jaxpr = options["jaxpr"].jaxpr
+        jaxpr = options["jaxpr"]
         num_carried = len(jaxpr.outvars) - _count_stacks(equation.outvars, jaxpr.outvars)
         num_stacks = _count_stacks(equation.invars, jaxpr.invars)
         return [Body(jaxpr, operands, num_carried, num_stacks, options["length"])]
     if name == "while":
-        jaxpr = options["body_jaxpr"].jaxpr
+        jaxpr = options["body_jaxpr"]
         return [Body(jaxpr, operands[options["cond_nconsts"] :], len(jaxpr.outvars))]
     if name == "cond":
         operands = operands[1:]
@@ -89,7 +89,7 @@ def condition_of(loop: JaxprEqn) -> Body:
     operands = range(len(loop.invars))
     constants = operands[: loop.params["cond_nconsts"]]
     carry = operands[len(operands) - len(loop.outvars) :]
-    return Body(loop.params["cond_jaxpr"].jaxpr, [*constants, *carry])
+    return Body(loop.params["cond_jaxpr"], [*constants, *carry])
 
 
 def scan_inputs(scan: JaxprEqn, inputs: Sequence[Entry]) -> BodyInputs[Entry]:

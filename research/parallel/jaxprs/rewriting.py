@@ -13,7 +13,6 @@ new equations from a Python function. The other functions answer questions about
 import operator
 import os
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextvars import ContextVar
 from functools import partial, wraps
 from itertools import compress
 from typing import NamedTuple, TypeVar, cast
@@ -22,7 +21,6 @@ import jax
 import jax.numpy as jnp
 from jax.core import ShapedArray
 from jax.extend.core import (
-    ClosedJaxpr,
     Jaxpr,
     JaxprEqn,
     Literal,
@@ -86,7 +84,7 @@ def call_rewritten(
     function: Callable[[], Tree],
     *rewrites: Rewrite,
     axes: Sequence[tuple[str, int]] | None = None,
-    finish: Callable[[ClosedJaxpr], ClosedJaxpr] | None = None,
+    finish: Callable[[Jaxpr], Jaxpr] | None = None,
 ) -> Tree:
     """Returns `function()`, computed by its program after these `rewrites`, in their order.
 
@@ -118,7 +116,7 @@ def with_rewrites(
     parameters: Tree,
     rewrites: Sequence[Rewrite],
     notes: list[Note],
-    finish: Callable[[ClosedJaxpr], ClosedJaxpr] | None = None,
+    finish: Callable[[Jaxpr], Jaxpr] | None = None,
 ) -> Callable[[], Tree]:
     """Returns `function` after these `rewrites`, and after a pass that may `finish` their program.
 
@@ -139,7 +137,7 @@ def with_rewrites(
     had_closures = self_contained is not traced
     if had_closures and not is_changed:
         return function  # which keeps the user's own rules of differentiation
-    obstacle = next(closed_derivatives(original.jaxpr), None)
+    obstacle = next(closed_derivatives(original), None)
     if obstacle is not None and is_changed:
         # The notes so far report replacements that will not run.
         notes[:] = [_note_of_closure(obstacle, notes)]
@@ -164,40 +162,26 @@ def _note_of_closure(derivative: JaxprEqn, lost: list[Note]) -> Note:
     return note
 
 
-def _with_parameters_as_inputs(
-    program: ClosedJaxpr, parameters: Tree
-) -> tuple[ClosedJaxpr, list[jax.Array]]:
+def _with_parameters_as_inputs(program: Jaxpr, parameters: Tree) -> tuple[Jaxpr, list[jax.Array]]:
     """Returns a program that takes its constant `parameters` as inputs, and the values of these."""
     parameter_ids = set(map(id, jax.tree.leaves(parameters)))
     inputs = {}
     constants = {}
-    for variable, value in zip(program.jaxpr.constvars, program.consts, strict=True):
+    for variable, value in zip(program.constvars, program.consts, strict=True):
         if id(value) in parameter_ids:
             inputs[variable] = value
         else:
             constants[variable] = value
-    jaxpr = program.jaxpr.replace(constvars=[*constants], invars=[*inputs])
-    return ClosedJaxpr(jaxpr, [*constants.values()]), [*inputs.values()]
+    jaxpr = program.replace(constvars=[*constants], invars=[*inputs])
+    return jaxpr.with_consts([*constants.values()]), [*inputs.values()]
 
 
-def rewritten_program(program: ClosedJaxpr, rewrite: Rewrite) -> ClosedJaxpr:
+def rewritten_program(program: Jaxpr, rewrite: Rewrite) -> Jaxpr:
     """Returns a program after one `rewrite`, which also gets the equations of loops and calls.
 
     It returns the same object if the rewrite replaces nothing.
     """
-    return cast(ClosedJaxpr, _rewritten(program, rewrite, ()))
-
-
-_CLOSED: ContextVar[tuple[ClosedJaxpr, ...]] = ContextVar("closed_programs", default=())
-"""The programs that are being rewritten, innermost first. Only JAX 0.10 needs them."""
-_PROGRAMS = Jaxpr, ClosedJaxpr
-
-
-def known_constants(program: Jaxpr) -> Sequence[Tree]:
-    """Returns the values of the `constvars` of a program that a rewrite gets, or none of them."""
-    # In JAX 0.10, only the ClosedJaxpr around a program has them.
-    owner = next((closed for closed in _CLOSED.get() if closed.jaxpr is program), program)
-    return getattr(owner, "consts", ())
+    return cast(Jaxpr, _rewritten(program, rewrite, ()))
 
 
 def _rewritten(value: object, rewrite: Rewrite, outer: Nesting) -> object:
@@ -208,14 +192,6 @@ def _rewritten(value: object, rewrite: Rewrite, outer: Nesting) -> object:
     if type(value) is tuple:  # the branches of a condition
         branches = tuple(_rewritten(branch, rewrite, outer) for branch in value)
         return branches if any(map(operator.is_not, branches, value)) else value
-    # In newer versions of JAX, both classes are one, and a program is its own `jaxpr`.
-    if isinstance(value, ClosedJaxpr) and value.jaxpr is not value:
-        token = _CLOSED.set((value, *_CLOSED.get()))
-        try:
-            jaxpr = _rewritten(value.jaxpr, rewrite, outer)
-        finally:
-            _CLOSED.reset(token)
-        return value if jaxpr is value.jaxpr else value.replace(jaxpr=jaxpr)
     if not isinstance(value, Jaxpr):
         return value
 
@@ -236,7 +212,7 @@ def _with_rewritten_bodies(equation: JaxprEqn, rewrite: Rewrite, nesting: Nestin
     changed = {}
     for name, value in equation.params.items():
         first = value[0] if type(value) is tuple and value else value
-        if not isinstance(first, _PROGRAMS):  # most parameters are sizes or axes
+        if not isinstance(first, Jaxpr):  # most parameters are sizes or axes
             continue
         rewritten = _rewritten(value, rewrite, nesting)
         if rewritten is not value:
@@ -247,7 +223,7 @@ def _with_rewritten_bodies(equation: JaxprEqn, rewrite: Rewrite, nesting: Nestin
 # Custom derivatives
 
 
-def without_closures(program: ClosedJaxpr) -> ClosedJaxpr:
+def without_closures(program: Jaxpr) -> Jaxpr:
     """Returns a freshly traced program in which no custom derivative closes over a traced array.
 
     JAX calls a rule only later, when these tracers are dead. So they become operands:
@@ -274,12 +250,12 @@ def _closure_as_operands(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn]
     [replacement] = inlined(equation, function, operands, equation.outvars)
     # The user's own program tells all later passes that the rule is theirs.
     call = equation.params["call_jaxpr"]
-    inputs = [*call.jaxpr.invars, *(Var(atom.aval) for atom in closure.values())]
-    body = ClosedJaxpr(call.jaxpr.replace(invars=inputs), call.consts)
+    inputs = [*call.invars, *(Var(atom.aval) for atom in closure.values())]
+    body = call.replace(invars=inputs).with_consts(call.consts)
     return [replacement.replace(params={**replacement.params, "call_jaxpr": body})]
 
 
-def _closure_of(derivative: ClosedJaxpr, program: Jaxpr, equation: JaxprEqn) -> dict[int, Atom]:
+def _closure_of(derivative: Jaxpr, program: Jaxpr, equation: JaxprEqn) -> dict[int, Atom]:
     """Returns the constants of a `derivative` that `program` knows before `equation`, by number."""
     defined = {*program.constvars, *program.invars}
     for earlier in program.eqns:
@@ -295,13 +271,13 @@ def _closure_of(derivative: ClosedJaxpr, program: Jaxpr, equation: JaxprEqn) -> 
 
 
 def _taking_closure(
-    equation: JaxprEqn, derivative: ClosedJaxpr, closure: Mapping[int, Atom]
+    equation: JaxprEqn, derivative: Jaxpr, closure: Mapping[int, Atom]
 ) -> Callable[..., Tree]:
     """Returns the function of `equation` as a `custom_vjp` of its operands and its `closure`."""
     call = equation.params["call_jaxpr"]
     num_operands = len(equation.invars)
     num_constants = equation.params.get("num_consts", 0)
-    jaxpr = derivative.jaxpr
+    jaxpr = derivative
 
     def backward(inputs: Sequence[jax.Array], cotangents: Sequence[jax.Array]) -> Tree:
         values = list(derivative.consts)
@@ -334,7 +310,7 @@ def closed_derivatives(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
                 yield equation
 
 
-def _closes_over_tracer(program: ClosedJaxpr) -> bool:
+def _closes_over_tracer(program: Jaxpr) -> bool:
     return any(isinstance(constant, jax.core.Tracer) for constant in program.consts)
 
 
@@ -342,12 +318,12 @@ def _is_of_user(custom_call: JaxprEqn) -> bool:
     return not is_from(custom_call.params["call_jaxpr"], JAX, PACKAGE)
 
 
-def derivative_of(equation: JaxprEqn) -> ClosedJaxpr | None:
+def derivative_of(equation: JaxprEqn) -> Jaxpr | None:
     """Returns the program from the operands and the cotangents of a custom derivative to the
     gradients. It is None if JAX cannot trace it."""
     # New variables, because an operand may be a literal or may occur twice.
     inputs = [Var(operand.aval) for operand in equation.invars]
-    alone = equation.params["call_jaxpr"].jaxpr.replace(
+    alone = equation.params["call_jaxpr"].replace(
         constvars=[],
         invars=inputs,
         outvars=equation.outvars,
@@ -357,14 +333,14 @@ def derivative_of(equation: JaxprEqn) -> ClosedJaxpr | None:
 
     def derivative(operands: list[jax.Array], cotangents: list[jax.Array]) -> list[jax.Array]:
         def floats(*varying: jax.Array) -> list[jax.Array]:
-            results = jaxpr_as_fun(ClosedJaxpr(alone, []))(*operands[:num_constants], *varying)
+            results = jaxpr_as_fun(alone)(*operands[:num_constants], *varying)
             return [*compress(results, map(is_float, equation.outvars))]
 
         _, pullback = jax.vjp(floats, *operands[num_constants:])
         gradients = pullback(cotangents)
         return [gradient for gradient in gradients if gradient.dtype != jax.dtypes.float0]
 
-    def trace() -> ClosedJaxpr:
+    def trace() -> Jaxpr:
         cotangents = [shape_of(result) for result in equation.outvars if is_float(result)]
         make_program = make_jaxpr(derivative, axis_env=_axes_of_collectives())
         return make_program([*map(shape_of, inputs)], cotangents)
@@ -382,7 +358,7 @@ def traced_rule(equation: JaxprEqn, trace: Callable[[], Traced]) -> Traced | Non
     A `custom_vjp` has one record of its residuals, which a failed trace empties. JAX refills it
     only at the first derivative by the true operands. So no such failure may be repeated.
     """
-    source = equation.params["call_jaxpr"].jaxpr.debug_info.func_src_info
+    source = equation.params["call_jaxpr"].debug_info.func_src_info
     rule = source, *(_type_of(operand).shape for operand in equation.invars)
     if rule in _FAILED_RULES:
         return None
@@ -454,34 +430,29 @@ def as_call(equation: JaxprEqn, function: Callable[..., Tree]) -> JaxprEqn:
 
 
 def as_function(
-    program: Jaxpr | ClosedJaxpr,
+    program: Jaxpr,
     equations: Sequence[JaxprEqn],
     inputs: Iterable[Atom],
     outputs: Iterable[Atom],
     constants: Mapping[Var, Tree] | None = None,
 ) -> Callable[..., Tree]:
     """Returns some `equations` as a function, with these `constants` (None: the program's)."""
-    jaxpr = _jaxpr_of(program)
     if constants is None:
-        constants = dict(zip(jaxpr.constvars, program.consts, strict=True))
-    part = jaxpr.replace(
+        constants = dict(zip(program.constvars, program.consts, strict=True))
+    part = program.replace(
         constvars=[],
         invars=[*constants, *inputs],
         outvars=[*outputs],
         eqns=[*equations],
         effects=frozenset(effect for equation in equations for effect in equation.effects),
     )
-    return partial(jaxpr_as_fun(ClosedJaxpr(part, [])), *constants.values())
-
-
-def _jaxpr_of(program: Jaxpr | ClosedJaxpr) -> Jaxpr:
-    return getattr(program, "jaxpr", program)
+    return partial(jaxpr_as_fun(part), *constants.values())
 
 
 # What depends on what
 
 
-def equations_of(jaxpr: Jaxpr | ClosedJaxpr) -> Iterator[JaxprEqn]:
+def equations_of(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
     """Yields the equations of a traced program, with those of its loops and calls."""
     for equation in jaxpr.eqns:
         yield equation
@@ -599,9 +570,9 @@ def is_linear(equation: JaxprEqn, terms: set[Var], zeros: Container[Var] = ()) -
     return all(operand in terms or operand in zeros for operand in equation.invars)
 
 
-def is_from(program: Jaxpr | ClosedJaxpr, *folders: str) -> bool:
+def is_from(program: Jaxpr, *folders: str) -> bool:
     """Returns whether the function of a traced program is defined in one of these `folders`."""
-    source = _jaxpr_of(program).debug_info.func_src_info or ""
+    source = program.debug_info.func_src_info or ""
     return any(folder in source for folder in folders)
 
 

@@ -20,7 +20,7 @@ from typing import TypeVar, cast
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxpr_as_fun, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, jaxpr_as_fun, jaxprs_in_params
 
 from research.base import Tree
 from research.errors import UserError
@@ -40,7 +40,7 @@ Parameter = TypeVar("Parameter")
 
 def pure_program(
     function: Callable[..., Tree], *arguments: Tree, allowed: tuple[str, ...] | None = ()
-) -> tuple[ClosedJaxpr, Tree]:
+) -> tuple[Jaxpr, Tree]:
     """Returns the traced program of `function` without refs, and the shapes of its result.
 
     Raises UserError for an unknown effect, unless its primitive is `allowed` (None: all are).
@@ -70,10 +70,8 @@ def without_refs(program: Parameter) -> Parameter:
     if type(program) is tuple:
         branches = cast(tuple[object, ...], program)
         return cast(Parameter, tuple(map(without_refs, branches)))
-    if isinstance(program, ClosedJaxpr) and _creates_refs(program):
-        return cast(Parameter, _discharged(program.jaxpr, program.consts))
     if isinstance(program, Jaxpr) and _creates_refs(program):
-        return cast(Parameter, _discharged(program, ()).jaxpr)
+        return cast(Parameter, _discharged(program, program.consts))
     return program
 
 
@@ -88,10 +86,10 @@ def checkpoint_without_refs(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | 
     return [_without_inner_refs(equation)]
 
 
-def _discharged(jaxpr: Jaxpr, constants: Sequence[jax.Array]) -> ClosedJaxpr:
+def _discharged(jaxpr: Jaxpr, constants: Sequence[jax.Array]) -> Jaxpr:
     # If JAX discharged the inner programs, they would lose their custom derivatives.
     equations = [*map(_without_inner_refs, jaxpr.eqns)]
-    return jax_internals.discharged(ClosedJaxpr(jaxpr.replace(eqns=equations), constants))
+    return jax_internals.discharged(jaxpr.replace(eqns=equations).with_consts(constants))
 
 
 def _without_inner_refs(equation: JaxprEqn) -> JaxprEqn:
@@ -104,7 +102,7 @@ def _without_inner_refs(equation: JaxprEqn) -> JaxprEqn:
     return equation.replace(params=params, effects=effects)
 
 
-def _creates_refs(program: Jaxpr | ClosedJaxpr) -> bool:
+def _creates_refs(program: Jaxpr) -> bool:
     return jax_internals.effect_of_new_refs() in program.effects
 
 
@@ -112,9 +110,7 @@ def _gets_ref(equation: JaxprEqn) -> bool:
     return any(isinstance(operand.aval, jax.ref.AbstractRef) for operand in equation.invars)
 
 
-def _derivatives_with_refs(
-    program: Jaxpr | ClosedJaxpr, gets_ref: bool = False
-) -> Iterator[JaxprEqn]:
+def _derivatives_with_refs(program: Jaxpr, gets_ref: bool = False) -> Iterator[JaxprEqn]:
     """Yields the custom derivatives in loops and calls that get a ref. They need that ref."""
     if not (gets_ref or _creates_refs(program)):
         return

@@ -17,7 +17,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray
 from jax.extend.core import (
-    ClosedJaxpr,
     Jaxpr,
     JaxprEqn,
     Literal,
@@ -74,7 +73,7 @@ class Widening:
         self.kernels: set[str] = set()
         """The names of the operations that still round, such as cuDNN's attention."""
         self._variables: dict[Var, Var] = {}
-        self._programs: dict[Jaxpr | ClosedJaxpr, Jaxpr | ClosedJaxpr] = {}
+        self._programs: dict[Jaxpr, Jaxpr] = {}
 
     def call(self, function: Callable[..., Tree], /, *arguments: Tree, **named: Tree) -> Tree:
         """Returns the results of `function` at full precision."""
@@ -83,18 +82,15 @@ class Widening:
         results = jaxpr_as_fun(self._program(without_refs(program)))()
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
-    def _program(self, program: Jaxpr | ClosedJaxpr) -> Jaxpr | ClosedJaxpr:
+    def _program(self, program: Jaxpr) -> Jaxpr:
         if program not in self._programs:  # JAX lowers a function once for all its calls
-            jaxpr = getattr(program, "jaxpr", program)
-            wide = jaxpr.replace(
-                constvars=[*map(self._atom, jaxpr.constvars)],
-                invars=[*map(self._atom, jaxpr.invars)],
-                outvars=[*map(self._atom, jaxpr.outvars)],
-                eqns=[new for equation in jaxpr.eqns for new in self._equations(equation)],
+            wide = program.replace(
+                constvars=[*map(self._atom, program.constvars)],
+                invars=[*map(self._atom, program.invars)],
+                outvars=[*map(self._atom, program.outvars)],
+                eqns=[new for equation in program.eqns for new in self._equations(equation)],
             )
-            if isinstance(program, ClosedJaxpr):
-                wide = ClosedJaxpr(wide, [*map(wide_array, program.consts)])
-            self._programs[program] = wide
+            self._programs[program] = wide.with_consts([*map(wide_array, program.consts)])
         return self._programs[program]
 
     def _atom(self, atom: Atom) -> Atom:
@@ -125,7 +121,7 @@ class Widening:
         return [equation.replace(inputs, outputs, params=options)]
 
     def _option(self, value: object) -> object:
-        if isinstance(value, Jaxpr | ClosedJaxpr):
+        if isinstance(value, Jaxpr):
             return self._program(value)
         if isinstance(value, tuple) and any(hasattr(entry, "eqns") for entry in value):
             return jax.tree.map(self._option, value)  # the branches of a condition

@@ -198,23 +198,11 @@ def _rows(x: jax.Array, indices: jax.Array) -> jax.Array:
     return jax.vmap(partial(jnp.take, axis=0, mode="clip"))(x, indices)
 
 
-def _key_copies(operands: Operands) -> int:
-    """Returns how often each head of keys is repeated. Older versions of JAX compute the offsets
-    of packed keys from the number of the queries' heads."""
-    is_old = jax.__version_info__ < (0, 12)
-    return operands.query.shape[2] // operands.key.shape[2] if is_old else 1
-
-
-def _repeated(operands: Operands) -> Operands:
-    key, value = (jnp.repeat(x, _key_copies(operands), axis=2) for x in operands[1:])
-    return Operands(operands.query, key, value)
-
-
 def _packed_forward(form: Form, operands: Operands, documents: Documents) -> Part:
     batch, length, heads, _ = operands.query.shape
     packing = _Packing.of(documents, batch)
     queries = packing.queries
-    in_order = _repeated(packing.sort(operands))
+    in_order = packing.sort(operands)
 
     def add_turn(turn: jax.Array, done: Part) -> Part:
         arguments = packing.arguments(turn)
@@ -236,7 +224,7 @@ def _packed_backward(
     batch, length, heads, _ = operands.query.shape
     packing = _Packing.of(documents, batch)
     queries, keys, _ = packing
-    in_order = _repeated(packing.sort(operands))
+    in_order = packing.sort(operands)
     out, normalizers, gradient = map(queries.sort, (*whole, gradient))
 
     def add_turn(turn: jax.Array, done: Operands) -> Operands:
@@ -248,6 +236,4 @@ def _packed_backward(
         return Operands(of_query, *_selected(keys.are_in(turn), new[1:], done[1:]))
 
     sums = jax.lax.fori_loop(0, packing.turns, add_turn, jax.tree.map(jnp.zeros_like, in_order))
-    by_copy = *operands.key.shape[:3], _key_copies(operands), -1
-    key, value = (keys.restore(x.reshape(by_copy).sum(3)) for x in sums[1:])
-    return Operands(queries.restore(sums.query), key, value)
+    return Operands(queries.restore(sums.query), keys.restore(sums.key), keys.restore(sums.value))

@@ -12,7 +12,7 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.hosts.system import jax_internals
@@ -36,21 +36,20 @@ _ON_INDEXES: dict[str, Callable[..., np.ndarray]] = {
 }
 
 
-def with_scanned_stacks(program: ClosedJaxpr, stacks: Iterable[Var]) -> ClosedJaxpr:
+def with_scanned_stacks(program: Jaxpr, stacks: Iterable[Var]) -> Jaxpr:
     """Returns a program whose loops scan those of its inputs `stacks` that they read by a counter.
 
     It returns the same object if there is no such loop.
     """
-    jaxpr = _with_scans(program, [None] * len(program.jaxpr.invars), {*stacks})
-    return program if jaxpr is None else ClosedJaxpr(jaxpr, program.consts)
+    jaxpr = _with_scans(program, [None] * len(program.invars), {*stacks})
+    return program if jaxpr is None else jaxpr.with_consts(program.consts)
 
 
-def _with_scans(program: Jaxpr | ClosedJaxpr, inputs: Values, stacks: set[Var]) -> Jaxpr | None:
+def _with_scans(program: Jaxpr, inputs: Values, stacks: set[Var]) -> Jaxpr | None:
     """Returns the rewritten program, or None if nothing changes."""
-    jaxpr: Jaxpr = getattr(program, "jaxpr", program)
     known = _evaluated(program, inputs, is_in_loop=False)
     changed: dict[int, JaxprEqn] = {}
-    for position, equation in enumerate(jaxpr.eqns):
+    for position, equation in enumerate(program.eqns):
         if stacks.isdisjoint(variables(equation.invars)):
             continue
         name = equation.primitive.name
@@ -67,7 +66,7 @@ def _with_scans(program: Jaxpr | ClosedJaxpr, inputs: Values, stacks: set[Var]) 
                 changed[position] = _with_body(equation, new)
     if not changed:
         return None
-    return jaxpr.replace(eqns=[changed.get(*numbered) for numbered in enumerate(jaxpr.eqns)])
+    return program.replace(eqns=[changed.get(*numbered) for numbered in enumerate(program.eqns)])
 
 
 def _scanning(scan: JaxprEqn, operands: Values, stacks: set[Var]) -> JaxprEqn | None:
@@ -91,7 +90,7 @@ def _scanning(scan: JaxprEqn, operands: Values, stacks: set[Var]) -> JaxprEqn | 
             scanned.append(number)
     if not scanned:
         return None
-    iteration = jaxpr_as_fun(ClosedJaxpr(jaxpr, scan.params["jaxpr"].consts))
+    iteration = jaxpr_as_fun(jaxpr.with_consts(scan.params["jaxpr"].consts))
 
     def over_layers(*arrays: jax.Array) -> list[jax.Array]:
         constants, first_carry, old_stacks = body.split(arrays)
@@ -165,8 +164,7 @@ def _key_of_body(call: JaxprEqn) -> str:
 
 def _with_body(call: JaxprEqn, jaxpr: Jaxpr) -> JaxprEqn:
     key = _key_of_body(call)
-    old = call.params[key]
-    new = ClosedJaxpr(jaxpr, old.consts) if isinstance(old, ClosedJaxpr) else jaxpr
+    new = jaxpr.with_consts(call.params[key].consts)
     return call.replace(params={**call.params, key: new})
 
 
@@ -195,21 +193,20 @@ def _in_each_iteration(body: Body, operands: Values) -> Values:
         counters = confirmed
 
 
-def _evaluated(program: Jaxpr | ClosedJaxpr, inputs: Values, is_in_loop: bool) -> Known:
+def _evaluated(program: Jaxpr, inputs: Values, is_in_loop: bool) -> Known:
     """Returns the known scalars of a program, and outside of a loop also its vectors."""
-    jaxpr: Jaxpr = getattr(program, "jaxpr", program)
 
     def is_index(variable: Var) -> bool:
         fits = shape(variable) in ((), (1,)) if is_in_loop else len(shape(variable)) <= 1
         return fits and _is_integer(variable)
 
-    pairs = zip(jaxpr.invars, inputs, strict=True)
+    pairs = zip(program.invars, inputs, strict=True)
     known: Known = {variable: value for variable, value in pairs if is_index(variable)}
-    for variable, constant in zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False):
+    for variable, constant in zip(program.constvars, program.consts, strict=False):
         is_traced = isinstance(constant, jax.core.Tracer)
         if is_index(variable) and not is_traced and getattr(constant, "is_fully_addressable", True):
             known[variable] = np.asarray(constant)
-    for equation in jaxpr.eqns:
+    for equation in program.eqns:
         if not any(map(is_index, equation.outvars)):
             continue
         name = equation.primitive.name

@@ -305,7 +305,7 @@ class Sharded:
         """Returns the sizes that decide what a `step` sends."""
         trained = self._trees.shards
         frozen = [*self._trees.by_name.values()][len(trained) :]
-        calls = calls_of_loss(step.jaxpr.jaxpr)
+        calls = calls_of_loss(step.jaxpr)
         return Needs(self.mesh.shape, trained, frozen, self._last.microbatches, calls)
 
     # The loss -----------------------------------------------------------------------------------

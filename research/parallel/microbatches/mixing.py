@@ -31,7 +31,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray
 from jax.extend.core import (
-    ClosedJaxpr,
     Jaxpr,
     JaxprEqn,
     Literal,
@@ -98,8 +97,8 @@ def row_axes(small: Atom, large: Atom) -> tuple[int, ...]:
 
 
 def find_mixing(
-    small: ClosedJaxpr,
-    large: ClosedJaxpr,
+    small: Jaxpr,
+    large: Jaxpr,
     rows: int,
     trusted: tuple[str, ...] = (),
     may_run: bool = False,
@@ -113,7 +112,7 @@ def find_mixing(
     large_jaxpr = _simplified(large)
 
     def suspects_with(proven: Mapping[int, Step]) -> list[_Finding]:
-        comparison = _Comparison(rows, {*small.jaxpr.constvars}, proven)
+        comparison = _Comparison(rows, {*small.constvars}, proven)
         return [
             suspect
             for suspect in comparison.suspects(small_jaxpr, large_jaxpr)
@@ -134,9 +133,9 @@ def find_mixing(
     return Mixing(place_of(clearest.equation), is_certain)
 
 
-def _simplified(program: ClosedJaxpr) -> Jaxpr:
+def _simplified(program: Jaxpr) -> Jaxpr:
     """Returns `program` without refs and unused operations, and with batched lookups."""
-    jaxpr, _ = pruned(with_batched_lookups(without_refs(program)).jaxpr)
+    jaxpr, _ = pruned(with_batched_lookups(without_refs(program)))
     return jaxpr
 
 
@@ -268,7 +267,7 @@ def _of_operation(small: JaxprEqn, large: JaxprEqn, rows: int) -> Suspect | None
 def _of_gradient(small: JaxprEqn, large: JaxprEqn, rows: int) -> Iterator[Suspect]:
     """Yields the suspects in the backward pass of a `custom_vjp`."""
     num_operands = len(small.invars)
-    _, is_read = pruned(small.params["call_jaxpr"].jaxpr)
+    _, is_read = pruned(small.params["call_jaxpr"])
     for operand, has_reader in zip(small.invars, is_read[-num_operands:], strict=True):
         if not has_reader and isinstance(operand, Var) and is_float(operand):
             yield Suspect.DEPENDS  # it adds a loss, whatever the cotangent is
@@ -277,7 +276,7 @@ def _of_gradient(small: JaxprEqn, large: JaxprEqn, rows: int) -> Iterator[Suspec
     if small_backward is None or large_backward is None:
         yield Suspect.MOVES
     elif any(map(row_axes, small.outvars, large.outvars)):
-        yield from _of_backward_pass(small_backward.jaxpr, large_backward.jaxpr, rows)
+        yield from _of_backward_pass(small_backward, large_backward, rows)
     elif not _is_linear(small_backward, num_operands):  # its cotangent is a sum over the rows
         yield Suspect.DEPENDS
 
@@ -292,7 +291,7 @@ def _of_backward_pass(small: Jaxpr, large: Jaxpr, rows: int) -> set[Suspect]:
     return {Suspect.DEPENDS} if kinds == {Suspect.SUMS} else kinds
 
 
-def _is_linear(program: ClosedJaxpr, fixed: int) -> bool:
+def _is_linear(program: Jaxpr, fixed: int) -> bool:
     """Returns whether JAX can transpose a program in its inputs after the `fixed` ones."""
 
     def transposed(*inputs: jax.Array) -> tuple[jax.Array, ...]:
@@ -300,7 +299,7 @@ def _is_linear(program: ClosedJaxpr, fixed: int) -> bool:
         return jax.linear_transpose(function, *inputs[fixed:])(function(*inputs[fixed:]))
 
     try:
-        jax.eval_shape(transposed, *map(shape_of, program.jaxpr.invars))
+        jax.eval_shape(transposed, *map(shape_of, program.invars))
     except Exception:
         return False
     return True
@@ -311,16 +310,16 @@ def _is_linear(program: ClosedJaxpr, fixed: int) -> bool:
 Array = jax.Array | np.ndarray
 
 
-def _keeps_rows_apart(small: ClosedJaxpr, large: ClosedJaxpr) -> bool:
+def _keeps_rows_apart(small: Jaxpr, large: Jaxpr) -> bool:
     """Returns whether each half of the rows gives its half of the results. Raises ValueError if
     the programs are too large, or if their results are not finite."""
     results = [result for equation in large.eqns for result in equation.outvars]
-    variables = [*large.jaxpr.invars, *results]
+    variables = [*large.invars, *results]
     if sum(getattr(variable.aval, "size", 0) for variable in variables) > LARGEST_TEST:
         raise ValueError("the programs are too large")
     tolerance = _tolerance(variables)
-    input_axes = [*map(row_axes, small.jaxpr.invars, large.jaxpr.invars)]
-    result_axes = [*map(row_axes, small.jaxpr.outvars, large.jaxpr.outvars)]
+    input_axes = [*map(row_axes, small.invars, large.invars)]
+    result_axes = [*map(row_axes, small.outvars, large.outvars)]
     varied = [*map(partial(_random, np.random.default_rng(0)), large.in_avals, input_axes)]
     # Equal rows all choose the same experts, and so exceed a capacity.
     equal = [*map(partial(_rows, np.zeros_like), varied, input_axes)]

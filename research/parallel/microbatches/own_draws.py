@@ -8,7 +8,7 @@ from functools import partial
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import Arrays, bind
@@ -82,22 +82,21 @@ def _drawn(
 
 
 def _drawn_in_body(
-    program: Jaxpr | ClosedJaxpr, shapes: Sequence[Shape], rows: jax.Array, *inputs: jax.Array
+    program: Jaxpr, shapes: Sequence[Shape], rows: jax.Array, *inputs: jax.Array
 ) -> Arrays:
-    jaxpr: Jaxpr = getattr(program, "jaxpr", program)
-    values = (*getattr(program, "consts", ()), *inputs)
-    known = dict(zip((*jaxpr.constvars, *jaxpr.invars), values, strict=True))
+    values = (*program.consts, *inputs)
+    known = dict(zip((*program.constvars, *program.invars), values, strict=True))
 
     def read(atoms: Sequence[Var | Literal]) -> Arrays:
         return [atom.val if isinstance(atom, Literal) else known[atom] for atom in atoms]
 
-    for equation in jaxpr.eqns:
+    for equation in program.eqns:
         count = len(draws_in([equation]))
         with jax_internals.traced_like(equation, jax.sharding.get_abstract_mesh()):
             results = _drawn(equation, read(equation.invars), shapes[:count], rows)
         known.update(zip(equation.outvars, results, strict=True))
         shapes = shapes[count:]
-    return read(jaxpr.outvars)
+    return read(program.outvars)
 
 
 def _rows_of_draw(equation: JaxprEqn, whole: Shape, keys: jax.Array, rows: jax.Array) -> jax.Array:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 import jax
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.base import Tree
 from research.parallel.dimensions.proof import body_of
@@ -42,19 +42,19 @@ def trace(function: BatchFunction, weights: Tree, batch: Tree, others: Tree) -> 
     return traced_of(program, result, weights, batch)
 
 
-def traced_of(program: ClosedJaxpr, result: Tree, weights: Tree, batch: Tree) -> Traced:
+def traced_of(program: Jaxpr, result: Tree, weights: Tree, batch: Tree) -> Traced:
     """Returns the `pure_program` of a `BatchFunction`, with the shapes of its `result`."""
     program = with_batched_lookups(program)
-    inputs = program.jaxpr.invars
+    inputs = program.invars
     first = len(jax.tree.leaves(weights))
     second = first + len(jax.tree.leaves(batch))
     as_traced = Traced(
         weights=inputs[:first],
         batch=inputs[first:second],
         others=inputs[second:],
-        equations=program.jaxpr.eqns,
-        outputs=program.jaxpr.outvars,
-        constants=dict(zip(program.jaxpr.constvars, program.consts, strict=True)),
+        equations=program.eqns,
+        outputs=program.outvars,
+        constants=dict(zip(program.constvars, program.consts, strict=True)),
         result=result,
     )
     return opened(as_traced, PLAIN_CALLS)
@@ -85,10 +85,9 @@ def opened(traced: Traced, calls: Sequence[str], keeps_functions_of_jax: bool = 
             names.update(zip(equation.outvars, results, strict=True))
         return renamed(outputs)
 
-    def add_call(program: Jaxpr | ClosedJaxpr, operands: Sequence[Atom]) -> list[Atom]:
-        jaxpr: Jaxpr = getattr(program, "jaxpr", program)
-        constants.update(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=True))
-        return add(jaxpr.eqns, jaxpr.outvars, dict(zip(jaxpr.invars, operands, strict=True)))
+    def add_call(program: Jaxpr, operands: Sequence[Atom]) -> list[Atom]:
+        constants.update(zip(program.constvars, program.consts, strict=True))
+        return add(program.eqns, program.outvars, dict(zip(program.invars, operands, strict=True)))
 
     outputs = add(traced.equations, traced.outputs, {})
     return replace(traced, equations=equations, outputs=outputs, constants=constants)

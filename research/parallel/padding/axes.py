@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from itertools import compress
 from typing import NamedTuple
 
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.parallel.dimensions.derivatives import differentiable, rule_programs
 from research.parallel.dimensions.proof import body_of
@@ -128,17 +128,16 @@ class Flow:
 
 
 def flow_of(
-    program: Jaxpr | ClosedJaxpr,
+    program: Jaxpr,
     inputs: Sequence[Input],
     shortest: int,
     calls: Sequence[str] = PLAIN_CALLS,
 ) -> Flow:
     """Returns the flow of a program whose `calls` are opened. Raises NoWindow."""
-    jaxpr: Jaxpr = getattr(program, "jaxpr", program)
-    constants = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=True))
-    traced = Traced([], [], jaxpr.invars, jaxpr.eqns, jaxpr.outvars, constants, result=None)
+    constants = dict(zip(program.constvars, program.consts, strict=True))
+    traced = Traced([], [], program.invars, program.eqns, program.outvars, constants, result=None)
     traced = opened(traced, calls, keeps_functions_of_jax=False)
-    flow = Flow(traced, shortest, dict(zip(jaxpr.invars, inputs, strict=True)))
+    flow = Flow(traced, shortest, dict(zip(program.invars, inputs, strict=True)))
     for equation in traced.equations:
         operands = [*map(flow.fact, equation.invars)]
         name = equation.primitive.name

@@ -72,9 +72,9 @@ class Example:
         rows = jax.ShapeDtypeStruct((1,), jnp.result_type(int))
         shapes = [*map(shape_in_example, parts.inputs)], [*map(shape_of, traced)], rows
         program = rewritten_program(make_jaxpr(of_example)(*shapes), _opened_softmax)
-        pairs = zip(program.jaxpr.invars, parts.inputs, strict=False)
+        pairs = zip(program.invars, parts.inputs, strict=False)
         batch = [variable for variable, value in pairs if isinstance(value.form, Split)]
-        tokens = find_tokens(program.jaxpr, batch)
+        tokens = find_tokens(program, batch)
         if tokens is None or tokens.share < LEAST_CUT or tokens.length not in LENGTHS:
             return None
 
@@ -84,9 +84,7 @@ class Example:
             return Input(places, is_data=True, is_known=True)
 
         weights = len(plan.traced.weights)
-        inputs = [Input(is_weight=True)] * weights + [
-            *map(described, program.jaxpr.invars[weights:])
-        ]
+        inputs = [Input(is_weight=True)] * weights + [*map(described, program.invars[weights:])]
         try:
             # A shift drops a few tokens, and the shortest window must still have some.
             flow = flow_of(program, inputs, shortest=tokens.length - tokens.length // 16)

@@ -3,7 +3,7 @@
     orders of F, B, W → table [tick, stage] → slots and messages → a scan over the ticks
 
 In a tick, each stage runs its own passes, and then all stages send and receive together. A stage
-skips a pass by a loop of 0 or 1 turns: unlike a branch in JAX 0.10, that copies no buffer. In a
+skips a pass by a loop of 0 or 1 turns: unlike a branch, that never copies a buffer. In a
 schedule *in lockstep*, all stages run the same passes instead, and idle ones discard the results.
 Unequal pieces each have their own loops of 0 or 1 turns, and share buffers of equal types.
 
@@ -33,7 +33,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from research.base import Tree
 from research.hosts.system import jax_internals
@@ -121,7 +121,7 @@ def run(model: StagedModel, context: StageContext) -> tuple[Gradients, Tree]:
     return gradients, (carry.reports["forward"], carry.reports["loss"])
 
 
-def skips_partitioned_passes(program: ClosedJaxpr) -> bool:
+def skips_partitioned_passes(program: Jaxpr) -> bool:
     """Returns whether a traced program has a pass that stages skip, and that XLA partitions."""
     for equation in equations_of(program):
         is_loop = equation.primitive.name == "while"

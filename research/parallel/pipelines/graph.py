@@ -25,7 +25,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import AbstractValue, ShapedArray
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 from jax.sharding import AbstractMesh
 from jax.typing import ArrayLike
 
@@ -80,7 +80,7 @@ class LayerGraph:
         self.result: Any = jax.tree.structure(shapes)  # mypy cannot read JAX's `PyTreeDef`
         """The tree structure of the function's result."""
 
-        inputs = self._traced.jaxpr.invars
+        inputs = self._traced.invars
         leaves = jax.tree.leaves(layer)
         size = len(leaves)
         self.parameters: list[list[Var]]
@@ -114,7 +114,7 @@ class LayerGraph:
 
     def lookups(self) -> dict[int, Lookups]:
         """Returns the lookups in the tables among the `others`, by the number of their array."""
-        found = lookups_in(self._traced.jaxpr, batch_shares(jax.sharding.get_abstract_mesh()))
+        found = lookups_in(self._traced, batch_shares(jax.sharding.get_abstract_mesh()))
         return {number: found[array] for number, array in enumerate(self.others) if array in found}
 
     def flatten(self, unrolls: bool) -> None:
@@ -122,7 +122,7 @@ class LayerGraph:
         self.operations = []
         self._unrolls = unrolls
         self._has_scopes = False
-        self.outputs = self._add_program(self._traced, self._traced.jaxpr.invars, None)
+        self.outputs = self._add_program(self._traced, self._traced.invars, None)
         self._of_first_layer = [operation for operation in self.operations if operation.scope == 0]
         self.operations = needed_operations(self.operations, self.outputs, keeps_effects=True)
 
@@ -143,7 +143,7 @@ class LayerGraph:
         return body, outputs
 
     def operations_of(
-        self, program: ClosedJaxpr, inputs: Sequence[Var]
+        self, program: Jaxpr, inputs: Sequence[Var]
     ) -> tuple[list[Operation], list[Var]]:
         """Returns the operations and the outputs of another program, for `evaluate`."""
         outer = self.operations
@@ -157,21 +157,20 @@ class LayerGraph:
         self, operations: list[Operation], known: dict[Var, jax.Array], outputs: Sequence[Var]
     ) -> list[jax.Array]:
         """Returns the `outputs` of `operations`, whose inputs are `known` or constants."""
-        return evaluate(self._traced.jaxpr, _equations(operations), self.constants | known, outputs)
+        return evaluate(self._traced, _equations(operations), self.constants | known, outputs)
 
     # Listing the operations ---------------------------------------------------------------------
 
     def _add_program(
         self,
-        program: Jaxpr | ClosedJaxpr,
+        program: Jaxpr,
         inputs: Sequence[Var],
         scope: int | None,
         is_model: bool = True,
     ) -> list[Var]:
         """Adds the equations of a `program` with new variables, and returns its outputs."""
-        jaxpr = getattr(program, "jaxpr", program)
-        renamed = dict(zip(jaxpr.invars, inputs, strict=True))
-        for variable, value in zip(jaxpr.constvars, getattr(program, "consts", ()), strict=True):
+        renamed = dict(zip(program.invars, inputs, strict=True))
+        for variable, value in zip(program.constvars, program.consts, strict=True):
             renamed[variable] = self._constant(variable.aval, value)
 
         def read(atom: Atom) -> Var:
@@ -179,13 +178,13 @@ class LayerGraph:
                 return self._constant(atom.aval, atom.val)
             return renamed[atom]
 
-        for equation in jaxpr.eqns:
+        for equation in program.eqns:
             layer = _scope_of(equation) if scope is None else scope
             if is_model and layer is not None:
                 self._has_scopes = True
             outputs = self._add_equation(equation, list(map(read, equation.invars)), layer)
             renamed.update(zip(equation.outvars, outputs, strict=True))
-        return list(map(read, jaxpr.outvars))
+        return list(map(read, program.outvars))
 
     def _add_equation(self, equation: JaxprEqn, inputs: list[Var], scope: int | None) -> list[Var]:
         """Adds an `equation`, or the operations inside it, and returns its outputs."""
@@ -330,7 +329,7 @@ def evaluate(
     jaxpr = source.replace(
         constvars=[], invars=inputs, outvars=list(outputs), eqns=equations, effects=effects
     )
-    run = jaxpr_as_fun(ClosedJaxpr(jaxpr, []))
+    run = jaxpr_as_fun(jaxpr)
     if any(OWN_MODULE in jax_internals.scopes_of(equation) for equation in source.eqns):
         run = jax.named_scope(OWN_MODULE)(run)  # the body of an opened scan lacks this scope
     values = [known[variable] for variable in inputs]
@@ -390,7 +389,7 @@ def _scope_of(equation: JaxprEqn) -> int | None:
     return int(match[1]) if match else None
 
 
-def _has_scopes(program: Jaxpr | ClosedJaxpr | None) -> bool:
+def _has_scopes(program: Jaxpr | None) -> bool:
     """Returns whether a `program`, or a call in it, has an operation in a `layer_scope`."""
     for equation in getattr(program, "eqns", ()):
         if _scope_of(equation) is not None:
@@ -461,7 +460,7 @@ def _follow_parameters(
             if not passes or (layer == 0 and passes[-1][-1]):
                 passes.append([[] for _ in range(num_layers)])
             passes[-1][layer].append(position)
-        if layers or not activations.keys().isdisjoint(equation.invars):
+        if layers or any(isinstance(each, Var) and each in activations for each in equation.invars):
             activations.update(dict.fromkeys(equation.outvars, position))
     return _Dataflow(passes, layer_of, activations)
 

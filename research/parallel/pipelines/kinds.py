@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 from jax.typing import ArrayLike
 
 from research.hosts.system import jax_internals
@@ -120,10 +120,10 @@ def _form_of_derivative(equation: JaxprEqn) -> Form:
     return _form_of_program(traced, is_derivative=True)
 
 
-def _form_of_program(program: Jaxpr | ClosedJaxpr, is_derivative: bool) -> Form:
+def _form_of_program(program: Jaxpr, is_derivative: bool) -> Form:
     """Returns the form of a `program` and of the values of its constants."""
-    form = _form_of_jaxpr(getattr(program, "jaxpr", program), is_derivative)
-    return form, list(map(_form_of_array, getattr(program, "consts", ())))
+    form = _form_of_jaxpr(program, is_derivative)
+    return form, list(map(_form_of_array, program.consts))
 
 
 def _form_of_jaxpr(jaxpr: Jaxpr, is_derivative: bool) -> Form:

@@ -229,9 +229,7 @@ def row_major(x: Tree) -> Tree:
     def stored(array: jax.Array) -> jax.Array:
         return with_layout_constraint(array, Layout((0, 1, 2))) if array.ndim == 3 else array
 
-    # The partitioner of JAX 0.10 sends more with this constraint.
-    is_free = jax.__version_info__ >= (0, 12, 1)
-    return jax.tree.map(stored, x) if is_free and platform() == "gpu" else x
+    return jax.tree.map(stored, x) if platform() == "gpu" else x
 
 
 def _is_read_as_bits(frozen: jax.Array) -> bool:

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 import jax
 from jax.core import ShapedArray
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.base import Tree
 from research.hosts.system import jax_internals
@@ -63,21 +63,20 @@ class TwoPasses:
         # A function of `jax.vjp` is a tree, whose leaves are the residuals.
         self._backward_structure = jax.tree.structure(backward)
 
-        jaxpr = program.jaxpr
         num_arguments = len(jax.tree.leaves(arguments))
-        inputs = jaxpr.invars[:num_arguments]
-        given_inputs = jaxpr.invars[num_arguments:]
+        inputs = program.invars[:num_arguments]
+        given_inputs = program.invars[num_arguments:]
         self._num_results = len(jax.tree.leaves(result))
-        results = jaxpr.outvars[: self._num_results]
-        residuals = jaxpr.outvars[self._num_results :]
+        results = program.outvars[: self._num_results]
+        residuals = program.outvars[self._num_results :]
 
-        changing, constant_equations = _follow_inputs(jaxpr, inputs)
+        changing, constant_equations = _follow_inputs(program, inputs)
         saved = list(dict.fromkeys(compress(residuals, _among(changing, residuals))))
         self.shapes = [cast(ShapedArray, variable.aval) for variable in saved]
         """The shapes of the residuals."""
         self.unchanged = [inputs.index(v) if v in inputs else None for v in saved]
         """For each residual that is an argument, its position among their arrays."""
-        self._forward = as_function(program, jaxpr.eqns, jaxpr.invars, [*results, *saved])
+        self._forward = as_function(program, program.eqns, program.invars, [*results, *saved])
         self._all_residuals = as_function(
             program, needed_for(constant_equations, residuals), [*saved, *given_inputs], residuals
         )
@@ -147,32 +146,31 @@ class _Split:
 
     def __init__(
         self,
-        program: Jaxpr | ClosedJaxpr,
+        program: Jaxpr,
         urgent: Sequence[bool],
         late_inputs: Sequence[bool],
         late_outputs: Sequence[bool] = (),
     ):
-        jaxpr = _jaxpr_of(program)
-        self._jaxpr = jaxpr
-        self._constants = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=True))
+        self._jaxpr = program
+        self._constants = dict(zip(program.constvars, program.consts, strict=True))
         self._first: list[_Step] = []
         self._second: list[_Step] = []
 
-        urgent_variables = _urgent_variables(jaxpr, urgent)
-        late_variables = set(compress(jaxpr.invars, late_inputs))
-        for equation in jaxpr.eqns:
+        urgent_variables = _urgent_variables(program, urgent)
+        late_variables = set(compress(program.invars, late_inputs))
+        for equation in program.eqns:
             are_late = self._add(
                 equation,
                 urgent=_among(urgent_variables, equation.outvars),
                 late=_among(late_variables, equation.invars),
             )
             late_variables.update(compress(equation.outvars, are_late))
-        self.late = _either(_among(late_variables, jaxpr.outvars), late_outputs)
+        self.late = _either(_among(late_variables, program.outvars), late_outputs)
         """Whether the second part returns each output."""
 
         read_later = _variables(name for step in self._second for name in step.reads)
-        read_later |= _variables(compress(jaxpr.outvars, self.late))
-        self.reads = _among(read_later, jaxpr.invars)
+        read_later |= _variables(compress(program.outvars, self.late))
+        self.reads = _among(read_later, program.invars)
         """Whether the second part reads each input."""
         self._kept = [name for step in self._first for name in step.writes if name in read_later]
 
@@ -376,9 +374,8 @@ def _urgent_variables(jaxpr: Jaxpr, outputs: Sequence[bool]) -> set[_Name]:
     return urgent
 
 
-def _urgent_inputs(program: Jaxpr | ClosedJaxpr, outputs: Sequence[bool]) -> list[bool]:
-    jaxpr = _jaxpr_of(program)
-    return _among(_urgent_variables(jaxpr, outputs), jaxpr.invars)
+def _urgent_inputs(program: Jaxpr, outputs: Sequence[bool]) -> list[bool]:
+    return _among(_urgent_variables(program, outputs), program.invars)
 
 
 def _urgent_in_body(equation: JaxprEqn, outputs: list[bool]) -> list[bool]:
@@ -397,13 +394,9 @@ def _has_body(equation: JaxprEqn) -> bool:
     return equation.primitive.name in ("scan", *CALLS)
 
 
-def _body(equation: JaxprEqn) -> Jaxpr | ClosedJaxpr:
+def _body(equation: JaxprEqn) -> Jaxpr:
     """Returns the program of a call or a scan."""
     return equation.params.get("jaxpr") or equation.params["call_jaxpr"]
-
-
-def _jaxpr_of(program: Jaxpr | ClosedJaxpr) -> Jaxpr:
-    return cast(Jaxpr, getattr(program, "jaxpr", program))
 
 
 def _carry_of(equation: JaxprEqn) -> slice:

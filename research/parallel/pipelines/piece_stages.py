@@ -122,10 +122,10 @@ class _Pieces:
         # Trace the function, and name its inputs and outputs.
         arguments = *zeros(model.weights), context.microbatch(0)
         traced, shapes = pure_program(model.function, *arguments)
-        inputs = jax.tree.unflatten(jax.tree.structure(arguments), traced.jaxpr.invars)
+        inputs = jax.tree.unflatten(jax.tree.structure(arguments), traced.invars)
         parameters, fixed, batch = map(jax.tree.leaves, inputs)
         traced = with_scanned_stacks(traced, [*parameters, *fixed])
-        program = FlatProgram(traced.jaxpr, batch, [*parameters, *fixed], traced.consts)
+        program = FlatProgram(traced, batch, [*parameters, *fixed], traced.consts)
         self._program = program
         self._remat = _remat_on_stage(model.remat, context.schedule, program)
         self._results = jax.tree.unflatten(jax.tree.structure(shapes), program.outputs)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
+from jax.extend.core import jaxpr_as_fun
 from jax.sharding import PartitionSpec as P
 from jax.tree_util import KeyPath
 
@@ -256,7 +256,7 @@ def unless_dummy(is_real: jax.Array, function: Callable[[], Tree]) -> Tree:
         _selected(is_real, x) if isinstance(x, jax.core.Tracer) and has_gradient(x) else x
         for x in traced.consts
     )
-    results = jaxpr_as_fun(ClosedJaxpr(program, []))(*inputs)
+    results = jaxpr_as_fun(program)(*inputs)
     return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
 

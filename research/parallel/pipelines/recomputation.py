@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import jax
 import numpy as np
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var, jaxpr_as_fun, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxpr_as_fun, jaxprs_in_params
 
 from research.base import Tree
 from research.hosts.system import jax_internals
@@ -55,10 +55,10 @@ def with_remat(function: Callable[[], Tree], data: Tree, remat: Remat) -> Tree:
     """Returns `function()`. Of the floats that it closes over, all but the `data` are weights."""
     traced, shapes = pure_program(function, allowed=None)
     of_data = {*map(id, jax.tree.leaves(data))}
-    inputs = traced.jaxpr.constvars
+    inputs = traced.constvars
     batch = {*compress(inputs, (id(value) in of_data for value in traced.consts))}
     weights = [v for v in inputs if v not in batch and is_float(v) and shape(v)]
-    program = FlatProgram(traced.jaxpr, batch, weights, traced.consts)
+    program = FlatProgram(traced, batch, weights, traced.consts)
     program.rewrite(lambda equation: [_with_remat_inside(equation, program, remat)])
 
     segments = segments_of(program, remat.copies, remat.ends_loss)
@@ -103,7 +103,7 @@ def _with_remat_in_branches(cond: JaxprEqn, program: FlatProgram, remat: Remat) 
     _index, *operands = cond.invars
     is_data = [operand in program.of_data for operand in operands]
 
-    def branch(body: ClosedJaxpr, *inputs: jax.Array) -> Tree:
+    def branch(body: Jaxpr, *inputs: jax.Array) -> Tree:
         run = partial(jaxpr_as_fun(body), *inputs)
         return with_remat(run, [*compress(inputs, is_data)], remat._replace(ends_loss=False))
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh
 
 from research.base import Tree
@@ -120,7 +120,7 @@ class Stages:
             effect = f"the stages divide only {self._count} equal blocks, and not all pieces"
         warn_of_cost(f"{effect}, because {cause_and_fix}")
 
-    def needs_check(self, program: ClosedJaxpr) -> bool:
+    def needs_check(self, program: Jaxpr) -> bool:
         """Returns whether `accepts` has to see the compiled form of a traced `program`."""
         return executor.skips_partitioned_passes(program)
 

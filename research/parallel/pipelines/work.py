@@ -421,7 +421,8 @@ class Work:
     def _parts(self, layers: Repeated) -> _Parts:
         layer_of = self._layers_of_weights(layers)
         dependent = _downstream(self._equations, layer_of)
-        uses = [each for each in dependent if not layer_of.keys().isdisjoint(each.invars)]
+        weights = set(map(id, layer_of))
+        uses = [each for each in dependent if not weights.isdisjoint(map(id, each.invars))]
         inside = needed_for(dependent, _results(uses))
         after = _without(dependent, inside)
         free = _without(self._equations, dependent)

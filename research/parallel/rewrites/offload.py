@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var, jaxpr_as_fun
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxpr_as_fun
 from jax.sharding import NamedSharding
 
 from research.base import Tree
@@ -81,13 +81,13 @@ def stored_on_host(array: jax.Array, sharding: NamedSharding) -> jax.Array:
     return jax.device_put(array, Space.Host)
 
 
-def with_streaming(program: ClosedJaxpr) -> ClosedJaxpr:
+def with_streaming(program: Jaxpr) -> Jaxpr:
     """Returns a step, whose arguments are its constants, with its transfers in pieces. Nothing may
     differentiate it, since its custom derivatives are lost."""
     if not any(map(is_on_host, program.consts)):
         return program
     calls = *PLAIN_CALLS, *CUSTOM
-    flat = flattened(program.jaxpr, calls, program.consts, keeps_functions_of_jax=False)
+    flat = flattened(program, calls, program.consts, keeps_functions_of_jax=False)
     step = _Step(flat.equations, flat.constants, variables(flat.outputs))
     return make_jaxpr(step.results)()
 

@@ -29,7 +29,6 @@ from research.parallel.jaxprs.rewriting import (
     Nesting,
     Note,
     Rewrite,
-    known_constants,
     needed_for,
     place_of,
     shape_of,
@@ -117,7 +116,7 @@ class Graph:
             self.readers[id(output)].append(None)
         origins: dict[int, Origin] = {id(v): e for e in self.equations for v in e.outvars}
         self._inner = {*origins}
-        origins |= zip(map(id, program.constvars), known_constants(program), strict=False)
+        origins |= zip(map(id, program.constvars), program.consts, strict=True)
         self.origins = ChainMap(origins, *outer_origins)
         self.roles: Callable[[], Roles] = lambda: Roles(set(), set(), set(), set(), set())
         """Returns the roles of the program's variables. Few patterns need them."""
@@ -298,11 +297,10 @@ class _PatternRewrite:
         borrower = self._borrowers.get(tuple(id(item) for level in nesting for item in level))
         if borrower is None or not borrower.borrowed:
             return None
-        body = call.params["jaxpr"]
-        program = getattr(body, "jaxpr", body)
+        program = call.params["jaxpr"]
         extended = program.replace(invars=[*borrower.borrowed.values(), *program.invars])
         options = jax_internals.options_with_constants(call, len(borrower.borrowed))
-        options["jaxpr"] = extended if body is program else body.replace(jaxpr=extended)
+        options["jaxpr"] = extended
         return [call.replace(invars=[*borrower.borrowed, *call.invars], params=options)]
 
     def _graph(self, nesting: Nesting) -> Graph:
@@ -403,7 +401,7 @@ def has_size(atoms: Sequence[Atom], size: int) -> bool:
 def is_call_of(equation: JaxprEqn, *sources: str) -> bool:
     """Returns whether `equation` calls a function whose `NAME at FILE` has one of the `sources`."""
     program = equation.params.get("jaxpr" if equation.primitive.name == "jit" else "call_jaxpr")
-    debug_info = getattr(getattr(program, "jaxpr", program), "debug_info", None)
+    debug_info = getattr(program, "debug_info", None)
     source = getattr(debug_info, "func_src_info", None) or ""
     return any(text in source for text in sources)
 

@@ -20,7 +20,7 @@ from typing import NamedTuple, cast
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.hosts.group.log import warn_of_cost
 from research.hosts.system import jax_internals
@@ -67,9 +67,9 @@ class _Fact(NamedTuple):
     number: float = math.nan  # the value of all entries, if it is a constant
 
 
-def with_sparse_updates(program: ClosedJaxpr) -> ClosedJaxpr:
+def with_sparse_updates(program: Jaxpr) -> Jaxpr:
     """Returns a finished step that leaves unread rows alone, or the same object if it cannot."""
-    inputs = [*program.jaxpr.constvars, *program.jaxpr.invars]
+    inputs = [*program.constvars, *program.invars]
     tables = [array for array in inputs if math.prod(shape(array)) >= FEWEST_ENTRIES]
     if not tables:
         return program
@@ -83,13 +83,13 @@ def with_sparse_updates(program: ClosedJaxpr) -> ClosedJaxpr:
         _warn_of_dense_table(equations, proof, dense={*proof.lookups})
         return program
     # The dense equations stay wherever something else reads their results.
-    jaxpr, _ = pruned(program.jaxpr.replace(eqns=_by_rows(equations, proof)), instantiate=True)
+    jaxpr, _ = pruned(program.replace(eqns=_by_rows(equations, proof)), instantiate=True)
     dense = {result for each in jaxpr.eqns for result in each.outvars if result in proof.lookups}
     _warn_of_dense_table(equations, proof, dense)
     if len(dense) == len(proof.lookups):
         return program
     # The guards of the step have not seen the new sorts and scatters.
-    return rewritten_program(ClosedJaxpr(jaxpr, program.consts), safely_split)
+    return rewritten_program(jaxpr.with_consts(program.consts), safely_split)
 
 
 def _parts(equation: JaxprEqn, shapes: set[tuple[int, ...]]) -> list[JaxprEqn]:

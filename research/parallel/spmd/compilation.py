@@ -2,8 +2,8 @@
 
 Several processes on CPUs or GPUs get no cache, since they must all compile, and at the same time.
 
-From JAX 0.12.1 on, collectives on CPUs wait for ever unless all processes have a program with the
-same fingerprint. It covers the paths and lines of the source, so these programs record none. A
+Collectives on CPUs wait for ever unless all processes have a program with the same
+fingerprint. It covers the paths and lines of the source, so these programs record none. A
 loaded program can have another fingerprint than a compiled one, so the user's own cache is off too.
 
 On GPUs, XLA divides the autotuning of a program among its processes, and each waits up to 24 hours
@@ -86,8 +86,8 @@ DETERMINISTIC = "xla_gpu_deterministic_ops"
 """Option of XLA that fixes the order of sums, and chooses kernels without timing them."""
 
 WITHOUT_CUDNN = "xla_gpu_experimental_disable_binary_libraries"
-"""Option of XLA that keeps the calls of cuDNN's attention, but does not build their plans. From
-JAX 0.12.1 on, XLA tries to build them for absent GPUs too, and fails. The option also replaces
+"""Option of XLA that keeps the calls of cuDNN's attention, but does not build their plans. XLA
+tries to build them for absent GPUs too, and fails. The option also replaces
 cuDNN's convolutions, so only a program that would fail gets it."""
 
 AUTOTUNING = "xla_gpu_autotune_level"
@@ -159,7 +159,7 @@ def prepare_process() -> None:
 
 
 def _needs_equal_fingerprints() -> bool:
-    return count() > 1 and mesh.platform() == "cpu" and jax.__version_info__ >= (0, 12, 1)
+    return count() > 1 and mesh.platform() == "cpu"
 
 
 def _is_safe(folder: Path) -> bool:
@@ -280,7 +280,7 @@ def _lacks_cudnn_plans() -> bool:
     """Returns whether XLA is sure to ask cuDNN for the plans of absent GPUs, and to fail."""
     is_absent = mesh.platform() == "gpu" and jax.default_backend() != "gpu"
     has_other_mode = _flag("xla_gpu_cudnn_deviceless_compilation_mode") is not None
-    return is_absent and not has_other_mode and jax.__version_info__ >= (0, 12, 1)
+    return is_absent and not has_other_mode
 
 
 def compile_on_all_processes(

@@ -74,7 +74,7 @@ class Dataflow:
                 return step(call)
 
         traced, self.results = trace_step(forward, call, differentiate=None)
-        self.program: Jaxpr = traced.jaxpr
+        self.program: Jaxpr = traced
 
         count = len(call.leaves)
         self.gradient: Sources = 1 << count

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var, jaxpr_as_fun
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.errors import UserError
@@ -92,7 +92,7 @@ class TracedLoss:
 
     @property
     def jaxpr(self) -> Jaxpr:
-        return self._program.jaxpr
+        return self._program
 
     @cached_property
     def examples(self) -> Examples | None:
@@ -139,7 +139,7 @@ class TracedLoss:
         del other._objective
         other.weights = jax.tree.map(abstract_value, self.weights)
         other.closure = [*map(as_shape, self.closure)]
-        other._program = ClosedJaxpr(self.jaxpr, other.closure)
+        other._program = self.jaxpr.with_consts(other.closure)
         return other
 
     @cached_property
@@ -219,7 +219,7 @@ class TracedLoss:
             outvars=[self.jaxpr.outvars[0], *self._computed],
             eqns=[_without_results(each, self.examples.axes) for each in self.jaxpr.eqns],
         )
-        run = _runner(ClosedJaxpr(jaxpr, [*constants.values()]), [*self.examples.axes.values()])
+        run = _runner(jaxpr.with_consts([*constants.values()]), [*self.examples.axes.values()])
         if twin is not None:
             run = self.without_tracers()._for_any_rows(run, closure, twin)
         return *jax.tree.map(values.__getitem__, trees), run
@@ -293,7 +293,7 @@ def _without_results(equation: JaxprEqn, inputs: dict[Var, int]) -> JaxprEqn:
     return equation.replace(outvars=[Var(v.aval) if v in inputs else v for v in equation.outvars])
 
 
-def _runner(program: ClosedJaxpr, axes: list[int]) -> Run:
+def _runner(program: Jaxpr, axes: list[int]) -> Run:
     """Returns the `program` for the mesh of any caller."""
     own_mesh = jax.sharding.get_abstract_mesh()
     steps_of_program = cache(partial(as_steps, program))
@@ -302,7 +302,7 @@ def _runner(program: ClosedJaxpr, axes: list[int]) -> Run:
         batch = [jnp.moveaxis(x, 0, n) if n else x for x, n in zip(batch, axes, strict=True)]
         inputs = [*weights, *batch, *others]
         # A program would often accept other sizes, and then divide its means by the old ones.
-        if [*map(jnp.shape, inputs)] != [*map(shape, program.jaxpr.invars)]:
+        if [*map(jnp.shape, inputs)] != [*map(shape, program.invars)]:
             raise TypeError("the loss was traced for other shapes")
         meshes = {jax.typeof(array).sharding.mesh for array in inputs}
         is_on_other_mesh = any(mesh != own_mesh and not mesh.empty for mesh in meshes)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
 from research.base import Tree
@@ -108,8 +108,8 @@ def survey(step: Callable[[Call], Tree], call: Flat, mesh: AbstractMesh) -> Surv
         # allowed under `jax.grad`, which traces only what depends on the weights.
         closed, _ = trace_step(step, call, None, mesh)
         first, *_ = recorder.losses.values()
-        return Survey(closed.jaxpr, losses={}, leaking_loss=first.place)
-    program = closed.jaxpr
+        return Survey(closed, losses={}, leaking_loss=first.place)
+    program = closed
 
     structures: list[Tree] = [*map(jax.tree.structure, call.trees())]
     inputs = [
@@ -148,7 +148,7 @@ def trace_step(
     call: Flat,
     differentiate: Differentiate | None,
     mesh: AbstractMesh | None = None,
-) -> tuple[ClosedJaxpr, Tree]:
+) -> tuple[Jaxpr, Tree]:
     """Returns the program of a `step` for the shapes of a `call`, and the shapes of its results.
 
     Without a `mesh`, it is traced for one device, on which it may name any explicit axes.
@@ -165,7 +165,7 @@ def trace_step(
         return make_jaxpr(of_leaves, return_shape=True)(*map(abstract_value, call.leaves))
 
 
-def forward_program(step: Callable[[Call], Tree], call: Flat) -> ClosedJaxpr:
+def forward_program(step: Callable[[Call], Tree], call: Flat) -> Jaxpr:
     """Returns a `step` on one device, in which each gradient is a product of its weight and the
     loss. A real backward pass differs more between versions of JAX."""
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 
 import jax
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 from jax.sharding import Mesh, NamedSharding, Sharding
 
 from research.hosts.system.jax_internals import mesh_of
@@ -33,15 +33,14 @@ PLACING = {"device_put", "sharding_constraint", "reshard", "shard_map", "xla_pma
 """The primitives that can put a result on other devices than their operands."""
 
 
-def places_of_results(program: ClosedJaxpr, existing: Iterable[jax.Array]) -> list[Place]:
+def places_of_results(program: Jaxpr, existing: Iterable[jax.Array]) -> list[Place]:
     """Returns the place of each result. The function could reach the `existing` arrays."""
-    jaxpr = program.jaxpr
-    places = dict(zip(jaxpr.constvars, map(_place_of_array, program.consts), strict=True))
+    places = dict(zip(program.constvars, map(_place_of_array, program.consts), strict=True))
 
     def place_of(atom: Var | Literal) -> Place:
         return Unstated.UNCOMMITTED if isinstance(atom, Literal) else places[atom]
 
-    for equation in jaxpr.eqns:
+    for equation in program.eqns:
         results = _places_after(equation, [*map(place_of, equation.invars)])
         places.update(zip(equation.outvars, results, strict=True))
 
@@ -49,7 +48,7 @@ def places_of_results(program: ClosedJaxpr, existing: Iterable[jax.Array]) -> li
     reaches_placed = any(_place_of_array(array) is not Unstated.UNCOMMITTED for array in existing)
     placed_shapes = {getattr(array, "shape", None) for array in placed}
     results = []
-    for atom, aval in zip(jaxpr.outvars, program.out_avals, strict=True):
+    for atom, aval in zip(program.outvars, program.out_avals, strict=True):
         place = place_of(atom)
         is_key = jax.dtypes.issubdtype(aval.dtype, jax.dtypes.prng_key)
         may_follow_placed = reaches_placed or (aval.shape in placed_shapes and not is_key)

@@ -20,7 +20,7 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, jaxpr_as_fun, take_current_trace
+from jax.extend.core import Jaxpr, jaxpr_as_fun, take_current_trace
 from jax.sharding import Sharding
 
 from research.base import Tree
@@ -55,7 +55,7 @@ class TracedState:
             return [leaf for leaf in flat if isinstance(leaf, jax.core.Tracer)]
 
         with reach.protecting_arrays():
-            self._program: ClosedJaxpr = make_jaxpr(traced_leaves)()
+            self._program: Jaxpr = make_jaxpr(traced_leaves)()
         if _has_tracers(traces[0]):
             raise Unknown("a traced array outside of the leaves")
         if self._program.effects:

@@ -46,7 +46,7 @@ def content_of(path: Path) -> Json:
         page = path.read_text(encoding="utf-8")
         found = _CONTENT.search(page)
         return json.loads(found[1]) if found and GENERATOR in page else {}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

@@ -22,7 +22,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.base import Tree
 from research.base.plain_text import listed
@@ -77,15 +77,14 @@ class Fingerprint(NamedTuple):
     """The packages that have traced them."""
 
     @classmethod
-    def of(cls, program: ClosedJaxpr, state: Iterable[Tree]) -> "Fingerprint":
+    def of(cls, program: Jaxpr, state: Iterable[Tree]) -> "Fingerprint":
         """Returns the fingerprint of those results that have the shapes of the `state`'s floats."""
         shapes = {jnp.shape(leaf) for leaf in state if _is_float(leaf)}
         shapes = shapes - {()} or shapes  # a scalar beside weights is more likely a metric
-        jaxpr = program.jaxpr
         # A scalar argument may be the number of the step, or the count of an optimizer.
-        inputs = [_Value(is_counter=_shape(each) == ()) for each in jaxpr.invars]
-        results = _follow(jaxpr, [*map(_constant, program.consts)], inputs)
-        pairs = zip(jaxpr.outvars, results, strict=True)
+        inputs = [_Value(is_counter=_shape(each) == ()) for each in program.invars]
+        results = _follow(program, [*map(_constant, program.consts)], inputs)
+        pairs = zip(program.outvars, results, strict=True)
         values = _needed_for(value for atom, value in pairs if _shape(atom) in shapes)
 
         numbers: Counter[str] = Counter()
@@ -105,7 +104,7 @@ class Fingerprint(NamedTuple):
             numbers=numbers,
             durations=durations,
             wiring=digest_of_example(wiring).hex()[:8],
-            sizes=Counter(str(size) for each in jaxpr.invars for size in _shape(each) or ()),
+            sizes=Counter(str(size) for each in program.invars for size in _shape(each) or ()),
             arrays={shape: sorted(sketches) for shape, sketches in arrays.items()},
             lines=lines,
             packages=packages,

@@ -7,7 +7,6 @@ import dis
 import inspect
 import math
 import re
-import sys
 import traceback
 from collections.abc import Iterator
 from types import FrameType, ModuleType
@@ -59,14 +58,9 @@ def _frames_of_user() -> Iterator[FrameType]:
 
 
 def _floats_of(frame: FrameType) -> dict[str, float]:
-    own = frame.f_locals
     floats = {repr(x): x for x in frame.f_code.co_consts if isinstance(x, float)}
-    for name, value in (frame.f_globals | dict(own)).items():
+    for name, value in (frame.f_globals | dict(frame.f_locals)).items():
         floats.update(_floats_in(value, name))
-    # A function would keep its first weights in this copy. But the user may hold it as `locals()`.
-    is_copy = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-    if is_copy and not any(value is own for value in own.values()):
-        own.clear()
     return {name: value for name, value in floats.items() if math.isfinite(value)}
 
 

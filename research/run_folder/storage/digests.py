@@ -81,7 +81,7 @@ def origin(checkpoint: Path) -> Origin:
         names = content.get("segments")
         segments = tuple(map(str, names)) if isinstance(names, list) else None
         return Origin(content.get("run") or None, content.get("step"), segments)
-    except (FileNotFoundError, NotADirectoryError, ValueError, AttributeError):
+    except FileNotFoundError, NotADirectoryError, ValueError, AttributeError:
         return Origin(None, None)
 
 
@@ -116,7 +116,7 @@ def check(checkpoint: Path, part: int = 0, parts: int = 1) -> bool:
     def verify(name: str) -> None:
         try:
             digest = of_file(checkpoint / name)
-        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        except FileNotFoundError, NotADirectoryError, IsADirectoryError:
             raise Damaged(f"{name} is missing") from None
         if digest != digests[name]:
             raise Damaged(f"{name} has changed since it was saved: its SHA-256 is {digest[:12]}...")
@@ -136,7 +136,7 @@ def listed(checkpoint: Path) -> dict[str, str]:
         digests = dict(_read(checkpoint)["sha256"])
         if any(Path(name).is_absolute() or ".." in Path(name).parts for name in digests):
             raise ValueError("it names a file outside of the checkpoint")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise Damaged(f"its {NAME} cannot be read ({error})") from None

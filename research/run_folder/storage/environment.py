@@ -86,7 +86,7 @@ def _git_commit() -> Json | None:
         git("ls-files", "--error-unmatch", Path(__file__).name)
         changed = bool(git("status", "--porcelain"))
         return {"commit": git("rev-parse", "HEAD").decode().strip(), "changed": changed}
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
 
 

@@ -86,7 +86,7 @@ def _text_of(path: Path) -> str | None:
     """Returns the text of a file in any of JSON's encodings, or None if there is no such file."""
     try:
         content = disk_errors.repeated(path.read_bytes)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except PermissionError:
         raise UserError(f"you have no permission to read {path}: ask its owner for it") from None

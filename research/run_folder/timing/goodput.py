@@ -53,7 +53,7 @@ class Times:
         """Returns the sums in a file. A damaged one costs a warning, and no run."""
         try:
             stored = read_json(path)
-        except (UserError, RunError):
+        except UserError, RunError:
             stored = {"step": None}
         numbers = {each.name: stored.get(each.name, each.default) for each in fields(cls)}
         if all(type(x) in (int, float) and 0 <= x < math.inf for x in numbers.values()):

@@ -188,7 +188,7 @@ class Loop(Steps, OpenRun):
         stop_point()
         try:
             results = self.training.evaluate(self.state, "validation", self.config.evaluate_batches)
-        except (UserError, RunError, OSError):
+        except UserError, RunError, OSError:
             if not is_saved and count() == 1:
                 self._save_unlogged(record)
             raise

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 from flax import nnx
-from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
+from jax.extend.core import Jaxpr, jaxpr_as_fun
 
 from research.base import Tree
 from research.base.configuration import is_shipped
@@ -87,14 +87,14 @@ def _is_own(optimizer: Optimizer) -> bool:
     return isinstance(optimizer, OwnOptimizer | OwnScheduledOptimizer) or any(own_parts(optimizer))
 
 
-def _initialization(setup: RunSetup) -> ClosedJaxpr:
+def _initialization(setup: RunSetup) -> Jaxpr:
     model, specification = setup.training.setup.model, setup.data.specification
 
     def variables(seed: jax.Array) -> Tree:
         key = jax.random.key(seed)
         return nnx.state(traced_module(model, specification, key, ONE_DEVICE))
 
-    program: ClosedJaxpr = make_jaxpr(variables)(0)
+    program: Jaxpr = make_jaxpr(variables)(0)
     return program
 
 
@@ -111,7 +111,7 @@ def _loss(setup: RunSetup, train: bool) -> Trace:
     return learner.analysis.traced(totals, rows)
 
 
-def _gradient(trace: Trace, learner: Learner) -> ClosedJaxpr:
+def _gradient(trace: Trace, learner: Learner) -> Jaxpr:
     """Returns the gradient of a traced loss. Only it shows the rules of custom derivatives."""
 
     def loss(parameters: Tree, others: Tree) -> jax.Array:
@@ -121,11 +121,11 @@ def _gradient(trace: Trace, learner: Learner) -> ClosedJaxpr:
 
     gradient = jax.grad(loss, allow_int=True)
     with on_one_device(learner.mesh):
-        program: ClosedJaxpr = make_jaxpr(gradient)(trace.inputs.parameters, trace.inputs)
+        program: Jaxpr = make_jaxpr(gradient)(trace.inputs.parameters, trace.inputs)
     return program
 
 
-def _after_step(learner: Learner) -> ClosedJaxpr:
+def _after_step(learner: Learner) -> Jaxpr:
     def changed(frozen: Tree, parameters: Tree, buffers: Tree) -> Tree:
         with learner.frozen.replaced(frozen), at_step(jnp.int32(0)):
             return learner.after_step(jax.random.key(0), parameters, buffers)
@@ -133,16 +133,16 @@ def _after_step(learner: Learner) -> ClosedJaxpr:
     state = learner.abstract_model
     shapes = without_shardings((learner.frozen.abstract, state.parameters, state.buffers))
     with on_one_device(learner.mesh):
-        program: ClosedJaxpr = make_jaxpr(changed)(*shapes)
+        program: Jaxpr = make_jaxpr(changed)(*shapes)
     return program
 
 
-def _update(optimizer: optax.GradientTransformationExtraArgs, learner: Learner) -> ClosedJaxpr:
+def _update(optimizer: optax.GradientTransformationExtraArgs, learner: Learner) -> Jaxpr:
     def first_update(parameters: Tree, loss: jax.Array) -> Tree:
         return optimizer.update(parameters, optimizer.init(parameters), parameters, value=loss)
 
     with jax.set_mesh(learner.mesh):
-        program: ClosedJaxpr = make_jaxpr(first_update)(learner.shards, 0.0)
+        program: Jaxpr = make_jaxpr(first_update)(learner.shards, 0.0)
     return program
 
 

@@ -112,7 +112,7 @@ class Pages(BaseHTTPRequestHandler):
             path = self._root.joinpath(*(parts[1:] or ("index.html",))).resolve()
             is_allowed = path.is_relative_to(self._root) and path.name in ("index.html", *FILES)
             return path if is_allowed and path.is_file() else None
-        except (OSError, ValueError):  # such as a name with a null character
+        except OSError, ValueError:  # such as a name with a null character
             return None
 
     def log_message(self, format: str, *arguments: object) -> None:

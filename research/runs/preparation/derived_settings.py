@@ -120,7 +120,7 @@ def _rules(module: nnx.Module, trace: Trace, mesh: Mesh) -> dict[str, Axes]:
             axes = (*[None] * (array.ndim - len(stated)), *stated)
             weights.append(Unplaced(name, array.shape, axes, is_frozen=is_frozen))
 
-    derived = with_derived_axes(trace.program.jaxpr, weights, mesh)
+    derived = with_derived_axes(trace.program, weights, mesh)
     if derived == [weight.axes for weight in weights]:
         return {}
     pairs = zip(weights, derived, strict=True)

@@ -152,7 +152,7 @@ def _traced(
     structure: Structure, loss: Objective, specification: Specification, mesh: Mesh
 ) -> TracedModel:
     trace = trace_of(structure, partial(result_of, loss), specification.batch(ROWS), mesh)
-    return TracedModel(trace.program.jaxpr, trace.inputs.parameters)
+    return TracedModel(trace.program, trace.inputs.parameters)
 
 
 def _traced_weights(model: ModelConfig, specification: Specification, key: jax.Array) -> Tree:

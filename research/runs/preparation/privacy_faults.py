@@ -145,7 +145,7 @@ def _reaches(learner: Learner, axes: set[str]) -> bool:
         program = make_jaxpr(traced)(learner.frozen.abstract, learner.abstract_model, example)
         named = [
             [each.params.get("axes"), each.params.get("axis_name")]
-            for each in equations_of(program.jaxpr)
+            for each in equations_of(program)
         ]
         return not axes.isdisjoint(jax.tree.leaves(named))
     return False

@@ -502,7 +502,7 @@ def _describe(setup: Setup) -> tuple[Tree, Callable[[], dict[str, str]] | None, 
     def by_use() -> dict[str, str]:
         batch = specification.batch(2 if isinstance(setup.loss, Loss) else ROWS)
         trace = trace_of(structure, call, batch, setup.mesh)
-        forms = hidden_matrices(trace.program.jaxpr, trace.inputs[:2])
+        forms = hidden_matrices(trace.program, trace.inputs[:2])
         return {name[2:]: form for name, form in forms.items() if name.startswith("0/")}
 
     layers = [node for _, node in nnx.iter_graph(module) if isinstance(node, nnx.Module)]

@@ -9,7 +9,6 @@ run.predict("new_images/")
 import functools
 import math
 import os
-import sys
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path, PosixPath
@@ -92,15 +91,9 @@ class Run(PosixPath):
         self._step = chosen_step(path, step)
         self._mesh = mesh or getattr(path, "_mesh", None)
 
-    # pathlib creates parents and children with these methods. They are plain paths, and no runs.
-    if sys.version_info >= (3, 12):
-
-        def with_segments(self, *segments: str | os.PathLike[str]) -> Path:  # type: ignore[override]
-            return Path(*segments)
-
-    else:
-        _from_parts = PosixPath._from_parts  # type: ignore[attr-defined]
-        _from_parsed_parts = PosixPath._from_parsed_parts  # type: ignore[attr-defined]
+    # pathlib creates parents and children with this method. They are plain paths, and no runs.
+    def with_segments(self, *segments: str | os.PathLike[str]) -> Path:  # type: ignore[override]
+        return Path(*segments)
 
     cwd = PosixPath.cwd  # type: ignore[assignment]
     home = PosixPath.home  # type: ignore[assignment]
@@ -238,11 +231,8 @@ class Run(PosixPath):
 def run_at(path: Path, kind: type[Run] = Run) -> Run:
     """Returns the run in a local folder, without a look at that folder."""
     path = Path(path)
-    if sys.version_info >= (3, 12):
-        run = object.__new__(kind)
-        PosixPath.__init__(run, path)
-    else:
-        run = super(Run, kind)._from_parts([path])  # type: ignore[misc]
+    run = object.__new__(kind)
+    PosixPath.__init__(run, path)
     run.path = path
     run._folder = RunFolder(path)
     _OPEN[id(run)] = run

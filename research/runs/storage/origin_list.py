@@ -48,7 +48,7 @@ def origins_of(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Origin
         return origins_of_stored(folder, partial(origins_of, visited=(*visited, folder.path)))
     try:
         origins = [_from_json(entry) for entry in read_json(path)[ORIGINS]]
-    except (TypeError, ValueError, AttributeError):
+    except TypeError, ValueError, AttributeError:
         raise UserError(f"{path} has an entry that is no origin: {RESTORE}") from None
     if is_declared_public(folder):
         return with_declarations(origins, DECLARATIONS.values())

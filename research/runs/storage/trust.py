@@ -149,7 +149,7 @@ def _signature(digests: list[str]) -> str:
         path = Path.home() / KEY
         check_private(path)
         key = path.read_bytes()
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return ""
     return hmac.new(key, json.dumps(digests).encode(), "sha256").hexdigest() if key else ""
 

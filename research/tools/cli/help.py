@@ -116,7 +116,7 @@ def options_of(record: Any, prefix: str = "--") -> Iterator[Option]:
     """Yields the options of an experiment, or of a part of it whose options start with `prefix`."""
     types, texts = field_types(type(record)), documentation(type(record))
     section = prefix.removeprefix("--").partition(".")[0]
-    own = vars(type(record)).get("__annotations__", {}) if prefix == "--algorithm." else {}
+    own = inspect.get_annotations(type(record)) if prefix == "--algorithm." else {}
     for field in fields(record):
         value, flag = getattr(record, field.name), prefix + field.name.replace("_", "-")
         names = tuple(choices_of(types[field.name]))

@@ -281,7 +281,7 @@ def record_from_text(text: str, table: dict[str, type]) -> Any:
         positional = [ast.literal_eval(argument) for argument in call.args]
         given = {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
         return kind(*positional, **given)
-    except (SyntaxError, ValueError, TypeError, AttributeError):
+    except SyntaxError, ValueError, TypeError, AttributeError:
         raise UserError(
             f"`{text}` cannot be read: write {name}, or {name}(...) with {', '.join(known)}"
         ) from None

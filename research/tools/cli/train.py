@@ -115,7 +115,6 @@ def stand_by(parser: Parser, words: list[str]) -> list[str]:
         script_requirements,
         wait_for_assignment,
     )
-    from research.experiment import Experiment
     from research.run_folder.storage.folder import RunFolder
     from research.runs.preparation.saved_experiment import needs_trust, saved_experiment
 

@@ -32,7 +32,7 @@ from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.library.meshes import as_mesh
 from research.parallel.rewrites.locality.local_examples import with_local_examples
 from research.parallel.rewrites.operations.grouped_convolutions import aligned_groups
-from research.tools.doctor.random_operations import KINDS, Operation
+from research.tools.doctor.random_operations import KINDS
 
 TOLERANCES = {"float32": 1e-4, "bfloat16": 4e-2, "float16": 5e-3}
 """The largest difference, as a share of an array's largest value. Devices add up to 1,000 terms in
@@ -42,7 +42,7 @@ another order, which changes a few of the last bits."""
 class Case(NamedTuple):
     """An operation along the second axis of an array, which has some `length`."""
 
-    operation: Operation
+    operation: partial[jax.Array]
     length: int
     mesh: dict[str, int]
     spec: jax.P | None = None
@@ -91,7 +91,7 @@ def drawn(seed: int, kinds: Sequence[str] = (*KINDS,), devices: int = 8) -> Case
             case = _with_any_sharding(case, random)
         try:
             result = jax.eval_shape(operation, *case.arguments)
-        except (TypeError, ValueError):  # such as a negative padding beyond the array
+        except TypeError, ValueError:  # such as a negative padding beyond the array
             continue
         if result.size and parts * others <= min(devices, 8):
             return case

@@ -53,7 +53,7 @@ class Probe:
             if line.endswith(b"\n"):
                 return json.loads(line)
             status = self.process.wait(5)
-        except (TimeoutError, subprocess.TimeoutExpired):
+        except TimeoutError, subprocess.TimeoutExpired:
             return {"kind": "late", "error": f"no result within --test-seconds {seconds:g}"}
         if status < 0 and status != -signal.SIGABRT:  # JAX aborts if another process has died
             return {"kind": "killed", "error": f"signal {-status}, {signal.strsignal(-status)}"}

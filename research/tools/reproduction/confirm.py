@@ -432,7 +432,7 @@ def compare_with_curve(curve: Curve, stored: Curve, tolerance: float = TOLERANCE
         if len(values) != len(expected):
             return Check("differs", f"{metric} has {len(values)} values, and had {len(expected)}")
         differences = np.abs(np.subtract(values, expected))
-        scale = max(np.abs(expected).max(), np.abs(values).max())
+        scale = float(np.abs([expected, values]).max())
         if metric == "consensus_distance":  # that of equal replicas is their weights' rounding
             scale = max(scale, TOLERANCE * max(stored.get("parameter_norm", [0.0])))
         if (worst := differences.max()) > tolerance * scale:

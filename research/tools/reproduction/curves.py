@@ -113,7 +113,7 @@ class OwnLoop(NamedTuple):
         returned = self.losses(seed, steps)
         try:
             numbers = [float(loss) for loss in returned]
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise UserError(
                 "the function of an OwnLoop must return a list with one number for each step: "
                 "return only the losses"

@@ -208,7 +208,7 @@ def _check_loop(name: str, loop: OwnLoop) -> None:
         raise UserError(f"the function of the loop {name!r} must take two arguments: (seed, steps)")
     try:
         json.dumps(dict(loop.settings))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UserError(
             f"the settings of the loop {name!r} must be a dict of numbers, texts and lists: give "
             "an optimizer's name and rate, for example, instead of the optimizer"

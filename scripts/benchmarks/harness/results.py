@@ -105,7 +105,7 @@ def commit() -> str | None:
     try:
         changed = git("status", "--porcelain", "--", "research", "configs", "scripts/benchmarks")
         return git("rev-parse", "HEAD") + ("+" if changed else "")
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
 
 

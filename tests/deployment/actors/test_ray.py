@@ -71,7 +71,7 @@ def actors(launcher: int, title: str) -> list[int]:
             stat = (entry / "stat").read_text()
             parents[int(entry.name)] = int(stat.rpartition(")")[2].split()[1])
             titles[int(entry.name)] = (entry / "cmdline").read_bytes().decode().strip("\0")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
 
     def is_descendant(process: int) -> bool:

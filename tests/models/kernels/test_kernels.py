@@ -37,8 +37,6 @@ def test_a_grouped_matmul_and_its_gradients_equal_those_of_numpy(kernel, sizes):
     "sizes", [(70, 0, 1, 190, 0), (900, 131)], ids=["short-tiles", "tall-tiles"]
 )
 def test_the_kernels_of_the_h100_equal_numpy_in_the_interpreter(sizes):
-    if jax.__version_info__ < (0, 12, 1):
-        pytest.skip("needs the interpreter of JAX 0.12.1, and so Python 3.12")
     from jax._src.pallas.mosaic_gpu.interpret.params import force_gpu_interpret_mode
 
     with force_gpu_interpret_mode():

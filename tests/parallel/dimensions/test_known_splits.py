@@ -65,7 +65,7 @@ FAULTS = {
     "one row": (partial(look_up, how="range", mode="clip", count=3), 4, 2),
     "sort": (partial(mix, how="sort", reverse=True), 20, 8, False),
 }
-"""With JAX 0.10 or 0.12, XLA computes these wrongly or ends the process."""
+"""Some version of XLA computes each of these wrongly, or ends the process."""
 
 
 @pytest.fixture(autouse=True)

@@ -117,12 +117,11 @@ CALLS = {
     "svd": [(lax.linalg.svd, SQUARE)],
     "tile": [(partial(jnp.tile, reps=(2, 1, 3)), X)],
     "top_k": [(partial(lax.top_k, k=2, axis=1), X)],
+    "random_poisson": [(mapped(jax.random.poisson), KEYS, 20 * abs(X[:2]))],
     "transpose": [(partial(jnp.transpose, axes=(2, 0, 1)), X)],
     "triangular_solve": [(lax.linalg.triangular_solve, SQUARE, SQUARE[::-1])],
     "unstack": [(partial(jnp.unstack, axis=2), X)],
 }
-if "random_poisson" in str(make_jaxpr(jax.random.poisson)(KEY, 1.0)):  # JAX 0.10 has a loop
-    CALLS["random_poisson"] = [(mapped(jax.random.poisson), KEYS, 20 * abs(X[:2]))]
 
 
 def equation_of(name, function, *arguments):

@@ -213,8 +213,6 @@ def is_fused(setup):
 
 @pytest.mark.parametrize("name", CASES | ONLY_TRACED)
 def test_a_lost_kernel_has_one_warning_whose_remedy_brings_it_back(name, capsys):
-    if name == "closure" and jax.__version_info__ < (0, 11):
-        pytest.skip("this closure becomes an operand there, so the kernel stays")
     setup, advice, remedy = (CASES | ONLY_TRACED)[name]
     assert not is_fused(setup)
     [warning] = capsys.readouterr().err.splitlines()

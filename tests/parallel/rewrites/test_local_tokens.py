@@ -48,11 +48,6 @@ def filtered(h):
     return jnp.fft.irfft(jnp.fft.rfft(h, axis=1) * 1j, axis=1)
 
 
-splits_ffts = pytest.mark.skipif(
-    jax.__version_info__ < (0, 12), reason="the XLA of JAX 0.10 gathers the input of any FFT"
-)
-
-
 def counted(h):
     def step(index, result):
         return jax.lax.dynamic_update_index_in_dim(result, h[:, index] + result[:, 0], index, 1)
@@ -106,7 +101,7 @@ def exhaustive(*values):
     ("mixer", "rows", "mesh"),
     [
         (chunks, 2, {"fsdp": 2, "context": 4}),
-        pytest.param(filtered, 1, {"context": 4}, marks=splits_ffts),
+        (filtered, 1, {"context": 4}),
         (counted, 1, {"context": 4}),
         (recurrent, 4, {"context": 4}),
         exhaustive(selective, 1, {"context": 4}),

@@ -450,7 +450,7 @@ def traced_layers(
 
     facts = [None] * len(jax.tree.leaves(model)) + [Split(0)] * len(jax.tree.leaves(rows))
     proof = follow(program, facts, count)
-    totals, calls = jax.tree.unflatten(jax.tree.structure(shapes), program.jaxpr.outvars)
+    totals, calls = jax.tree.unflatten(jax.tree.structure(shapes), program.outvars)
     if any(proof.fact(total) not in (None, Split(0)) for total in jax.tree.leaves(totals)):
         return LinearLayers(uses, None)
     splits = {}
@@ -461,7 +461,7 @@ def traced_layers(
             return LinearLayers(uses, None)
         splits[path] = split
     # One more example moves the later ones to other rows, which must not change their gradients.
-    outputs = [Value(atom, proof.fact(atom)) for atom in program.jaxpr.outvars]
+    outputs = [Value(atom, proof.fact(atom)) for atom in program.outvars]
     return LinearLayers(uses, None if proof.program(outputs).needs_rows else splits)
 
 

@@ -81,7 +81,7 @@ class Journal:
         """Returns the entry of a round, or None if it has none that can be read."""
         try:
             return read_file(self._path / f"{step}.safetensors")
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
 
     def write(self, step: int, entry: SiteMessage) -> None:

@@ -249,7 +249,7 @@ class SiteModel:
             return whole
         try:
             whole = to_tree(read_file(file).arrays, like)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise UserError(
                 f"{file} is missing or damaged: join again after this round, or after a restart of "
                 "the server, which then sends the frozen parameters again"

@@ -180,7 +180,7 @@ class UserLoss:
         # A mesh can only replace one of its own size, or none.
         with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
             program = make_jaxpr(scalar)(*shapes)
-            return with_scanned_stacks(program, program.jaxpr.invars).jaxpr
+            return with_scanned_stacks(program, program.invars)
 
 
 def _examples_and_rest(batch: Tree) -> tuple[Tree, Tree]:

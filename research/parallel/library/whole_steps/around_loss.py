@@ -108,7 +108,7 @@ def advice_to_donate(
     arguments, _ = step.args_info
     if sum(map(_copied_bytes, jax.tree.leaves(arguments))) < least_bytes:
         return None
-    _, is_read = pruned(rewritten_program(step.jaxpr, _without_inputs_of_loss).jaxpr)
+    _, is_read = pruned(rewritten_program(step.jaxpr, _without_inputs_of_loss))
     reads = iter(is_read[len(is_read) - len(jax.tree.leaves(step.args_info)) :])
     results = Counter((each.shape, each.dtype) for each in jax.tree.leaves(step.out_info))
     positions = []
@@ -140,6 +140,6 @@ def _without_inputs_of_loss(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | 
     """Returns `entering_loss` without operands, so that the loss seems to read no argument."""
     if equation.primitive.name != "custom_jvp_call":
         return None
-    if equation.params["call_jaxpr"].jaxpr.debug_info.func_name != entering_loss.fun.__name__:
+    if equation.params["call_jaxpr"].debug_info.func_name != entering_loss.fun.__name__:
         return None
     return [equation.replace(invars=[], primitive=_UNKNOWN, params={})]

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 from jax.sharding import NamedSharding
 
 from research.base import Tree
@@ -51,24 +51,23 @@ class _Piece(NamedTuple):
 
 
 def created(
-    program: ClosedJaxpr, arguments: Sequence[Tree], shardings: Sequence[NamedSharding]
+    program: Jaxpr, arguments: Sequence[Tree], shardings: Sequence[NamedSharding]
 ) -> list[jax.Array]:
     """Returns the results of a `program` with these `shardings`, under their mesh."""
-    jaxpr = program.jaxpr
     values = dict(
-        zip([*jaxpr.constvars, *jaxpr.invars], [*program.consts, *arguments], strict=True)
+        zip([*program.constvars, *program.invars], [*program.consts, *arguments], strict=True)
     )
     wanted: dict[Var, NamedSharding] = {}
-    for output, sharding in zip(jaxpr.outvars, shardings, strict=True):
+    for output, sharding in zip(program.outvars, shardings, strict=True):
         if isinstance(output, Var) and output not in values:
             wanted.setdefault(output, sharding)
 
-    equations = [_with_variables(each, values) for each in _needed(jaxpr)]
+    equations = [_with_variables(each, values) for each in _needed(program)]
     pieces = _pieces(equations, returned=set(wanted))
     passed = (array for piece in pieces for array in piece.outputs if array not in wanted)
     # Only a whole program tells XLA how to shard a large array that several results need.
-    is_cuttable = not jaxpr.effects and all(math.prod(shape(array)) <= SMALL for array in passed)
-    kinds = _Kinds(jaxpr, wanted)
+    is_cuttable = not program.effects and all(math.prod(shape(array)) <= SMALL for array in passed)
+    kinds = _Kinds(program, wanted)
     functions = [*map(kinds.function_of, pieces)] if is_cuttable else []
     # In one program, a device holds several of the arrays at once that go to the host.
     offloads = any(sharding.memory_kind == PINNED_HOST for sharding in shardings)
@@ -82,7 +81,7 @@ def created(
     for piece, function in zip(pieces, functions, strict=True):
         values |= zip(piece.outputs, function(*map(values.__getitem__, piece.inputs)), strict=True)
     results = []
-    for output, sharding in zip(jaxpr.outvars, shardings, strict=True):
+    for output, sharding in zip(program.outvars, shardings, strict=True):
         if isinstance(output, Var) and output in wanted:
             del wanted[output]
             results.append(values[output])

@@ -14,7 +14,7 @@ from types import MethodType
 from typing import NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh, NamedSharding
 from jax.stages import Lowered, Traced
 from jax.tree_util import PyTreeDef
@@ -452,11 +452,11 @@ class MeshStep:
                 structure, map(_constrained, leaves, shardings.targets(result))
             )
 
-        def finished(program: ClosedJaxpr) -> ClosedJaxpr:
+        def finished(program: Jaxpr) -> Jaxpr:
             names = {equation.primitive.name for equation in equations_of(program)}
             self._calls_python |= not names.isdisjoint(CALLBACKS)
             constants = [_without_other_mesh(array, plan.mesh) for array in program.consts]
-            program = ClosedJaxpr(program.jaxpr, constants)
+            program = program.with_consts(constants)
             if not OUTERMOST.value.is_guarded:  # a derivative may follow, which reads all rows
                 return with_owners(shards, program)
             return with_passes_of_step(program, shards)

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 from jax.experimental import checkify
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from research.base import Tree
 from research.errors import UserError
@@ -51,7 +51,7 @@ class ModelChecks:
 
     def __init__(self, step: Callable[[Call], Tree], example: Call, donates: bool):
         self._errors = jax.jit(checkify.checkify(partial(_with_checks, step)))
-        program, is_read = pruned(self._errors.trace(example).jaxpr.jaxpr)
+        program, is_read = pruned(self._errors.trace(example).jaxpr)
         self._is_read = is_read[-len(jax.tree.leaves(example)) :]  # constants may come first
         self._can_run = not any(with_effects(program.eqns))  # they must happen only once
         # A check of activations repeats layers. So it waits for a NaN, if the arguments survive.
@@ -85,9 +85,9 @@ def _with_checks(step: Callable[[Call], Tree], call: Call) -> None:
         step(jax.tree.map(fetched, call))
 
     # `checkify` passes its error through every call, after which JAX could not remove the layers.
-    def only_checks(program: ClosedJaxpr) -> ClosedJaxpr:
-        needed, _ = pruned(program.jaxpr, instantiate=True)
-        return ClosedJaxpr(needed, program.consts)
+    def only_checks(program: Jaxpr) -> Jaxpr:
+        needed, _ = pruned(program, instantiate=True)
+        return needed.with_consts(program.consts)
 
     with ON_CHECK(check):
         call_rewritten(checks, _without_reports, finish=only_checks)

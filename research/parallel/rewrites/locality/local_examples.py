@@ -38,7 +38,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.core import AbstractValue, ShapedArray
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import AbstractMesh
 
 from research.base import Tree
@@ -90,7 +90,7 @@ Names = Mapping[int, Name]
 """The names of some axes of an array, as `constrain_only` takes them."""
 
 
-def with_local_examples(batch: Tree, program: ClosedJaxpr, warns: bool = True) -> ClosedJaxpr:
+def with_local_examples(batch: Tree, program: Jaxpr, warns: bool = True) -> Jaxpr:
     """Returns `program` with the constraints. The arrays of `batch` are among its constants.
 
     It `warns` of operations that run whole, unless the choice of the plan has counted them.
@@ -98,12 +98,12 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr, warns: bool = True) -
     examples = _Examples({len(array) for array in jax.tree.leaves(batch) if jnp.ndim(array)})
     tokens = _Tokens()
     of_batch = {*map(id, jax.tree.leaves(batch))}
-    constants = zip(program.jaxpr.constvars, program.consts, strict=True)
+    constants = zip(program.constvars, program.consts, strict=True)
     inputs = [variable for variable, value in constants if id(value) in of_batch]
     token_axis = None
     has_context = is_split("sequence")
     if has_context:
-        token_axis = find_tokens(program.jaxpr, inputs, num_parts("sequence"), tokens)
+        token_axis = find_tokens(program, inputs, num_parts("sequence"), tokens)
     mesh = jax.sharding.get_abstract_mesh()
 
     @cache
@@ -146,10 +146,10 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr, warns: bool = True) -
     return rewritten_program(program, rewrite)
 
 
-def with_local_lookups(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
+def with_local_lookups(batch: Tree, program: Jaxpr) -> Jaxpr:
     """Returns `with_local_examples` if a table of the program sends its rows, or else `program`."""
     mesh = jax.sharding.get_abstract_mesh()
-    tables = lookups_in(program.jaxpr, batch_shares(mesh))
+    tables = lookups_in(program, batch_shares(mesh))
     if any(sends_rows(shape(table), lookups, mesh) for table, lookups in tables.items()):
         return with_local_examples(batch, program)
     return program

@@ -21,7 +21,7 @@ from typing import NamedTuple, cast
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import bind, run
@@ -62,7 +62,7 @@ class _Job(NamedTuple):
         return math.prod(shape(self.matrices)[:-2])
 
 
-def with_owners(weights: Sequence[jax.ShapeDtypeStruct], program: ClosedJaxpr) -> ClosedJaxpr:
+def with_owners(weights: Sequence[jax.ShapeDtypeStruct], program: Jaxpr) -> Jaxpr:
     """Returns a step's `program` with owners for its jobs, given the shards of the `weights`."""
     specs: Specs = {}
     for weight in weights:
@@ -80,7 +80,7 @@ def _devices(spec: jax.P) -> int:
     return math.prod(mesh.shape[axis] for axis in axes_of_spec(spec))
 
 
-def _in_program(specs: Specs, program: ClosedJaxpr) -> ClosedJaxpr:
+def _in_program(specs: Specs, program: Jaxpr) -> Jaxpr:
     """Returns the same object if no job gets owners. Otherwise the jobs that do not depend on each
     other run side by side, after all their operands and before all their readers."""
     others: dict[int, list[JaxprEqn]] = defaultdict(list)
@@ -88,7 +88,7 @@ def _in_program(specs: Specs, program: ClosedJaxpr) -> ClosedJaxpr:
     jobs_before: dict[Var, int] = {}  # on the longest path to a value
     last_effect = 0
     is_changed = False
-    for equation in program.jaxpr.eqns:
+    for equation in program.eqns:
         level = max((jobs_before.get(v, 0) for v in variables(equation.invars)), default=0)
         if job := _as_job(specs, equation):
             jobs[level].append(job)
@@ -110,7 +110,7 @@ def _in_program(specs: Specs, program: ClosedJaxpr) -> ClosedJaxpr:
             is_changed |= replacement is not None
     if not is_changed:
         return program
-    return ClosedJaxpr(program.jaxpr.replace(eqns=equations), program.consts)
+    return program.replace(eqns=equations)
 
 
 def _in_bodies(specs: Specs, equation: JaxprEqn) -> JaxprEqn:
@@ -120,7 +120,7 @@ def _in_bodies(specs: Specs, equation: JaxprEqn) -> JaxprEqn:
     params = dict(equation.params)
     for name, value in equation.params.items():
         bodies = value if name == "branches" else (value,)
-        if isinstance(bodies[0], ClosedJaxpr):
+        if isinstance(bodies[0], Jaxpr):
             changed = tuple(_in_program(specs, body) for body in bodies)
             if changed != tuple(bodies):
                 params[name] = changed if name == "branches" else changed[0]

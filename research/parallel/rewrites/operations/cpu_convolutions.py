@@ -13,8 +13,8 @@ those of y[p] = Σ_k x[s·p + k] · K[k]. The kernel's gradient is ∂K[k] = Σ_
     one channel, with strides      it has no fast kernel for it      a matmul of patches
     any other                      in loops, it needs channels last  XLA's, with channels last
 
-From JAX 0.12 on, the first form needs groups, as in the gradients of single examples, or else a
-loop and many channels. It then takes 0.4 to 1.0 times the CPU time of XLA's convolution.
+The first form needs groups, as in the gradients of single examples, or else a loop and many
+channels. It then takes 0.4 to 1.0 times the CPU time of XLA's convolution.
 A loop over a sharded axis would gather it. So a program that XLA partitions gets no loops.
 If `context` splits the pixels, a convolution only gets channels last. For the shifted slices of the
 other forms, XLA would gather whole images, and is sometimes wrong.
@@ -50,7 +50,7 @@ WIDE_GROUP = 4
 """Number of input times output channels from which a group is worth a convolution of its own."""
 
 MANY_CHANNELS = 32
-"""Number of a layer's input channels from which matmuls win in JAX 0.12. With 3, they are level."""
+"""Number of a layer's input channels from which matmuls win. With 3, they are level."""
 
 LARGE_KERNEL = 2**16
 """Number of weights above which the slow convolution of a small image matters."""
@@ -239,7 +239,7 @@ def _suits_kernel_gradient(convolution: _Convolution, may_loop: bool) -> bool:
     if batch_axis < channel_axis or sum(axis.outputs for axis in convolution.axes) > SLICES:
         return False
     always_wins = may_loop and convolution.x.shape[batch_axis] >= MANY_CHANNELS
-    if convolution.groups == 1 and jax.__version_info__ >= (0, 12) and not always_wins:
+    if convolution.groups == 1 and not always_wins:
         return False
     parts = 1
     if may_loop:

@@ -1,4 +1,4 @@
-"""Gives convolutions with groups a form that XLA partitions rightly (JAX 0.10 to 0.12).
+"""Gives convolutions with groups a form that XLA partitions rightly.
 
 `vmap` makes a group of each example or model, as in MAML and DP-SGD. If devices split the groups,
 XLA derives the result's sharding from the input's, but permutes its axes in the wrong direction.
@@ -93,9 +93,6 @@ def _convolve(equation: JaxprEqn, devices: int, x: jax.Array, kernel: jax.Array)
         whole_axes.append(feature_axis)
     if has_batch_groups:  # XLA may even split an axis of size 1, for a slice of a sharded kernel
         whole_axes.append(batch_axis)
-    if has_batch_groups and jax.__version_info__ < (0, 12):
-        x = _over_all_or_none(x, feature_axis, devices)
-        kernel = _over_all_or_none(kernel, layout.rhs_spec[1], devices)
     y = _whole_along(_bind(equation, x, kernel, **options), *whole_axes)
     return y.transpose(order)
 
@@ -105,18 +102,6 @@ def _whole_along(array: jax.Array, *axes: int) -> jax.Array:
         return array
     names = [None if axis in axes else jax.P.UNCONSTRAINED for axis in range(array.ndim)]
     return jax.lax.with_sharding_constraint(array, jax.P(*names))
-
-
-def _over_all_or_none(array: jax.Array, summed_axis: int, devices: int) -> jax.Array:
-    """Splits an axis over all devices or none. The XLA of JAX 0.10 adds the partial sums of all
-    devices, also of those that hold copies."""
-    mesh = jax.sharding.get_abstract_mesh()
-    split = tuple(name for name in mesh.auto_axes if mesh.shape[name] > 1)
-    if len(split) < 2 or mesh.explicit_axes:
-        return array
-    if array.shape[summed_axis] % devices:
-        return _whole_along(array, summed_axis)
-    return jax.lax.with_sharding_constraint(array, jax.P(*[None] * summed_axis, split))
 
 
 # Convolutions that JAX may still transform --------------------------------------------------------

@@ -119,7 +119,7 @@ def as_result(value: object, origin: str) -> float | Medium:
         array = np.asarray(value)
         is_float = array.dtype.kind in "fVb"  # bfloat16 has the kind V
         array = array.astype(np.float64) if is_float or array.dtype.kind in "iu" else np.empty(0)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         array = np.empty(0)
         is_float = False
     if array.ndim == 0:

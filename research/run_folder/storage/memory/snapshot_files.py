@@ -133,7 +133,7 @@ def list_files(folder: Path) -> list[SnapshotFile]:
                     generation, step, rank, header["part"], parts, identity, path, segments
                 )
             )
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             continue
     return found
 
@@ -256,7 +256,7 @@ def _describe(folder: Path, digest: str) -> Leftover:
             return Leftover(folder, "snapshots of a run that is training", is_used=True)
     try:
         run = RunFolder(Path(json.loads((folder / RECORD).read_text())["run"]))
-    except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError:
         is_recent = time.time() - folder.stat().st_mtime < RECENT_SECONDS
         return Leftover(folder, "snapshots of an unknown run", is_used=is_recent)
     if run_digest(run.known_identity(), run.path) != digest:

@@ -162,7 +162,7 @@ class CheckpointReader:
                 state = self._read(
                     step, abstract, report, model, needed, is_part, check_dtypes, first_state
                 )
-            except (UserError, RunError):
+            except UserError, RunError:
                 raise
             except Exception as error:  # damaged files raise many kinds of errors in Orbax
                 is_damaged = isinstance(error, digests.Damaged)

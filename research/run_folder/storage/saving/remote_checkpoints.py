@@ -298,7 +298,7 @@ class _Copy(_Upload):
         usual time). Raises RunError if that fails."""
         try:
             failures.wait_for(lambda: barrier("last copy", patience))
-        except (TimeoutError, RuntimeError):
+        except TimeoutError, RuntimeError:
             raise RunError("another process has ended, or does not answer") from None
         self._is_ending.set()
         self._urgent = max(filter(self.lacks, local_steps(self._folder.path)[-1:]), default=-1)
