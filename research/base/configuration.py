@@ -54,11 +54,10 @@ InnerShare = Annotated[float, Range("more than 0, and below 1", lambda x: 0 < x 
 
 # Records that are chosen by name ------------------------------------------------------------------
 
-T = typing.TypeVar("T")
 _CHOICES: dict[Any, dict[str, type]] = {}
 
 
-def choices(base: Any, table: dict[str, type[T]]) -> dict[str, type[T]]:
+def choices[T](base: Any, table: dict[str, type[T]]) -> dict[str, type[T]]:
     """Registers the records of `table`, so that fields of type `base` can be chosen by name."""
     _CHOICES[base] = table  # type: ignore[assignment]
     CHOICES.update(table)
@@ -68,7 +67,7 @@ def choices(base: Any, table: dict[str, type[T]]) -> dict[str, type[T]]:
 _ADAPTERS: list[type] = []
 
 
-def adapter(kind: type[T]) -> type[T]:
+def adapter[T](kind: type[T]) -> type[T]:
     """Registers a class that only holds the code of others. A run stores it by its name, and
     treats it like a user's class. Only `choices` offer it on the command line."""
     _ADAPTERS.append(kind)

@@ -15,13 +15,11 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from research.base.optional_packages import install_command
 from research.base.outages import despite_outages
 from research.errors import RunError, UserError
-
-Result = TypeVar("Result")
 
 CREDENTIALS = re.compile(r"[^/]*:/+[^/]*:.*@|.*[?&][^=]*(signature|sig|token|credential)=", re.I)
 """Beginning of s3://KEY:SECRET@bucket/file, or of https://host/file?token=SECRET."""
@@ -43,7 +41,7 @@ def address_of(place: Path | str) -> str:
     return f"{scheme}://{rest.strip('/')}"
 
 
-def in_parallel(request: Callable[[Any], Result], items: Iterable[Any]) -> list[Result]:
+def in_parallel[Result](request: Callable[[Any], Result], items: Iterable[Any]) -> list[Result]:
     """Returns `request` of each item. After an error, no further request starts."""
     with ThreadPoolExecutor(REQUESTS) as pool:
         return list(pool.map(request, items))
@@ -178,7 +176,7 @@ class Store:
     def _path(self, name: str) -> str:
         return f"{self._root}/{name}".rstrip("/")
 
-    def _ask_for_file(self, request: Callable[[], Result]) -> Result | None:
+    def _ask_for_file[Result](self, request: Callable[[], Result]) -> Result | None:
         def unless_missing() -> Result | None:
             with contextlib.suppress(FileNotFoundError):
                 return request()
@@ -186,7 +184,7 @@ class Store:
 
         return self._ask("read", unless_missing)
 
-    def _ask(self, action: str, request: Callable[[], Result]) -> Result:
+    def _ask[Result](self, action: str, request: Callable[[], Result]) -> Result:
         """Returns `request()`. Turns all errors of the store's library into a UserError with their
         first line, except the outages that a job waits for."""
         try:

@@ -10,11 +10,8 @@ import socket
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TypeVar
 
 from research.errors import RunError, UserError
-
-Result = TypeVar("Result")
 
 VARIABLE = "RESEARCH_WAIT_SECONDS"
 
@@ -52,7 +49,7 @@ def patience() -> int:
     return int(text)
 
 
-def despite_outages(action: Callable[[], Result], server: str) -> Result:
+def despite_outages[Result](action: Callable[[], Result], server: str) -> Result:
     """Returns `action()`, and repeats it during an outage of `server`.
 
     Raises RunError if the outage outlasts `patience()`. If that is 0, raises the action's error.
@@ -85,7 +82,7 @@ def despite_outages(action: Callable[[], Result], server: str) -> Result:
     )(action)
 
 
-def with_three_attempts(
+def with_three_attempts[Result](
     action: Callable[[], Result], is_temporary: Callable[[BaseException], bool], pause: float
 ) -> Result:
     """Returns `action()`. The pauses after temporary errors are `pause` and 5 × `pause` s."""
@@ -114,7 +111,7 @@ def status_of(error: BaseException) -> int:
     return 2 if isinstance(error, UserError) and not (is_cut or has_failed) else 1
 
 
-def retried(read: Callable[[], Result]) -> Result:
+def retried[Result](read: Callable[[], Result]) -> Result:
     """Returns `read()`, with three more attempts if its error may pass. A job then waits on."""
 
     def is_temporary(error: BaseException) -> bool:

@@ -5,15 +5,12 @@ A setting lists the changes as texts. `100:64` says that the value is 64 after 1
 
 import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from research.errors import UserError
 
-T = TypeVar("T")
-U = TypeVar("U")
 
-
-class Piecewise(Generic[T]):
+class Piecewise[T]:
     """A value for each step (from 0)."""
 
     def __init__(self, parts: Iterable[tuple[int, T]]):
@@ -34,7 +31,7 @@ class Piecewise(Generic[T]):
         """Returns the value in `step`."""
         return self.parts[max(first for first in self.parts if first <= step)]
 
-    def map(self, function: Callable[[T], U]) -> "Piecewise[U]":
+    def map[U](self, function: Callable[[T], U]) -> "Piecewise[U]":
         """Returns `function` of the value in each step."""
         return Piecewise((first, function(value)) for first, value in self.parts.items())
 
@@ -59,7 +56,7 @@ class Piecewise(Generic[T]):
         return first - (self.before(first) - math.ceil(total)) // self.parts[first]
 
 
-def read_changes(
+def read_changes[T](
     texts: Iterable[str], read: Callable[[int, str], T], option: str, form: str
 ) -> list[tuple[int, T]]:
     """Returns the steps and values of an `option`. Raises UserError, which describes their `form`,

@@ -3,12 +3,10 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Generic, TypeVar
-
-Record = TypeVar("Record", bound=tuple[Any, ...])
+from typing import Any
 
 
-class Scoped(Generic[Record]):
+class Scoped[Record: tuple[Any, ...]]:
     """A named tuple whose fields can change for a context. Each thread has its own."""
 
     def __init__(self, default: Record):

@@ -6,12 +6,9 @@ They run in daemon threads. Python would wait at its exit for the threads of an 
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from typing import TypeVar
-
-Result = TypeVar("Result")
 
 
-def in_background(function: Callable[[], Result]) -> Future[Result]:
+def in_background[Result](function: Callable[[], Result]) -> Future[Result]:
     """Starts `function()`, and returns its future."""
     future: Future[Result] = Future()
 
@@ -25,7 +22,7 @@ def in_background(function: Callable[[], Result]) -> Future[Result]:
     return future
 
 
-def within(seconds: float, function: Callable[[], Result]) -> Result:
+def within[Result](seconds: float, function: Callable[[], Result]) -> Result:
     """Returns `function()`. Raises TimeoutError after `seconds`, and leaves its thread behind."""
     future = in_background(function)
     if not wait([future], seconds).done:

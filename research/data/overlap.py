@@ -38,7 +38,7 @@ TOKENS, EXAMPLES, VALUES = 2**24, 2**18, 2**25
 TOLERATED = 0.01
 """Share of copies that is no fault. It changes an accuracy by one point at most."""
 
-Parts = Generator[np.ndarray, None, None]  # each is [passages or examples, ...]
+Parts = Generator[np.ndarray]  # each is [passages or examples, ...]
 
 
 class Copies(NamedTuple):

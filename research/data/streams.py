@@ -476,7 +476,7 @@ class Stream:
                 return True
         return False
 
-    def first(self, limit: int) -> Generator[Any, None, None]:
+    def first(self, limit: int) -> Generator[Any]:
         """Yields the first examples as the user gives them. Raises UserError if there is none."""
         number = 0
         with (
@@ -697,7 +697,7 @@ class StreamBatches:
 
     def iterate(
         self, start: int, rows: Sequence[int] | np.ndarray | Piecewise[np.ndarray]
-    ) -> Generator[Example, None, None]:
+    ) -> Generator[Example]:
         """Yields the given `rows` of the next batches, of which the first one is that of `start`.
 
         All processes must call. Raises UserError if the stream has no further batch.
@@ -726,8 +726,8 @@ class StreamBatches:
         return self._in_step(read_ahead(read, start, PREFETCHED_STEPS), reader, start, part)
 
     def _in_step(
-        self, batches: Generator[Any, None, None], reader: _Reader, start: int, part: int
-    ) -> Generator[Example, None, None]:
+        self, batches: Generator[Any], reader: _Reader, start: int, part: int
+    ) -> Generator[Example]:
         """Yields a batch when all hosts have it, and know whether they have the next one."""
         from research.hosts.group import processes
 

@@ -10,7 +10,7 @@ device for the same reasons as a step.
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -54,7 +54,6 @@ from research.parallel.pipelines.stages import Stages
 from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import path_text
 
-Found = TypeVar("Found")
 SCALES = Obstacle(
     "microbatches cannot divide Flax's float8 layers, whose backward pass changes their scales",
     fix="state --independent-examples True, and each scale gets its largest value",
@@ -170,7 +169,7 @@ class ModuleLoss:
         facts = self.analysis
         microbatches = self.division.microbatches
 
-        def way_by(find: Callable[..., Found]) -> Found:
+        def way_by[Found](find: Callable[..., Found]) -> Found:
             stored = Weights(parameters, self.placed.frozen.values)
             trained, frozen = (self.placed.in_order(tree, spreads=False) for tree in stored)
             arguments = trained, batch, Others(frozen, buffers, current_step())

@@ -1,7 +1,6 @@
 """Applies the rewrites that `--compute` asks for to the forward pass of a model."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import jax
 
@@ -19,8 +18,6 @@ from research.parallel.rewrites.logits import MAX_ON_CPUS
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.spmd.layout import is_split
 from research.parallel.spmd.mesh import platform
-
-Result = TypeVar("Result")
 
 
 def rewrite_settings(structure: Structure, batch: Batch | None = None) -> RewriteSettings:
@@ -61,7 +58,7 @@ def most_logits(structure: Structure, tokens: int) -> int:
     return tokens * max((size for weight in weights for size in weight.shape), default=1)
 
 
-def rewritten(
+def rewritten[Result](
     forward: Callable[[], Result], structure: Structure, weights: Tree, batch: Batch | None = None
 ) -> Result:
     """Returns `forward()` after the rewrites. It builds its module from these `weights`."""

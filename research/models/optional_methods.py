@@ -3,16 +3,13 @@
 Our own models get these features in the same way as a user's. `docs/your_own.md` lists them.
 """
 
-from typing import Protocol, Self, TypeVar, runtime_checkable
+from typing import Protocol, Self, runtime_checkable
 
 import jax
 from flax import nnx
 
 from research.base import Tree
 from research.models.specification import Specification
-
-Config = TypeVar("Config")
-
 
 # Configs ------------------------------------------------------------------------------------------
 
@@ -41,7 +38,7 @@ class HasDeviceKernels(Protocol):
         """Returns a config of the same model that also runs on CPUs."""
 
 
-def with_portable_kernels(config: Config) -> Config:
+def with_portable_kernels[Config](config: Config) -> Config:
     """Returns a config of the same model that runs on CPUs. By default, `config` itself does."""
     if isinstance(config, HasDeviceKernels):
         return config.with_portable_kernels()

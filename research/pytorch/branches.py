@@ -11,7 +11,7 @@ To see whether a branch raises, the export is tried with each outcome. All other
 import dis
 from collections.abc import Callable, Mapping
 from types import CodeType
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
@@ -20,8 +20,6 @@ from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.pytorch.graph import Origin
 from research.pytorch.guards import Guard
-
-Exported = TypeVar("Exported")
 
 _AT_RATE_0 = {"lt": False, "le": False, "gt": True, "ge": True}
 """The result of each comparison of a uniform number with 0."""
@@ -59,7 +57,7 @@ class _Undecided(UserError):
     site: Site
 
 
-def export_with_guards(export: Callable[[Decisions], Exported]) -> Exported:
+def export_with_guards[Exported](export: Callable[[Decisions], Exported]) -> Exported:
     """Returns the result of `export`, with a decision for each guard that it meets."""
     decisions: dict[Site, Decision] = {}
     while True:

@@ -26,7 +26,7 @@ from research.pytorch.twin import objects_of, tensors_of
 from research.pytorch.watch import refuse_backward_hooks
 from research.pytorch.weights import initial_values
 
-TESTED_VERSIONS = (2, 10), (2, 14)
+TESTED_VERSIONS = (2, 10), (2, 16)
 """The oldest and the newest PyTorch that the extra `torch` allows."""
 
 

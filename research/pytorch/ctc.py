@@ -7,11 +7,10 @@ removes the padding of the labels first, which makes their shape depend on the d
 """
 
 from collections.abc import Sequence
-from typing import TypeAlias
 
 import torch
 
-Lengths: TypeAlias = torch.Tensor | Sequence[int]
+type Lengths = torch.Tensor | Sequence[int]
 
 
 @torch.library.custom_op("reigen::ctc_loss", mutates_args=())

@@ -30,7 +30,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import Self, TypeVar
+from typing import Self
 
 from research.base import Tree
 from research.base.formats import Json
@@ -420,11 +420,8 @@ def load_run(path: Path) -> object:
     return importlib.import_module("research").Run(path)
 
 
-Kind = TypeVar("Kind", bound=OpenRun)
-
-
 @contextmanager
-def life_of_run(
+def life_of_run[Kind: OpenRun](
     folder: RunFolder,
     config: RunConfig,
     stop: StopRequest,

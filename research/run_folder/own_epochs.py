@@ -22,7 +22,6 @@ from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from itertools import chain, islice
 from operator import length_hint
-from typing import TypeVar
 
 import jax
 import numpy as np
@@ -51,8 +50,6 @@ from research.run_folder.resuming.same_examples import (
     examples_in,
     marks_of,
 )
-
-Batch = TypeVar("Batch")
 
 GLOBAL_GENERATORS = ("random", "numpy.random", "torch")
 """The modules with whose random numbers loaders shuffle."""
@@ -167,7 +164,7 @@ class EpochLoop(OwnLoop):
         self._phase_of_epoch = _Phase.BEFORE_BATCHES
         self._loader = None
 
-    def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+    def batches[Batch](self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Yields the remaining batches of this epoch, until a signal stops the run."""
         if self._phase_of_epoch is not _Phase.BEFORE_BATCHES:
             raise UserError(
@@ -231,7 +228,7 @@ class EpochLoop(OwnLoop):
         self._before_fetch = None
         self._next_batch = _END
 
-    def _fetch(self, iterator: Iterator[Batch]) -> Tree:
+    def _fetch[Batch](self, iterator: Iterator[Batch]) -> Tree:
         try:
             return next(iterator, _END)
         except Exception as error:  # a signal may have killed the loader's workers
@@ -344,7 +341,7 @@ class EpochLoop(OwnLoop):
     def _skip_batches(self, detours: Detours) -> None:
         self._detour = detours.skips.get(self.step, 0)  # the cursor counts the earlier ones
 
-    def _after_detour(self, batch: Tree, iterator: Iterator[Batch]) -> Tree:
+    def _after_detour[Batch](self, batch: Tree, iterator: Iterator[Batch]) -> Tree:
         """Returns `batch`, or the one after those that a rewind has left out."""
         for number in range(self._detour):
             if (batch := self._fetch(iterator)) is _END:
@@ -378,7 +375,7 @@ class EpochLoop(OwnLoop):
             if name in sys.modules:
                 set_state(sys.modules[name], state)
 
-    def _prepare(self, loader: Iterable[Batch]) -> None:
+    def _prepare[Batch](self, loader: Iterable[Batch]) -> None:
         """Lets the first loader after a resume shuffle as it would have done without one."""
         self._loader = loader
         cursor = self._cursor
@@ -394,7 +391,7 @@ class EpochLoop(OwnLoop):
         if length := length_hint(loader, cursor.length):
             self._plan(length)
 
-    def _skip(
+    def _skip[Batch](
         self, loader: Iterable[Batch], iterator: Iterator[Batch]
     ) -> tuple[Tree, Iterator[Batch]]:
         """Returns the first batch that a resumed epoch has not trained, and those after it.

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from functools import partial
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import jax
 import numpy as np
@@ -54,8 +54,6 @@ STUCK_SECONDS = 30.0
 
 STUCK_STEPS = 3
 """The same as a multiple of the longest step so far, which may have had an evaluation."""
-
-Turn = TypeVar("Turn")
 
 
 class OwnLoop(RestoredLoop):
@@ -203,7 +201,7 @@ class OwnLoop(RestoredLoop):
             if self.is_over:
                 yield from self._until_next_call(self.step)
 
-    def _until_next_call(self, turn: Turn) -> Iterator[Turn]:
+    def _until_next_call[Turn](self, turn: Turn) -> Iterator[Turn]:
         """Gives a loop that a signal has stopped one more `turn`, if its resume needs to know the
         arguments of the next call. That call raises Preempted instead of running."""
         if self.is_finished or is_interactive():  # a notebook keeps its loader for the resume

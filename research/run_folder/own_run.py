@@ -10,7 +10,6 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from numbers import Real
 from pathlib import Path
-from typing import TypeVar
 
 import jax
 
@@ -37,8 +36,6 @@ from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition, accessors_of, is_library_loader
 from research.run_folder.storage.logs.kept_steps import Criterion
 from research.run_folder.storage.risk_records import accepting_in
-
-State = TypeVar("State")
 
 
 @contextmanager
@@ -225,7 +222,7 @@ class OwnRun:
         """The run folder. For a run in a bucket, this is the local copy on this host."""
 
     @lifting_flags
-    def restore_or(
+    def restore_or[State](
         self, create: Callable[[], State], step: int | Callable[[State], int] = 0
     ) -> State:
         """Returns the state from the newest intact checkpoint, or calls `create` if there is none.

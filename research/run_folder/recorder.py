@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, ParamSpec
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -38,10 +38,9 @@ FINITE_METRICS = ("loss", "gradient_norm", "parameter_norm")
 that is not finite also makes the norms infinite."""
 
 State = Tree
-P = ParamSpec("P")
 
 
-class Hooks(list[Callable[P, object]], Generic[P]):
+class Hooks[**P](list[Callable[P, object]]):
     """The functions that are called at one event, in order."""
 
     def __call__(self, *arguments: P.args, **keywords: P.kwargs) -> None:

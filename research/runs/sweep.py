@@ -38,7 +38,7 @@ from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from research.base import formats
 from research.base.configuration import check_storable
@@ -233,10 +233,7 @@ class Script(NamedTuple):
         }
 
 
-Trained = TypeVar("Trained", bound=Experiment | Script, covariant=True)
-
-
-class Job(NamedTuple, Generic[Trained]):
+class Job[Trained: Experiment | Script](NamedTuple):
     """A run that is needed."""
 
     name: str

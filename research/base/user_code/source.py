@@ -513,10 +513,13 @@ class _Digests:
 
 
 def _is_written_in(module: str | None, member: Any) -> bool:
-    """Returns whether `member` is a method from the text of `module`, not from `dataclass`."""
+    """Returns whether `member` is a method from the text of `module`, and not one that `dataclass`
+    has made, or that computes the annotations."""
     function = inspect.unwrap(member) if callable(member) else None
-    is_own = isinstance(function, FunctionType) and function.__module__ == module
-    return is_own and "__create_fn__" not in function.__code__.co_qualname  # type: ignore[union-attr]
+    if not isinstance(function, FunctionType) or function.__module__ != module:
+        return False
+    code = function.__code__
+    return "__create_fn__" not in code.co_qualname and code.co_name != "__annotate__"
 
 
 def _of_array(value: Any) -> Any:

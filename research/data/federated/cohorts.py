@@ -350,9 +350,7 @@ class Cohorts:
             "examples": self.clients.sizes[used].astype(np.float32),
         }
 
-    def iterate(
-        self, start: int, rows: Sequence[int] | np.ndarray
-    ) -> Generator[Example, None, None]:
+    def iterate(self, start: int, rows: Sequence[int] | np.ndarray) -> Generator[Example]:
         """Yields the given `rows` of rounds `start`, `start + 1`, ... A thread prefetches them."""
         rows = np.asarray(rows, np.int64)
         return read_ahead(lambda step: self.rows(step, rows), start, PREFETCHED_ROUNDS)

@@ -104,7 +104,7 @@ def read_records(
     is_record: Callable[[Any], bool],
     part: tuple[int, Any] | None = None,
     alone: tuple[str, ...] = (),
-) -> Generator[tuple[str, Any], None, None]:
+) -> Generator[tuple[str, Any]]:
     """Yields the place and the value of each record in JSON, JSON Lines, Parquet or Arrow, or in a
     spreadsheet, whose cells are all texts.
 

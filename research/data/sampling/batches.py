@@ -122,7 +122,7 @@ class Batches:
 
     def iterate(
         self, start: int, rows: Sequence[int] | np.ndarray | Piecewise[np.ndarray]
-    ) -> Generator[Example, None, None]:
+    ) -> Generator[Example]:
         """Yields the given `rows` of the batches of steps `start`, `start + 1`, ...
 
         Workers prefetch them. They end when the iterator is closed or deleted.
@@ -160,7 +160,7 @@ def in_epochs(positions: np.ndarray, examples: int, seed: int) -> np.ndarray:
     return indexes
 
 
-def _in_parts(groups: Generator[Example, None, None], rows: int) -> Generator[Example, None, None]:
+def _in_parts(groups: Generator[Example], rows: int) -> Generator[Example]:
     """Yields the examples of each group in batches of so many `rows`."""
     with closing(groups):
         for group in groups:
@@ -170,7 +170,7 @@ def _in_parts(groups: Generator[Example, None, None], rows: int) -> Generator[Ex
 
 def read_ahead(
     read: Callable[[int], Any], start: int, ahead: int, source: Source | None = None
-) -> Generator[Any, None, None]:
+) -> Generator[Any]:
     """Yields `read(start)`, `read(start + 1)`, ..., and prefetches up to `ahead` of them.
 
     One thread calls `read`, in this order and with the `current` workers. If `read` has no state
@@ -198,7 +198,7 @@ def read_ahead(
 
 def _in_thread(
     read: Callable[[int], Any], start: int, ahead: int, workers: Workers
-) -> Generator[Any, None, None]:
+) -> Generator[Any]:
     import grain  # takes more than a second, so it is imported only when needed
 
     threads: set[threading.Thread] = set()
@@ -236,7 +236,7 @@ class _ReadInProcess:
             return str(error)
 
 
-def _in_processes(read: _ReadInProcess, start: int, count: int) -> Generator[Any, None, None]:
+def _in_processes(read: _ReadInProcess, start: int, count: int) -> Generator[Any]:
     """Yields the batches that `count` processes read in turn. They arrive in shared memory."""
     import cloudpickle  # noqa: TID251 (grain sends `read` to its own children with it)
     import grain

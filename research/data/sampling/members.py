@@ -105,9 +105,7 @@ class MemberBatches:
         ]
         return map_arrays(lambda *arrays: np.stack(arrays), *parts)
 
-    def iterate(
-        self, start: int, rows: Sequence[int] | np.ndarray
-    ) -> Generator[Example, None, None]:
+    def iterate(self, start: int, rows: Sequence[int] | np.ndarray) -> Generator[Example]:
         """Yields the batches of the members `rows` in steps `start`, `start + 1`, ...
 
         Workers prefetch them.

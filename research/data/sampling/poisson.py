@@ -107,9 +107,7 @@ class PoissonBatches:
         row_in_microbatch, microbatch = np.divmod(rows, self.microbatches)
         return microbatch * (self.count // self.microbatches) + row_in_microbatch
 
-    def iterate(
-        self, start: int, rows: Sequence[int] | np.ndarray
-    ) -> Generator[Example, None, None]:
+    def iterate(self, start: int, rows: Sequence[int] | np.ndarray) -> Generator[Example]:
         """Yields the given `rows` of steps `start`, `start + 1`, ... A thread prefetches them."""
         rows = np.asarray(rows, np.int64)
         return read_ahead(lambda step: self.rows(step, rows), start, PREFETCHED_STEPS)

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Collection
 from dataclasses import fields, replace
 from shlex import join, quote
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import numpy as np
 
@@ -212,12 +212,10 @@ def check_size(table: Table, inputs: TableInputs) -> None:
         )
 
 
-Result = TypeVar("Result")
-
 MAX_ATTEMPTS = 12
 
 
-def with_all_options(config: Any, attempt: Callable[[Any], Result]) -> Result:
+def with_all_options[Result](config: Any, attempt: Callable[[Any], Result]) -> Result:
     """Returns `attempt(config)`, which reads a table.
 
     If that needs options, it is repeated with them until it works. Then one UserError has all

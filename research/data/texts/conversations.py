@@ -108,7 +108,7 @@ def _has_records(path: Path) -> bool:
 
 def read_records(
     path: Path, names: Collection[str | None] = ()
-) -> Generator[tuple[str, dict[str, Any], bytes], None, None]:
+) -> Generator[tuple[str, dict[str, Any], bytes]]:
     """Yields the records of a file, each with its place and with its bytes for a digest.
 
     The texts in a spreadsheet keep their white space. Its columns with `names`, such as those of

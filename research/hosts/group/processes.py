@@ -23,7 +23,7 @@ import sys
 import threading
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import Any, TypeVar
+from typing import Any
 
 from research.base.outages import status_of
 from research.base.threads import within
@@ -432,13 +432,11 @@ class Board:
         return dict(sorted(values.items()))
 
 
-Result = TypeVar("Result")
-
 WAITING_SECONDS = 6 * 3600.0
 """Time for which the others wait, because process 0 may copy terabytes."""
 
 
-def on_process_0(action: Callable[[], Result]) -> Result:
+def on_process_0[Result](action: Callable[[], Result]) -> Result:
     """Calls `action` on process 0, while the others wait.
 
     All return its result, which JSON must be able to hold, or raise its UserError.
@@ -460,7 +458,7 @@ def on_process_0(action: Callable[[], Result]) -> Result:
     return outcome["result"]
 
 
-def on_each_process(name: str, action: Callable[[], Result]) -> list[Result]:
+def on_each_process[Result](name: str, action: Callable[[], Result]) -> list[Result]:
     """Calls `action` on every process. Returns all results, which JSON must be able to hold.
 
     If it fails on one process, all raise its UserError, or else a RunError. Calls in different

@@ -9,14 +9,13 @@ import functools
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from jax import Array
     from jax.extend.core import Jaxpr, JaxprEqn
     from jax.sharding import AbstractMesh
 
-Function = TypeVar("Function", bound=Callable[..., object])
 
 # Connections between processes ----------------------------------------------------------------
 
@@ -173,7 +172,7 @@ def traced_like(
                 yield
 
 
-def named_like(function: Function, program: "Jaxpr") -> Function:
+def named_like[Function: Callable[..., object]](function: Function, program: "Jaxpr") -> Function:
     """Returns `function`, whose trace will name the function and the file of another `program`.
     JAX otherwise reads both from the function's code."""
     source = program.debug_info

@@ -26,7 +26,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import jax
 import jax.numpy as jnp
@@ -78,7 +78,6 @@ from research.parallel.spmd.sequence_parallel import (
 )
 
 Norm = nnx.LayerNorm | nnx.RMSNorm
-Layer = TypeVar("Layer", bound=nnx.Module)
 BlockCall = Callable[..., tuple[jax.Array, Extras]]
 
 
@@ -133,7 +132,7 @@ def normalize(norm: Norm, x: jax.Array) -> jax.Array:
     return compute_again_in_backward(type(norm).__call__, x.shape[1])(norm, x)
 
 
-def fold_scale(norm: Norm, module: Layer, *names: str) -> tuple[Norm, Layer]:
+def fold_scale[Layer: nnx.Module](norm: Norm, module: Layer, *names: str) -> tuple[Norm, Layer]:
     """Returns `norm` without γ, and `module` with γ in its layers `names`, which read the norm.
 
     (γ · x)·W equals x·(γ · W). The gradient of γ then follows from that of the matrices, without a

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -34,8 +34,6 @@ from research.parallel.layer_stacks.remat import Level, LevelByLayer
 from research.parallel.rewrites.logits import MAX_LOGITS
 from research.parallel.rewrites.precision import pinned, widened
 from research.parallel.spmd.layout import path_text
-
-Config = TypeVar("Config")
 
 DEFAULT_SHARE = 0.75
 """Share of the layers with matrices from which a stated float32 is the model's default."""
@@ -118,7 +116,7 @@ def shares_settings(model: object) -> bool:
     return getattr(model, "shares_compute_settings", False)
 
 
-def in_one_place(model: Config, compute: ComputeConfig) -> tuple[Config, ComputeConfig]:
+def in_one_place[Config](model: Config, compute: ComputeConfig) -> tuple[Config, ComputeConfig]:
     """Moves the settings that both configs have into that of the `model`, whose layers read them.
 
     Each then has one value, whichever of its names a user has set last.

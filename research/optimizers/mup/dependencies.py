@@ -5,7 +5,6 @@ A norm over a weight or over all weights grows with the width in its own way, so
 """
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -21,13 +20,11 @@ from research.parallel.jaxprs.primitives import MATMULS, OTHER_CALLS, WITH_BODIE
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import Path
 
-Facts = TypeVar("Facts")
-
 ALL_CALLS = (*WITH_BODIES, *OTHER_CALLS, "shard_map")
 REDUCTIONS = "reduce_sum", "reduce_max", "reduce_min", "sort", "top_k"
 
 
-def follow(
+def follow[Facts](
     jaxpr: Jaxpr,
     arguments: Sequence[Facts],
     rule: Callable[[JaxprEqn, list[Facts]], list[Facts]],

@@ -5,7 +5,7 @@ and the parts that were marked by `scaled_by_mup` and `clipped_by_mup` then take
 """
 
 from collections.abc import Callable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import optax
 
@@ -14,7 +14,7 @@ from research.base.scoped import Scoped
 from research.optimizers.groups import within
 from research.optimizers.mup.parametrization import MuonScale, Parametrization
 
-Transformation: TypeAlias = optax.GradientTransformation
+type Transformation = optax.GradientTransformation
 
 
 class RunningMuP(NamedTuple):

@@ -7,7 +7,7 @@ the chip. Every search for memory counts that as an attempt that does not fit.
 import math
 from collections.abc import Callable, Hashable, Iterable
 from functools import cache, partial
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from jax.errors import JaxRuntimeError
 from jax.stages import Compiled, Lowered, Traced
@@ -29,8 +29,6 @@ LEVELS: tuple[Level | None, ...] = (
 )
 """The values of `remat` that a budget tries. Each saves a part of what the one before it saves."""
 
-Result = TypeVar("Result")
-
 
 def planned_bytes(compiled: Compiled) -> int:
     """Returns the memory of a device for a program's arguments, results and temporary arrays."""
@@ -46,7 +44,7 @@ class Refusal(NamedTuple):
     reason: str
 
 
-def unless_refused(compile_step: Callable[[], Result]) -> Result | Refusal:
+def unless_refused[Result](compile_step: Callable[[], Result]) -> Result | Refusal:
     """Returns the result of `compile_step`, or the compiler's refusal for lack of memory."""
     try:
         return compile_step()

@@ -10,7 +10,7 @@ stays a constant only costs a compilation: no run can get the numbers of another
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial, wraps
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -23,8 +23,6 @@ from research.parallel.jaxprs.tracing import make_jaxpr
 
 SLOTS = 64
 """Number of inputs of a program. Further numbers stay constants."""
-
-Settings = TypeVar("Settings")
 
 
 class _Number(NamedTuple):
@@ -58,7 +56,7 @@ class ProgramInputs:
             return value
         return jax.lax.bitcast_convert_type(self._argument[slot], dtype)
 
-    def found_in(
+    def found_in[Settings](
         self,
         make: Callable[[Settings], Any],
         settings: Settings,

@@ -11,16 +11,14 @@ A body gets the operands after the bar, and one row of each stack. Its output n 
 """
 
 from collections.abc import Container, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.parallel.jaxprs.primitives import WITH_BODIES
 
-Entry = TypeVar("Entry")
 
-
-class BodyInputs(NamedTuple, Generic[Entry]):
+class BodyInputs[Entry](NamedTuple):
     """The three slices of a sequence that has one entry for each input of a body."""
 
     constants: list[Entry]
@@ -48,11 +46,11 @@ class Body(NamedTuple):
         """Number of its runs, for an estimate. A loop of unknown length counts once."""
         return 1 if self.length is None else self.length
 
-    def inputs(self, of_operands: Sequence[Entry]) -> list[Entry]:
+    def inputs[Entry](self, of_operands: Sequence[Entry]) -> list[Entry]:
         """Returns an entry for each input, given one for each operand of the equation."""
         return [of_operands[number] for number in self.operands]
 
-    def split(self, of_operands: Sequence[Entry]) -> BodyInputs[Entry]:
+    def split[Entry](self, of_operands: Sequence[Entry]) -> BodyInputs[Entry]:
         """Returns the same entries as `inputs`, by their roles."""
         inputs = self.inputs(of_operands)
         first_stack = len(inputs) - self.num_stacks
@@ -92,7 +90,7 @@ def condition_of(loop: JaxprEqn) -> Body:
     return Body(loop.params["cond_jaxpr"], [*constants, *carry])
 
 
-def scan_inputs(scan: JaxprEqn, inputs: Sequence[Entry]) -> BodyInputs[Entry]:
+def scan_inputs[Entry](scan: JaxprEqn, inputs: Sequence[Entry]) -> BodyInputs[Entry]:
     """Returns the `inputs` of a scan in three parts: constants, the first carry, and stacks."""
     [body] = bodies_of(scan)
     return body.split(inputs)

@@ -15,7 +15,7 @@ import os
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial, wraps
 from itertools import compress
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -48,7 +48,6 @@ PACKAGE = str(paths.PACKAGE) + os.sep
 """The folder of this package's source files."""
 
 Atom = Var | Literal
-Traced = TypeVar("Traced")
 Nesting = tuple[tuple[Jaxpr, JaxprEqn], ...]
 """The programs around an operation, outermost first, each with the equation that leads to it."""
 Rewrite = Callable[[JaxprEqn, Nesting], list[JaxprEqn] | None]
@@ -351,7 +350,7 @@ def derivative_of(equation: JaxprEqn) -> Jaxpr | None:
 _FAILED_RULES: set[Hashable] = set()
 
 
-def traced_rule(equation: JaxprEqn, trace: Callable[[], Traced]) -> Traced | None:
+def traced_rule[Traced](equation: JaxprEqn, trace: Callable[[], Traced]) -> Traced | None:
     """Returns `trace()`, which differentiates a custom derivative by all its floats, or None if
     its rule fails. That of Diffrax does, since it refuses a derivative by some operands.
 

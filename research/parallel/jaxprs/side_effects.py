@@ -16,7 +16,7 @@ JAX fails to compile a callback where some axes of the mesh are manual, and othe
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 import jax
 import jax.numpy as jnp
@@ -34,8 +34,6 @@ CALLBACKS = (*PRINTS, "pure_callback", "io_callback")
 KERNELS = ("pallas_call", "mpmd_map")
 """Primitives of Pallas. Their refs stay within the kernel."""
 REF_ACCESSES = ("get", "swap", "addupdate")
-
-Parameter = TypeVar("Parameter")
 
 
 def pure_program(
@@ -58,7 +56,7 @@ def pure_program(
     return program, shapes
 
 
-def without_refs(program: Parameter) -> Parameter:
+def without_refs[Parameter](program: Parameter) -> Parameter:
     """Returns a program, or the branches of a condition, with values in the place of own refs.
 
         r = new_ref a

@@ -19,14 +19,11 @@ ones, such as a float32 for a Python number, and so runs under `no_strict_flags`
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps
-from typing import NamedTuple, ParamSpec, TypeVar
+from typing import NamedTuple
 
 import jax
 
 from research.base.scoped import Scoped
-
-P = ParamSpec("P")
-Result = TypeVar("Result")
 
 
 class _Flags(NamedTuple):
@@ -69,7 +66,7 @@ def has_lifted_flags() -> bool:
     return _LIFTED.now != _STANDARD
 
 
-def lifting_flags(function: Callable[P, Result]) -> Callable[P, Result]:
+def lifting_flags[**P, Result](function: Callable[P, Result]) -> Callable[P, Result]:
     """Returns a `function` of ours that runs without the strict flags of its caller."""
 
     @wraps(function)
@@ -83,7 +80,7 @@ def lifting_flags(function: Callable[P, Result]) -> Callable[P, Result]:
     return exempt
 
 
-def with_user_flags(function: Callable[P, Result]) -> Callable[P, Result]:
+def with_user_flags[**P, Result](function: Callable[P, Result]) -> Callable[P, Result]:
     """Returns a user's `function`, which runs with the flags that our entry point has lifted."""
 
     @wraps(function)

@@ -29,7 +29,7 @@ expert. XLA has it for GPUs and TPUs. If it fails its trial there, the exchange 
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -50,7 +50,6 @@ FURTHER = 8
 
 Experts = Callable[[Tree, Tree, jax.Array], jax.Array]
 """`experts(rows, weights, sizes)` applies expert i of a device to the next `sizes[i]` rows."""
-State = TypeVar("State")
 
 
 class SortedAssignments(NamedTuple):
@@ -196,7 +195,7 @@ _exchange.defvjp(
 )
 
 
-def _loop(
+def _loop[State](
     step: Callable[[State, Tree, Round], State], state: State, rows: Tree, loads: Loads
 ) -> State:
     """Computes `state = step(state, received rows, round)` for each further round."""

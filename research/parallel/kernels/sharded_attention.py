@@ -48,7 +48,7 @@ a roll along this dimension.
 
 import math
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -132,7 +132,6 @@ HIDDEN = -1e30
 
 Earliest = jax.Array | None
 """The first key that each query sees (None: the first one of all)."""
-State = TypeVar("State")
 
 # Queries have the shape [half, context, batch, key_value_heads, group, rows, features], keys and
 # values [half, context, batch, key_value_heads, rows, features]. A group of query heads shares one
@@ -326,7 +325,7 @@ _ring.defvjp(_ring_forward, _ring_backward)
 # The ring -------------------------------------------------------------------------------------
 
 
-def _run_ring(
+def _run_ring[State](
     step: Callable[[State, _KeyValue, jax.Array], State], state: State, sent: _KeyValue
 ) -> State:
     """Computes `state = step(state, received, s)` for s = 1 .. C-1.

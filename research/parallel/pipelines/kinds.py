@@ -9,7 +9,7 @@ The *form* of a program has numbers in the place of its variables, and bytes in 
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -23,7 +23,6 @@ from research.parallel.dimensions.rules import Atom
 from research.parallel.jaxprs.primitives import CUSTOM
 from research.parallel.jaxprs.rewriting import derivative_of
 
-Entry = TypeVar("Entry")
 Form = object
 """A value that serves only to be compared with `==`."""
 
@@ -35,7 +34,7 @@ def type_of_value(variable: Atom) -> Hashable:
     return aval.shape, aval.dtype, (spec if any(spec) else ())
 
 
-def shared_slots(
+def shared_slots[Entry](
     groups: Sequence[Sequence[Entry]], type_of: Callable[[Entry], Hashable]
 ) -> tuple[list[Entry], list[list[int]]]:
     """Returns the fewest slots that hold any one of some `groups` of values, as an example for

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from functools import partial
 from itertools import compress, zip_longest
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import jax
 from jax.core import ShapedArray
@@ -42,7 +42,6 @@ Values = list[Tree]
 _Name = object
 """An input or output of a `_Step`: an atom, None for nothing, or the split of an inner program. The
 last one stands for all that its first part keeps for its second part."""
-_Item = TypeVar("_Item")
 
 
 class TwoPasses:
@@ -444,9 +443,9 @@ def _either(flags: list[bool], leading: Sequence[bool]) -> list[bool]:
     return [flag or other for flag, other in zip_longest(flags, leading, fillvalue=False)]
 
 
-def _only(flags: Sequence[bool], items: Sequence[_Item]) -> list[_Item | None]:
+def _only[Item](flags: Sequence[bool], items: Sequence[Item]) -> list[Item | None]:
     return [item if flag else None for flag, item in zip(flags, items, strict=True)]
 
 
-def _without(flags: Sequence[bool], items: Sequence[_Item]) -> list[_Item | None]:
+def _without[Item](flags: Sequence[bool], items: Sequence[Item]) -> list[Item | None]:
     return _only([not flag for flag in flags], items)

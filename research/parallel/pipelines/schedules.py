@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import groupby, pairwise
-from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Literal, NamedTuple, Self
 
 import numpy as np
 
@@ -37,7 +37,6 @@ BACKWARD_TIME = 2
 """Duration of a backward unit, in forward units: it computes gradients of inputs and weights."""
 
 PassKind = Literal["forward", "backward", "weights"]
-Units = TypeVar("Units", int, np.ndarray, "jax.Array")
 
 
 @dataclass(frozen=True)
@@ -71,7 +70,7 @@ class Schedule:
         """Number of forward units of one stage."""
         return self.rounds * self.microbatches
 
-    def microbatch(self, unit: Units) -> Units:
+    def microbatch[Units: (int, np.ndarray, "jax.Array")](self, unit: Units) -> Units:
         """Returns the microbatch of `unit`, also for NumPy and JAX arrays.
 
         Microbatches form groups, with one microbatch per stage. A group finishes all its rounds
@@ -80,7 +79,7 @@ class Schedule:
         group = unit // (self.rounds * self.stages)
         return group * self.stages + unit % self.stages
 
-    def round(self, unit: Units) -> Units:
+    def round[Units: (int, np.ndarray, "jax.Array")](self, unit: Units) -> Units:
         """Returns the round of `unit`."""
         return unit // self.stages % self.rounds
 

@@ -10,7 +10,6 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
 import jax
 import numpy as np
@@ -29,8 +28,6 @@ HIDDEN = "our "
 """Prefix of one of our axes whose name the module uses for another."""
 
 NO_MESH = AbstractMesh((), ())
-
-Result = TypeVar("Result")
 
 
 def names_in(error: BaseException) -> list[str] | None:
@@ -68,7 +65,7 @@ def is_about_own_mesh(error: ValueError | KeyError) -> bool:
     return any(cause in str(error) for cause in causes)
 
 
-def with_names(attempt: Callable[[list[str]], Result], names: list[str]) -> Result:
+def with_names[Result](attempt: Callable[[list[str]], Result], names: list[str]) -> Result:
     """Returns `attempt(names)`. Adds to `names` those that JAX misses."""
     while True:
         try:

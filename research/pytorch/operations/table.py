@@ -14,7 +14,7 @@ An operation with a rule stays whole. PyTorch decomposes most others into those 
 """
 
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -32,7 +32,6 @@ Scalar = bool | int | float | complex
 Operand = Array | Scalar
 """A tensor of a schema. PyTorch also passes Python's numbers there."""
 DType = np.dtype | None
-SomeRule = TypeVar("SomeRule", bound=Rule)
 
 RULES: dict[str, Rule] = {}
 
@@ -57,7 +56,7 @@ def full_name(name: str) -> str:
     return f"aten.{name}" if "." in name else f"aten.{name}.default"
 
 
-def rule(*names: str) -> Callable[[SomeRule], SomeRule]:
+def rule[SomeRule: Rule](*names: str) -> Callable[[SomeRule], SomeRule]:
     """Returns a decorator that enters a function into the table for these operations."""
 
     def enter(function: SomeRule) -> SomeRule:

@@ -31,7 +31,6 @@ from types import (
     MethodType,
     ModuleType,
 )
-from typing import TypeVar
 
 import numpy as np
 
@@ -58,8 +57,6 @@ MAX_OBJECTS = 50_000
 """Number of objects from which the search gives up. It may have reached a data set."""
 
 _ABSENT = object()
-
-Key = TypeVar("Key")
 
 
 class Unknown(Exception):
@@ -268,7 +265,7 @@ def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
             yield from _instructions(constant)
 
 
-def _reset_item(mapping: MutableMapping[Key, object], key: Key, value: object) -> None:
+def _reset_item[Key](mapping: MutableMapping[Key, object], key: Key, value: object) -> None:
     if value is _ABSENT:
         mapping.pop(key, None)
     elif mapping.get(key, _ABSENT) is not value:

@@ -11,16 +11,13 @@ import tempfile
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from research.base.outages import with_three_attempts
-
-Result = TypeVar("Result")
 
 PROBE_BYTES = 4096
 
 
-def repeated(read: Callable[[], Result], *others: type[Exception]) -> Result:
+def repeated[Result](read: Callable[[], Result], *others: type[Exception]) -> Result:
     """Returns `read()`, and tries again after a failure of the disk or one of the `others`."""
     return with_three_attempts(
         read, lambda error: is_failed_read(error) or isinstance(error, others), pause=0.05

@@ -4,7 +4,7 @@ import contextlib
 import json
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar, overload
+from typing import overload
 
 from research.base.formats import Json
 from research.base.outages import may_pass
@@ -14,13 +14,10 @@ from research.run_folder.storage import disk_errors
 RESTORE = "restore it from a copy"
 
 
-Parsed = TypeVar("Parsed")
-
-
 @overload
 def read_json(path: Path, *, fix: str = RESTORE) -> Json: ...
 @overload
-def read_json(path: Path, kind: type[Parsed], fix: str = RESTORE) -> Parsed: ...
+def read_json[Parsed](path: Path, kind: type[Parsed], fix: str = RESTORE) -> Parsed: ...
 def read_json(path: Path, kind: type = dict, fix: str = RESTORE) -> object:
     """Returns the object in a JSON file, or the list if that is its `kind`. It is empty if there is
     no such file. Raises UserError for a damaged file, and later for a key that an object lacks."""
@@ -39,7 +36,7 @@ def read_json(path: Path, kind: type = dict, fix: str = RESTORE) -> object:
 @overload
 def read_lines(path: Path, *, keeps_cuts: bool = False) -> list[Json]: ...
 @overload
-def read_lines(
+def read_lines[Parsed](
     path: Path, check: Callable[[Json], Parsed], keeps_cuts: bool = False
 ) -> list[Parsed]: ...
 def read_lines(
@@ -99,7 +96,7 @@ def _text_of(path: Path) -> str | None:
     return content.decode(json.detect_encoding(content)).replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _parsed(text: str, kind: type[Parsed], object_type: type[Json] | None = None) -> Parsed:
+def _parsed[Parsed](text: str, kind: type[Parsed], object_type: type[Json] | None = None) -> Parsed:
     content = json.loads(text, object_hook=object_type)
     if not isinstance(content, kind):
         raise ValueError(f"it begins with no {json.dumps(kind())[0]}")

@@ -9,15 +9,12 @@ import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from research.base.formats import Json
 from research.errors import UserError
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.json_files import read_json, read_lines
 from research.run_folder.storage.outcomes import OUTCOME
-
-Value = TypeVar("Value")
 
 MARK = ".private"
 
@@ -56,7 +53,7 @@ def has_private_data(path: Path) -> bool:
     return any(os.path.exists(path / name) for name in (MARK, "guarantee.json"))
 
 
-def public_part(record: Mapping[str, Value]) -> dict[str, Value]:
+def public_part[Value](record: Mapping[str, Value]) -> dict[str, Value]:
     """Returns the metrics of a record that say nothing about the private data."""
     return {name: record[name] for name in PUBLIC_METRICS if name in record}
 

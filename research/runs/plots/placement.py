@@ -4,7 +4,7 @@ import math
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -25,14 +25,14 @@ from research.runs.plots.picture import (
 )
 from research.runs.plots.shardings import alike, mesh_text, place_of, sharding_text
 
-ShardedArray: TypeAlias = jax.Array | jax.ShapeDtypeStruct
+type ShardedArray = jax.Array | jax.ShapeDtypeStruct
 MAX_NUMBERED = 16
 """Maximum number of devices whose numbers are shown."""
 MAX_COPIES = 4
 """Number of copies that are drawn on a larger mesh."""
 MAX_ARRAYS = 10
 """Number of kinds of parameters in the picture of a whole model."""
-Row: TypeAlias = tuple[tuple[int, ...], Sequence[str], int | None]
+type Row = tuple[tuple[int, ...], Sequence[str], int | None]
 """A shape, the axes that split each dimension, such as `data×fsdp`, and the only stage, if any."""
 
 

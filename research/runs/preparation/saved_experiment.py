@@ -19,7 +19,7 @@ import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import fields, replace
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from research.algorithms import FedDyn, Scaffold
 from research.base import formats
@@ -76,9 +76,6 @@ from research.runs.storage.trust import (
     code_of,
     protect_code,
 )
-
-Parameters = ParamSpec("Parameters")
-Result = TypeVar("Result")
 
 
 def saved_experiment(
@@ -201,7 +198,9 @@ def _size_in_memory(folder: RunFolder, config: dict[str, Any]) -> int:
     return 0
 
 
-def with_own_source(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
+def with_own_source[**Parameters, Result](
+    function: Callable[Parameters, Result],
+) -> Callable[Parameters, Result]:
     """Runs a function of a run folder, its first argument, in the context `own_source`.
 
     So functions can import modules when they are called.

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from copy import copy
 from dataclasses import fields, is_dataclass
 from functools import cache
-from typing import TypeVar, cast
+from typing import cast
 
 from research.algorithms.algorithm import Algorithm
 from research.algorithms.functions import Functions
@@ -18,8 +18,6 @@ from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base.configuration import is_in_package
 from research.hosts.group.log import silenced
-
-Value = TypeVar("Value")
 
 
 def share_programs(
@@ -54,7 +52,9 @@ def share_programs(
     training.functions.twins = dict.fromkeys(names, twin)
 
 
-def _with_other_floats(value: Value, factors: Iterator[float], is_of_user: bool = False) -> Value:
+def _with_other_floats[Value](
+    value: Value, factors: Iterator[float], is_of_user: bool = False
+) -> Value:
     """Returns `value` with a factor on each float in a user's record, or itself if it has none."""
     if isinstance(value, float):
         return cast(Value, value * next(factors)) if is_of_user and value else value

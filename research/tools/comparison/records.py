@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from research.algorithms import Algorithm
 from research.base.configuration import default_of, nearest, with_value
@@ -246,10 +246,9 @@ class Comparison:
         return with_value(experiment, "optimizer.learning_rate", rate)
 
 
-Named = TypeVar("Named", Method, Size)
-
-
-def chosen(records: Sequence[Named], names: Sequence[str], option: str) -> tuple[Named, ...]:
+def chosen[Named: (Method, Size)](
+    records: Sequence[Named], names: Sequence[str], option: str
+) -> tuple[Named, ...]:
     """Returns the records with these names. Raises UserError if `option` has an unknown name."""
     known = [record.name for record in records]
     for name in names:

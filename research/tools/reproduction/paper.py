@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal, NamedTuple, TypeVar, get_args
+from typing import Literal, NamedTuple, get_args
 
 from research.base.configuration import check_names
 from research.base.formats import Json
@@ -133,10 +133,9 @@ def _paper(path: Path) -> Json:
     return content
 
 
-Entry = TypeVar("Entry", Number, Claim, OutsideComparison)
-
-
-def _record(kind: type[Entry], entry: object, where: str) -> Entry:
+def _record[Entry: (Number, Claim, OutsideComparison)](
+    kind: type[Entry], entry: object, where: str
+) -> Entry:
     if not isinstance(entry, dict):
         raise UserError(f"{where} is {entry!r}, but must be an object with {kind._fields[0]}")
     needed = [name for name in kind._fields if name not in kind._field_defaults]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import filterfalse, islice, product, takewhile
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import jax
 from jax.sharding import AbstractMesh, use_abstract_mesh
@@ -45,8 +45,6 @@ PROMISING = 1.25
 """Factor over the best estimate up to which another kind of plan is worth a try."""
 WORTH_A_HINT = 1.2
 """Gain in speed from which the line about the choice names bfloat16."""
-
-Built = TypeVar("Built")
 
 
 class Optimizer(Protocol):
@@ -348,7 +346,7 @@ class Choice:
             if not is_refused and self._keeps_results(estimate.plan):
                 yield estimate
 
-    def built(
+    def built[Built](
         self, build: Callable[[Plan], Built], estimates: Iterator[Estimate] | None = None
     ) -> Iterator[tuple[Estimate, Built]]:
         """Yields `build(plan)` for the `estimates` (None: all candidates) that the loss accepts.

@@ -13,7 +13,7 @@ JAX alone decides which program runs. A wrong shortcut can therefore cost only t
 
 import operator
 from collections.abc import Callable, Hashable, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 from jax.sharding import NamedSharding
@@ -25,12 +25,11 @@ from research.parallel.library.checking.comparison import Call
 from research.parallel.library.placing.placed_copies import PlacedCopies
 from research.parallel.library.placing.step_shardings import LARGE
 
-Plan = TypeVar("Plan")
 Place = int | str
 """The position or the name of an argument."""
 
 
-class Shortcut(NamedTuple, Generic[Plan]):
+class Shortcut[Plan](NamedTuple):
     """What a step did in a call that it has prepared in full."""
 
     plan: Plan
@@ -39,7 +38,7 @@ class Shortcut(NamedTuple, Generic[Plan]):
     """For each array of the small arguments, the sharding to which it must move, if any."""
 
 
-class Shortcuts(Generic[Plan]):
+class Shortcuts[Plan]:
     """The shortcuts of one step."""
 
     def __init__(self, hide: Callable[[Call], Call], copies: PlacedCopies):

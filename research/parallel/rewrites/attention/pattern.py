@@ -21,7 +21,7 @@ says which operands are the queries, keys and values, and what each label means.
 import math
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
@@ -33,8 +33,6 @@ from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_
 
 Axis = tuple[int, ...]
 """The labels of an axis, the major one first."""
-Name = TypeVar("Name")
-"""A label, or an `Axis`."""
 FEATURES = -1
 """Label of the axis within a head, which the scores lack."""
 VALUE_FEATURES = -2
@@ -505,7 +503,7 @@ def _matmul_axes(matmul: JaxprEqn, side: int) -> _MatmulAxes:
     return _MatmulAxes(summed[side], shared[side])
 
 
-def _in_order_of_operand(
+def _in_order_of_operand[Name](
     matmul: JaxprEqn, side: int, shared: list[Name], summed: Name, free: list[Name]
 ) -> list[Name]:
     """Returns the labels of a matmul's operand, given those of its three kinds of axes.

@@ -22,7 +22,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 from research.base.object_store import in_parallel
 from research.errors import BudgetReached, Preempted, RunError, UserError
@@ -57,8 +57,6 @@ from research.run_folder.storage.remote_runs import (
     writers_of,
 )
 from research.run_folder.storage.saving.first_ledger import promises_of
-
-Result = TypeVar("Result")
 
 POLL_SECONDS = 0.5
 """Time between two looks for a new checkpoint."""
@@ -154,7 +152,7 @@ def rewind_address(folder: RunFolder, last: int, aside: Path, removed: Sequence[
     store.upload([folder.path / name for name in names], names)
 
 
-def _on_first(action: Callable[[], Result]) -> Result:
+def _on_first[Result](action: Callable[[], Result]) -> Result:
     """Is `on_process_0` for the thread that copies. All processes get its errors."""
     results = on_each_process("copy", lambda: action() if is_first() else None)
     return cast(Result, results[0])
