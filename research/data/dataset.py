@@ -330,8 +330,8 @@ class Dataset:
         if recorded not in (self.digest, self.earlier_digest or self.digest):
             raise UserError(
                 f"the data {self.name} changed since {folder} was started (its digest was "
-                f"{recorded[:12]}, and is now {self.digest[:12]}): restore the original data (for "
-                "python_stdlib, the original Python version), or start a new run"
+                f"{recorded[:12]}, and is now {self.digest[:12]}): restore the original data, or "
+                "start a new run"
             )
         if isinstance(self.tokenizer, SubwordTokenizer) and self.tokenizer.contradicts(
             tokenizer_from_json(json.dumps(read("tokenizer")))

@@ -216,6 +216,39 @@ def test_other_examples_need_the_users_acceptance(tmp_path, capsys):
         research.resume(run, steps=4, **ACCEPT)
 
 
+def test_a_table_of_format_12_keeps_its_row_numbers(tmp_path, monkeypatch):
+    table = tmp_path / "table.csv"
+    table.write_text("ID,x,y\n" + "".join(f"{n},{np.sin(n)},{np.cos(7 * n)}\n" for n in range(60)))
+    experiment = research.Experiment(
+        model=research.MLPConfig(widths=()),
+        data=research.CSVConfig(str(table), target="y", batch=4),
+        run=research.RunConfig(steps=1, tensorboard=False),
+    )
+    with monkeypatch.context() as earlier:
+        earlier.setattr("research.data.tables.config.without_row_numbers", lambda rows, _: rows)
+        run = research.train(experiment, directory=str(tmp_path / "run")).path
+    edit(run / "format.json", lambda content: content.update(format=12))
+    with pytest.raises(UserError, match="row numbers.*accept changed-examples"):
+        research.resume(run, steps=2)
+    resumed = research.resume(run, steps=2, **ACCEPT)
+    assert resumed.experiment.data.load().columns == ("ID", "x")
+
+
+def test_the_source_of_another_python_can_be_accepted(tmp_path):
+    experiment = research.Experiment(
+        model=research.LSTMConfig(width=8, layers=1),
+        data=research.TextConfig("python_stdlib", context=8, batch=4),
+        run=research.RunConfig(steps=0, tensorboard=False),
+    )
+    run = research.train(experiment, directory=str(tmp_path / "run")).path
+    edit(run / "data.json", lambda content: content.update(digest="0" * 64))
+    with pytest.raises(UserError, match="changed since"):
+        research.resume(run, steps=1, **ACCEPT)
+    edit(run / "environment.json", lambda content: content["versions"].update(python="3.12.1"))
+    with pytest.raises(UserError, match="was that of 3.12.1.*accept changed-examples"):
+        research.resume(run, steps=1)
+
+
 @pytest.mark.exhaustive
 def test_edited_files_are_not_blamed_on_the_readers(tmp_path):
     run = verbatim_run(tmp_path)

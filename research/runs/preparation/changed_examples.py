@@ -6,16 +6,20 @@ evaluated or trains on only if the user accepts that.
 
 import json
 import os
+import platform
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.base.risks import refuse_unless_accepted
 from research.data import ChatConfig, Dataset, ImageFolderConfig
 from research.data.dataset import OF_SITES
 from research.data.schema import Schema
+from research.data.splits import KEEPS_COPIES
 from research.data.texts.conversations import find_conversations, read_records
+from research.data.texts.text import CLEAN_STDLIB
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.processes import on_process_0
@@ -34,19 +38,27 @@ ONCE_IGNORED = (
     *("weight", "label", "kto_tag", "split"),
 )
 """Fields of a conversation that versions up to 0.5 did not read."""
+FORMAT_WITHOUT_LEAKS = 13
+"""The first format whose readers keep the held-out examples apart from their copies."""
 
 
 def why_other_examples(folder: RunFolder, saved: Experiment, setup: RunSetup) -> str:
     """Returns how today's readers differ from those of a run, if `setup` has other examples or
     another split for that reason. Returns "" if it has the same, or if the user changed them."""
-    retired = folder.retired_in_config()
-    readers = [setting for setting in retired if setting.changes == "examples"]
-    if not readers or (stored := read_with_digest(folder, "data"))["name"] == OF_SITES:
+    if (stored := read_with_digest(folder, "data"))["name"] == OF_SITES:
         return ""
     data, changed = setup.data, setup.experiment
+    has_other_digest = stored["digest"] not in (data.digest, data.earlier_digest)
+    retired = folder.retired_in_config()
+    differences = [setting.today for setting in retired if setting.changes == "examples"]
     names = {setting.name for setting in retired}
-    if stored["digest"] not in (data.digest, data.earlier_digest):
-        is_due_to_readers = has_same_data(saved, changed) and _may_read_anew(stored, setup, names)
+    if has_other_digest:
+        upgrades = _upgrades_of_data(folder, stored, setup)
+        may_differ = bool(upgrades or (differences and _may_read_anew(stored, setup, names)))
+        is_due_to_readers = may_differ and has_same_data(saved, changed)
+        differences += upgrades
+    elif not differences:
+        is_due_to_readers = False
     elif not _passes_check(folder, data):  # of its clients, or of its tokenizer
         is_due_to_readers = "sampler" in names and _division(saved) == _division(changed)
     else:  # the digests of the oldest runs cover files, and not their examples
@@ -56,12 +68,27 @@ def why_other_examples(folder: RunFolder, saved: Experiment, setup: RunSetup) ->
         )
     if not is_due_to_readers:
         return ""
-    differences = "; ".join(setting.today for setting in readers)
     return (
         f"today's readers give this run other examples or another split of {data.name} (digest "
         f"{data.digest[:12]}), so it may be evaluated on examples that it has trained on "
-        f"({differences})"
+        f"({'; '.join(differences)})"
     )
+
+
+def _upgrades_of_data(folder: RunFolder, stored: Json, setup: RunSetup) -> list[str]:
+    """Returns why an upgrade gives other examples to a run with this data.json, as far as no
+    retired setting says so."""
+    data = setup.data
+    if getattr(setup.experiment.data, "source", None) in ("python_stdlib", CLEAN_STDLIB):
+        then = folder.read("environment").get("versions", {}).get("python")
+        now = platform.python_version()
+        return [] if then == now else [f"it is the source of Python {now}, and was that of {then}"]
+    has_same_files = data.raw_digest != "" and stored.get("raw_digest") == data.raw_digest
+    # Arrays in memory have only the digest of their splits.
+    may_be_same_arrays = data.raw_digest == "" and KEEPS_COPIES in data.notes
+    if folder.format < FORMAT_WITHOUT_LEAKS and (has_same_files or may_be_same_arrays):
+        return ["copies stay in one split, and row numbers and a row of totals are left out"]
+    return []
 
 
 def _may_read_anew(stored: Json, setup: RunSetup, retired: Collection[str]) -> bool:
@@ -106,7 +133,7 @@ def _has_examples_of(folder: RunFolder, setup: RunSetup, has_old_values: bool) -
         files = find_conversations(config.source).files
         rows = (row for file in files for _, row, _ in read_records(file))
         return not any(map(_has_once_ignored_field, rows))
-    if (folder.path / SCHEMA).exists() and data.schema is not None:
+    if exists(folder.path / SCHEMA) and data.schema is not None:
         return _columns(Schema.read(folder.path / SCHEMA)) == _columns(data.schema)
     return True
 
@@ -134,7 +161,7 @@ def with_stored_encoding(
 
     Raises UserError if they do not fit its model.
     """
-    if (folder.path / "vocabulary.json").exists() and not (folder.path / "tokenizer.json").exists():
+    if exists(folder.path / "vocabulary.json") and not exists(folder.path / "tokenizer.json"):
         on_process_0(lambda: folder.write("tokenizer", folder.read("tokenizer")))
     setup = prepare(with_releases_of(saved, with_encoding_of(folder.path, changed)))
     check_fits_model(folder, setup.data)
