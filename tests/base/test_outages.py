@@ -7,6 +7,7 @@ import socket
 import threading
 import urllib.request
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from unittest.mock import patch
 
 import pytest
 
@@ -58,7 +59,8 @@ def download(address):
 
 def read_from_store(address):
     pytest.importorskip("aiohttp")
-    return Store(address).read("")
+    with patch.dict("fsspec.config.conf", http={"retries": 0}):  # they would hide ours
+        return Store(address).read("")
 
 
 CLIENTS = pytest.mark.parametrize("read", [download, read_from_store])

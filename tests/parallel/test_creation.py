@@ -76,7 +76,8 @@ def compiled_bytes(monkeypatch):
 @pytest.mark.parametrize("create", [by_slices, by_a_chain, in_linen, in_nnx])
 def test_the_arrays_are_those_of_one_program(create):
     found = on_four_devices(create, 6)
-    expected = jax.jit(lambda: create(6))()
+    as_for_users = {"xla_backend_optimization_level": 3}  # the tests' level 0 rounds otherwise
+    expected = jax.jit(lambda: create(6), compiler_options=as_for_users)()
     jax.tree.map(np.testing.assert_array_equal, found, expected)
     leaves = jax.tree.leaves(found)
     types = [(leaf.dtype, leaf.weak_type) for leaf in leaves]

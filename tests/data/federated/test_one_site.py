@@ -129,7 +129,7 @@ def test_a_folder_is_no_table(config: CSVConfig, tmp_path: Path) -> None:
 
 def test_settings_that_need_all_rows_are_refused(config: CSVConfig) -> None:
     for data, error in (
-        (replace(config, scaling="all", path=""), "--data.scaling all uses the mean of all rows"),
+        (replace(config, scaling="all", path=""), "could read the means .* --data.schema"),
         (replace(config, inputs=()), "add --data.inputs"),
         (replace(config, classes=()), "add --data.classes"),
         (ImagesConfig(name="digits"), "is prepared in one place"),
