@@ -35,6 +35,7 @@ from research.base.configuration import (
     to_json,
     with_settings,
 )
+from research.base.file_status import is_dir
 from research.base.meanings import (
     CALLBACK,
     EXAMPLES,
@@ -485,7 +486,7 @@ class Experiment:
         object.__setattr__(self, "model", model.config(isinstance(self.data, LabeledTextConfig)))
         if isinstance(self.data, TextConfig | ChatConfig):  # others have their own tokenizer
             object.__setattr__(self, "data", replace(self.data, tokenizer=model.place))
-        if not Path(str(self.run.initialize_from).rsplit("@", 1)[0], "checkpoints").is_dir():
+        if not is_dir(Path(str(self.run.initialize_from).rsplit("@", 1)[0], "checkpoints")):
             object.__setattr__(self, "run", replace(self.run, initialize_from=model.place))
 
     def replace(self, changes: "Change | None" = None, /, **settings: Any) -> "Experiment":

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from research.base.file_status import exists, is_file
 from research.base.optional_packages import install_command
 from research.base.outages import despite_outages
 from research.errors import RunError, UserError
@@ -139,7 +140,7 @@ class Store:
 
         def copy() -> bool:
             self._files.get_file(self._path(name), str(target))
-            return target.is_file()
+            return is_file(target)
 
         return bool(self._ask_for_file(copy))
 
@@ -153,7 +154,7 @@ class Store:
                 part = Path(temporary, "part")
                 copies = [str(part / posixpath.relpath(f"/{each}", f"/{name}")) for each in names]
                 self._files.get([self._path(each) for each in names], copies)
-                if not target.exists():  # another process may have been faster
+                if not exists(target):  # another process may have been faster
                     os.replace(part, target)
 
         self._ask("read", copy)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from research.base.configuration import field_types, is_union, nearest
+from research.base.file_status import exists, is_dir, is_file
 from research.errors import UserError
 
 PACKAGE = Path(__file__).parents[1]
@@ -74,7 +75,7 @@ def _absolute(text: str, may_be_other: bool) -> str:
     if is_address(text):
         return text
     path = Path(expand_home(text))
-    if path.is_absolute() or path.exists() or not may_be_other:
+    if path.is_absolute() or exists(path) or not may_be_other:
         return str(path.absolute())
     if any(character in text for character in "*?["):
         return os.path.join(glob.escape(os.getcwd()), path)
@@ -119,7 +120,7 @@ def expand_homes(config: Any) -> Any:
 def find_config(path: Path) -> Path:
     """Returns `path` if it is a file, or else the config of this package with its name, such as
     `digits` or `configs/digits.py`. Raises UserError if there is neither."""
-    if path.is_file():
+    if is_file(path):
         return path
     if is_address(path):
         raise UserError("a config cannot be an address: give a Python file on this machine")
@@ -127,7 +128,7 @@ def find_config(path: Path) -> Path:
     is_name = path.parent in (Path(), Path("configs")) and path.suffix in ("", ".py")
     if is_name and path.stem in names:
         return names[path.stem]
-    others = path.parent.glob("*.py") if path.parent.is_dir() else ()
+    others = path.parent.glob("*.py") if is_dir(path.parent) else ()
     hint = nearest(path.stem, [*(other.stem for other in others), *names])
     if not hint.startswith("did"):
         hint = "give the path of a file, or a name that `research train --help` lists"
@@ -138,8 +139,8 @@ def own_or_shipped(path: Path) -> Path:
     """Returns the package's copy of a file such as `configs/bench/my_method.py`, if the current
     folder lacks it. Otherwise returns `path`."""
     shipped = PACKAGE / path
-    is_shipped = path.parts[:1] == ("configs",) and shipped.is_file()
-    return shipped if is_shipped and not path.exists() else path
+    is_shipped = path.parts[:1] == ("configs",) and is_file(shipped)
+    return shipped if is_shipped and not exists(path) else path
 
 
 def source_files() -> list[Path]:

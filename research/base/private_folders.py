@@ -13,6 +13,7 @@ import stat
 from pathlib import Path
 
 from research.base.durable_files import sync
+from research.base.file_status import exists, is_dir
 
 
 class Trust:
@@ -34,7 +35,7 @@ def make_private(folder: Path) -> None:
     for path in reversed(missing):
         path.mkdir(mode=0o700, exist_ok=True)
     check_private(folder)
-    if not folder.is_dir():
+    if not is_dir(folder):
         raise NotADirectoryError(errno.ENOTDIR, "is not a folder", str(folder))
     if folder.stat().st_uid != os.geteuid():
         raise PermissionError(errno.EPERM, "belongs to another user", str(folder))
@@ -79,7 +80,7 @@ def check_parents(folder: Path) -> None:
     A sticky bit, as on `/tmp`, prevents that. The owners of the folders above are trusted.
     """
     for parent in folder.resolve().parents:
-        if not parent.exists():
+        if not exists(parent):
             continue
         status = parent.stat()
         if _others_can_write(status) and not status.st_mode & stat.S_ISVTX:

@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 
 from research.base.configuration import IMPORT, PositiveInt
+from research.base.file_status import exists
 from research.base.meanings import ENCODING, HELD_OUT_SHARE, SCHEMA, TRAINING, declare
 from research.base.user_code.modules import find
 from research.data.class_weights import ClassWeights, with_class_weights
@@ -98,7 +99,7 @@ class InMemory:
             return find(content[IMPORT])
         digest = content["digest"]
         known = _in_this_process.get(digest)
-        has_file = folder is not None and _file(folder, digest).exists()
+        has_file = folder is not None and exists(_file(folder, digest))
         if known is None or (known._is_stored and has_file):  # the other folder may be deleted
             known = cls(lambda: _read_arrays(folder, digest), digest, content["size"])
             known._is_stored = True
@@ -132,7 +133,7 @@ def save_arrays(config: Any, folder: Path) -> None:
     """Writes the arrays in the fields of `config` into a run folder, except for large ones."""
     for value in _small_arrays(config):
         file = _file(folder, value.digest)
-        if not file.exists():
+        if not exists(file):
             _write_arrays(file, dict(flatten(value.value)))
 
 
@@ -198,7 +199,7 @@ def _write_arrays(file: Path, arrays: dict[str, np.ndarray]) -> None:
 def _read_arrays(folder: Path | None, digest: str) -> Any:
     """Returns the value with this digest from a run folder. Raises UserError if it is not there."""
     file = None if folder is None else _file(folder, digest)
-    if file is None or not file.exists():
+    if file is None or not exists(file):
         raise UserError(
             "the data of this run were only in the memory of the program that started it: give "
             "them again, with research.resume(folder, data=...) or research.evaluate(folder, "

@@ -23,6 +23,7 @@ from numpy.lib import format as npy
 
 from research.base import Tree
 from research.base.configuration import nearest
+from research.base.file_status import exists, is_dir
 from research.data.dataset import LabeledArrays
 from research.data.files.download import local_data
 from research.data.files.file_contents import DAMAGE
@@ -121,7 +122,7 @@ class NewRecords:
         inputs = self.schema.any_inputs
         if isinstance(source, str | os.PathLike):
             source = Path(local_data(os.path.expanduser(source)))
-            if not source.exists():
+            if not exists(source):
                 raise UserError(f"{source} does not exist: give the file or folder of the records")
         if self.keep and not isinstance(inputs, TableInputs | TextInputs):
             raise UserError("--keep copies columns of a table, but this model reads none")
@@ -281,12 +282,12 @@ def image_chunks(records: "NewRecords", source: Any, inputs: ImageInputs) -> Ite
         for part in array_parts(source, _is_one_image):
             yield from _given_images(records, part, inputs)
     else:
-        files = iter_images(source, records.notes) if source.is_dir() else iter([source])
+        files = iter_images(source, records.notes) if is_dir(source) else iter([source])
         images = list(itertools.islice(files, records.chunk_size))
         if not images:
             raise UserError(f"{source} has no images: give a folder with PNG or JPEG files")
         known = getattr(records.schema.targets, "names", None) or ()
-        stated = stated_classes(source, known) if records.with_targets and source.is_dir() else {}
+        stated = stated_classes(source, known) if records.with_targets and is_dir(source) else {}
         while images:
             targets = None
             if records.with_targets:

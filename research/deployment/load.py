@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from research.base.file_status import exists
 from research.data.schema import Schema
 from research.errors import UserError
 from research.experiment import Experiment
@@ -42,8 +43,8 @@ class SiteRun(Run):
 def is_site(path: Path | str) -> bool:
     """Returns whether a folder belongs to a federation, and is not the run of its server."""
     folder = Path(path).expanduser()
-    is_member = (folder / "federation.json").exists() or (folder / "submission.json").exists()
-    return is_member and not (folder / "checkpoints").exists()
+    is_member = exists(folder / "federation.json") or exists(folder / "submission.json")
+    return is_member and not exists(folder / "checkpoints")
 
 
 def load(

@@ -17,6 +17,7 @@ import torch
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec, use_abstract_mesh
 
 from research.base import Tree
+from research.base.file_status import is_file
 from research.errors import UserError
 from research.hosts.group.log import inform
 from research.hosts.group.processes import to_host
@@ -156,7 +157,7 @@ def _stored_values(
 
 def _files_at(place: str) -> WeightFiles:
     path = Path(place)
-    if not path.is_file():
+    if not is_file(path):
         return WeightFiles(find_model(place))
     if path.suffix != ".safetensors":
         raise UserError(

@@ -10,6 +10,7 @@ from contextlib import closing
 from functools import cache, partial
 from statistics import fmean
 
+from research.base.file_status import exists
 from research.base.step_calls import listening_to_steps
 from research.errors import UserError
 from research.hosts.group.log import spinner, warn_of_cost
@@ -54,7 +55,7 @@ def open_logs(run: OpenRun) -> None:
 def keep_tally(run: OpenRun) -> None:
     """Continues the tally of the restored step, and writes the present one before each save."""
     path = run.folder.path / TALLIES
-    if path.exists():
+    if exists(path):
         saved = {line["step"]: line for line in remove_records_after(path, run.step)}
         try:
             run.tally = Tally(saved.get(run.step))

@@ -33,6 +33,7 @@ from types import MappingProxyType
 from typing import Self
 
 from research.base import Tree
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.base.piecewise import Piecewise
 from research.base.risks import EVENTS, met_risks
@@ -452,7 +453,7 @@ def open_checkpoints(
     identity = broadcast_from_process_0("identity", folder.identity() if is_first() else "")
     if address_in(folder.path):
         share(folder.path)
-    has_ledger = on_process_0((folder.path / LEDGER).exists)
+    has_ledger = on_process_0(lambda: exists(folder.path / LEDGER))
     at_address = [] if has_ledger else steps_at_address(folder.path)
 
     def read_promises() -> list[Json]:

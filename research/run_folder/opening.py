@@ -16,6 +16,7 @@ from typing import NamedTuple
 import jax
 
 from research.base import formats, outages
+from research.base.file_status import exists
 from research.base.paths import is_address
 from research.base.run_plans import StoredPlans
 from research.errors import HoldsRun, UserError
@@ -195,7 +196,7 @@ def created(directory: str) -> Iterator[RunFolder]:
         try:
             yield folder
         except BaseException:
-            if is_first() and not (folder.path / "config.json").exists():
+            if is_first() and not exists(folder.path / "config.json"):
                 folder.remove_if_unused()
             raise
 
@@ -232,7 +233,7 @@ def locked(folder: RunFolder, place: str | None = None, is_new: bool = False) ->
         if is_archived and not folder.is_in_use():
             return  # a finished run needs no lock, and any other one is refused before its steps
         locks.enter_context(folder.locked(patience, is_new))
-        if not is_new and (folder.path / BRANCHING).exists():
+        if not is_new and exists(folder.path / BRANCHING):
             raise UserError(f"{folder.path} is a branch that has not begun: repeat its command")
         folder.free_abandoned(needed=SMALL_FILES_BYTES)
         for links in matching(folder.path, ".copying-*"):  # to the files of an upload

@@ -21,6 +21,7 @@ from flax import nnx
 from research.algorithms import Functions
 from research.base import Tree
 from research.base.durable_files import sync
+from research.base.file_status import exists, is_dir, is_file
 from research.base.paths import shown_path
 from research.data import Dataset, load_data
 from research.errors import Diverged, UserError
@@ -98,9 +99,9 @@ def parent_of_weights(run_setup: RunSetup) -> Parent:
     if (place := run_setup.experiment.run.initialize_from) is None:
         return Parent()
     kind, path, step = find_start(place)
-    if kind == "huggingface" and not path.exists():
+    if kind == "huggingface" and not exists(path):
         return Parent()
-    if kind != "run" and not has_records(RunFolder(path.parent if path.is_file() else path)):
+    if kind != "run" and not has_records(RunFolder(path.parent if is_file(path) else path)):
         return Parent(takes="weights")
     return Parent(str(path), step if isinstance(step, int) else None, takes="weights")
 
@@ -207,7 +208,7 @@ def is_intact(checkpoint: Path) -> bool:
 def copy_synced(source: Path, target: Path) -> None:
     """Copies a file or a folder. The copy is as private as its source, but writable."""
     mode = stat.S_IMODE(source.stat().st_mode) | stat.S_IWUSR
-    if source.is_dir():
+    if is_dir(source):
         target.mkdir(mode, parents=True)
         for path in source.iterdir():
             copy_synced(path, target / path.name)
@@ -225,7 +226,7 @@ def with_parents_encoding(
 ) -> Experiment:
     """Returns the `changed` experiment of a branch, whose new data are encoded like the old ones.
     A run that becomes private would also estimate its encoding again."""
-    if Path(str(getattr(changed.data, "tokenizer", None)), "data.json").exists():  # of a run
+    if exists(Path(str(getattr(changed.data, "tokenizer", None)), "data.json")):  # of a run
         return changed.replace({"data.tokenizer": str(folder.path.absolute())})
     if saved.algorithm.privacy_needs() == changed.algorithm.privacy_needs() and (
         not is_other_data or load_data(changed.data).digest == _digest_of_data(folder)
@@ -334,7 +335,7 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
         save_experiment(experiment, folder)
 
     stream = folder.checkpoints / str(step) / digests.POSITION
-    position = on_process_0(lambda: stream.read_text().strip() if stream.exists() else "")
+    position = on_process_0(lambda: stream.read_text().strip() if exists(stream) else "")
     on_process_0(remove)
     if state is not None:
         with contextlib.closing(Checkpoints(folder.checkpoints, identity=folder.identity())) as new:

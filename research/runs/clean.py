@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 from research.base.cache import cache_folder
+from research.base.file_status import exists, is_dir
 from research.base.private_folders import check_private
 from research.run_folder.storage.disk_errors import files_below, matching
 from research.run_folder.storage.memory.snapshot_files import (
@@ -36,7 +37,7 @@ def clean(remove: bool = False, include_useful: bool = False) -> list[Leftover]:
         size = f"{leftover.size() / 1e6:.1f} MB"
         if remove and state == "unused":
             leftover.remove()
-            state = "in use" if leftover.path.exists() else "removed"
+            state = "in use" if exists(leftover.path) else "removed"
         print(f"{state:<7} {size:>10}  {leftover.path}: {leftover.description}")
     if not found:
         print("nothing was left behind")
@@ -55,6 +56,6 @@ def _temporary_leftovers() -> list[Leftover]:
         with contextlib.suppress(OSError):
             check_private(path)
             if time.time() - path.stat().st_mtime > RECENT_SECONDS:
-                kind = "temporary folder" if path.is_dir() else "incomplete file"
+                kind = "temporary folder" if is_dir(path) else "incomplete file"
                 found.append(Leftover(path, f"{kind} of a killed command"))
     return found

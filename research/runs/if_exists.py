@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from research.base.configuration import Json, import_path
+from research.base.file_status import exists
 from research.base.meanings import COUNTER, Repeat
 from research.base.paths import is_address, with_absolute_paths
 from research.base.plain_text import listed
@@ -215,7 +216,7 @@ def set_aside(place: str) -> Iterator[None]:
         print_summary(replaces=f"an earlier run, now in .replaced/{aside.name} beside it")
         yield
     except BaseException:
-        if is_first() and not (path / "config.json").exists():
+        if is_first() and not exists(path / "config.json"):
             with contextlib.suppress(OSError):
                 aside.rename(path)
                 for run, before in held:

@@ -19,6 +19,7 @@ import jax
 
 from research.base import formats
 from research.base.configuration import check_storable
+from research.base.file_status import exists
 from research.base.meanings import TRAINING
 from research.base.paths import expand_home, is_address
 from research.base.user_code.modules import is_installed
@@ -563,7 +564,7 @@ def _apply(
     place = changed.run.directory
     if place and working_folder(place).resolve() != folder.path.resolve():
         # A program may pass the whole experiment of a run to a copy of that run.
-        if place != saved.run.directory or not (working_folder(place) / "config.json").exists():
+        if place != saved.run.directory or not exists(working_folder(place) / "config.json"):
             return saved, changed, place
         inform(f"{place} holds the original of this run, so the copy continues in {folder.path}")
     return saved, in_directory(changed, saved.run.directory), None
@@ -616,7 +617,7 @@ def _branch(
             raise UserError(f"--run.directory {place} is inside of {parent.path}: choose another")
         if folder.is_in_use():
             raise UserError(f"{place} is in use by a process: choose another --run.directory")
-        if (folder.path / BRANCHING).exists():  # after a kill
+        if exists(folder.path / BRANCHING):  # after a kill
             with folder.locked():
                 folder.remove_copy(folder.read_as_stored(Path(BRANCHING).stem)["before"])
         check_new(place)

@@ -42,6 +42,7 @@ from typing import Any, NamedTuple
 
 from research.base import formats
 from research.base.configuration import check_storable
+from research.base.file_status import exists
 from research.base.masking import masked_command
 from research.base.meanings import KERNEL
 from research.base.paths import expand_home, is_address, with_absolute_paths
@@ -256,11 +257,11 @@ def check_same(
     `digests` remembers the data that were read for earlier calls. `is_recorded` says that
     `record_settings` has compared the settings.
     """
-    if not (path / "config.json").exists():
+    if not exists(path / "config.json"):
         return
     digests, data = {} if digests is None else digests, json.dumps(experiment.to_json()["data"])
     stored = identity_of_run(path, as_given=True)
-    is_old = not (path / "identity.json").exists()
+    is_old = not exists(path / "identity.json")
     planned = identity_of_experiment(experiment, reads_data=not is_old and data not in digests)
     if not is_old:
         planned = replace(planned, data=digests.setdefault(data, planned.data))
@@ -298,7 +299,7 @@ def state_at(path: Path) -> str:
 
 def train_or_resume(experiment: Experiment, path: Path) -> None:
     """Trains `experiment` in the run folder `path`, or continues its run there."""
-    if (path / "config.json").exists():
+    if exists(path / "config.json"):
         data = experiment.data if lost_fields(experiment) else None
         resume(path, {"callbacks": experiment.callbacks} if experiment.callbacks else {}, data)
     else:
@@ -536,7 +537,7 @@ def _in_processes(
             return None
         (job, lock), path = claim, folder / claim[0].name
         stack.callback(lock.close)
-        if job.words[0] == "train" and (path / "config.json").exists():
+        if job.words[0] == "train" and exists(path / "config.json"):
             job = job._replace(words=["resume", str(path), *devices])
         return job, lock
 
@@ -621,9 +622,9 @@ def record_settings(folder: Path, settings: dict[str, dict[str, Any]]) -> None:
     path = folder / "sweep.json"
     known = formats.SWEEP.read(read_json(path), path)
     for name, config in settings.items():
-        if not (folder / name / "config.json").exists():
+        if not exists(folder / name / "config.json"):
             known[name] = config
-        elif name in known and not (folder / name / "identity.json").exists():
+        elif name in known and not exists(folder / name / "identity.json"):
             old, new = (settings_of(with_new_settings(each)) for each in (known[name], config))
             compared = (key for key in old | new if meaning_of(key) is not KERNEL)
             for key in (key for key in compared if old.get(key) != new.get(key)):

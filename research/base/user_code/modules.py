@@ -31,6 +31,7 @@ from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 from research.base.configuration import module_name, nearest, record_named
+from research.base.file_status import is_file
 from research.base.paths import PACKAGE, expand_home
 from research.errors import UserError, place_of_error
 
@@ -621,7 +622,7 @@ def _load_owner(owner: str, place: str) -> ModuleType:
         return main
     if owner.endswith(".py") or "/" in owner:
         path = Path(expand_home(owner))
-        if not path.is_file():
+        if not is_file(path):
             names = sorted(other.name for other in path.parent.glob("*.py"))
             hint = nearest(path.name, names) if names else "check how it is written"
             raise UserError(f"there is no file {owner} for `{place}`: {hint}")

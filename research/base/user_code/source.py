@@ -32,6 +32,7 @@ import numpy as np
 
 from research.base.configuration import import_path, is_in_package, module_name
 from research.base.durable_files import write_atomically
+from research.base.file_status import exists, is_file
 from research.base.user_code.modules import (
     DEFINITIONS,
     FileLoader,
@@ -236,7 +237,7 @@ def imported_content(namespace: dict[str, Any], parts: list[Any]) -> bytes:
         namespace.get("__loader__"),
     )
     contents = [loader.content] if loader is not None and hasattr(loader, "content") else []
-    if not contents or file.is_file():
+    if not contents or is_file(file):
         contents.append(file.read_bytes())
     if loader is not None and type(loader) is not importlib.machinery.SourceFileLoader:
         return contents[0]  # it may rewrite the code, as pytest does
@@ -371,7 +372,7 @@ def write_source(files: Sequence[SourceFile], folder: Path) -> None:
     if originals := {file.path: file.original for file in files}:  # last: it lists the others
         contents[ORIGINALS] = json.dumps(originals, indent=2).encode() + b"\n"
     for name, content in contents.items():
-        if not (path := folder / name).is_file() or path.read_bytes() != content:
+        if not is_file(path := folder / name) or path.read_bytes() != content:
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(path, content)
 
@@ -381,11 +382,11 @@ def read_source(folder: Path) -> tuple[SourceFile, ...]:
 
     Raises UserError for a damaged copy.
     """
-    if not (folder / ORIGINALS).exists():
+    if not exists(folder / ORIGINALS):
         return ()
     try:
         originals = json.loads((folder / ORIGINALS).read_text(encoding="utf-8"))
-        stored = json.loads((folder / SCRIPTS).read_bytes()) if (folder / SCRIPTS).exists() else {}
+        stored = json.loads((folder / SCRIPTS).read_bytes()) if exists(folder / SCRIPTS) else {}
         scripts = {
             path: Script(each["line"], tuple(each["names"]), each["values"])
             for path, each in stored.items()
@@ -415,7 +416,7 @@ def write_digests(parts: Iterable[Any], folder: Path) -> None:
 def check_digests(parts: Iterable[Any], folder: Path) -> None:
     """Raises UserError if the notebook has changed something that the `parts` of a run use."""
     path = folder / DIGESTS
-    if not path.exists() or not (found := _notebook_digests(parts)):
+    if not exists(path) or not (found := _notebook_digests(parts)):
         return
     try:
         content = json.loads(path.read_text(encoding="utf-8"))

@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from research.base.configuration import InnerShare, PositiveFloat, PositiveInt
+from research.base.file_status import exists
 from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, TRAINING, declare
 from research.base.paths import FilePath, PretrainedModel
 from research.base.piecewise import Piecewise, as_texts, read_changes
@@ -421,7 +422,7 @@ def _end_token(tokenizer: SubwordTokenizer) -> int | None:
 
 def _lacks_ends(corpus: Tokens, tokenizer: SubwordTokenizer) -> bool:
     """Returns whether the documents of a folder lack the token for their end."""
-    if not (corpus.place / DESCRIPTION).exists() or not len(corpus.files[-1]):
+    if not exists(corpus.place / DESCRIPTION) or not len(corpus.files[-1]):
         return False
     ends = None, int(corpus.files[-1][-1])
     if _end_token(tokenizer) in ends:

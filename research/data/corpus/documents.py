@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from research.base.file_status import is_file
 from research.data.files.download import HUB, hub_files
 from research.data.files.file_contents import (
     COMPRESSED,
@@ -57,7 +58,7 @@ def find_documents(sources: list[str]) -> list[Found]:
     results, known = [], set[str]()
     for source in sources:
         if source.startswith(HUB):
-            files = sorted(file for file in hub_files(source) if file.is_file())
+            files = sorted(file for file in hub_files(source) if is_file(file))
             found = Found(source, files)
             kind = kinds[0] if any(map(kinds[0], files)) else kinds[1]
             found.leave_out(itertools.filterfalse(kind, files), OTHER_KIND)

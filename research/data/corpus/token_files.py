@@ -24,6 +24,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from research.base import formats
+from research.base.file_status import exists, is_dir, is_file
 from research.data.files.file_contents import COMPRESSED, is_compressed
 from research.data.files.finder import Found, Named, digest_of_files, find_files, find_splits
 from research.data.privacy_units import numbered
@@ -85,20 +86,20 @@ def find_tokens(source: str) -> Found:
     """Returns the files of a folder or a pattern. A folder of `research tokenize` has only its
     description among them."""
     place = Path(source)
-    if not place.is_file() and Path(f"{source}.idx").is_file():
+    if not is_file(place) and is_file(Path(f"{source}.idx")):
         return Found(source, [Path(f"{source}.bin")])
-    if place.is_dir() and _is_tokenized(place):
+    if is_dir(place) and _is_tokenized(place):
         return Found(source, [place / DESCRIPTION])
     found = find_files(source, lambda file: file.suffix in (".bin", ".npy"))
     folders = {folder for folder in {f.parent for f in found.files} if _is_tokenized(folder)}
-    if not place.exists():
+    if not exists(place):
         if folders:
             raise UserError(
                 f"--data.sources {source} matches files of `research tokenize`, whose splits only "
                 f"their folder knows: give {min(folders)}"
             )
         folders = set(found.folders)
-    elif place.is_file():
+    elif is_file(place):
         folders = set()
     files = {f.with_suffix(".bin") if f.suffix == ".idx" else f for f in found.files}
     files = {file for file in files if file.parent not in folders}
@@ -119,7 +120,7 @@ def digest_of_tokens(opened: Sequence[Tokens]) -> str:
 
 
 def _is_tokenized(folder: Path) -> bool:
-    return (folder / DESCRIPTION).exists() or (folder / PLAN).exists()
+    return exists(folder / DESCRIPTION) or exists(folder / PLAN)
 
 
 def read_tokens(place: Path, vocabulary: int = 2**16, bits: TokenBits | None = None) -> Tokens:
@@ -128,7 +129,7 @@ def read_tokens(place: Path, vocabulary: int = 2**16, bits: TokenBits | None = N
     The tokens of such a file are below `vocabulary`. With `bits`, it is read as bare tokens of this
     width. Raises UserError if there are none, if a file was cut short, or if its width is unclear.
     """
-    if place.is_file():
+    if is_file(place):
         return _read_file(place, vocabulary, bits)
     try:
         description = json.loads((place / DESCRIPTION).read_text(encoding="utf-8"))
@@ -146,7 +147,7 @@ def read_tokens(place: Path, vocabulary: int = 2**16, bits: TokenBits | None = N
         raise UserError(f"{place / DESCRIPTION} is damaged ({error}): write it again") from error
     for name, count in zip(names, counts, strict=True):
         path = place / name
-        size = path.stat().st_size if path.exists() else 0
+        size = path.stat().st_size if exists(path) else 0
         if size != count * dtype.itemsize:
             raise UserError(
                 f"{path} has {size} bytes instead of {count * dtype.itemsize}: delete it and "
@@ -210,7 +211,7 @@ def _recognized(path: Path, vocabulary: int) -> tuple[np.ndarray, str]:
         if (dtype := LLM_C.get((mark, version))) is None:
             raise UserError(f"{path} has the unknown version {version} of llm.c: write it again")
         tokens, form = _counted(path, dtype, count, 1024), "llm.c's format"
-    elif path.suffix == ".bin" and path.with_suffix(".idx").is_file():
+    elif path.suffix == ".bin" and is_file(path.with_suffix(".idx")):
         tokens, form = _megatron_tokens(path), "Megatron's format"
     elif path.suffix in (*COMPRESSED, ".npz") and is_compressed(path):
         raise UserError(f"{path} is compressed, but tokens are read in place: unpack it")

@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from research.base import formats
+from research.base.file_status import exists
 from research.base.plain_text import printable
 from research.data.corpus.documents import Part, find_documents, parts_of, read_documents
 from research.data.corpus.token_files import DESCRIPTION, PLAN
@@ -101,7 +102,7 @@ def tokenize_files(
     waiting: list[int] = []
     for number in range(len(shards)):
         path = folder / _name(number)
-        if path.exists():
+        if exists(path):
             results[number] = path.stat().st_size // _dtype(tokenizer).itemsize, _digest(path)
         else:
             waiting.append(number)
@@ -157,7 +158,7 @@ def _check_plan(folder: Path, plan: dict[str, Any]) -> dict[str, Any]:
     """Writes the plan, or compares it with that of an earlier call. Returns the stored one."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / PLAN
-    if not path.exists():
+    if not exists(path):
         if any(folder.iterdir()):
             raise UserError(f"{folder} already has other files: write the tokens to a new folder")
         path.write_text(json.dumps(formats.TOKENS_PLAN.numbered(plan), indent=1), encoding="utf-8")

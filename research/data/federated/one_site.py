@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 import numpy as np
 
+from research.base.file_status import exists, is_file
 from research.data.dataset import OF_SITES, SPLITS, DataConfig, Dataset
 from research.data.federated.clients import Clients, CountedClients
 from research.data.federated.federation import FederatedDataset
@@ -116,7 +117,7 @@ def read_site(config: DataConfig, path: Path, min_examples: int = 1) -> Dataset:
     `min_examples` training examples.
     """
     specification = site_specification(config)
-    if not path.exists():
+    if not exists(path):
         raise UserError(f"--data {path} does not exist: give the file or folder with your examples")
     if isinstance(config, Texts):
         data = _read_texts(config, path)
@@ -141,7 +142,7 @@ def check_counts(data: Dataset, path: Path, min_examples: int) -> None:
 
 def _read_texts(config: Texts, path: Path) -> Dataset:
     """Returns a site's sequences. One file gives those of a simulated client with this file."""
-    by_file = path.is_file() or isinstance(config, TextConfig)
+    by_file = is_file(path) or isinstance(config, TextConfig)
     # A client's last batch is padded, so it may have fewer sequences than a batch.
     data = replace(config, source=str(path.absolute()), files_are_clients=by_file, batch=1).load()
     return replace(data, clients=None)

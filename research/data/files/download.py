@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from research.base.cache import cache_folder
+from research.base.file_status import exists, is_dir, is_file
 from research.base.object_store import Store
 from research.base.optional_packages import install_command
 from research.base.outages import despite_outages
@@ -55,7 +56,7 @@ def packaged(package: str, path: str, sha256: str) -> bytes:
     """
     spec = importlib.util.find_spec(package)
     for folder in (spec.submodule_search_locations or []) if spec else []:
-        if (Path(folder) / path).is_file():
+        if is_file(Path(folder) / path):
             fix = f"install {package} again"
             return _read_verified(Path(folder) / path, PublishedFile(path, sha256), fix)
     raise UserError(f"no installed {package} contains {path}: install the version in requirements/")
@@ -79,17 +80,17 @@ def find_on_disk(folder: str, file: PublishedFile) -> bytes | None:
     configured = os.environ.get("RESEARCH_DATA")
     if configured:
         root = Path(configured).expanduser()
-        if not root.is_dir():
+        if not is_dir(root):
             raise UserError(
                 f"RESEARCH_DATA={configured} is not a folder: set it to a folder that contains "
                 f"{folder}/{file.name}, or unset it"
             )
         path = root / folder / file.name
-        if path.is_file():
+        if is_file(path):
             return _read_verified(path, file)
 
     path = cache_folder() / "data" / folder / file.name
-    return _read_verified(path, file) if path.is_file() else None
+    return _read_verified(path, file) if is_file(path) else None
 
 
 def _read_verified(
@@ -189,7 +190,7 @@ def load_from_hub(
         load = partial(datasets.load_dataset, name, config, split=split)
         return despite_outages(load, "the Hugging Face Hub")
     except (OSError, ValueError, RuntimeError, datasets.exceptions.DatasetsError) as error:
-        place = name if Path(name).is_dir() else f"https://huggingface.co/datasets/{name}"
+        place = name if is_dir(Path(name)) else f"https://huggingface.co/datasets/{name}"
         reason = str(error).partition("\n")[0] or type(error).__name__
         raise UserError(
             f"{place} could not be read into {datasets.config.HF_DATASETS_CACHE} ({reason}): {fix}"
@@ -210,7 +211,7 @@ def local_data(path: str) -> str:
     # What a store says about a file includes its size and the time of its last change.
     version = hashlib.sha256(repr((store.address, sorted(files.items()))).encode()).hexdigest()
     copy = cache_folder() / "data" / "remote" / version[:16] / posixpath.basename(store.address)
-    if not copy.exists():
+    if not exists(copy):
         log(f"copying {store.address} to {copy}")
         store.download("", copy)
     return str(copy)

@@ -6,6 +6,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from research.base.file_status import is_file
 from research.data.files.finder import hash_of_bytes
 
 HELD_OUT_MARK = "held-out:"
@@ -31,7 +32,7 @@ def with_file_digests(
         for split, paths in splits.items()
         for path in paths
     }
-    sizes = {path: size for path in marks if path.is_file() and (size := path.stat().st_size)}
+    sizes = {path: size for path in marks if is_file(path) and (size := path.stat().st_size)}
     if not samples:
         found = [marks[path] + hash_of_bytes([path]).hexdigest() for path in sizes]
     else:

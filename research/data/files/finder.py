@@ -24,6 +24,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 from urllib.parse import unquote
 
+from research.base.file_status import exists, is_dir, is_file
 from research.base.plain_text import quoted
 from research.base.risks import refuse_unless_accepted
 from research.data.files.file_contents import COMPRESSED, ending, is_hidden, open_bytes
@@ -285,7 +286,7 @@ def _outdated(files: list[Path]) -> Iterator[Path]:
     for folder in {file.parent for file in files if file.suffix == ".arrow"}:
         own = [file for file in files if file.parent == folder and file.suffix == ".arrow"]
         state = folder / "state.json"
-        if state.exists() or (folder / "dataset_info.json").exists():
+        if exists(state) or exists(folder / "dataset_info.json"):
             yield from (file for file in own if file.name.startswith("cache-"))
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
             current = {each["filename"] for each in json.loads(state.read_bytes())["_data_files"]}
@@ -337,7 +338,7 @@ def _has_same_bytes(one: Path, other: Path) -> bool:
 def hash_of_bytes(files: Iterable[Path]) -> "hashlib._Hash":
     """Returns the SHA-256 of all bytes of some files. Pipes cannot be read twice, and add none."""
     digest = hashlib.sha256()
-    for path in filter(Path.is_file, files):
+    for path in filter(is_file, files):
         with path.open("rb") as file:
             hashlib.file_digest(file, lambda: digest)
     return digest
@@ -454,7 +455,7 @@ def find_splits(sources: Mapping[str, Sequence[Path]], is_wanted: bool = True) -
     """
     roots = {
         source: Path(source).absolute()
-        if Path(source).is_dir()
+        if is_dir(Path(source))
         else Path(os.path.commonpath([path.absolute().parent for path in files]))
         for source, files in sources.items()
     }
@@ -464,8 +465,8 @@ def find_splits(sources: Mapping[str, Sequence[Path]], is_wanted: bool = True) -
         root = roots[source]
         own = {path: path.absolute().relative_to(root).as_posix() for path in files}
         names |= own if has_one_root else {p: f"{root.name}/{name}" for p, name in own.items()}
-        stated |= _roles_in_card(root, own) if Path(source).is_dir() else {}
-    if len(names) == 1 and not any(Path(source).is_dir() for source in sources):
+        stated |= _roles_in_card(root, own) if is_dir(Path(source)) else {}
+    if len(names) == 1 and not any(is_dir(Path(source)) for source in sources):
         return FileSplits(names, dict.fromkeys(names, "train"), is_wanted)
     return FileSplits(names, _roles_by_name(names) | stated, is_wanted)
 
@@ -519,14 +520,14 @@ def _is_bare(part: str) -> bool:
 
 def _is_of_other_split(path: Path) -> bool:
     """Returns whether a file is named as the Hub's shards are, or is part of a saved split."""
-    is_saved = path.suffix == ".arrow" and (path.parent.parent / "dataset_dict.json").exists()
+    is_saved = path.suffix == ".arrow" and exists(path.parent.parent / "dataset_dict.json")
     return is_saved or _SHARD.fullmatch(path.name) is not None
 
 
 def _roles_in_card(folder: Path, names: dict[Path, str]) -> dict[Path, str]:
     """Returns the splits that the card of a data set states for its files."""
     card = folder / CARD
-    if not card.is_file() or not re.match(rb"(?s)\s*---.*?data_files:", card.read_bytes()):
+    if not is_file(card) or not re.match(rb"(?s)\s*---.*?data_files:", card.read_bytes()):
         return {}
     from huggingface_hub import metadata_load
 
@@ -562,7 +563,7 @@ def subfolders(folder: Path) -> list[str]:
     return sorted(
         child.name
         for child in folder.iterdir()
-        if child.name[0] != "_" and not is_hidden(child, folder) and child.is_dir()
+        if child.name[0] != "_" and not is_hidden(child, folder) and is_dir(child)
     )
 
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from research.base.configuration import Decay, InnerShare, PositiveInt, PositiveShare
+from research.base.file_status import exists, is_dir
 from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, SCHEMA, TRAINING, declare
 from research.base.paths import FilePath
 from research.data.arrays import InMemory, kept_function, value_of
@@ -133,7 +134,7 @@ class ImageFolderConfig:
         if not self.path:
             raise UserError("--data.path is empty: add the path of a folder of images")
         is_table = is_columnar(Path(self.path)) and not self.folders_are_clients
-        if not (is_table or Path(self.path).is_dir()):
+        if not (is_table or is_dir(Path(self.path))):
             raise UserError(f"--data.path {self.path} is no folder")
         config = self._completed()
         data = config._load_by_client() if self.folders_are_clients else config._load_folder()
@@ -223,7 +224,7 @@ class ImageFolderConfig:
     def private_schema(self, noise: Noise) -> Schema:
         """Returns the stated schema, completed with differential privacy for each unit."""
         schema, config = self.public_schema(), self._completed()
-        if config.classes or self.folders_are_clients or not Path(self.path).exists():
+        if config.classes or self.folders_are_clients or not exists(Path(self.path)):
             return schema
         images, names, splits = config._find(schema, [])
         files = splits[noise.split]

@@ -19,6 +19,7 @@ import numpy as np
 
 from research.base.cache import cache_folder
 from research.base.configuration import nearest
+from research.base.file_status import exists, is_dir
 from research.base.plain_text import listed, printable, quoted, similar_names
 from research.data.files.file_contents import is_hidden
 from research.data.files.finder import (
@@ -144,7 +145,7 @@ def iter_images(folder: Path, notes: list[str]) -> Iterator[Path]:
     for file in (file for file, _ in walk(folder) if not is_hidden(file, folder)):
         if file.suffix.lower() in SUFFIXES:
             yield file
-        elif not file.is_dir():
+        elif not is_dir(file):
             others, example = others + 1, example if others else file.relative_to(folder)
     if others:
         sentence = f"{others:,} files are left out, because they {OTHER_KIND}, such as {example}"
@@ -154,7 +155,7 @@ def iter_images(folder: Path, notes: list[str]) -> Iterator[Path]:
 def unpacked(path: Path, target: str, notes: list[str]) -> tuple[Path, tuple[str, ...]]:
     """Returns a folder in the cache with the images of the Parquet or Arrow files at `path`, and
     the classes that these state. A folder of images is returned as it is."""
-    if path.is_dir() and any(iter_images(path, [])):
+    if is_dir(path) and any(iter_images(path, [])):
         return path, ()
     found = find_files(str(path), lambda file: is_columnar(file) and file.name not in METADATA)
     if not found.files:
@@ -167,7 +168,7 @@ def unpacked(path: Path, target: str, notes: list[str]) -> tuple[Path, tuple[str
     root = cache_folder() / "data" / "images"
     folder = root / hashlib.sha256(ascii(state).encode()).hexdigest()[:16]
     notes.append(f"the images are unpacked in {folder}, from files: {found.count(splits)}")
-    if not folder.exists():
+    if not exists(folder):
         log(printable(f"unpacking the images of {path}"))
         root.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=root) as new:  # only its owner can read it

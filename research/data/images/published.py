@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import numpy as np
 
 from research.base.configuration import PositiveInt
+from research.base.file_status import is_dir
 from research.base.meanings import HELD_OUT_SHARE, TRAINING, declare
 from research.data.dataset import (
     Dataset,
@@ -133,7 +134,7 @@ def _femnist() -> Images:
     """The table has the columns `image` (PNG), `writer_id` and `character`."""
     root = os.environ.get("RESEARCH_DATA")
     copy = Path(root or "").expanduser() / "femnist"
-    place = str(copy) if root and copy.is_dir() else FEMNIST
+    place = str(copy) if root and is_dir(copy) else FEMNIST
     fix = f"set RESEARCH_DATA to a folder whose subfolder femnist has the files of {FEMNIST}"
     table = load_from_hub(place, fix=fix)
     if missing := {"image", "writer_id", "character"} - set(table.column_names):

@@ -19,6 +19,7 @@ from urllib.parse import unquote
 
 import numpy as np
 
+from research.base.file_status import exists, is_dir, is_file
 from research.base.plain_text import listed
 from research.data.files.file_contents import ARROW_STREAM, ending, open_bytes
 from research.data.files.finder import (
@@ -213,7 +214,7 @@ def find_table(source: str, options: ReadOptions, targets: Sequence[str] = ()) -
         lambda f: is_listed(f) and (ending(f) in _PARQUET or _start(f).startswith(_COLUMNAR)),
         *(lambda f, own=own: is_listed(f) and ending(f) in own for own in _OTHER_KINDS),  # type: ignore[misc]
     )
-    if not found.files and path.is_dir():
+    if not found.files and is_dir(path):
         raise UserError(
             f"{path} is no file, and has no Parquet files, nor CSV or JSON files: give the file of "
             "your table"
@@ -336,20 +337,20 @@ def _batches(source: Any, reading: "Reading") -> Iterator["Batch"]:
     if files == [path]:
         yield from _file_batches(path, reading)
     elif all(ending(f) in (*_PARQUET, ".arrow") or _start(f).startswith(_COLUMNAR) for f in files):
-        if (path / "_delta_log").is_dir() and not _has_whole_log(path):
+        if is_dir(path / "_delta_log") and not _has_whole_log(path):
             raise UserError(
                 f"{path} is a Delta table without its first log file, so its folder may have rows "
                 "of earlier versions: export the current rows, or read all as the pattern "
                 f"'{path}/**/*.parquet'"
             )
-        yield from parquet_file.parquet_batches(files, path if path.is_dir() else None, reading)
+        yield from parquet_file.parquet_batches(files, path if is_dir(path) else None, reading)
     else:
         yield from _joined_batches(files, reading)
 
 
 def _has_whole_log(folder: Path) -> bool:
     """Returns whether the finder knows all files that were removed from a Delta table."""
-    return (folder / "_delta_log" / f"{0:020}.json").exists()
+    return exists(folder / "_delta_log" / f"{0:020}.json")
 
 
 def _joined_batches(files: list[Path], reading: "Reading") -> Iterator["Batch"]:
@@ -380,8 +381,8 @@ def _file_batches(path: Path, reading: "Reading") -> Iterator["Batch"]:
     from research.data.readers import csv_file, json_file, parquet_file, workbook
     from research.data.readers.interface import TextFile
 
-    start = _start(path) if path.is_file() else b""  # a pipe can be read only once
-    if is_columnar(path) or (path.is_file() and reading.options.kind == "parquet"):
+    start = _start(path) if is_file(path) else b""  # a pipe can be read only once
+    if is_columnar(path) or (is_file(path) and reading.options.kind == "parquet"):
         yield from parquet_file.parquet_batches([path], None, reading)
     elif workbook.is_workbook(path, start):
         yield from workbook.workbook_batches(path, reading)
@@ -399,14 +400,14 @@ def _file_batches(path: Path, reading: "Reading") -> Iterator["Batch"]:
 def is_columnar(path: Path) -> bool:
     """Returns whether a file is Parquet or Arrow, by its ending or its first bytes."""
     marks = b"PAR1\x15", b"ARROW1\0", *[ARROW_STREAM] * (ending(path) == ".arrow")
-    return path.is_file() and (path.suffix.lower() in _PARQUET or _start(path).startswith(marks))
+    return is_file(path) and (path.suffix.lower() in _PARQUET or _start(path).startswith(marks))
 
 
 def is_spreadsheet(path: Path) -> bool:
     """Returns whether a file is a workbook, or has the ending of CSV and no JSON in it."""
     from research.data.readers.workbook import is_workbook
 
-    if not path.is_file():  # a pipe can be read only once
+    if not is_file(path):  # a pipe can be read only once
         return False
     if is_workbook(path, _start(path)):
         return True

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from research.base.configuration import to_json
+from research.base.file_status import is_file
 from research.data.class_weights import with_class_weights
 from research.data.dataset import Dataset
 from research.data.files.file_digests import with_file_digests
@@ -98,7 +99,7 @@ class TableFile(TableSettings):
     def _unread(self, table: Table) -> dict[str, Column]:
         """Returns the first rows of the columns that are left out, as texts."""
         options = replace(self.read_options(Schema()), only_texts=True)
-        if table.unread and (first := self._found().files[0]).is_file():  # and no pipe
+        if table.unread and is_file(first := self._found().files[0]):  # and no pipe
             with contextlib.suppress(UserError):  # such columns may have anything
                 names = list(table.unread)[:MAX_EXAMINED]
                 chunks = read_chunks(first, options, lambda own: [n for n in names if n in own])

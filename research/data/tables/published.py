@@ -30,6 +30,7 @@ import numpy as np
 
 from research.base.cache import cache_folder
 from research.base.configuration import PositiveInt
+from research.base.file_status import is_file
 from research.base.meanings import TRAINING, declare
 from research.data.dataset import (
     SPLITS,
@@ -256,7 +257,7 @@ def credit_table() -> np.ndarray:
     """
     name, problem = Path("credit-default", CREDIT_DEFAULT.name), "credit_default is missing"
     roots = Path(os.environ.get("RESEARCH_DATA", "")).expanduser(), cache_folder() / "data"
-    if path := next((root / name for root in roots if (root / name).is_file()), None):
+    if path := next((root / name for root in roots if is_file(root / name)), None):
         lines = path.read_text("utf-8-sig", "replace").replace('"', "").splitlines()
         with suppress(ValueError):
             rows = [re.split("[,;\t]", line) for line in lines if line[:1].isdecimal()]

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from research.base.file_status import is_dir, is_file
 from research.data.files.download import local_data
 from research.data.files.file_contents import encoding_of, ending, open_bytes, parse_json
 from research.data.files.finder import Found, find_files
@@ -93,7 +94,7 @@ def find_conversations(source: str) -> Found:
             f"there are no conversations at {source!r}: set --data.source to a .jsonl, .json, "
             ".csv or .parquet file, to a folder of them, or to a pattern"
         )
-    if not Path(source).is_dir():
+    if not is_dir(Path(source)):
         found.files.sort(key=str)
     return found
 
@@ -127,9 +128,9 @@ def read_records(
         start += records
         if _are_messages(messages := [row for _, row in start]):  # the file is one conversation
             start = [(start[0][0], messages)]
-    is_file = path.is_file()  # a pipe can be read only once
+    is_stored = is_file(path)  # a pipe can be read only once
     for place, row in itertools.chain(start, records):
-        if not (content := next(lines, b"") if is_file and place.startswith("line") else b""):
+        if not (content := next(lines, b"") if is_stored and place.startswith("line") else b""):
             row = json.loads(content := json.dumps(row, default=repr).encode())
         if not isinstance(row, dict | list):
             raise UserError(f"{place} is no JSON object: write each conversation in its own line")

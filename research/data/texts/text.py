@@ -20,6 +20,7 @@ import numpy as np
 
 from research.base.cache import cache_folder, read_cached, save_atomically
 from research.base.configuration import Decay, PositiveInt
+from research.base.file_status import is_dir
 from research.base.meanings import ENCODING, HELD_OUT_SHARE, LOCATION, TRAINING, declare
 from research.base.paths import PathOr
 from research.data.dataset import SPLITS, Dataset, NaturalClients, dataset_of_splits
@@ -73,10 +74,10 @@ def find_texts(source: str) -> Found:
     else:
         path = Path(source).expanduser()
         found = find_files(str(path), partial(_ends_in, TEXT_SUFFIXES))
-        if path.is_dir():
+        if is_dir(path):
             tables = find_files(str(path), *(partial(_ends_in, endings) for endings in TABLES))
             found = tables if tables.files and _describe(found.files, tables.files) else found
-        if not found.files and path.is_dir():
+        if not found.files and is_dir(path):
             raise UserError(
                 f"{source} has no {', '.join(TEXT_SUFFIXES)} files: add some, or tables such as "
                 f"JSON Lines; if its texts have other names, use --data.source '{path / '*'}'"
@@ -540,7 +541,7 @@ def pretrained_tokenizer(place: str) -> SubwordTokenizer:
     """
     from research.models.huggingface.hub import find_model
 
-    if not Path(place).is_dir() and "/" not in place:
+    if not is_dir(Path(place)) and "/" not in place:
         near = get_close_matches(place, TOKENIZERS, n=1)
         hint = f"did you mean {near[0]!r}? Known are" if near else "use"
         raise UserError(

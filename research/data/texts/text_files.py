@@ -8,6 +8,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+from research.base.file_status import is_file
 from research.base.plain_text import listed
 from research.data.corpus.documents import LINES, documents_in
 from research.data.files.file_contents import encoding_of, ending, open_bytes
@@ -68,7 +69,7 @@ def _is_table(path: Path) -> bool:
 
 def _has_json_lines(path: Path) -> bool:
     """Returns whether a file begins with an object of JSON, with a field in the same line."""
-    if not path.is_file():  # a pipe can be read only once
+    if not is_file(path):  # a pipe can be read only once
         return False
     with open_bytes(path) as file:
         start = file.read(400)

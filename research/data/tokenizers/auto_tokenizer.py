@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from research.base.cache import cache_folder, read_cached, save_atomically
+from research.base.file_status import exists, is_file
 from research.errors import UserError
 
 VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "tokenizer.model")
@@ -38,7 +39,7 @@ def read_tokenizer(folder: Path) -> tuple[str, dict[str, Any]]:
 
     Raises UserError if there is none.
     """
-    if not any((folder / name).is_file() for name in VOCABULARIES):
+    if not any(is_file(folder / name) for name in VOCABULARIES):
         raise UserError(
             f"{folder} has no tokenizer.json, so the meaning of its tokens is unknown: copy "
             "the file from the model, or write it with "
@@ -72,7 +73,7 @@ def _read(folder: Path) -> tuple[str, dict[str, Any]]:
 
     try:
         settings, config, generation = (
-            json.loads(path.read_bytes() if (path := folder / name).exists() else "{}")
+            json.loads(path.read_bytes() if exists(path := folder / name) else "{}")
             for name in ("tokenizer_config.json", "config.json", "generation_config.json")
         )
         library = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from research.base.cache import cache_folder, read_cached, save_atomically
+from research.base.file_status import exists
 from research.data.tokenizers.auto_tokenizer import GENERATION, TOKEN_IDS, read_tokenizer
 from research.errors import UserError
 
@@ -164,7 +165,7 @@ class SubwordTokenizer:
         """Returns the tokenizer of a pretrained model or a run. Raises UserError without one."""
         from tokenizers import Tokenizer
 
-        if (folder / "data.json").exists() and (file := folder / "tokenizer.json").exists():
+        if exists(folder / "data.json") and exists(file := folder / "tokenizer.json"):
             return as_subwords(tokenizer_from_json(file.read_text(encoding="utf-8")))
         content, settings = read_tokenizer(folder)
         return cls(Tokenizer.from_str(content), settings)

@@ -14,6 +14,7 @@ from threading import Lock, Thread
 from typing import IO, Annotated
 
 from research.base.configuration import Range
+from research.base.file_status import exists, is_dir
 from research.base.object_store import address_of
 from research.base.paths import is_address
 from research.base.private_folders import check_private, make_private
@@ -109,7 +110,7 @@ def _read(path: Path) -> bytes:
     check_private(path.parent)
     check_private(path)
     content = path.read_bytes()
-    if not path.exists():  # a newer snapshot has replaced it while we read
+    if not exists(path):  # a newer snapshot has replaced it while we read
         raise FileNotFoundError(path)
     return content
 
@@ -155,7 +156,7 @@ class HostSnapshots:
         there are any."""
         self.run, self._copies_to = run or self.run, copies_to
         folder = self._folder()
-        if self._claim is None and self.run is not None and folder is not None and folder.is_dir():
+        if self._claim is None and self.run is not None and folder is not None and is_dir(folder):
             with contextlib.suppress(OSError):  # tries again at the next update
                 self._claim = claim(folder, str(working_folder(self.run.folder).absolute()))
 
@@ -174,7 +175,7 @@ class HostSnapshots:
         """Fetches the missing files from other hosts. Returns whether all are here."""
         folder = self._folder()
         return folder is not None and all(
-            (folder / file.name).exists() or get(self._credentials, file.address, file.name, folder)
+            exists(folder / file.name) or get(self._credentials, file.address, file.name, folder)
             for file in files
         )
 

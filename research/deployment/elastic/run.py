@@ -18,6 +18,7 @@ from argparse import ArgumentParser
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from research.base.file_status import exists
 from research.base.object_store import Store
 from research.base.paths import is_address
 from research.deployment.elastic.layout import (
@@ -142,7 +143,7 @@ class Run:
         find that out."""
         if self.folder is None:
             return False
-        config, mark = (Path(self.folder, name).exists() for name in ("config.json", BRANCHING))
+        config, mark = (exists(Path(self.folder, name)) for name in ("config.json", BRANCHING))
         return is_address(self.folder) or (config and not mark)
 
     def resume_hint(self) -> str:

@@ -13,6 +13,7 @@ import socket
 import threading
 from pathlib import Path
 
+from research.base.file_status import is_dir
 from research.base.object_store import address_of
 from research.base.paths import is_address
 from research.deployment.elastic.agent import Agent
@@ -145,7 +146,7 @@ def _lock_run(options: Options) -> Lock | None:
     on this host holds the lock.
     """
     folder = resumed_folder(options.command)
-    if folder is None or not (is_address(folder) or folder.is_dir()):
+    if folder is None or not (is_address(folder) or is_dir(folder)):
         return None
     place = address_of(folder) if is_address(folder) else str(folder)
     words = [part for word in options.command for part in word.split("=", word.startswith("--"))]

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from research.base.file_status import exists, is_dir
 from research.base.private_folders import write_private
 from research.deployment.federation.base_model import with_own_base
 from research.deployment.federation.deployable import MODEL, START
@@ -95,7 +96,7 @@ class Coordinator:
             raise UserError(f"--request is that of {request.name!r:.80}: use it with that --site")
         for path in experiments_in(self.path).values():
             at_server = self.folder_of(SERVER) / path.relative_to(self.path)
-            if not any((at_server / end).exists() for end in (MODEL, CANCELLED)):
+            if not any(exists(at_server / end) for end in (MODEL, CANCELLED)):
                 approve_code(RunFolder(path))  # the coordinator has written it
                 with own_source(RunFolder(path)):
                     experiment = with_own_base(saved_experiment(RunFolder(path)), path)
@@ -125,7 +126,7 @@ class Coordinator:
     def has_folder_of(self, name: str) -> bool:
         """Returns whether the folder of a member is next to that of the authority."""
         path = self.folder_of(name)
-        return (path / "federation.json").exists() and (
+        return exists(path / "federation.json") and (
             (path / "authority.pem").read_bytes() == self._authority.certificate
         )
 
@@ -141,8 +142,8 @@ class Coordinator:
 @contextmanager
 def coordinator(path: Path) -> Iterator[Coordinator]:
     """Yields the authority in `path` or below it, and keeps other commands from changing it."""
-    found = path / AUTHORITY if (path / AUTHORITY).is_dir() else path
-    if not (found / AUTHORITY_KEY).exists():
+    found = path / AUTHORITY if is_dir(path / AUTHORITY) else path
+    if not exists(found / AUTHORITY_KEY):
         raise UserError(
             f"{path} has no {AUTHORITY}/{AUTHORITY_KEY}: give the folder that `research federate "
             "prepare` has written, or prepare a new federation with --run.initialize-from the "
@@ -159,9 +160,9 @@ def copy_agreed(source: Path, to: Path) -> None:
             target = to / file.relative_to(source)
             if file.is_symlink():
                 raise UserError(f"{file} is a link: ask the coordinator for the files themselves")
-            if file.is_dir():
+            if is_dir(file):
                 target.mkdir(mode=0o700, exist_ok=True)
-            elif file.exists():
+            elif exists(file):
                 shutil.copyfile(file, target)
                 target.chmod(0o600)
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from research.base.cache import cache_folder
 from research.base.configuration import Json
+from research.base.file_status import is_dir
 from research.base.private_folders import write_private
 from research.data.federated.one_site import Texts
 from research.data.tokenizers.auto_tokenizer import tokenizer_files
@@ -55,7 +56,7 @@ class Pin(NamedTuple):
         """Returns the pin of the BASE or the TOKENIZER in a folder, or of a name on the Hub."""
         folder = find_model(place, weights=part == BASE)
         files = WeightFiles(folder).paths if part == BASE else tokenizer_files(folder)
-        name = "" if Path(place).is_dir() else f"{name_and_revision(place)[0]}@{folder.name}"
+        name = "" if is_dir(Path(place)) else f"{name_and_revision(place)[0]}@{folder.name}"
         return cls(digest_of_files(files, cache_folder() / "digests"), name)
 
 
@@ -131,6 +132,6 @@ def read_bases(path: Path) -> list[str]:
 
 def write_bases(path: Path, places: Sequence[str]) -> None:
     """Replaces the places of the owner of the folder `path`, if there are any new ones."""
-    absolute = [str(Path(place).absolute()) if Path(place).is_dir() else place for place in places]
+    absolute = [str(Path(place).absolute()) if is_dir(Path(place)) else place for place in places]
     if absolute:
         write_private(home_of(path) / BASES, json.dumps([*dict.fromkeys(absolute)]).encode())

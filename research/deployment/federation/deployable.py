@@ -21,6 +21,7 @@ from research.algorithms.federated.engine.base import FederatedAlgorithm
 from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.round import FederatedState
 from research.base.configuration import option_name
+from research.base.file_status import exists, is_dir, is_file
 from research.base.plain_text import listed
 from research.base.private_folders import write_private
 from research.data import Natural
@@ -245,7 +246,7 @@ def write_start(
 def _read_weights(place: str, functions: FederatedFunctions) -> dict[str, np.ndarray]:
     """Returns the parameters and buffers of a federation, or of any other start of a run."""
     path = Path(place).expanduser()
-    if (path / "server" / "federation.json").exists():
+    if exists(path / "server" / "federation.json"):
         path = path / "server"
     start = find_start(str(path))
     if start.step is not None or start.kind == "orbax":
@@ -254,17 +255,15 @@ def _read_weights(place: str, functions: FederatedFunctions) -> dict[str, np.nda
         state = functions.single.abstract_state
         parts = (flatten_dict(state.parameters), flatten_dict(state.buffers))
         return to_arrays([unflatten_dict({k: found[k] for k in p if k in found}) for p in parts])
-    if (path / "federation.json").exists() or (path / SUBMISSION).exists():
-        path = (
-            path / MODEL if (path / MODEL).exists() or not (path / "run").exists() else path / "run"
-        )
-    if (path / "checkpoints").is_dir():
+    if exists(path / "federation.json") or exists(path / SUBMISSION):
+        path = path / MODEL if exists(path / MODEL) or not exists(path / "run") else path / "run"
+    if is_dir(path / "checkpoints"):
         with own_source(RunFolder.existing(path)):
             run = LoadedRun(RunFolder(path))
             with jax.set_mesh(run.mesh):
                 parameters = run.functions.parameters(run.state)
                 return to_arrays((parameters, getattr(run.state, "buffers", ())))
-    if path.suffix == ".safetensors" or path.is_file():
+    if path.suffix == ".safetensors" or is_file(path):
         arrays: Mapping[str, np.ndarray] = load_file(path)
         if STEP in arrays:  # the model of a federation
             return {name: array for name, array in arrays.items() if name != STEP}
@@ -277,7 +276,7 @@ def started(
 ) -> FederatedState:
     """Returns the initial state, with the weights in the folder `path` if it has any, and
     otherwise with those of the base of `experiment`."""
-    if not (path / START).exists():
+    if not exists(path / START):
         return functions.init(experiment and initial_weights(experiment, functions.single))
     single = functions.single.abstract_state
     parts = to_tree(read_file(path / START).arrays, (single.parameters, single.buffers))

@@ -17,6 +17,7 @@ import jax
 import numpy as np
 
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.base.file_status import exists
 from research.base.private_folders import write_private
 from research.data import Dataset
 from research.data.schema import Classes, Schema
@@ -61,13 +62,13 @@ def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
         experiment = folder.experiment()
     personal |= federated(experiment).local_statistics and not folder.evaluates
     file = folder.path / (PERSONAL if personal else MODEL)
-    if not file.exists():
+    if not exists(file):
         condition = ", if the algorithm has personal models" if personal else ""
         raise UserError(f"there is no {file}: it is written at the end of the run{condition}")
     for name in changed_files(folder.path):
         if name == file.name:
             raise UserError(f"{file} is damaged, or is not what this site has trained: restore it")
-        if name == SCHEMA and (folder.path / SCHEMA).exists():
+        if name == SCHEMA and exists(folder.path / SCHEMA):
             raise UserError(
                 f"{folder.path / SCHEMA} is not what this site has trained with: restore it"
             )
@@ -86,7 +87,7 @@ def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
                 f"{file} is damaged ({error}): delete it, and run `research federate join` while "
                 "the server runs again"
             ) from None
-    if not personal and (folder.path / RECEIPT).exists():
+    if not personal and exists(folder.path / RECEIPT):
         check_file_of_model(file, read_receipt(folder))
     state = state._replace(parameters=parameters, buffers=buffers)
     return TrainedModel(functions, setup.mesh, state, int(step), lambda: _schema_in(folder.path))
@@ -142,7 +143,7 @@ def has_scores(folder: FederationFolder) -> bool:
 
 
 def _schema_in(path: Path) -> Schema:
-    if not (path / SCHEMA).exists():
+    if not exists(path / SCHEMA):
         raise UserError(
             f"{path} has no {SCHEMA}, because an earlier version took part with it: `research "
             f"federate join {path} --data FILE` rebuilds it from the site's training data"

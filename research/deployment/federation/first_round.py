@@ -26,6 +26,7 @@ import numpy as np
 
 from research.aggregation.secure import MIN_CLIENTS
 from research.aggregation.secure import integers as exact_sums
+from research.base.file_status import exists
 from research.base.private_folders import write_private
 from research.data import Dataset
 from research.data.schema import Category, Classes, Number, Schema, TableInputs, Values
@@ -257,7 +258,7 @@ def with_any_schema(experiment: Experiment) -> Experiment:
 
 def with_agreed_schema(experiment: Experiment, path: Path) -> Experiment:
     """Returns the experiment with the result of its first round, if the folder `path` has it."""
-    if not has_first_round(experiment) or not (path / AGREED_SCHEMA).exists():
+    if not has_first_round(experiment) or not exists(path / AGREED_SCHEMA):
         return experiment
     return replace(experiment, data=with_schema(experiment.data, Schema.read(path / AGREED_SCHEMA)))
 
@@ -265,7 +266,7 @@ def with_agreed_schema(experiment: Experiment, path: Path) -> Experiment:
 def digest_of_schema(path: Path) -> str | None:
     """Returns the SHA-256 of the result of the first round in a folder, or None."""
     file = path / AGREED_SCHEMA
-    return hashlib.sha256(file.read_bytes()).hexdigest() if file.exists() else None
+    return hashlib.sha256(file.read_bytes()).hexdigest() if exists(file) else None
 
 
 class FirstRound:
@@ -273,7 +274,7 @@ class FirstRound:
 
     def __init__(self, experiment: Experiment, file: Path, path: Path, sites: int):
         """Reads the table in `file`. `path` is the site's folder, and `sites` their number."""
-        if not file.exists():
+        if not exists(file):
             raise UserError(f"--data {file} does not exist: give the file with your examples")
         self._algorithm: Any = experiment.algorithm
         self._config: Any = replace(experiment.data, path=str(file))  # type: ignore[type-var]
@@ -300,7 +301,7 @@ class FirstRound:
     def _estimate(self, count: int) -> Schema:
         """Returns the site's private estimate. It is made once, and kept before it is used."""
         file, stated = self._path / ESTIMATE, stated_schema(self._config)
-        if file.exists():
+        if exists(file):
             return Schema.read(file)
         if any(line["kind"] == "statistics" for line in read_sent(self._path)):
             raise UserError(
@@ -324,7 +325,7 @@ class FirstRound:
     def take(self, text: bytes) -> None:
         """Keeps the server's schema. Raises ValueError if it changes anything that was agreed."""
         file = self._path / AGREED_SCHEMA
-        if file.exists():
+        if exists(file):
             if file.read_bytes() != text:
                 raise ValueError("it has sent another schema before")
             return

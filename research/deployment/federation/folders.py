@@ -30,6 +30,7 @@ import jax
 
 from research.aggregation.secure import Identity as Signer
 from research.base.configuration import nearest
+from research.base.file_status import exists, is_dir, is_file
 from research.data.federated.one_site import OwnFiles
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.deployment.federation.authority import (
@@ -169,7 +170,7 @@ class FederationFolder:
 
     @cached_property
     def _start(self) -> bytes:
-        if not (self.path / START).exists():
+        if not exists(self.path / START):
             return b""
         with (self.path / START).open("rb") as file:
             return hashlib.file_digest(file, "sha256").digest()
@@ -183,20 +184,20 @@ class FederationFolder:
 
         Raises UserError if it is incomplete, if it is another one's, or if others can read its key.
         """
-        if home_of(path) != path and path.is_dir():
+        if home_of(path) != path and is_dir(path):
             return replace(cls.read(home_of(path), is_server, connects=connects), path=path)
-        if is_server is not False and (path / SERVER).is_dir():
+        if is_server is not False and is_dir(path / SERVER):
             path = path / SERVER
-        if is_server is False and (path / SITES).is_dir():
+        if is_server is False and is_dir(path / SITES):
             raise UserError(f"{path} has the folders of all sites: use {path / SITES}/NAME")
-        if (path / REQUEST).exists() and not (path / FILES["certificate"]).exists():
+        if exists(path / REQUEST) and not exists(path / FILES["certificate"]):
             raise UserError(
                 f"{path} has keys, but no certificate: send {REQUEST} to the coordinator, and run "
                 f"`research federate accept "
                 f"{shlex.quote(str(path))} RECEIVED` with the folder that comes back"
             )
         command = "prepare CONFIG --sites a b --to FOLDER"
-        if not (path / "federation.json").is_file():
+        if not is_file(path / "federation.json"):
             raise UserError(
                 f"{path} is no folder of a federation: give one that `research federate {command}` "
                 "has written"
@@ -207,7 +208,7 @@ class FederationFolder:
             right = "the server" if is_server else "a site, sites/NAME, or the server's `run`"
             raise UserError(f"{path} belongs to {owner}: use the folder of {right}")
         secrets = [path / FILES["key"], path / SIGNING]
-        if not any(file.exists() for file in secrets):
+        if not any(exists(file) for file in secrets):
             raise UserError(
                 f"{path} has no keys: if {owner} has made its own, run `research federate accept "
                 f"FOLDER_WITH_KEYS {path}`, and use that folder"
@@ -277,7 +278,7 @@ def prepare(
     place = None if has_base(experiment) else experiment.run.initialize_from
     experiment = without_start(deployable(experiment, len(sites)))
     check_is_new(to)
-    existed, folder = to.exists(), RunFolder(to / AUTHORITY)
+    existed, folder = exists(to), RunFolder(to / AUTHORITY)
     try:
         folder.path.mkdir(parents=True, mode=0o700)
     except OSError as error:
@@ -380,7 +381,7 @@ def _continued(experiment: Experiment, parent: RunFolder, place: Path) -> Experi
     is `place`. Raises UserError if it names other columns or classes."""
     if experiment.run.initialize_from is not None and not has_base(experiment):
         raise UserError("--from and --run.initialize-from both give weights: leave one out")
-    if not (place / MODEL).exists():
+    if not exists(place / MODEL):
         raise UserError(
             f"--from needs {place / MODEL}: name an experiment that has finished, as `research "
             "federate status` shows, and if the server is another machine, copy that file and any "
@@ -432,11 +433,11 @@ def accept(path: Path, received: Path) -> FederationFolder:
 
     Raises UserError if that is for another owner or federation.
     """
-    if (received / SUBMISSION).exists():
+    if exists(received / SUBMISSION):
         home = FederationFolder.read(path, connects=False).home
         return FederationFolder.read(copy_experiment(received, home), connects=False)
     try:
-        if received.is_dir():
+        if is_dir(received):
             sent = RunFolder(received).read("federation")
             text = sent["members"]
         else:
@@ -446,7 +447,7 @@ def accept(path: Path, received: Path) -> FederationFolder:
             f"{received} is nothing that a coordinator sends: give the folder that `prepare` or "
             f"`add` has written for this site, or {MEMBERS}"
         ) from None
-    if received.is_dir() and (path / REQUEST).exists() and not (path / "certificate.pem").exists():
+    if is_dir(received) and exists(path / REQUEST) and not exists(path / "certificate.pem"):
         _take_first(path, received, text, check_address(str(sent.get("address"))))
     else:
         path = FederationFolder.read(path, connects=False).home

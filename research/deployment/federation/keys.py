@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from research.aggregation.secure import Identity as Signer
 from research.aggregation.secure.keys import verify
+from research.base.file_status import exists, is_dir
 from research.base.private_folders import write_private
 from research.deployment.federation.members import PEM, check_names, load_key, new_key, subject
 from research.errors import UserError
@@ -92,5 +93,5 @@ def read_request(path: Path) -> Request:
 
 def check_is_new(to: Path) -> None:
     """Raises UserError unless `to` is an empty folder, or does not exist."""
-    if to.exists() and (not to.is_dir() or any(to.iterdir())):
+    if exists(to) and (not is_dir(to) or any(to.iterdir())):
         raise UserError(f"--to {to} is not empty: choose a new folder")

@@ -25,6 +25,7 @@ from research.aggregation.secure import MIN_CLIENTS
 from research.aggregation.secure.keys import verify as is_signed_by
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.base import formats
+from research.base.file_status import exists, is_file
 from research.base.plain_text import printable
 from research.base.user_code.source import source_of
 from research.deployment.federation.at_server.admit_or_refuse import OTHER_VERSIONS
@@ -240,7 +241,7 @@ def check_statements(
         )
     if privacy is None and len(rounds) < experiment.run.steps and not folder.evaluates:
         lines.append(f"The server has ended the run before its {experiment.run.steps} rounds.")
-    if (folder.path / MODEL).exists():
+    if exists(folder.path / MODEL):
         check_file_of_model(folder.path / MODEL, receipt)
     if folder.owner != SERVER:
         lines += _check_own_files(folder)
@@ -303,7 +304,7 @@ def changed_files(path: Path) -> list[str]:
 
 
 def _digest_of(file: Path) -> str | None:
-    return hashlib.sha256(file.read_bytes()).hexdigest() if file.is_file() else None
+    return hashlib.sha256(file.read_bytes()).hexdigest() if is_file(file) else None
 
 
 def _check_own_files(folder: FederationFolder) -> list[str]:
@@ -313,10 +314,10 @@ def _check_own_files(folder: FederationFolder) -> list[str]:
             f"{folder.path / name} is missing, or is not what this site has written: restore it"
         )
     sealed = read_json(folder.path / SEALS)
-    names = [name for name in (SCHEMA, PERSONAL) if (folder.path / name).exists()]
+    names = [name for name in (SCHEMA, PERSONAL) if exists(folder.path / name)]
     if unknown := [name for name in names if name not in sealed]:
         inform(f"{SEALS} has no digest of {' and '.join(unknown)}, so a change would go unnoticed")
-    if not (folder.path / MODEL).exists():
+    if not exists(folder.path / MODEL):
         warn_of_failure(
             f"{folder.path / MODEL} is missing: `research federate join` fetches it again"
         )
@@ -408,16 +409,16 @@ def guarantee_of_member(
         if is_site:
             ledger = ledger_of(folder.path, experiment)
             epsilon, found = ledger.epsilon(), ledger.violations
-    elif (folder.path / RECEIPT).exists():
+    elif exists(folder.path / RECEIPT):
         epsilon = (read_receipt(folder)["privacy"] or {"epsilon": 0.0})["epsilon"]
-    if is_site and (folder.path / START).exists():
+    if is_site and exists(folder.path / START):
         epsilon = max(epsilon, _total(folder).of_all(budget.delta))
         found += violations_in(_total(folder).entries().values())
     found += [PERSONAL_MODEL] * (is_site and (personal or federated(experiment).local_statistics))
     run = folder.run if is_site or folder.evaluates else RunFolder(folder.path / "run")
     if is_site:
         origins = [*_origins_of_start(folder), *_origins_at_site(folder, experiment)]
-    elif (folder.path / START).exists():
+    elif exists(folder.path / START):
         origins = [*examined_origins(run), FEDERATED_WEIGHTS]
     else:
         origins = examined_origins(run)
@@ -449,7 +450,7 @@ def _origins_of_start(folder: FederationFolder) -> list[Origin]:
     """Returns the earlier experiments in the initial weights. A site's total ε counts them."""
     origins: list[Origin] = []
     unit = _unit_in(folder)
-    while (folder.path / START).exists():
+    while exists(folder.path / START):
         if (parent := _parent_of(folder)) is None:
             return [*origins, FEDERATED_WEIGHTS]
         folder = parent
@@ -470,14 +471,14 @@ def _unit_in(folder: FederationFolder) -> list[Any] | None:
 def _parent_of(folder: FederationFolder) -> FederationFolder | None:
     """Returns the earlier experiment whose model the initial weights are, by the coordinator's
     signature or by their content. Returns None if this site knows of none."""
-    if folder.submission is None or not (folder.path / START).exists():
+    if folder.submission is None or not exists(folder.path / START):
         return None
     arrays = read_file(folder.path / START).arrays
     start = [digest_of_arrays(arrays, part) for part in (PARAMETERS, BUFFERS)]
     for name, earlier in folder.experiments().items():
         if name == folder.name:
             break
-        receipt = read_receipt(earlier) if (earlier.path / RECEIPT).exists() else {}
+        receipt = read_receipt(earlier) if exists(earlier.path / RECEIPT) else {}
         model = [receipt.get("parameters"), receipt.get("buffers")]
         if name == folder.submission.parent or model == start:
             return earlier

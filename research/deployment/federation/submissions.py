@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from research.base.file_status import exists, is_dir, is_file
 from research.base.private_folders import write_private
 from research.deployment.federation.members import Authority, is_signed_by
 from research.errors import UserError
@@ -75,7 +76,7 @@ class Submission:
         if home_of(path) == path:
             return None
         file = path / SUBMISSION
-        return cls.read(file.read_bytes() if file.exists() else b"", home_of(path))
+        return cls.read(file.read_bytes() if exists(file) else b"", home_of(path))
 
 
 def is_name(name: str) -> bool:
@@ -93,14 +94,14 @@ def _is_allowed(name: str) -> bool:
 def home_of(path: Path) -> Path:
     """Returns the member's folder that the folder of an experiment belongs to."""
     above = path.absolute().parent
-    is_later = above.name == EXPERIMENTS and (above.parent / "authority.pem").exists()
-    return above.parent if is_later and not (path / "authority.pem").exists() else path
+    is_later = above.name == EXPERIMENTS and exists(above.parent / "authority.pem")
+    return above.parent if is_later and not exists(path / "authority.pem") else path
 
 
 def experiments_in(home: Path) -> dict[str, Path]:
     """Returns the folders of all experiments by name, in the order of their submission."""
     paths = [path for path in (home / EXPERIMENTS).glob("*") if is_name(path.name)]
-    found = [(each, path) for path in paths if path.is_dir() and (each := Submission.at(path))]
+    found = [(each, path) for path in paths if is_dir(path) and (each := Submission.at(path))]
     found.sort(key=lambda pair: pair[0].number)
     return {FIRST: home} | {each.name: path for each, path in found}
 
@@ -109,7 +110,7 @@ def digests_of(path: Path) -> dict[str, str]:
     """Returns the SHA-256 of the files of the experiment in a folder, by path."""
     digests = {}
     for file in (*(path / name for name in FILES), *sorted((path / "source").rglob("*"))):
-        if file.is_file() and "__pycache__" not in file.parts:
+        if is_file(file) and "__pycache__" not in file.parts:
             with file.open("rb") as opened:
                 digest = hashlib.file_digest(opened, "sha256").hexdigest()
             digests[file.relative_to(path).as_posix()] = digest
@@ -124,7 +125,7 @@ def store(home: Path, text: bytes, chunks: Callable[[str], Iterable[bytes]]) -> 
     """
     submission = Submission.read(text, home)
     path = home / EXPERIMENTS / submission.name
-    if path.exists():
+    if exists(path):
         if Submission.at(path) != submission:
             raise UserError(f"{path} is another experiment: ask the coordinator for a new name")
         return path

@@ -28,6 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Literal, Self
 
+from research.base.file_status import is_dir
 from research.errors import UserError
 from research.hosts.group.log import log
 
@@ -221,7 +222,7 @@ def try_lock(path: Path, mode: int = 0o666) -> Lock | None:
     cannot be written.
     """
     # If another host has needed a lease, it cannot see `flock`.
-    needs_lease = _wants_leases() or _lease_folder(path).is_dir()
+    needs_lease = _wants_leases() or is_dir(_lease_folder(path))
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, mode)
     with contextlib.ExitStack() as stack:
         lock = Lock(stack.enter_context(open(descriptor, "a")))

@@ -25,6 +25,8 @@ import socket
 import tempfile
 from pathlib import Path
 
+from research.base.file_status import exists
+
 
 def host_name() -> str:
     """Returns the name of this host for messages."""
@@ -96,7 +98,7 @@ class PrivateSocket:
                 self._lock = os.open(self._folder, os.O_RDONLY)
                 with contextlib.suppress(OSError):  # without flock, nobody removes the folder
                     fcntl.flock(self._lock, fcntl.LOCK_EX)
-                if self._folder.exists():
+                if exists(self._folder):
                     break
                 os.close(self._lock)  # another launch removed the folder before it was locked
         self.address = f"unix:{self._folder}/s"

@@ -17,6 +17,7 @@ import numpy as np
 from flax import nnx
 from jax.experimental.layout import Layout, with_layout_constraint
 
+from research.base.file_status import exists
 from research.models.decoder.config import TransformerSettings
 from research.models.wrapping.compute import shares_settings
 from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
@@ -31,7 +32,7 @@ BFLOAT16_INSTRUCTIONS = {"avx512_bf16", "amx_bf16"}
 def processor() -> str:
     """Returns Linux's description of the processor, which names its instruction sets."""
     description = Path("/proc/cpuinfo")
-    return description.read_text() if description.exists() else ""
+    return description.read_text() if exists(description) else ""
 
 
 def with_chosen_matmuls(model: Any, mesh: jax.sharding.Mesh) -> Any:

@@ -9,6 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from research.base.file_status import exists
 from research.errors import UserError
 from research.models.classifiers import ImageClassifierConfig
 from research.models.further_layers import further_layers
@@ -128,7 +129,7 @@ def export_preprocessing(config: object, source: Path, folder: Path) -> None:
         for pattern in ("token*.json", "special_tokens_map.json", "vocab.*", "merges.txt"):
             for file in source.glob(pattern):
                 shutil.copyfile(file, folder / file.name)
-    elif (path := source / "preprocessor_config.json").exists():
+    elif exists(path := source / "preprocessor_config.json"):
         pixels = read_json(path)
         sizes = {"size": config.size}
         if pixels.get("do_center_crop") and config.crop is not None:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from research.base.file_status import exists
 from research.models.classifiers import (
     BertConfig,
     ClassifierConfig,
@@ -156,7 +157,7 @@ def _preprocessing(
     """Returns our settings for a `preprocessor_config.json`. The arguments are its defaults."""
     settings.require("num_channels", 3)
     path = settings.path.with_name("preprocessor_config.json")
-    pixels = Settings(read_json(path) if path.exists() else {}, path)
+    pixels = Settings(read_json(path) if exists(path) else {}, path)
     stated = pixels.get("size", size)
     if isinstance(stated, dict):
         stated = stated.get("shortest_edge", stated.get("height"))

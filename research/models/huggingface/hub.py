@@ -4,6 +4,7 @@ import re
 import sys
 from pathlib import Path
 
+from research.base.file_status import is_dir
 from research.base.outages import despite_outages
 from research.errors import RunError, UserError
 
@@ -22,7 +23,7 @@ def find_model(place: str, weights: bool = True) -> Path:
     UserError if there is no such model.
     """
     folder = Path(place)
-    if folder.is_dir():
+    if is_dir(folder):
         return folder
     if not re.fullmatch(r"\w[\w.-]*/[\w.-]+(@[\w./-]+)?", place):
         raise UserError(
@@ -53,13 +54,13 @@ def find_model(place: str, weights: bool = True) -> Path:
 
 def name_and_revision(place: str) -> tuple[str, str | None]:
     """Returns the name or folder of a model, and the revision that `place` asks for."""
-    name, _, revision = (place, "", "") if Path(place).is_dir() else place.partition("@")
+    name, _, revision = (place, "", "") if is_dir(Path(place)) else place.partition("@")
     return name, revision or None
 
 
 def with_revision(place: str) -> str:
     """Returns a name on the Hub with the commit that it means today. A folder stays unchanged."""
-    if Path(place).is_dir():
+    if is_dir(Path(place)):
         return place
     return f"{name_and_revision(place)[0]}@{find_model(place).name}"
 
@@ -69,7 +70,7 @@ def check_preprocessing(place: str) -> None:
     from huggingface_hub import hf_hub_download
     from huggingface_hub.errors import LocalEntryNotFoundError, RemoteEntryNotFoundError
 
-    if Path(place).is_dir():
+    if is_dir(Path(place)):
         return
     name, commit = name_and_revision(place)[0], find_model(place, weights=False).name
     try:

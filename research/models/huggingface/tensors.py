@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import ml_dtypes  # noqa: F401 (gives NumPy the type bfloat16)
 import numpy as np
 
+from research.base.file_status import exists, is_file
 from research.errors import UserError
 from research.hosts.group.processes import is_first, on_process_0
 from research.models.wrapping.lora import LowRankSum
@@ -157,9 +158,7 @@ def _contents(types: Mapping[str, Any], parts: Iterator[np.ndarray]) -> Iterator
 
 def index_in(folder: Path) -> Path | None:
     """Returns the list of a model's files, if it has several."""
-    return next(
-        filter(Path.exists, (folder / INDEX, folder / "weights.safetensors.index.json")), None
-    )
+    return next(filter(exists, (folder / INDEX, folder / "weights.safetensors.index.json")), None)
 
 
 def read_json(path: Path) -> dict[str, Any]:
@@ -193,7 +192,7 @@ def _open(path: Path) -> Any:
 
 
 def _weight_files(folder: Path) -> list[Path]:
-    if folder.is_file():
+    if is_file(folder):
         return [folder]
     if listing := index_in(folder):
         index = read_json(listing).get("weight_map")
@@ -201,12 +200,12 @@ def _weight_files(folder: Path) -> list[Path]:
             raise UserError(f"{listing} has no weight_map: download it again")
         names = sorted({str(file) for file in index.values()})
         for name in names:
-            if Path(name).name != name or not (folder / name).is_file():
+            if Path(name).name != name or not is_file(folder / name):
                 raise UserError(
                     f"{folder} has no file {name}, but {listing.name} refers to it: download it"
                 )
         return [folder / name for name in names]
-    if (folder / "model.safetensors").exists():
+    if exists(folder / "model.safetensors"):
         return [folder / "model.safetensors"]
     for pattern in ("*.bin", "*.pt", "*.pth", "*.bin.index.json"):
         for path in sorted(folder.glob(pattern)):

@@ -13,6 +13,7 @@ import os
 import re
 from pathlib import Path
 
+from research.base.file_status import exists
 from research.base.formats import Json
 
 STATIC = Path(__file__).with_name("static")
@@ -63,7 +64,7 @@ def index_folder(run: Path) -> Path | None:
     """
     for folder in list(run.absolute().parents)[:3]:
         page = folder / "index.html"
-        if is_index(page) or (folder.name == "runs" and not page.exists()):
+        if is_index(page) or (folder.name == "runs" and not exists(page)):
             return folder
     return None
 

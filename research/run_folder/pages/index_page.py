@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.errors import UserError
 from research.run_folder.pages.html_page import content_of, html_page, is_index
@@ -48,7 +49,7 @@ def write_entries(
     Raises UserError if `root` has another `index.html`.
     """
     path = root / "index.html"
-    if path.exists() and not is_index(path):
+    if exists(path) and not is_index(path):
         raise UserError(f"{path} is not a page of runs: move it away, so that one can be written")
     damaged: list[str] = []
     runs = read_entries(root, damaged.append, read, known)

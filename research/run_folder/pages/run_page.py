@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.hosts.group.log import errors_as_warnings
 from research.run_folder.pages.html_page import html_page, index_folder, link_to_index
@@ -117,7 +118,7 @@ def folder_content(
         "columns": page_columns(columns) if last else {},
         "starts": [_start(start) for start in starts],
         "media": [_medium(file) for file in newest_media(path)],
-        "files": [name for name in FILES if (path / name).exists()],
+        "files": [name for name in FILES if exists(path / name)],
     }
 
 
@@ -145,7 +146,7 @@ def _medium(file: Path) -> Json:
 
 def read_text(path: Path) -> str:
     """Returns the beginning of a text file, or an empty text if there is no such file."""
-    if not path.exists():
+    if not exists(path):
         return ""
     with open(path, encoding="utf-8", errors="replace") as file:
         return file.read(MAX_TEXT)

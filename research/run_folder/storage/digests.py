@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from research.base import formats
+from research.base.file_status import exists
 from research.errors import UserError
 from research.run_folder.storage.disk_errors import files_below, repeated
 
@@ -59,7 +60,7 @@ def write(
 ) -> None:
     """Writes the digests of a checkpoint whose other files are complete, with its origin. It reads
     only the files whose digests are not `known`."""
-    beside = (name for name in (POSITION, ORDERS) if (checkpoint / name).exists())
+    beside = (name for name in (POSITION, ORDERS) if exists(checkpoint / name))
     digests = of_arrays(checkpoint, known) | {name: of_file(checkpoint / name) for name in beside}
     content = Origin(run, step, segments)._asdict() | {"sha256": dict(sorted(digests.items()))}
     (checkpoint / NAME).write_text(

@@ -58,6 +58,7 @@ from research.base import formats
 from research.base.destinations import check_destination
 from research.base.durable_files import sync
 from research.base.durable_files import write_atomically as write_atomically
+from research.base.file_status import exists, is_dir, is_file
 from research.base.formats import Json
 from research.base.paths import is_address
 from research.errors import HoldsRun, RunError, UserError
@@ -67,7 +68,7 @@ from research.hosts.group.processes import is_first
 from research.migrations.config_of_format_1 import convert_config, is_of_format_1, without_secrets
 from research.migrations.retired_settings import RETIRED, Retired, retired_in, without_retired
 from research.run_folder.storage import digests, disk_errors
-from research.run_folder.storage.json_files import RESTORE, Parsed, checking_types, read_json
+from research.run_folder.storage.json_files import RESTORE, checking_types, read_json
 from research.run_folder.storage.remote_runs import address_in, fetch_run, read_file, working_folder
 
 PEEK_SECONDS = 0.2
@@ -139,7 +140,7 @@ def _create(folder: Path, exist_ok: bool) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=exist_ok)
     except OSError as error:
-        if not exist_ok and folder.is_dir():
+        if not exist_ok and is_dir(folder):
             raise
         raise UserError(
             f"cannot create the run folder {folder} ({error.strerror}): "
@@ -148,7 +149,7 @@ def _create(folder: Path, exist_ok: bool) -> None:
 
 
 def _remove(path: Path) -> None:
-    if path.is_dir():
+    if is_dir(path):
         shutil.rmtree(path)
     else:
         path.unlink()
@@ -222,13 +223,13 @@ class RunFolder:
         if is_address(path):
             fetch_run(path, folder.path)
         path = folder.path
-        if not (path / "config.json").is_file():
-            if (path / digests.NAME).is_file():
+        if not is_file(path / "config.json"):
+            if is_file(path / digests.NAME):
                 raise UserError(
                     f"{path} is a checkpoint, not a run: give the folder of its run, or start a "
                     "new run from its weights with --run.initialize-from"
                 )
-            problem = "is no run folder (no config.json)" if path.is_dir() else "does not exist"
+            problem = "is no run folder (no config.json)" if is_dir(path) else "does not exist"
             raise UserError(f"{path} {problem}: give the folder that `research train` printed")
         _ = folder.format
         return folder
@@ -241,7 +242,7 @@ class RunFolder:
     @property
     def format(self) -> int:
         """Number of the folder's format. Raises UserError if a newer version has written it."""
-        if (self.path / "format.json").exists():
+        if exists(self.path / "format.json"):
             return formats.RUN.check(self.read_as_stored("format")[formats.KEY], self.path)
         with contextlib.suppress(UserError):
             if is_of_format_1(self.read_as_stored("config")):
@@ -272,7 +273,7 @@ class RunFolder:
     def create(self) -> None:
         """Creates the folder. Raises UserError if it holds a run or other files with a run's
         names, or cannot be created."""
-        if (self.path / "config.json").exists():
+        if exists(self.path / "config.json"):
             raise HoldsRun(
                 f"{self.path} already holds a run: continue it with `research resume "
                 f"{shlex.quote(self.place)}`, or choose another --run.directory"
@@ -282,7 +283,7 @@ class RunFolder:
             check_destination(self.path, "a run", COMMON_NAMES)
         except UserError:
             # A start that has failed, or that comes at the same time, has locked the folder first.
-            if not (self.path / ".lock").exists():
+            if not exists(self.path / ".lock"):
                 raise
 
     @contextlib.contextmanager
@@ -342,7 +343,7 @@ class RunFolder:
         if any(is_replaced(path, descriptor) for path, descriptor in self._held.items()):
             reason = "it or its .lock was replaced"
         with contextlib.suppress(OSError):  # a disk that fails proves no loss
-            if self._held and not self.path.exists():
+            if self._held and not exists(self.path):
                 reason = os.strerror(errno.ENOENT)
         return reason and (
             f"{self.path} is no longer the folder that this run has locked ({reason}): if it was "
@@ -353,7 +354,7 @@ class RunFolder:
     def is_read_only(self) -> bool:
         """Whether this user cannot change the folder, as in an archive."""
         is_effective = os.access in os.supports_effective_ids
-        return self.path.is_dir() and not os.access(self.path, os.W_OK, effective_ids=is_effective)
+        return is_dir(self.path) and not os.access(self.path, os.W_OK, effective_ids=is_effective)
 
     def check_writable(self) -> None:
         """Raises UserError if a run that has steps left is read-only."""
@@ -417,7 +418,7 @@ class RunFolder:
 
     def record_first_checkpoint(self, step: int) -> None:
         """Records the step of the run's first checkpoint. Call it before this is complete."""
-        if not (path := self.path / ".first-checkpoint").exists():
+        if not exists(path := self.path / ".first-checkpoint"):
             write_atomically(path, str(step))
 
     def record_checkpoint(self, step: int) -> None:
@@ -439,7 +440,7 @@ class RunFolder:
     def earlier_configs(self) -> list[Json]:
         """Returns each `config` that a resume has replaced, oldest first, in the current format.
         The checkpoints `before` a step were trained with it, or with an earlier one."""
-        if not (path := self.path / "history.json").exists():
+        if not exists(path := self.path / "history.json"):
             return []
         content = read_json(path)
         number = formats.RUN.check(content[formats.KEY], path)
@@ -473,7 +474,7 @@ class RunFolder:
         except FileNotFoundError:
             return
         is_incomplete = bool(disk_errors.matching(self.checkpoints, f"{step}.*tmp*"))
-        if self.metrics.exists() and self.metrics.stat().st_size and not is_incomplete:
+        if exists(self.metrics) and self.metrics.stat().st_size and not is_incomplete:
             raise UserError(
                 f"the checkpoints of {self.path} are gone: bring {self.checkpoints} back (from a "
                 "copy, or a disk that is not mounted), or move metrics.jsonl out of the run folder "
@@ -488,7 +489,7 @@ class RunFolder:
         if name in NUMBERED:
             content = NUMBERED[name].numbered(content)
         text = json.dumps(content, indent=2, ensure_ascii=False) + "\n"
-        if name == "config" and not (self.path / "config.json").exists():
+        if name == "config" and not exists(self.path / "config.json"):
             self.write("format", formats.RUN.numbered({}))  # or a kill leaves a run of format 2
         write_atomically(self.path / f"{name}.json", text)
         if name == "config":
@@ -510,7 +511,7 @@ class RunFolder:
         history = [*previous.pop("earlier", []), previous]
         self.write("environment", {**environment, "earlier": history})
 
-    def starts(self, key: str, read: Callable[[Json], Parsed]) -> list[Parsed]:
+    def starts[Parsed](self, key: str, read: Callable[[Json], Parsed]) -> list[Parsed]:
         """Returns what each start has in environment.json under `key`, if any, oldest first."""
         last = self.read("environment", missing_ok=True)
         with checking_types(self.path / "environment.json"):
@@ -531,7 +532,7 @@ class RunFolder:
         """Removes the folder and its lock file, unless it holds other files."""
         with contextlib.suppress(OSError, RunError):
             self.check_owned()
-            if any((self.path / name).exists() for name in COMMON_NAMES):
+            if any(exists(self.path / name) for name in COMMON_NAMES):
                 return  # the lock file tells the next start that it may replace them
             remove_lock(self.path / ".lock")
             self.path.rmdir()
@@ -545,9 +546,9 @@ class RunFolder:
     def _read_with_retired(self, name: str, missing_ok: bool) -> Json:
         number = self.format
         file = name
-        if name == "tokenizer" and not (self.path / "tokenizer.json").exists():
-            file = "vocabulary" if (self.path / "vocabulary.json").exists() else name
-        if missing_ok and not (self.path / f"{file}.json").exists():
+        if name == "tokenizer" and not exists(self.path / "tokenizer.json"):
+            file = "vocabulary" if exists(self.path / "vocabulary.json") else name
+        if missing_ok and not exists(self.path / f"{file}.json"):
             return {}
         content = self.read_as_stored(file)
         if number == 1 and name == "config":
@@ -560,7 +561,7 @@ class RunFolder:
 
     def retired_in_config(self) -> list[Retired]:
         """Returns the old behaviors of a run that this version has not continued yet."""
-        if (self.path / "retired.json").exists():
+        if exists(self.path / "retired.json"):
             return []
         return retired_in(self._read_with_retired("config", missing_ok=True), self.format)
 
@@ -581,7 +582,7 @@ class RunFolder:
 
     def read_as_stored(self, name: str) -> Json:
         """Returns the content of `<name>.json`. Raises UserError if it is missing or damaged."""
-        if not (path := self.path / f"{name}.json").exists():
+        if not exists(path := self.path / f"{name}.json"):
             if name != "environment":  # a user's own loop has only that and its config
                 self.check_experiment()
             raise UserError(f"{path} is missing: the run folder is incomplete, so {RESTORE}")

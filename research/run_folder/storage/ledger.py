@@ -17,6 +17,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from research.base import formats
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.run_folder.storage.folder import RunFolder, write_atomically
 from research.run_folder.storage.json_files import checking_types, read_json
@@ -80,7 +81,7 @@ class Entry(NamedTuple):
 
 def read_entries(folder: RunFolder) -> list[Entry] | None:
     """Returns the promises in a run's ledger, or None if it has no ledger."""
-    if not (path := folder.path / LEDGER).exists():
+    if not exists(path := folder.path / LEDGER):
         return None
     content = read_json(path, fix=REPAIR)
     formats.RUN.check(content[formats.KEY], path)

@@ -40,6 +40,7 @@ from typing import NamedTuple
 
 from research.base.cache import cache_folder, save_atomically
 from research.base.durable_files import write_atomically
+from research.base.file_status import exists, is_dir, is_file
 from research.base.object_store import Store, address_of, in_parallel
 from research.base.outages import may_pass
 from research.base.paths import is_address
@@ -130,7 +131,7 @@ def writers_of(folder: Path) -> set[bytes]:
 def has_begun(place: Path | str) -> bool:
     """Returns whether a folder or an address has a run, even one that is not uploaded yet."""
     folder = working_folder(place)
-    has_config = (folder / "config.json").exists()
+    has_config = exists(folder / "config.json")
     if not is_address(place):
         return has_config
     store = Store(place)
@@ -150,7 +151,7 @@ def _has_trained_last(folder: Path, store: Store) -> bool:
 
 def is_fetched(folder: Path) -> bool:
     """Returns whether all files of a run folder come from an address."""
-    return (folder / ADDRESS).exists() and not (folder / WRITER).exists()
+    return exists(folder / ADDRESS) and not exists(folder / WRITER)
 
 
 def is_own_working_folder(folder: Path) -> bool:
@@ -183,7 +184,7 @@ def is_chosen_for(folder: Path) -> bool:
             if count() > 1:
                 claim.mkdir()  # succeeds only once, also on a network disk
         except OSError as error:
-            if isinstance(error, FileExistsError) and folder.is_dir():
+            if isinstance(error, FileExistsError) and is_dir(folder):
                 return False
             raise _not_writable(folder, error) from None
         return True
@@ -419,7 +420,7 @@ def _make_room(store: Store, folder: Path, has_identity: bool) -> None:
 
 def _is_other_run(store: Store, folder: Path) -> bool:
     """Returns whether the run at an address was replaced or rewound since `folder` has got it."""
-    has_copy = (folder / "config.json").exists()
+    has_copy = exists(folder / "config.json")
     return has_copy and store.read(".identity") != read_file(folder / ".identity")
 
 
@@ -527,7 +528,7 @@ def _fetch_file(store: Store, checkpoint: Path, name: str, digest: str) -> None:
     """Downloads a file of a checkpoint unless it is intact. Only a verified one gets its name."""
     folder = checkpoint.parent.parent
     file = checkpoint / name
-    if file.is_file() and digests.of_file(file) == digest:
+    if is_file(file) and digests.of_file(file) == digest:
         return
     part = folder / f".{secrets.token_hex(8)}.part"
     try:
@@ -588,7 +589,7 @@ def digests_name(step: int) -> str:
 def local_steps(folder: Path) -> list[int]:
     """Returns the steps of the checkpoints with digests in a working folder, in order."""
     steps = sorted(int(name) for name in names_in(folder / "checkpoints") if name.isdecimal())
-    return [step for step in steps if (folder / digests_name(step)).exists()]
+    return [step for step in steps if exists(folder / digests_name(step))]
 
 
 def begun_steps(store: Store) -> list[int]:
@@ -626,9 +627,9 @@ def copied_files(folder: Path) -> list[str]:
     """Returns the names of the files of a run folder that are copied, apart from checkpoints."""
     entries = []
     for path in folder.iterdir():
-        if is_copied(f"{path.name}/" if path.is_dir() else path.name):
+        if is_copied(f"{path.name}/" if is_dir(path) else path.name):
             entries.append(path)
-    files = [path for entry in entries for path in (entry, *files_below(entry)) if path.is_file()]
+    files = [path for entry in entries for path in (entry, *files_below(entry)) if is_file(path)]
     names = [file.relative_to(folder).as_posix() for file in files]
     return [name for name in names if is_copied(name)]
 
@@ -636,5 +637,5 @@ def copied_files(folder: Path) -> list[str]:
 def read_file(path: Path) -> bytes | None:
     """Returns the content of a file, or None if there is none."""
     with contextlib.suppress(FileNotFoundError):  # it was just removed
-        return repeated(path.read_bytes) if path.is_file() else None
+        return repeated(path.read_bytes) if is_file(path) else None
     return None

@@ -23,6 +23,7 @@ import numpy as np
 
 from research.algorithms import Training
 from research.base import Tree
+from research.base.file_status import exists
 from research.base.run_config import RunConfig
 from research.errors import Diverged, RunError, UserError
 from research.hosts.group.log import errors_as_warnings, inform, warn_of_cost
@@ -314,7 +315,7 @@ class SkippedBatches:
     def __init__(self, folder: Path, start: int, indexes: Callable[[int], np.ndarray]):
         """Forgets the steps after `start`, which run again. All processes must call."""
         self._path, self._indexes = folder / SKIPPED, indexes
-        has_file = is_first() and self._path.exists()
+        has_file = is_first() and exists(self._path)
         lines = remove_records_after(self._path, start) if has_file else []
         counts = [[r["step"], r.get("batches", 1), r.get("whole", True)] for r in lines]
         counts = json.loads(broadcast_from_process_0("skipped", json.dumps(counts)))

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from research.base.file_status import is_dir
 from research.base.optional_packages import install_command
 from research.base.outages import despite_outages
 from research.base.run_config import RunConfig
@@ -52,7 +53,7 @@ def task_manager(names: Sequence[str], folder: Path | str | None, section: str) 
             f"`{install_command('lm-eval')}`"
         ) from error
     if folder is not None:
-        if not Path(folder).is_dir():
+        if not is_dir(Path(folder)):
             raise UserError(f"{section}task-folder {folder} is no folder: give an existing one")
         # Reading the list of lm_eval's own tasks takes half a minute.
         manager = TaskManager(include_path=str(folder), include_defaults=False)

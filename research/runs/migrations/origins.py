@@ -20,6 +20,7 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.base.paths import is_address
 from research.errors import UserError
@@ -126,7 +127,7 @@ def _teachers(folder: RunFolder, origins_of: OriginsOf) -> list[Origin]:
 
 def _earlier_runs(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Origin]:
     """Returns the origins of the initial weights of a run or an export. Some may occur twice."""
-    if is_of_server(folder) and (folder.path.resolve().parent / START).exists():
+    if is_of_server(folder) and exists(folder.path.resolve().parent / START):
         return [FEDERATED_WEIGHTS]
     record = Parent.read(folder.path)
     stored = [origin for entry in record.ancestors for origin in _of_ancestor(entry)]

@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from research.base.configuration import Json
+from research.base.file_status import exists
 from research.data import CyclicBatches, load_data
 from research.data.distillation import PATE
 from research.data.sampling.poisson import GROUPS
@@ -90,7 +91,7 @@ def _noisy_labels(experiment: Any, deviation: float, seed: int) -> np.ndarray:
 def use_draws(folder: RunFolder, run_setup: RunSetup) -> None:
     """Gives an upgraded run the groups or the labels that it had. Raises UserError for other noise
     of labels, which would be a second release."""
-    if not (folder.path / DRAWS).exists():
+    if not exists(folder.path / DRAWS):
         return
     batches, distillation = run_setup.training.batches, run_setup.experiment.distillation
     with np.load(folder.path / DRAWS) as draws:

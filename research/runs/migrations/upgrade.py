@@ -13,6 +13,7 @@ from pathlib import Path
 
 from research.base.configuration import Json
 from research.base.durable_files import sync
+from research.base.file_status import exists, is_dir
 from research.base.private_folders import write_private
 from research.errors import UserError
 from research.hosts.group.log import inform_once, log
@@ -47,7 +48,7 @@ def upgrade(folder: RunFolder, draws: bytes = b"") -> None:
     path = folder.path
     config = convert_config(folder.read_as_stored("config"), inform_once)
     files = {name: read_with_digest(folder, name) for name in ("data", "environment")}
-    if (path / "vocabulary.json").exists():
+    if exists(path / "vocabulary.json"):
         files["tokenizer"] = folder.read("tokenizer")
     if releases := privacy.releases_of(folder):
         files["releases"] = releases
@@ -86,7 +87,7 @@ def _keep_original(run: Path) -> Path:
         for entry in run.iterdir():
             if entry.name.startswith((ORIGINAL, ".lock")) or entry.name in ("wandb", MARK):
                 continue
-            if entry.is_dir():
+            if is_dir(entry):
                 shutil.copytree(entry, part / entry.name, symlinks=True, copy_function=copy)
             else:
                 copy(str(entry), str(part / entry.name))
@@ -97,12 +98,12 @@ def _keep_original(run: Path) -> Path:
             "unchanged: free some space, or move it to a disk where you can write"
         ) from None
     names = itertools.chain([ORIGINAL], (f"{ORIGINAL}.{n}" for n in itertools.count(2)))
-    return part.rename(next(run / name for name in names if not (run / name).exists()))
+    return part.rename(next(run / name for name in names if not exists(run / name)))
 
 
 def _rename_keys(path: Path, names: dict[str, str]) -> None:
     """Renames keys in JSON that has only numbers. Its last line may be incomplete."""
-    if path.exists():
+    if exists(path):
         text = path.read_text(encoding="utf-8")
         for old, new in names.items():
             text = text.replace(f'"{old}":', f'"{new}":')

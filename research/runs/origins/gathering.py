@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from research.base.configuration import to_json
+from research.base.file_status import exists, is_file
 from research.data.dataset import OF_SITES
 from research.data.privacy_units import CATEGORIES, CLASSES, SCALING
 from research.errors import UserError
@@ -119,7 +120,7 @@ def examined_if_private(folder: RunFolder) -> list[Origin]:
 
 def _initial_weights(given: Experiment, setup: RunSetup) -> list[Origin]:
     start_of_sites = Path(given.run.directory or "").parent / START
-    if setup.data.name == OF_SITES and start_of_sites.exists():
+    if setup.data.name == OF_SITES and exists(start_of_sites):
         return [FEDERATED_WEIGHTS]
     place = setup.experiment.run.initialize_from
     if place is None:
@@ -127,9 +128,9 @@ def _initial_weights(given: Experiment, setup: RunSetup) -> list[Origin]:
     if setup.training.account is not None:
         log(f"ε does not cover the data on which {place} was trained")
     kind, path, step = find_start(place)
-    if kind == "huggingface" and not path.exists():
+    if kind == "huggingface" and not exists(path):
         return [Origin("weights", f"{place} on the Hub", "public")]
-    folder = RunFolder(path.parent if path.is_file() else working_folder(path))
+    folder = RunFolder(path.parent if is_file(path) else working_folder(path))
     if not has_records(folder):
         return [unrecorded_weights(path.name)]
     is_best = find_start(given.run.initialize_from or place).step == "best"

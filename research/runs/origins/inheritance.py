@@ -1,5 +1,6 @@
 """The origins of a trained model: those of its run, and the training of that run itself."""
 
+from research.base.file_status import exists
 from research.privacy.origins import PUBLIC_WEIGHTS, Origin, passed_on
 from research.run_folder.storage.folder import RunFolder
 from research.runs.storage.data_names import data_of, learned_from
@@ -15,7 +16,7 @@ def training_of(folder: RunFolder, step: int | None = None, is_best: bool = Fals
     Without noise, that is its data. Different digests do not prove that they share no record with
     the data of a later run, so that run needs a declaration.
     """
-    is_run = (folder.path / "data.json").exists()
+    is_run = exists(folder.path / "data.json")
     name = f"the training of `{folder.path.resolve().name}`"
     if has_noise(folder):
         is_chosen = is_best or (is_run and str(step) in chosen_steps(folder))

@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
+from research.base.file_status import is_dir, is_file
 from research.base.formats import Json
 from research.base.paths import is_address
 from research.data.texts.conversations import PLAIN_TEMPLATE
@@ -75,7 +76,7 @@ def origin_of_part(
 
 def origins_of_pretrained(place: str, tokenizer: Tokenizer, origins_of: OriginsOf) -> list[Origin]:
     """Returns the origins of a `tokenizer` that was read from a folder, or from the Hub."""
-    settings = {"tokenizer": str(Path(place).absolute()) if Path(place).is_dir() else place}
+    settings = {"tokenizer": str(Path(place).absolute()) if is_dir(Path(place)) else place}
     parts = _parts_of(tokenizer.to_json())
     return [origin_of_part(part, {}, settings, None, origins_of) for part in parts]
 
@@ -92,7 +93,7 @@ def _origin_at(place: str, part: Origin, declaration: str, origins_of: OriginsOf
         if _is_on_hub(place):
             is_there = _has(place, part)
             return replace(part, source="public", declaration="") if is_there else None
-        folder = RunFolder(Path(place).parent if Path(place).is_file() else Path(place))
+        folder = RunFolder(Path(place).parent if is_file(Path(place)) else Path(place))
         if origin := recorded_origin(part, origins_of(folder)):
             return passed_on([origin], declaration)[0]
         if not _has(str(folder.path), part):

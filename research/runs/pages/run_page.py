@@ -23,6 +23,7 @@ from research.base.configuration import (
     option_name,
     value_text,
 )
+from research.base.file_status import is_file
 from research.base.formats import Json
 from research.cost.inspect_program import Step, formula_flops, placed_parameters
 from research.errors import UserError
@@ -122,7 +123,7 @@ def page_content(folder: RunFolder, curves: Curves, state: str = "") -> Json:
         "pictures": {
             name: base64.b64encode(file.read_bytes()).decode()
             for name in PICTURES
-            if (file := path / f"{name}.png").is_file()
+            if is_file(file := path / f"{name}.png")
         },
     }
 

@@ -18,6 +18,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from research.base.file_status import exists, is_dir, is_file
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
 from research.run_folder.pages.html_page import content_of
@@ -111,7 +112,7 @@ class Pages(BaseHTTPRequestHandler):
         try:
             path = self._root.joinpath(*(parts[1:] or ("index.html",))).resolve()
             is_allowed = path.is_relative_to(self._root) and path.name in ("index.html", *FILES)
-            return path if is_allowed and path.is_file() else None
+            return path if is_allowed and is_file(path) else None
         except OSError, ValueError:  # such as a name with a null character
             return None
 
@@ -136,7 +137,7 @@ def open_server(root: Path, port: int = 0) -> tuple[ThreadingHTTPServer, str]:
 
 def serve(root: Path, port: int = 0) -> None:
     """Writes the pages of `root`, prints their address, and serves them until Ctrl-C."""
-    if not root.is_dir():
+    if not is_dir(root):
         raise UserError(f"{root} is no folder: give one that contains run folders")
     write_pages(root)
     server, address = open_server(root, port)
@@ -155,7 +156,7 @@ def write_pages(root: Path, known: Entries = ()) -> Path:
     index = write_index(root, known=known)
     for run in content_of(index)["runs"]:  # without the damaged ones, which that page names
         folder = RunFolder(path := root / run["name"])
-        if (path / "config.json").exists() and _is_old(path) and not folder.is_in_use():
+        if exists(path / "config.json") and _is_old(path) and not folder.is_in_use():
             # Imports the whole package, which takes seconds.
             from research.runs.pages.run_page import write_run_page
 
@@ -167,8 +168,8 @@ def write_pages(root: Path, known: Entries = ()) -> Path:
 def _is_old(run: Path) -> bool:
     """Returns whether the files of a run are newer than its page."""
     page = run / "index.html"
-    if not page.exists():
+    if not exists(page):
         return True
     names = ("metrics.jsonl", "config.json", "evaluation.json", "not_finite.json")
-    times = [(run / name).stat().st_mtime for name in names if (run / name).exists()]
+    times = [(run / name).stat().st_mtime for name in names if exists(run / name)]
     return max(times, default=0.0) > page.stat().st_mtime

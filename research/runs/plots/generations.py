@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any
 
+from research.base.file_status import is_file
 from research.cost.goodput import METHODS, Assumptions, goodput
 from research.errors import UserError
 from research.run_folder.storage.json_files import read_lines
@@ -24,7 +25,7 @@ def read_generations(run: Path) -> list[dict[str, Any]]:
     such file.
     """
     path = run / "generations.jsonl"
-    if not path.is_file():
+    if not is_file(path):
         raise UserError(f"{run} has no generations.jsonl: give the folder of an elastic run")
     return read_lines(path)
 

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from research.base.file_status import exists
 from research.data import Dataset
 
 
@@ -11,7 +12,7 @@ def draw_data(data: Dataset, folder: Path) -> None:
     """Draws the labels of each client into `clients.svg`, if the data is federated."""
     path = folder / "clients.svg"
     clients = getattr(data, "train_clients", None)
-    if clients is None or path.exists():
+    if clients is None or exists(path):
         return
     from research.runs.plots.clients import client_labels
 

@@ -24,6 +24,7 @@ import jax
 import numpy as np
 
 from research.base.cache import cache_folder
+from research.base.file_status import exists, is_file
 from research.base.paths import is_address
 from research.errors import RunError, UserError, in_one_line
 from research.experiment import Experiment
@@ -75,9 +76,9 @@ def find_start(place: str) -> Start:
         return Start("run", path.parent.parent, int(path.name))
     if is_address(place) or is_run(path) or _is_deleted_run(path, step):
         return Start("run", path, step)
-    if path.is_file() or path.suffix == ".safetensors":
+    if is_file(path) or path.suffix == ".safetensors":
         return _safetensors(path, step)
-    if (path / "config.json").exists() or not path.exists():
+    if exists(path / "config.json") or not exists(path):
         return Start("huggingface", Path(place))
     files = disk_errors.matching(path, "*.safetensors")
     if len(files) == 1:
@@ -122,13 +123,13 @@ def _is_deleted_run(path: Path, step: Step) -> bool:
     A run stores its parent with an absolute path and a step. A name on the Hub, which does not
     exist on the disk either, is never absolute.
     """
-    return step is not None and path.is_absolute() and not path.exists()
+    return step is not None and path.is_absolute() and not exists(path)
 
 
 def is_run(path: Path) -> bool:
     """Returns whether `path` is a run folder. An export has a config.json too."""
     files = ("checkpoints", "environment.json")
-    return (path / "config.json").exists() and any((path / name).exists() for name in files)
+    return exists(path / "config.json") and any(exists(path / name) for name in files)
 
 
 def is_hugging_face(place: str | None) -> bool:
@@ -384,7 +385,7 @@ def _files_of(start: Start) -> list[Path]:
     w.safetensors    that file
     """
     path = start.path
-    is_existing_run = start.kind == "run" and (is_address(path) or path.exists())
+    is_existing_run = start.kind == "run" and (is_address(path) or exists(path))
     if is_existing_run:
         checkpoint = _checkpoint_folder(RunFolder.existing(path), start.step)
         with contextlib.suppress(digests.Damaged):  # `weights_in_files` reports it
@@ -392,6 +393,6 @@ def _files_of(start: Start) -> list[Path]:
         path = checkpoint / digests.COVERED
     elif start.step is not None:
         path /= str(start.step)
-    if not path.exists():
+    if not exists(path):
         raise UserError(f"the weights below this adapter were in {path}: bring them back")
-    return sorted(file for file in (path, *disk_errors.files_below(path)) if file.is_file())
+    return sorted(file for file in (path, *disk_errors.files_below(path)) if is_file(file))

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from research.base.file_status import exists, is_file
 from research.base.paths import is_address
 from research.data import (
     Dataset,
@@ -57,14 +58,14 @@ def with_fixed_start(experiment: Experiment) -> Experiment:
     is_local = (
         path.is_absolute() or "/" not in place or any(map(is_run, matching(path.parent, "*")))
     )
-    if not (path.exists() or is_address(place)) and (is_local or kind != "huggingface"):
+    if not (exists(path) or is_address(place)) and (is_local or kind != "huggingface"):
         raise UserError(
             f"there is no folder or file {path}: give --run.initialize-from a run, an export, an "
             "Orbax tree, safetensors, or a name on the Hub such as openai-community/gpt2"
         )
     if kind == "huggingface":
         return experiment
-    folder = path.parent if path.is_file() else path
+    folder = path.parent if is_file(path) else path
     if kind == "run":
         run = RunFolder.existing(path)
         folder, step = run.path, chosen_checkpoint(run, step)
@@ -91,7 +92,7 @@ def with_encoding_of(folder: Path, experiment: Experiment) -> Experiment:
         if not tokenizer or kind == "byte" or not takes_tokenizer(data, kind):
             return experiment
         return experiment.replace({"data.tokenizer": str(folder.absolute())})
-    if not (takes_schema(data) and (folder / "schema.json").exists()):
+    if not (takes_schema(data) and exists(folder / "schema.json")):
         return experiment
     parent, stated = _as_stated(Schema.read(folder / "schema.json")), stated_schema(data)
     if stated.inputs is not None or parent.inputs is None:
@@ -144,8 +145,8 @@ def check_tokenizer(place: str, data: Dataset) -> None:
             return
         fits = SubwordTokenizer.of_folder(source).has_tokens_of(tokenizer)
     else:
-        source = source.parent if source.is_file() else working_folder(source)
-        if data.tokenizer is None or not (source / "tokenizer.json").exists():
+        source = source.parent if is_file(source) else working_folder(source)
+        if data.tokenizer is None or not exists(source / "tokenizer.json"):
             return
         fits = SubwordTokenizer.of_folder(source).has_tokens_of(as_subwords(data.tokenizer))
     if not fits:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from research.base.file_status import exists
 from research.base.risks import refuse_unless_accepted
 from research.data import Dataset, Natural, TableConfig, privacy_units
 from research.data.schema import Schema
@@ -183,7 +184,7 @@ def _correct_record(folder: RunFolder, unit: str, of_data: Sequence[str]) -> Non
     folder.write(
         GUARANTEE, recorded | {"unit": unit, **verdict, "chosen_steps": chosen_steps(folder)}
     )
-    if folder.metrics.exists():  # a finished run takes no step that would update its page
+    if exists(folder.metrics):  # a finished run takes no step that would update its page
         _update_page(folder)
 
 
@@ -213,7 +214,7 @@ def guarantee_of(
         budget = Budget(record["epsilon"], record["delta"], record["unit"])
         return as_json(budget, loaded.step, budget.epsilon, verdict)
     unit = recorded_guarantee(folder.path).get("unit", account.budget.unit)
-    schema = stored_schema(folder) if (folder.path / SCHEMA).exists() else Schema()
+    schema = stored_schema(folder) if exists(folder.path / SCHEMA) else Schema()
     estimates = schema.releases if unit != "client" or schema.protects_clients else ()
     before = tuple((Event(noise, 1.0), 1) for noise in estimates)
     account.budget = replace(account.budget, unit=unit, before=before)

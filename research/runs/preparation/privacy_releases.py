@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from research.base.file_status import exists
 from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.errors import UserError
@@ -122,7 +123,7 @@ def with_noise_for_rest(
     for the `saved` experiment is also planned again for another budget, or for more steps.
     """
     account = run_setup.training.account
-    if account is None or not (folder.path / f"{RELEASES}.json").exists():
+    if account is None or not exists(folder.path / f"{RELEASES}.json"):
         return run_setup
     noise = on_process_0(lambda: _noise_for_rest(account, saved, changed, folder))
     return _with_noise(run_setup, noise)
@@ -298,7 +299,7 @@ def _cost(steps: int, event: Event) -> int:
 def _load(folder: RunFolder) -> Branches:
     steps = [int(name) for name in names_in(folder.checkpoints) if name.isdigit()]
     steps += [int(record["step"]) for record in read(folder.metrics)]
-    if (rounds := folder.path / ROUNDS).exists():
+    if exists(rounds := folder.path / ROUNDS):
         steps.append(rounds.read_bytes().count(b"\n"))
     return Branches(folder.read(RELEASES, missing_ok=True), max(steps, default=0))
 

@@ -33,6 +33,7 @@ from research.base.configuration import (
     normalized,
     to_json,
 )
+from research.base.file_status import exists, is_file
 from research.base.paths import find_config, with_absolute_paths
 from research.base.private_folders import Trust
 from research.base.risks import EVENTS, refuse_unless_accepted
@@ -114,7 +115,7 @@ def _from_json(content: dict[str, Any], folder: Path) -> Experiment:
 def experiment_in(config: Path) -> Iterator[Experiment]:
     """Returns the experiment of a config. For the config.json of a run, it has no directory, and
     the run's own code is imported as long as the context lasts."""
-    if config.name != "config.json" or not config.is_file():
+    if config.name != "config.json" or not is_file(config):
         yield Experiment.load(config)
         return
     folder = RunFolder.existing(config.parent)
@@ -278,7 +279,7 @@ def save_experiment(
     _save_weights(experiment, folder)
     _save_data(experiment, folder)
     missing = lost_fields(experiment)
-    if missing and not (folder.source / CONFIG_FILE).exists():
+    if missing and not exists(folder.source / CONFIG_FILE):
         log(
             f"the run folder does not keep the data in `{'`, `'.join(missing)}`: to resume this "
             "run, give them again, with research.resume(folder, data=...)"
@@ -441,11 +442,11 @@ def with_lost_data(experiment: Experiment, folder: RunFolder) -> Experiment:
     Raises UserError if their config is gone, or if its path is not trusted.
     """
     record = folder.source / CONFIG_FILE
-    if not record.exists() or all(map(_is_in_memory, lost_fields(experiment).values())):
+    if not exists(record) or all(map(_is_in_memory, lost_fields(experiment).values())):
         return experiment
     check_trust(folder)
     config = Path(str(read_json(record)["path"]))
-    if not config.is_file():
+    if not is_file(config):
         raise UserError(
             f"the data of this run come from {config}, which is missing: bring it back, or write "
             f"its new path into {record} and add --trust"
@@ -455,7 +456,7 @@ def with_lost_data(experiment: Experiment, folder: RunFolder) -> Experiment:
 
 def resume_command(folder: RunFolder, experiment: Experiment) -> str:
     """Returns what continues a run: a command, or Python code if only a program has its data."""
-    if lost_fields(experiment) and not (folder.source / CONFIG_FILE).exists():
+    if lost_fields(experiment) and not exists(folder.source / CONFIG_FILE):
         return f"research.resume({folder.place!r}, data=...)"
     return f"research resume {shlex.quote(folder.place)}"
 
@@ -474,7 +475,7 @@ SCHEMA = "schema.json"
 def stored_schema(folder: RunFolder, step: int | None = None) -> Schema:
     """Returns the schema of a run at `step` (None: that with which it continues). Raises UserError
     if it has none, and its data are gone."""
-    if (folder.path / SCHEMA).exists():
+    if exists(folder.path / SCHEMA):
         schema = Schema.read(folder.path / SCHEMA)
         if isinstance(schema.inputs, TokenInputs) and (context := context_at(folder, step)):
             return replace(schema, inputs=replace(schema.inputs, context=context))

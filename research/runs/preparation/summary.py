@@ -11,6 +11,7 @@ from pathlib import Path
 import jax
 
 from research.base.configuration import is_shipped, option_name
+from research.base.file_status import exists
 from research.base.plain_text import clock
 from research.data import Dataset
 from research.data.privacy_units import UnitExamples
@@ -85,7 +86,7 @@ def print_result(folder: RunFolder, unit: str, start: int = 0) -> None:
 
 def print_next(path: Path) -> None:
     """Prints what to do with a trained model, and where the page of its run is."""
-    command = "sample" if (path / "tokenizer.json").exists() else "evaluate"
+    command = "sample" if exists(path / "tokenizer.json") else "evaluate"
     print_summary(
         next=f"research {command} {shlex.quote(RunFolder(path).place)}",
         page=f"{path / 'index.html'} (for a browser)",

@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from research.base.file_status import exists
 from research.base.plain_text import printable
 from research.base.risks import refuse_unless_accepted
 from research.data import DataConfig, Source, evaluated_examples, read_rows
@@ -162,7 +163,7 @@ def evaluate(
         with errors_as_warnings("the figures were not stored in the run folder"):
             draw_evaluation(result, folder.path, log)
         with errors_as_warnings("the page of this run was not written"):
-            if not (folder.path / SCHEMA).exists():  # an earlier version began the run
+            if not exists(folder.path / SCHEMA):  # an earlier version began the run
                 folder.write("schema", schema.to_json())
             write_run_page(folder)
     return _shown_short(result)

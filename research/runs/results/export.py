@@ -34,6 +34,7 @@ from flax import nnx
 
 from research.base.configuration import nearest, to_json
 from research.base.destinations import writing
+from research.base.file_status import exists
 from research.base.risks import accepting
 from research.base.run_config import RunConfig
 from research.base.user_code.modules import find
@@ -191,7 +192,7 @@ def export(
                 _export_adapter(model, experiment, tokenizer, destination, format)
             else:
                 _export_for_hugging_face(model, experiment, tokenizer, destination)
-            if (folder.path / SCHEMA).exists():
+            if exists(folder.path / SCHEMA):
                 on_process_0(lambda: stored_schema(folder, loaded.step).write(destination / SCHEMA))
         else:
             hides_scales = guarantee is not None and bool(model.schema.by_client)

@@ -13,6 +13,7 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import EngFormatter
 
 from research.base.configuration import nearest
+from research.base.file_status import exists
 from research.base.paths import expand_home
 from research.base.plain_text import figure_text
 from research.errors import UserError
@@ -167,7 +168,7 @@ def _parents(groups: list[RunGroup], read: Callable[[StoredRun], Any]) -> list[R
     places = []
     for run in runs:
         if (place := run["parent"]) and os.path.realpath(place) not in shown:
-            if Path(place, "metrics.jsonl").exists():
+            if exists(Path(place, "metrics.jsonl")):
                 places.append(place)
             else:
                 warn_of_failure(
@@ -183,7 +184,7 @@ def _variant(group: RunGroup) -> str:
     has_config = any(name.startswith("config.") for name in group.settings)
     if RunFolder(path).is_of_own_loop and not has_config:  # nothing else says what sets it apart
         return group.name
-    is_of_sweep = "," in path.name or (path / ".claim").exists()
+    is_of_sweep = "," in path.name or exists(path / ".claim")
     name = without_values(path.name, group) if is_of_sweep else ""
     return group.method or group.runs[0]["label"] or group.label or name
 

@@ -10,6 +10,7 @@ import jax
 import numpy as np
 
 from research.algorithms import Functions
+from research.base.file_status import exists, is_file
 from research.base.paths import is_address
 from research.data import SubwordTokenizer, Tokenizer, tokenizer_from_json
 from research.data.texts.chat import ChatConfig
@@ -94,7 +95,7 @@ def read_tokenizer(folder: RunFolder) -> Tokenizer:
     if data.get("type") != "ChatConfig" or not isinstance(tokenizer, SubwordTokenizer):
         return tokenizer
     path = data.get("template")  # versions up to 0.5 kept only this
-    if path is not None and not is_address(path) and not Path(path).is_file():
+    if path is not None and not is_address(path) and not is_file(Path(path)):
         raise UserError(
             f"the run was trained with the chat template {path}, which is missing: restore it"
         )
@@ -103,7 +104,7 @@ def read_tokenizer(folder: RunFolder) -> Tokenizer:
 
 def has_tokenizer(folder: RunFolder) -> bool:
     """Returns whether a run has stored a tokenizer."""
-    return any((folder.path / name).exists() for name in ("tokenizer.json", "vocabulary.json"))
+    return any(exists(folder.path / name) for name in ("tokenizer.json", "vocabulary.json"))
 
 
 def _stored_tokenizer(folder: RunFolder) -> Tokenizer:

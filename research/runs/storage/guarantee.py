@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from research.base.file_status import exists
 from research.base.formats import has_unchecked_groups
 from research.data.privacy_units import MEMBERS, OTHER_SPLIT
 from research.data.schema import Schema
@@ -138,7 +139,7 @@ def judge_student(folder: RunFolder, continued: Any = None) -> dict[str, Any]:
     unit, delta = record.get("unit", "example"), record.get("delta", 1e-5)
     found, labels = [*data.get("couplings", ())], data["examples"]["train"]
     found += [TRUE_LABELS] * (noisy != starts)
-    found += [PUBLIC_SEED] * (folder.format == 1 or (folder.path / "draws.npz").exists())
+    found += [PUBLIC_SEED] * (folder.format == 1 or exists(folder.path / "draws.npz"))
     for each in noisy:
         try:
             teacher = RunFolder.existing(Path(each["teacher"]))
@@ -148,13 +149,13 @@ def judge_student(folder: RunFolder, continued: Any = None) -> dict[str, Any]:
             continue
         settings, seen = teacher.read("config"), teacher.read("data")
         found += violations_of_teacher(settings, seen, data["name"], labels)
-        if (schema := teacher.path / "schema.json").exists():
+        if exists(schema := teacher.path / "schema.json"):
             found += [c.reason for c in Schema.read(schema).couplings_of_estimates("vote")]
         found += violations_of(origins_of(folder), private_data_of([teacher]))  # it may be new
         unit, delta = unit_of_votes(settings["data"], seen["examples"]["train"])
         step = complete_steps(teacher.checkpoints)[-1:]
         votes[f"{teacher.known_identity()} {step} {each['noise']:g}"] = [each["noise"], labels]
-    if noisy and record and folder.metrics.exists() and not (folder.path / SECRET).exists():
+    if noisy and record and exists(folder.metrics) and not exists(folder.path / SECRET):
         votes[f"new key {len(votes)}"] = [noisy[-1]["noise"], labels]
     epsilon = pld_epsilon([e for vote in votes.values() for e in events_of_labels(*vote)], delta)
     budget, end = Budget(epsilon, delta, unit), continued["run"]["steps"] if continued else 0

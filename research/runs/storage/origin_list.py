@@ -11,6 +11,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.errors import UserError
 from research.privacy.origins import (
@@ -31,7 +32,7 @@ ORIGINS = "origins"
 def has_records(folder: RunFolder) -> bool:
     """Returns whether this package has written a folder. Other programs write config.json too."""
     names = ("environment", "parent", ORIGINS)
-    return is_private(folder.path) or any((folder.path / f"{n}.json").exists() for n in names)
+    return is_private(folder.path) or any(exists(folder.path / f"{n}.json") for n in names)
 
 
 def origins_of(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Origin]:
@@ -40,7 +41,7 @@ def origins_of(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Origin
     `visited` are the folders whose lists wait for this one. Folders may be reused, in a circle.
     """
     path = folder.path / f"{ORIGINS}.json"
-    if not path.exists():
+    if not exists(path):
         from research.runs.migrations.origins import UNKNOWN_WEIGHTS, origins_of_stored
 
         if folder.path in visited:

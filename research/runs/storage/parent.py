@@ -4,6 +4,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Any, Literal
 
+from research.base.file_status import exists
 from research.errors import UserError
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.json_files import RESTORE, read_json
@@ -14,7 +15,7 @@ PUBLIC_ANCESTOR = {"is_public": True}
 
 def is_of_run(folder: RunFolder) -> bool:
     """Returns whether config.json is that of a run. An export has that of another program."""
-    return all((folder.path / f"{name}.json").exists() for name in ("config", "data"))
+    return all(exists(folder.path / f"{name}.json") for name in ("config", "data"))
 
 
 def is_declared_public(folder: RunFolder) -> bool:

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from research.base.file_status import exists
 from research.data.dataset import OF_SITES
 from research.errors import UserError
 from research.privacy.accounting import MAYBE_STOPPED_EARLY
@@ -19,14 +20,14 @@ START = "start.safetensors"
 
 def is_private(path: Path) -> bool:
     """Returns whether a run or an export has a private model."""
-    return (path / f"{GUARANTEE}.json").exists() or (path / "releases.json").exists()
+    return exists(path / f"{GUARANTEE}.json") or exists(path / "releases.json")
 
 
 def has_noise(folder: RunFolder) -> bool:
     """Returns whether a run or an export is private, or a student of PATE without a record yet."""
     if is_private(folder.path):
         return True
-    is_run = (folder.path / "data.json").exists()
+    is_run = exists(folder.path / "data.json")
     return is_run and any("noise" in distillation for distillation in distillations_of(folder))
 
 
@@ -87,7 +88,7 @@ def chosen_steps(folder: RunFolder) -> dict[str, str]:
 def recorded_guarantee(path: Path) -> dict[str, Any]:
     """Returns the content of `guarantee.json`, or {} without one. Raises UserError if it is
     damaged."""
-    if not (file := path / f"{GUARANTEE}.json").exists():
+    if not exists(file := path / f"{GUARANTEE}.json"):
         return {}
     content = RunFolder(path).read_as_stored(GUARANTEE)
     if not isinstance(content["violations"], list):

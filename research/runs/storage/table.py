@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from research.base import formats
+from research.base.file_status import exists, is_dir
 from research.base.paths import expand_home, is_address
 from research.errors import UserError
 from research.hosts.group.log import warn_of_failure
@@ -124,7 +125,7 @@ class StoredRun(LoggedRun):
         """`name` is that of the folder by default. `label` is the user's name for its group."""
         place = expand_home(os.fspath(path))
         outcome = {} if is_address(place) else read_json(Path(place, OUTCOME))
-        self.has_begun = "config" not in outcome or Path(place, "config.json").exists()
+        self.has_begun = "config" not in outcome or exists(Path(place, "config.json"))
         if self.has_begun:
             folder = RunFolder.existing(place)
             config = folder.read("config")
@@ -157,7 +158,7 @@ class StoredRun(LoggedRun):
     def columns(self) -> dict[str, np.ndarray]:
         """Every record of each metric, the totals of data and of bytes, and the ε of PATE."""
         columns = with_totals(read_columns(self.folder.metrics), self._totals)
-        if "distillation.noise" in self.settings or (self.path / "guarantee.json").exists():
+        if "distillation.noise" in self.settings or exists(self.path / "guarantee.json"):
             from research.runs.storage.guarantee import spent_on_votes  # imports JAX
 
             for name, value in spent_on_votes(self.folder).items():
@@ -254,7 +255,7 @@ def _places(runs: Runs) -> Iterator[tuple[str, str, str | None, bool]]:
             root = Path(text := expand_home(os.fspath(place)))
             if is_address(text) or is_run(root):
                 paths = [(text, root.resolve().name, True)]
-            elif not root.is_dir():
+            elif not is_dir(root):
                 raise UserError(f"{root} does not exist as a folder: give one with a run, or runs")
             else:
                 paths = [(str(p), str(p.relative_to(root)), False) for p in run_folders(root)]

@@ -26,6 +26,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from research.base.configuration import IMPORT, Json
+from research.base.file_status import exists, is_dir
 from research.base.private_folders import Trust, check_private
 from research.base.user_code.source import read_source
 from research.errors import UserError
@@ -158,7 +159,7 @@ def _create_key() -> None:
     """Creates the user's key if it is missing. A container may have no writable home."""
     with contextlib.suppress(OSError, RuntimeError):
         path = Path.home() / KEY
-        if path.exists():
+        if exists(path):
             return
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile(dir=path.parent, buffering=0) as new:  # mode 0600
@@ -181,11 +182,11 @@ def protect_code(folder: RunFolder) -> None:
 def _files_to_trust(folder: RunFolder) -> list[Path]:
     """Returns the files and folders that decide which code the commands for a run execute."""
     paths = [folder.path, folder.path / "config.json"]
-    paths += filter(Path.exists, [folder.path / "history.json", folder.path / APPROVED])
-    pending = [folder.source] if folder.source.exists() else []
+    paths += filter(exists, [folder.path / "history.json", folder.path / APPROVED])
+    pending = [folder.source] if exists(folder.source) else []
     while pending:
         paths.append(path := pending.pop())
-        if path.is_dir() and (path == folder.source or not path.is_symlink()):
+        if is_dir(path) and (path == folder.source or not path.is_symlink()):
             # Code can be read from a folder that cannot be listed, so that raises PermissionError.
             pending += [path / name for name in repeated(functools.partial(os.listdir, path))]
     return paths

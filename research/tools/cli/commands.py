@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from research.base.configuration import NonNegativeFloat, PositiveInt, PositiveShare, Range, Seed
 from research.base.destinations import writing
+from research.base.file_status import exists, is_file
 from research.base.formats import Json
 from research.base.paths import expand_home, is_address, shipped_configs
 from research.base.risks import NAMES
@@ -267,7 +268,7 @@ def inspect(command: str, parser: Parser, rest: list[str]) -> int:
 
     with contextlib.ExitStack() as stack:
         profile = None
-        if is_address(target) or (target / "config.json").exists():
+        if is_address(target) or exists(target / "config.json"):
             folder = RunFolder.existing(target)
             if folder.is_of_own_loop and not (fields or devices or options.topology):
                 return _print_inspection(None, profile_of(folder), options.json)
@@ -534,7 +535,7 @@ def _write_file(destination: Path, parts: Any, kept: list[str]) -> int:
     """Writes all predictions or none, so that a mistake in a late row leaves no half file."""
     from research.runs.results.predictions import write_csv
 
-    is_device = destination.exists() and not destination.is_file()
+    is_device = exists(destination) and not is_file(destination)
     partial = destination if is_device else Path(f"{destination}.{os.getpid()}.part")
     try:
         partial.parent.mkdir(parents=True, exist_ok=True)

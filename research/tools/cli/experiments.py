@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from research.base.configuration import PositiveInt, Seed
+from research.base.file_status import is_dir, is_file
 from research.base.formats import Json
 from research.base.paths import PACKAGE, expand_home, find_config, own_or_shipped
 from research.base.user_code.modules import load_file
@@ -147,7 +148,7 @@ def _variant(text: str) -> tuple[str, list[str]]:
 
 def _opens_run(file: Path) -> bool:
     """Returns whether a file is a script. Unlike a config, it would train if it were imported."""
-    return file.is_file() and bool(re.search(rb"^[^#\n]*\bopen_run\(", file.read_bytes(), re.M))
+    return is_file(file) and bool(re.search(rb"^[^#\n]*\bopen_run\(", file.read_bytes(), re.M))
 
 
 def _script_options(words: list[str]) -> tuple[list[str], list[list[str]]]:
@@ -260,7 +261,7 @@ def compare(command: str, parser: Parser, rest: list[str]) -> int:
 def reproduce(command: str, parser: Parser, rest: list[str]) -> int:
     """Repeats a paper's experiment, or lists all of them. A benchmark reads its own options."""
     for folder in (Path(), PACKAGE) if rest else ():
-        if (benchmark := folder / "experiments" / rest[0] / "benchmark.py").is_file():
+        if is_file(benchmark := folder / "experiments" / rest[0] / "benchmark.py"):
             return int(load_file(benchmark).main(parser, rest[1:]))
     parser.add_help_option()
     parser.add_argument("name", nargs="?", metavar="NAME", help="name of the experiment")
@@ -297,7 +298,7 @@ def reproduce(command: str, parser: Parser, rest: list[str]) -> int:
     )
     add_cpu_devices(parser)
     options = parser.parse_args(rest)
-    if options.experiments is not None and not options.experiments.is_dir():
+    if options.experiments is not None and not is_dir(options.experiments):
         raise UserError(f"--experiments {options.experiments} is no folder: give an existing one")
     _check_confirm_options(options)
     processes.initialize(options.cpu_devices)

@@ -17,6 +17,7 @@ import traceback
 from pathlib import Path
 
 from research.base.configuration import nearest
+from research.base.file_status import exists
 from research.base.optional_packages import explain_light_installation
 from research.base.outages import status_of
 from research.base.plain_text import printable
@@ -300,7 +301,7 @@ def _explain_permission(path: str) -> str:
     closed = [p for p in target.parents if not os.access(p, os.X_OK, effective_ids=effective)]
     if closed:
         needed, place = "enter", closed[-1]
-    elif not target.exists():
+    elif not exists(target):
         needed, place = "write to", target.parent
     elif os.access(target, os.R_OK, effective_ids=effective):
         needed, place = "write to", target

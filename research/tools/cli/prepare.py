@@ -13,6 +13,7 @@ from typing import Any
 
 from research.base.configuration import PositiveInt
 from research.base.destinations import writing
+from research.base.file_status import is_dir
 from research.base.paths import expand_home, find_config
 from research.errors import UserError
 from research.tools.cli.commands import read_target
@@ -193,7 +194,7 @@ def _show(target: Path, fields: list[str]) -> Any:
     from research.runs.preparation.saved_experiment import own_source, saved_experiment
 
     name = f"research data {target}"
-    if target.is_dir():
+    if is_dir(target):
         folder = RunFolder.existing(target)
         with own_source(folder):
             dataset = load_data(override(saved_experiment(folder), fields, name).data)
@@ -202,7 +203,7 @@ def _show(target: Path, fields: list[str]) -> Any:
     for fact, text in long_form(dataset):
         print_summary(**{fact: text})
     schema: Any = dataset.schema
-    if schema.by_client and not target.is_dir():  # each client infers its own scales again
+    if schema.by_client and not is_dir(target):  # each client infers its own scales again
         return replace(schema, inputs=_without_scales(schema.any_inputs), by_client=None)
     return schema
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from research.base.configuration import NonNegativeInt
+from research.base.file_status import exists
 from research.base.paths import find_config, is_address
 from research.errors import HoldsRun, UserError
 from research.hosts.group import processes
@@ -239,7 +240,7 @@ def _restore_devices(folder: Path | None, cpu_devices: int | None) -> None:
 
 def _holds_run(folder: Path) -> bool:
     if not is_address(folder):
-        return (folder / "config.json").exists()
+        return exists(folder / "config.json")
     from research.run_folder.storage.remote_runs import has_begun
 
     return has_begun(folder)

@@ -15,6 +15,7 @@ from humanize import naturalsize
 from matplotlib.ticker import EngFormatter, NullFormatter
 
 from research.base.destinations import check_destination
+from research.base.file_status import exists
 from research.base.plain_text import figure_text, markdown_table
 from research.run_folder.storage.folder import write_atomically
 from research.run_folder.storage.json_files import read_json
@@ -57,7 +58,7 @@ def read_results(folder: Path) -> dict[str, RunResult]:
 
 def check_page(folder: Path) -> None:
     """Raises UserError if the page would replace files that are no page of a comparison."""
-    if not (folder / RESULTS).exists():
+    if not exists(folder / RESULTS):
         names = PAGE, "bytes.svg", "figure.svg", "curves.svg", "scaling.svg"
         check_destination(folder, "`research compare`", names)
 

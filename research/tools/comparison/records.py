@@ -15,6 +15,7 @@ from typing import Any
 
 from research.algorithms import Algorithm
 from research.base.configuration import default_of, nearest, with_value
+from research.base.file_status import is_file
 from research.base.user_code.modules import load_file
 from research.base.user_code.source import source_of
 from research.cost.goodput import Assumptions
@@ -285,7 +286,7 @@ def run_name(method: Method, size: Size, value: float, seed: int, experiment: Ex
 
 def load_comparison(path: Path) -> Comparison:
     """Returns the `comparison` that a Python file defines, checked."""
-    if not path.is_file():
+    if not is_file(path):
         raise UserError(
             f"there is no file {path}: give a comparison, such as those in configs/bench"
         )
@@ -298,7 +299,7 @@ def load_comparison(path: Path) -> Comparison:
 
 def load_method(path: Path) -> Method:
     """Returns the `method` that a Python file defines. Raises UserError if there is none."""
-    if not path.is_file():
+    if not is_file(path):
         raise UserError(f"--add {path} is no file: give one that defines `method = Method(...)`")
     method = getattr(load_file(path), "method", None)
     if not isinstance(method, Method):

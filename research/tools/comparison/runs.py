@@ -19,6 +19,7 @@ import jax
 from flax import nnx
 
 from research.base import formats
+from research.base.file_status import exists
 from research.data import load_data, shapes_of_run
 from research.errors import UserError
 from research.experiment import Experiment
@@ -211,7 +212,7 @@ def train_missing(
         return [Job(name, run.experiment) for name, run in runs.items()]
 
     def is_done(path: Path) -> bool:
-        return path.name in known or (path / RESULT).exists()
+        return path.name in known or exists(path / RESULT)
 
     for job, lock in claim_missing(directory, jobs, is_done, say):
         with lock:

@@ -12,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from research.base.file_status import exists
 from research.base.paths import is_address
 from research.base.threads import within
 from research.errors import UserError
@@ -191,7 +192,7 @@ def check_laws(group: Group, devices: int | None, seconds: float, save: Callable
     """Runs the report's pending laws. After a crash or a hang, new processes run the others."""
     laws, runs, parent = group.report.laws, group.report.results["folder"], None
     if group.is_leader and runs["shared"] and not is_address(runs["path"]):
-        parent = next(filter(Path.exists, Path(runs["path"], "new").parents))
+        parent = next(filter(exists, Path(runs["path"], "new").parents))
     while pending := [name for name in laws if laws[name]["result"] == "not run"]:
         with TemporaryDirectory(".doctor", dir=parent) as own, contextlib.closing(Probe()) as probe:
             folder = group.gather(own if parent or group.expected == 1 else None)[group.leader]

@@ -24,6 +24,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
+from research.base.file_status import exists
 from research.base.object_store import Store
 from research.base.paths import is_address
 from research.base.threads import within
@@ -223,7 +224,7 @@ def _check(group: Group, folder: Path, cleanup: contextlib.ExitStack) -> None:
     def create() -> None:
         if group.is_leader:
             for parent in reversed(trial.parents):
-                if not parent.exists():
+                if not exists(parent):
                     parent.mkdir(exist_ok=True)
                     cleanup.callback(parent.rmdir)
             trial.mkdir(parents=True)

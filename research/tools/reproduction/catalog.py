@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from research.base.configuration import nearest
+from research.base.file_status import exists
 from research.base.plain_text import markdown_table
 from research.errors import UserError
 from research.tools.reproduction.confirmation import (
@@ -62,7 +63,7 @@ FULL = Form(
 
 def full_form(folder: Path) -> Form:
     """Returns the files of the paper's own setting. Raises UserError if the folder lacks it."""
-    if (folder / FULL.code).exists():
+    if exists(folder / FULL.code):
         return FULL
     if is_same_setting(folder / "paper.json"):
         return DEFAULT
@@ -123,7 +124,7 @@ def prepare_output(folder: Path, runs_folder: Path) -> Path:
     if output_folder(folder, runs_folder) == folder:
         return folder
     runs_folder.mkdir(parents=True, exist_ok=True)
-    if not (runs_folder / "README.md").exists():
+    if not exists(runs_folder / "README.md"):
         shutil.copyfile(folder / "README.md", runs_folder / "README.md")
     return runs_folder
 
@@ -147,7 +148,7 @@ def read_findings(folder: Path) -> list[Finding]:
     """Returns the findings of an experiment's stored results, in both settings."""
     findings = []
     for form in (DEFAULT, FULL):
-        if (results := folder / form.results).exists():
+        if exists(results := folder / form.results):
             paper = load_paper(folder / "paper.json", form is FULL)
             findings += judge(with_numbers(read_rows(results), paper.numbers), paper)
     return findings
@@ -183,7 +184,7 @@ def summary(experiments: Path) -> str:
         found += [finding for finding in findings if finding.kind != PROGRAM]
         not_run = sum(finding.verdict == "not run" for finding in findings)
         waiting = [f"{not_run} of its results"] * bool(not_run)
-        if (folder / FULL.code).exists() and not (folder / FULL.results).exists():
+        if exists(folder / FULL.code) and not exists(folder / FULL.results):
             waiting.append("`--full`")
         counts = [_count_verdicts(findings, kind) for kind in VERDICTS]
         rows, results = _read_checks(folder)

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from research.base.file_status import exists
 from research.errors import RunError, UserError
 from research.experiment import Experiment
 from research.hosts.group import processes
@@ -102,7 +103,7 @@ class StoredResults(NamedTuple):
     @property
     def forms(self) -> list[Form]:
         """The forms that have results."""
-        return [form for form in (DEFAULT, FULL) if (self.output / form.results).exists()]
+        return [form for form in (DEFAULT, FULL) if exists(self.output / form.results)]
 
     @property
     def size(self) -> int:

@@ -19,6 +19,7 @@ import numpy as np
 
 from research.base import formats
 from research.base.durable_files import write_atomically
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.data import load_data
 from research.errors import BudgetReached, Diverged, UserError
@@ -263,7 +264,7 @@ def read_trainings(path: Path) -> list[Training]:
 
     Raises UserError if it is damaged.
     """
-    if not path.exists():
+    if not exists(path):
         return []
     fix = "remove it, or restore a copy"
     try:

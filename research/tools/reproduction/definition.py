@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from research.base.configuration import nearest
+from research.base.file_status import exists
 from research.base.user_code.modules import load_file
 from research.errors import UserError
 from research.experiment import Experiment
@@ -71,7 +72,7 @@ class Run(NamedTuple):
             return math.nan
         folder = RunFolder(self.folder)
         steps = folder.read("config")["run"]["steps"]
-        evaluation = (self.folder / "evaluation.json").exists() and folder.read("evaluation")
+        evaluation = exists(self.folder / "evaluation.json") and folder.read("evaluation")
         if not evaluation or evaluation["step"] != steps:
             evaluation = evaluate(self.folder)
         return float(evaluation[metric])

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple, get_args
 
 from research.base.configuration import check_names
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.errors import UserError
 from research.run_folder.storage.disk_errors import matching
@@ -125,7 +126,7 @@ def is_same_setting(path: Path) -> bool:
 
 
 def _paper(path: Path) -> Json:
-    if not path.exists():
+    if not exists(path):
         raise UserError(f"{path} does not exist: create it with the paper's numbers")
     content = dict(read_json(path, fix="correct it"))
     optional = ("claims", "same_setting", "our_setup", "full_numbers", "full_claims", "full_setup")

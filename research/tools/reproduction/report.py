@@ -9,6 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from research.base.durable_files import write_atomically
+from research.base.file_status import exists
 from research.base.plain_text import markdown_table
 from research.runs.plots.console import report_console
 from research.tools.reproduction.confirmation import CheckedResult, about_versions
@@ -195,7 +196,7 @@ def write_table(
     record: Sequence[CheckedResult] = (),
 ) -> bool:
     """Replaces the text between two comments of a README. Returns False if it lacks them."""
-    text = readme.read_text(encoding="utf-8") if readme.exists() else ""
+    text = readme.read_text(encoding="utf-8") if exists(readme) else ""
     before, begin, rest = text.partition(markers[0])
     _, end, after = rest.partition(markers[1])
     if begin and end:

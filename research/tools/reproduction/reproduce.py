@@ -23,6 +23,7 @@ from pathlib import Path
 
 import jax
 
+from research.base.file_status import exists
 from research.base.optional_packages import install_command
 from research.base.paths import source_files
 from research.data import load_data
@@ -164,8 +165,8 @@ def reproduce(
         if training := _training(reproduction, variants, finished, seeds, rows):
             trainings.append(training)
         measured = {row.name for row in rows if row.was_run}
-        keeps_figure = len(variants) < len(every) and (output / form.figure).exists()
-        if patterns and (output / form.results).exists():
+        keeps_figure = len(variants) < len(every) and exists(output / form.figure)
+        if patterns and exists(output / form.results):
             stored = {row.name: row for row in read_rows(output / form.results)}
             rows = [row if row.was_run else stored.get(row.name, row) for row in rows]
             rows = with_numbers(rows, paper.numbers)
@@ -302,7 +303,7 @@ def _package_digest() -> str:
 
 def _check_one_code(paths: Sequence[Path], code: str | None = None) -> None:
     """Raises UserError unless all runs that have begun have this `code` (None: the same one)."""
-    for path in (path for path in paths if (path / "config.json").exists()):
+    for path in (path for path in paths if exists(path / "config.json")):
         stored = (read_file(path / CODE) or b"unknown").decode(errors="replace")
         if stored != (code := code or stored):
             raise UserError(
@@ -351,7 +352,7 @@ def _curve_of(run: Run, experiment: Experiment, steps: int, code: str) -> Curve 
     nothing, and then this warns and returns None.
     """
     path = run.folder / f"first_{steps}_steps.json"
-    if path.exists():
+    if exists(path):
         return dict(read_json(path, fix="remove it"))
     if read_file(run.folder / CODE) != code.encode():
         warn_of_failure(
@@ -372,7 +373,7 @@ def _curve_of(run: Run, experiment: Experiment, steps: int, code: str) -> Curve 
 def _forget_checks(path: Path, measured: Collection[str]) -> list[CheckedResult]:
     """Removes the results that were `measured` anew from a record, and returns the remainder."""
     record = [entry for entry in read_record(path) if entry.name not in measured]
-    if path.exists():
+    if exists(path):
         write_record(path, record)
     return record
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from research.base.file_status import exists
 from research.base.plain_text import printable
 from research.base.private_folders import write_private
 from research.data.dataset import SPLITS
@@ -145,7 +146,7 @@ class Gate:
         if folder.members and folder.version != known["members"]:
             known["members"] = folder.version
             yield SiteMessage("members", {}, to_array(folder.members.encode()))
-        if "schema" not in known and (folder.path / AGREED_SCHEMA).exists():
+        if "schema" not in known and exists(folder.path / AGREED_SCHEMA):
             known["schema"] = True
             yield SiteMessage("schema", {}, to_array((folder.path / AGREED_SCHEMA).read_bytes()))
 

@@ -20,6 +20,7 @@ import jax
 from research.aggregation.secure import MIN_CLIENTS
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.algorithms.federated.engine.functions import FederatedTraining
+from research.base.file_status import exists
 from research.base.private_folders import write_private
 from research.base.risks import accepting
 from research.data.dataset import SPLITS
@@ -119,7 +120,7 @@ def serve(
                         if not _serve(each.reread(), listen, round_seconds, absent_seconds):
                             return
                 except Exception as error:
-                    if isinstance(error, CannotListen) or (each.path / RECEIPT).exists():
+                    if isinstance(error, CannotListen) or exists(each.path / RECEIPT):
                         raise
                     failure = error
                     if not refusal_of(each):
@@ -134,7 +135,7 @@ def serve(
 
 def cancel(folder: FederationFolder, reason: str) -> None:
     """Ends the server's experiment in `folder` for good. Raises UserError if it has finished."""
-    if (folder.path / RECEIPT).exists():
+    if exists(folder.path / RECEIPT):
         raise UserError(f"the experiment {folder.name} has finished: name one that has no model")
     _write_end(folder, CANCELLED, reason)
 
@@ -146,7 +147,7 @@ def _write_end(folder: FederationFolder, file: str, reason: str) -> None:
 def open_experiments(folder: FederationFolder) -> list[FederationFolder]:
     """Returns the server's experiments that have not ended, in their order."""
     experiments = folder.reread().experiments().values()
-    return [e for e in experiments if not (e.path / RECEIPT).exists() and not refusal_of(e)]
+    return [e for e in experiments if not exists(e.path / RECEIPT) and not refusal_of(e)]
 
 
 def _wait_for_experiment(folder: FederationFolder, listen: str | None) -> None:
@@ -167,19 +168,19 @@ def _serve(
     folder: FederationFolder, listen: str | None, round_seconds: float, absent_seconds: float
 ) -> bool:
     """Runs one experiment. Returns whether it is finished, and raises NotAccepted."""
-    if not (folder.path / RECEIPT).exists() and (refusal := refusal_of(folder)):
+    if not exists(folder.path / RECEIPT) and (refusal := refusal_of(folder)):
         raise refusal
     run, experiment = RunFolder(folder.path / "run"), folder.experiment()
     accept = (*experiment.run.accept, *folder.accept)
     settings = replace(experiment.run, directory=str(run.path), accept=accept)
     experiment = replace(experiment, run=settings)
-    is_new = not (run.path / "config.json").exists()
-    is_finished = (folder.evaluates or not is_new) and (folder.path / RECEIPT).exists()
+    is_new = not exists(run.path / "config.json")
+    is_finished = (folder.evaluates or not is_new) and exists(folder.path / RECEIPT)
     if is_new and not folder.evaluates:  # `train` would refuse only after all sites have joined
         with accepting(accept):
             check_guarantee(known_violations(experiment), experiment)
     record_connected(run, folder.sites, [])
-    has_begun = not is_new or (folder.path / AGREED_SCHEMA).exists()
+    has_begun = not is_new or exists(folder.path / AGREED_SCHEMA)
     sites = Sites(
         folder.sites,
         log,
@@ -209,7 +210,7 @@ def _serve(
                     f"this run is finished: `research federate verify "
                     f"{shlex.quote(str(folder.path))}` checks it"
                 )
-                if not (folder.path / MODEL).exists():
+                if not exists(folder.path / MODEL):
                     _write_model(folder, LoadedRun(run).state)
                 deliver(folder, sites, round_seconds, round_seconds)
             elif folder.evaluates:
@@ -243,7 +244,7 @@ def _train(
     """Runs the rounds of the agreed `experiment`. Returns whether the last one is over, and then
     writes the model and the receipt."""
     run = RunFolder(folder.path / "run")
-    is_new, examples = not (run.path / "config.json").exists(), sites.examples()
+    is_new, examples = not exists(run.path / "config.json"), sites.examples()
     trainings: list[DeployedTraining] = []
 
     def prepare(saved: Experiment, secret: Any = None) -> RunSetup:
@@ -364,7 +365,7 @@ def _evaluate(
         log(line)
     if evaluated:
         run.write("evaluation", result)
-        if (run.path / "config.json").exists():
+        if exists(run.path / "config.json"):
             write_run_page(run)
 
 
@@ -398,7 +399,7 @@ def _known_fingerprints(run: RunFolder) -> dict[int, str]:
     path = run.path / FINGERPRINTS
     fix = f"{RESTORE}, or write {{}} into it to accept the data that the sites have now"
     fingerprints = read_json(path, fix=fix)
-    is_lost = not path.exists() and run.format >= FORMAT_WITH_FINGERPRINTS
+    is_lost = not exists(path) and run.format >= FORMAT_WITH_FINGERPRINTS
     if is_lost or not all(site.isdecimal() for site in fingerprints):
         raise UserError(f"{path} is {'missing' if is_lost else 'damaged'}: {fix}")
     return {int(site): fingerprint for site, fingerprint in fingerprints.items()}

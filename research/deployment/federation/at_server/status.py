@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from flax.traverse_util import flatten_dict
 
+from research.base.file_status import exists
 from research.base.plain_text import printable
 from research.deployment.federation.at_server.admit_or_refuse import refusal_of
 from research.deployment.federation.at_server.rounds import read_rounds
@@ -24,7 +25,7 @@ def record_connected(run: RunFolder, sites: Sequence[str], connected: Sequence[s
     with errors_as_warnings("the connected sites were not recorded"):
         run.path.mkdir(exist_ok=True)
         run.write("sites", {name: name in connected for name in sites})
-        if (run.path / "index.html").exists():
+        if exists(run.path / "index.html"):
             write_run_page(run)
 
 
@@ -38,7 +39,7 @@ def certificates_of(folder: FederationFolder) -> dict[str, str]:
 def print_status(folder: FederationFolder) -> None:
     """Prints which sites are connected, and whose updates counted in the last rounds."""
     for each in [folder] if folder.submission else folder.experiments().values():
-        if not (each.path / RECEIPT).exists() and (refusal := refusal_of(each)):
+        if not exists(each.path / RECEIPT) and (refusal := refusal_of(each)):
             print_summary(ended=str(refusal))
     if folder.submission is None and len(experiments := folder.experiments()) > 1:
         states = {name: _state_of(each) for name, each in experiments.items()}
@@ -50,7 +51,7 @@ def print_status(folder: FederationFolder) -> None:
     declined = read_declined(folder.path)
     connected = read_json(run / "sites.json") if is_running else {}
     rounds = read_rounds(run)
-    state = "has finished" if (folder.path / RECEIPT).exists() else "does not run"
+    state = "has finished" if exists(folder.path / RECEIPT) else "does not run"
     if len(folder.experiments()) > 1:  # a server may stay after an experiment
         state = "does not run: `research federate server` starts it"
     print_summary(server=f"{'runs' if is_running else state}; {len(rounds)} rounds are done")
@@ -79,7 +80,7 @@ def print_status(folder: FederationFolder) -> None:
 
 
 def _state_of(folder: FederationFolder) -> str:
-    if (folder.path / RECEIPT).exists():
+    if exists(folder.path / RECEIPT):
         return "has finished"
     return refusal.state if (refusal := refusal_of(folder)) else "is open"
 

@@ -33,6 +33,7 @@ from research.algorithms.federated.engine.functions import (
 from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.engine.round import ClientResults, FederatedState, UpdateSums
 from research.algorithms.functions import State
+from research.base.file_status import exists
 from research.data import Source
 from research.data.federated.cohorts import EMPTY
 from research.deployment.federation.at_server.rounds import Journal, Rounds
@@ -265,7 +266,7 @@ class DeployedTraining(FederatedTraining):
         """Runs a round."""
         step, clients, rounds = int(batch["step"]), batch["client"], self._rounds
         assert rounds is not None, "feed comes first"
-        if step == 0 and (self._folder.parent / START).exists():
+        if step == 0 and exists(self._folder.parent / START):
             first = started(self.functions, self._folder.parent)
             state = first._replace(stages=state.stages)  # the ledger has begun
         if not self._repeats_rounds:

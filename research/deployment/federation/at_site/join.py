@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
+from research.base.file_status import exists
 from research.base.risks import accepting
 from research.base.user_code.modules import find
 from research.data.federated.one_site import Texts, read_site
@@ -111,12 +112,12 @@ def join(
             f"this run is over, and {folder.path / MODEL} is its model: `research federate verify "
             f"{folder.path}` checks the receipt"
         )
-        if not (folder.path / SCHEMA).exists() and data.exists():  # an earlier version took part
+        if not exists(folder.path / SCHEMA) and exists(data):  # an earlier version took part
             Policy.read(folder.path, policy).check_code(folder)
             with errors_as_warnings(f"{SCHEMA} was not rebuilt"), own_source(folder.run):
                 write_schema(folder, read_site(folder.experiment().data, data))
                 log(f"rebuilt {folder.path / SCHEMA} from {data}")
-        if not has_scores(folder) and data.exists():
+        if not has_scores(folder) and exists(data):
             Policy.read(folder.path, policy).check_code(folder)
             with errors_as_warnings("the model was not scored"), own_source(folder.run):
                 score_site(folder, read_site(folder.experiment().data, data))
@@ -164,7 +165,7 @@ def stay(
 
     Ends when the server has not answered for `give_up_seconds`.
     """
-    if not data.exists():
+    if not exists(data):
         raise UserError(f"--data {data} does not exist: give the file or folder with your examples")
     waiting = Waiting(folder, policy)
     while True:
@@ -612,4 +613,4 @@ class Site:
 
 
 def _has_model(folder: FederationFolder) -> bool:
-    return (folder.path / RECEIPT).exists() and (folder.path / MODEL).exists()
+    return exists(folder.path / RECEIPT) and exists(folder.path / MODEL)

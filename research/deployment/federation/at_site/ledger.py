@@ -18,6 +18,7 @@ from typing import Any
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.base import formats
+from research.base.file_status import exists
 from research.base.private_folders import write_private
 from research.data.federated.one_site import Texts
 from research.data.schema import Schema
@@ -97,7 +98,7 @@ class SiteLedger:
         self.violations: list[str] = []
         """Reasons why ε does not hold for the site's data."""
         try:
-            if self._path.exists():
+            if exists(self._path):
                 content = formats.LEDGER.read(json.loads(self._path.read_text()), self._path)
                 self.steps, self.violations = int(content["steps"]), list(content["violations"])
                 if content["event"] != list(self._event):
@@ -169,7 +170,7 @@ class TotalLedger:
         self._shared = shared = shared or read_json(home / SHARED).get("file")
         if shared is not None:
             self._files.append(home / Path(shared).expanduser())
-            if not self._files[1].exists():
+            if not exists(self._files[1]):
                 raise UserError(
                     f"the policy's ledger {self._files[1]} does not exist: restore it, or write "
                     "{} into it if no federation has used it"
@@ -271,7 +272,7 @@ def _has_used_data(path: Path) -> bool:
 
 def _entry_of_release(path: Path) -> dict[str, Any]:
     """Returns the entry of a first experiment that has none, from its own records."""
-    schema = Schema.read(path / "schema.json") if (path / "schema.json").exists() else Schema()
+    schema = Schema.read(path / "schema.json") if exists(path / "schema.json") else Schema()
     releases, unit = [[noise, 1.0, 0, 1] for noise in schema.releases], ""
     ledger = read_json(path / LEDGER)
     config, receipt = read_json(path / "config.json"), read_json(path / "receipt.json")

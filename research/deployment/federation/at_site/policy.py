@@ -24,6 +24,7 @@ from typing import Any
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.base.configuration import IMPORT, Json, nearest
+from research.base.file_status import exists
 from research.base.paths import is_address
 from research.base.private_folders import write_private
 from research.base.user_code.source import read_source
@@ -210,7 +211,7 @@ class Policy:
     def read(cls, folder: Path, path: Path | None = None) -> "Policy":
         """Returns the policy at `path` (None: that in the site's `folder`, if it has one)."""
         folder = home_of(folder)
-        if path is None and not (folder / POLICY).exists():
+        if path is None and not exists(folder / POLICY):
             return cls()
         path = path or folder / POLICY
         try:
@@ -228,13 +229,13 @@ class Policy:
     def describe(self, folder: FederationFolder) -> str:
         """Returns a line with the demands. Raises UserError if their file has a mistaken name."""
         path = folder.policy or folder.home / POLICY
-        for file in () if path.exists() else folder.home.iterdir():
+        for file in () if exists(path) else folder.home.iterdir():
             if re.fullmatch(r"(?i)policy(\.(?!bak|old)\w+)*", file.name):
                 raise UserError(f"{file} is not read as a policy: name it {POLICY}, or remove it")
         given = [field.name for field in fields(self) if getattr(self, field.name) != field.default]
         if demands := ", ".join(f"{name} = {json.dumps(getattr(self, name))}" for name in given):
             return f"the demands in force, from {path}: {demands}"
-        reason = "has no demands" if path.exists() else "does not exist"
+        reason = "has no demands" if exists(path) else "does not exist"
         return f"this site demands nothing, because {path} {reason}"
 
     def check_code(self, folder: FederationFolder) -> None:
@@ -420,7 +421,7 @@ def _new_columns(folder: FederationFolder, experiment: Experiment) -> list[str]:
     known: set[str] = set()
     persons = set()  # another column would change the unit of privacy
     for each in folder.experiments().values():
-        if decision(each) and (each.path / SCHEMA).exists():
+        if decision(each) and exists(each.path / SCHEMA):
             persons.add(each.run.read("config")["data"].get("person", ""))
             schema: Any = Schema.read(each.path / SCHEMA)
             known.update(part.name for part in getattr(schema.inputs, "columns", ()))
@@ -469,9 +470,7 @@ def has_fixed_test_split(folder: FederationFolder) -> bool:
         unused = dict.fromkeys(("batch", "schema_text"))
         return each.run.read("config")["data"] | unused, Schema.read(each.path / SCHEMA)
 
-    agreed = [
-        e for e in folder.experiments().values() if decision(e) and (e.path / SCHEMA).exists()
-    ]
+    agreed = [e for e in folder.experiments().values() if decision(e) and exists(e.path / SCHEMA)]
     return bool(agreed) and split(agreed[0]) == split(folder)
 
 

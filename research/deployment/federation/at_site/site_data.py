@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
+from research.base.file_status import exists
 from research.base.private_folders import write_private
 from research.base.risks import accepting
 from research.data import Dataset, read_rows
@@ -108,7 +109,7 @@ class SiteData:
         with _only_data_can_change():
             data = read_site(self.experiment.data, self._file, self._min_examples)
             self.dataset = self._by_unit(data)
-            is_new = not (self._folder.path / SCHEMA).exists()
+            is_new = not exists(self._folder.path / SCHEMA)
             with accepting([*self.experiment.run.accept, *self._folder.accept]) as met:
                 refuse_leaks(data.notes if is_new else ())
         record_risks(self._folder.run, met, 0)
@@ -160,7 +161,7 @@ def fingerprint_of(data: Dataset, path: Path, is_private: bool, schema: str = ""
     """
     secret = (home_of(path) / SIGNING).read_bytes()
     if is_private:
-        if not (path / OWN_KEY).exists():
+        if not exists(path / OWN_KEY):
             write_private(path / OWN_KEY, secrets.token_bytes(KEY_BYTES))
         secret = (path / OWN_KEY).read_bytes()
     digest = hashlib.sha256(schema.encode())

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import jax
 
+from research.base.file_status import exists
 from research.hosts.group import processes
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.run_folder.storage import digests, disk_errors
@@ -37,7 +38,7 @@ class StoredArrays:
             self.tree = disk_errors.repeated(metadata, FileNotFoundError, NotADirectoryError).tree
         self.shapes = shapes_of(self.tree)
         file = self._folder.parent / digests.ORDERS
-        stored = json.loads(file.read_text()) if file.exists() else {}
+        stored = json.loads(file.read_text()) if exists(file) else {}
         self.orders: dict[str, LayerOrder] = {name: tuple(stored[name]) for name in stored}
 
     def read(self, wanted: dict[str, Abstract]) -> dict[str, jax.Array]:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
+from research.base.file_status import exists, is_dir, is_file
 from research.base.formats import Json
 from research.errors import UserError
 from research.run_folder.storage.folder import OWN_LOOP, RunFolder
@@ -159,19 +160,19 @@ MAX_DEPTH = 3
 
 def is_run(folder: Path) -> bool:
     """Returns whether a folder has a run, or the error of a run that could not begin."""
-    if (folder / "config.json").is_file():  # an exported model has one too
-        return any((folder / name).exists() for name in ("environment.json", "metrics.jsonl"))
+    if is_file(folder / "config.json"):  # an exported model has one too
+        return any(exists(folder / name) for name in ("environment.json", "metrics.jsonl"))
     return b'"config"' in (read_file(folder / OUTCOME) or b"")  # the settings that a sweep planned
 
 
 def run_folders(root: Path, depth: int = MAX_DEPTH) -> Iterator[Path]:
     """Yields the run folders in `root` and in the folders below it."""
     try:
-        folders = sorted(path for path in root.iterdir() if path.is_dir())
+        folders = sorted(path for path in root.iterdir() if is_dir(path))
     except OSError:
         return
     for folder in folders:
         if is_run(folder):
             yield folder
-        elif depth > 1 and not (folder.name.startswith(".") or (folder / "config.json").is_file()):
+        elif depth > 1 and not (folder.name.startswith(".") or is_file(folder / "config.json")):
             yield from run_folders(folder, depth - 1)

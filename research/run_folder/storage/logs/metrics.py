@@ -29,6 +29,7 @@ from typing import Protocol
 
 import numpy as np
 
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.base.optional_packages import install_command
 from research.errors import RunError, UserError
@@ -402,7 +403,7 @@ def wandb_id(path: Path) -> str:
     A copy of the folder with another name has another id.
     """
     folder = RunFolder(path)
-    if (path / "wandb.json").exists() and folder.read("wandb")["id"] == path.name:
+    if exists(path / "wandb.json") and folder.read("wandb")["id"] == path.name:
         return path.name
     name = re.sub(r"[^A-Za-z0-9_.-]+", "-", path.resolve().name)
     return f"{name[-NAME_LENGTH:]}-{folder.identity().partition('+')[0]}"

@@ -31,6 +31,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from research.base.file_status import is_dir, is_file
 from research.base.formats import Json
 from research.base.private_folders import check_private, make_private
 from research.errors import RunError, UserError
@@ -75,7 +76,7 @@ def memory_folder() -> Path:
     """Returns `/dev/shm`, whose files are in memory, or the temporary folder where it is
     missing."""
     shared = Path("/dev/shm")
-    return shared if shared.is_dir() else Path(tempfile.gettempdir())
+    return shared if is_dir(shared) else Path(tempfile.gettempdir())
 
 
 def snapshot_folder(identity: str, run: Path | str, host: str) -> Path:
@@ -172,7 +173,7 @@ def clear(folder: Path) -> None:
     """Removes the folder and its files."""
     for path in matching(folder, "*"):
         path.unlink(missing_ok=True)
-    if folder.is_dir():
+    if is_dir(folder):
         os.rmdir(folder)
 
 
@@ -201,12 +202,12 @@ class Leftover(NamedTuple):
         total = 0
         for path in (self.path, *files_below(self.path)):
             with contextlib.suppress(FileNotFoundError):  # just removed
-                total += path.lstat().st_size if path.is_file() else 0
+                total += path.lstat().st_size if is_file(path) else 0
         return total
 
     def remove(self) -> None:
         """Removes it, unless a process uses it now."""
-        if not self.path.is_dir():
+        if not is_dir(self.path):
             self.path.unlink(missing_ok=True)
             return
         with _locked(self.path) as is_free:

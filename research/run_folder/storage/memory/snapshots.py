@@ -25,6 +25,7 @@ import jax
 import numpy as np
 
 from research.base import Tree, formats
+from research.base.file_status import exists
 from research.base.private_folders import make_private
 from research.hosts.group import processes
 from research.hosts.group.log import warn_of_failure
@@ -125,7 +126,7 @@ class Snapshots:
             self._warn_once(f"there are no snapshots, because {self.folder} {error.strerror}")
             return
         part = self.folder / f".g{self._generation}-r{self._rank}.part"
-        if len(self._files) >= self._keep and (oldest := self._files.popleft()).exists():
+        if len(self._files) >= self._keep and exists(oldest := self._files.popleft()):
             os.replace(oldest, part)  # reuses memory pages, which is faster than new ones
         elif not self._has_space(plan):
             return
@@ -144,7 +145,7 @@ class Snapshots:
         ).encode()
         complete = self.folder / snapshot_files.file_name(self._generation, step, self._rank)
         try:
-            with open(part, "r+b" if part.exists() else "wb", buffering=0) as file:
+            with open(part, "r+b" if exists(part) else "wb", buffering=0) as file:
                 file.write(len(header).to_bytes(8, "little") + header)
                 for array in arrays:
                     _write(file, array)

@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from research.base import Tree
+from research.base.file_status import exists
 from research.errors import Diverged, RunError, UserError, in_one_line
 from research.hosts.group import processes
 from research.migrations.retired_settings import may_change_layout
@@ -103,7 +104,7 @@ class CheckpointReader:
     def saved_position(self, step: int) -> str | None:
         """Returns the position in a stream that the checkpoint of `step` has, if any."""
         file = self.folder / str(step) / digests.POSITION
-        return file.read_text() if file.exists() else None
+        return file.read_text() if exists(file) else None
 
     def restore(
         self,

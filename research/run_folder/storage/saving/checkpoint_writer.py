@@ -31,6 +31,7 @@ import orbax.checkpoint as ocp
 
 from research.base import Tree
 from research.base.durable_files import sync
+from research.base.file_status import exists
 from research.errors import RunError
 from research.hosts.group import failures, processes
 from research.hosts.group.processes import barrier, is_first, on_each_process
@@ -216,7 +217,7 @@ class CheckpointWriter:
     def _remove(self, step: int) -> None:
         """Deletes a checkpoint, unless the user has moved it away and replaced it by a link."""
         checkpoint = self._folder / str(step)
-        if checkpoint.exists() and not checkpoint.is_symlink():
+        if exists(checkpoint) and not checkpoint.is_symlink():
             # After a kill, no part of it must count as a checkpoint.
             removed = Path(f"{self._unnamed(step)}-removed")
             shutil.rmtree(removed, ignore_errors=True)

@@ -6,6 +6,7 @@ checkpoints they have kept, and why.
 
 from collections.abc import Collection
 
+from research.base.file_status import exists
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.ledger import Entry, Ledger, Reason, read_entries
 from research.run_folder.storage.logs.kept_steps import AUTO, Criterion, Evaluated, examples_at
@@ -18,7 +19,7 @@ def promises_of(folder: RunFolder, steps: Collection[int]) -> list[Entry]:
     if (stored := read_entries(folder)) is not None or not steps:
         return stored or []
     # A private run has to keep the secret keys of all steps after its oldest checkpoint.
-    is_private = (folder.path / "releases.json").exists()
+    is_private = exists(folder.path / "releases.json")
     settings = folder.read("config", missing_ok=True).get("run", {})
     periods = [(entry["before"], entry["config"]["run"]) for entry in folder.earlier_configs()]
     ledger = Ledger()

@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import cast
 
+from research.base.file_status import exists, is_file
 from research.base.object_store import in_parallel
 from research.errors import BudgetReached, Preempted, RunError, UserError
 from research.hosts.group import failures
@@ -141,14 +142,14 @@ def rewind_address(folder: RunFolder, last: int, aside: Path, removed: Sequence[
     place = f"checkpoints/{aside.name}"
     if is_fetched(folder.path):  # or the machine that has trained last would trust its own folder
         store.write(WRITER, b"")
-    for file in filter(Path.is_file, aside.iterdir()):
+    for file in filter(is_file, aside.iterdir()):
         store.upload([file], [f"{place}/{file.name}"])
     store.remove([name for name in removed if store.has(name)])
     for step in (step for step in reversed(begun_steps(store)) if step > last):
         store.copy(f"checkpoints/{step}", f"{place}/{step}")
         _Upload(folder)._remove_checkpoint(step)
     changed = ".identity", "metrics.jsonl", "consumed.json", "detours.json", "history.json"
-    names = [name for name in changed if (folder.path / name).exists()]
+    names = [name for name in changed if exists(folder.path / name)]
     store.upload([folder.path / name for name in names], names)
 
 
@@ -177,7 +178,7 @@ class _Upload:
         def present() -> str:
             with contextlib.suppress(digests.Damaged):
                 files.update(digests.listed(checkpoint))
-            flags = bytes((checkpoint / name).is_file() for name in files)
+            flags = bytes(is_file(checkpoint / name) for name in files)
             return base64.b64encode(zlib.compress(flags)).decode()
 
         held = [zlib.decompress(base64.b64decode(t)) for t in on_each_process("copy", present)]
@@ -219,7 +220,7 @@ class _Upload:
 
         try:
             for damage in filter(None, on_each_process("copy", lambda: _link(local, files, links))):
-                if local.exists():
+                if exists(local):
                     warn_of_failure(
                         f"checkpoint {step} is not copied to {self._store.address}: {damage}"
                     )

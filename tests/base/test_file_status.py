@@ -1,0 +1,40 @@
+"""A disk that fails never makes a file seem absent."""
+
+import errno
+import os
+import re
+
+import pytest
+
+from research.base.file_status import exists, is_dir, is_file
+from research.base.paths import source_files
+from research.run_folder.storage import ledger
+from research.run_folder.storage.folder import RunFolder
+
+
+def test_files_folders_and_absent_paths_are_told_apart(tmp_path):
+    (tmp_path / "file").touch()
+    (tmp_path / "loop").symlink_to("loop")
+    names = ["file", ".", "absent", "file/below", "loop", "null\0"]
+    answers = [[ask(tmp_path / name) for ask in (exists, is_file, is_dir)] for name in names]
+    assert answers == [[True, True, False], [True, False, True], *[[False] * 3] * 4]
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.ESTALE])
+def test_a_failing_disk_hides_no_ledger(number, tmp_path, monkeypatch):
+    folder = RunFolder(tmp_path)
+    status = os.stat
+
+    def failing(path, **options):
+        if str(path).endswith(ledger.LEDGER):
+            raise OSError(number, os.strerror(number))
+        return status(path, **options)
+
+    monkeypatch.setattr(os, "stat", failing)
+    with pytest.raises(OSError, match=os.strerror(number)):
+        ledger.read_entries(folder)
+
+
+def test_the_package_uses_no_method_of_path_that_hides_errors():
+    method = re.compile(r"^(?! *>>>).*(?<!os\.path)\.(exists|is_file|is_dir)(\(\)|[,)])", re.M)
+    assert [file.name for file in source_files() if method.search(file.read_text())] == []
