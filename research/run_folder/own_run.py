@@ -28,7 +28,7 @@ from research.run_folder.hooks import measure_loop
 from research.run_folder.lifecycle import OpenRun
 from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_config import hyperparameters, in_sweep
-from research.run_folder.own_epochs import Batch, EpochLoop
+from research.run_folder.own_epochs import EpochLoop
 from research.run_folder.own_life import running
 from research.run_folder.own_loop import OwnLoop
 from research.run_folder.own_metrics import Metric, flat_metrics
@@ -315,7 +315,7 @@ class OwnRun:
         yield from self._loop.turns()
         self._close()
 
-    def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+    def batches[Batch](self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Yields the batches of one epoch, and at a resume skips those that were trained on.
 
         It needs a run with `epochs`. Write `for batch in run.batches(loader)` inside

@@ -36,5 +36,7 @@ def test_a_failing_disk_hides_no_ledger(number, tmp_path, monkeypatch):
 
 
 def test_the_package_uses_no_method_of_path_that_hides_errors():
-    method = re.compile(r"^(?! *>>>).*(?<!os\.path)\.(exists|is_file|is_dir)(\(\)|[,)])", re.M)
+    code = r"^(?! *>>>).*"  # and no example for users
+    of_path = r"(?<!os\.path)(?<!member)"  # a member of an archive is on no disk
+    method = re.compile(code + of_path + r"\.(exists|is_file|is_dir)(\(\)|[,)])", re.MULTILINE)
     assert [file.name for file in source_files() if method.search(file.read_text())] == []

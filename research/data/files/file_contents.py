@@ -13,7 +13,6 @@ from typing import IO, TYPE_CHECKING, Any
 
 from xopen import xopen
 
-from research.base.file_status import is_dir
 from research.errors import UserError
 
 if TYPE_CHECKING:
@@ -109,7 +108,7 @@ def _only_member(file: IO[bytes], path: Path) -> IO[bytes]:
         names = [
             member.filename
             for member in archive.infolist()
-            if not is_dir(member) and not is_hidden(Path(member.filename.lstrip("/")), Path())
+            if not member.is_dir() and not is_hidden(Path(member.filename.lstrip("/")), Path())
         ]
         if len(names) != 1:
             raise UserError(f"{path} is an archive of {len(names)} files: unpack it, and give one")

@@ -53,8 +53,9 @@ class Case(NamedTuple):
     dtype: str = "float32"
 
     def __str__(self) -> str:
-        keywords = {**self._asdict(), **self.operation.keywords}
-        return str(keywords | {"operation": self.operation.func.__name__})
+        fields = self._asdict()
+        operation = fields["operation"]
+        return str(fields | operation.keywords | {"operation": operation.func.__name__})
 
     @property
     def arguments(self) -> tuple[np.ndarray, np.ndarray]:
