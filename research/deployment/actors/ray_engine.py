@@ -95,6 +95,8 @@ def import_ray() -> Any:
     """Returns the module `ray`. Raises UserError if it is not installed."""
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
+    # With Ray's low priority, actors on a busy machine would be too slow, and seem to hang.
+    os.environ.setdefault("RAY_worker_niceness", "0")
     try:
         import ray
     except ImportError:
