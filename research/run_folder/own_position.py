@@ -92,7 +92,8 @@ class OwnPosition:
             )
         self._data: Tree = data
         self._accessors = accessors
-        self._stream_starts: list[_StreamStart] = []  # in the restored position
+        self._restored: Tree = None  # the position that the data have got
+        self._stream_starts: list[_StreamStart] = []  # in that position
         self._counters: list[dict[str, int]] = []  # at the start, and after each of the first steps
         self._has_moved = False  # whether the anchor of a resume has another batch
         is_shuffled = has_shuffle_buffer(getattr(data, "dataset", data))
@@ -182,6 +183,8 @@ class OwnPosition:
         """Tells that the script has reached its loop."""
         for start in self._stream_starts:
             start.is_in_loop = True
+            if start.is_used and start is self._restored:
+                self._accessors.set(start)  # a stream forgets it when a pass has looked at a batch
 
     def follow_step(self) -> None:
         """Tells that the loop has taken a step."""
@@ -210,7 +213,8 @@ class OwnPosition:
         """Moves the data to a `saved` position. Raises UserError if it does not fit them."""
         position = of_this_process(positions, "position in `data`")
         try:
-            self._accessors.set(self._for_one_pass(decoded(position)))
+            self._restored = self._for_one_pass(decoded(position))
+            self._accessors.set(self._restored)
         except Exception as error:  # of the user's code
             if may_pass(error):
                 raise
@@ -234,9 +238,9 @@ class OwnPosition:
 class _StreamStart(dict[str, Tree]):
     """The position of a Hugging Face stream, which becomes empty after one pass has begun there.
 
-    A stream keeps the dict that it has loaded, and begins every pass there unless it is empty. The
-    loop may begin its second pass within its first step, so the dict has to empty itself. A pass
-    before the loop may only look at a batch, and does not count.
+    Before `datasets` 5.3, a stream begins every pass at the dict that it has loaded, unless that is
+    empty. The loop may begin its second pass within its first step, so the dict has to empty
+    itself. A pass before the loop may only look at a batch, and does not count.
     """
 
     EXAMPLES = "examples_iterable"
@@ -244,21 +248,21 @@ class _StreamStart(dict[str, Tree]):
     def __init__(self, position: dict[str, Tree]):
         super().__init__(position)
         self.is_in_loop = False
-        self._is_used = False
+        self.is_used = False
         self._process = os.getpid()
 
     def __getitem__(self, key: str) -> Tree:
         value = super().__getitem__(key)
         # The worker of a DataLoader has a copy, which it reads twice for a pass.
         if key == self.EXAMPLES and os.getpid() == self._process:
-            self._is_used = True
+            self.is_used = True
             if self.is_in_loop:
                 self.clear()
         return value
 
     def expire_if_used(self) -> None:
         """Empties the position if a pass has begun there, also one from before the loop."""
-        if self._is_used:
+        if self.is_used:
             self.clear()
 
 

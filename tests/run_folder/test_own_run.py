@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import multiprocessing.connection
 import os
 import signal
 import weakref
@@ -529,16 +530,18 @@ def test_the_handlers_of_two_runs_end_with_the_last_one(tmp_path):
 
 @pytest.mark.filterwarnings("ignore:.*fork")
 @pytest.mark.parametrize("is_fetching", [False, True])
-def test_a_signal_that_kills_the_workers_of_a_loader_loses_no_step(is_fetching, tmp_path):
+@pytest.mark.parametrize("start", ["fork", "forkserver"])
+def test_a_signal_that_kills_the_workers_of_a_loader_loses_no_step(is_fetching, start, tmp_path):
     torch = pytest.importorskip("torch")
-    batches = iter(torch.utils.data.DataLoader(range(99), num_workers=1))
+    loader = torch.utils.data.DataLoader(range(99), num_workers=1, multiprocessing_context=start)
+    batches = iter(loader)
 
     def step(count):
         if count == 2:
             [worker] = batches._workers
             signal.raise_signal(signal.SIGTERM)
             worker.kill()
-            os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOWAIT)
+            multiprocessing.connection.wait([worker.sentinel])
             if is_fetching:
                 os.write(batches._data_queue._writer.fileno(), b"\0")  # a batch was half written
                 list(batches)

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
+from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import NamedTuple
 
@@ -106,16 +107,17 @@ def _dead_workers_end_only_a_fetch() -> Iterator[None]:
     """Delays PyTorch's error for a dead worker until the loop waits for a batch.
 
     A scheduler signals the workers of a DataLoader too, and a step needs no worker to finish. But
-    a fetch needs that error: it would wait forever for the rest of a batch that was half written.
+    a fetch needs an error: it would wait forever for the rest of a batch that was half written.
+    PyTorch's own check misses the workers of a fork server, which are no children of this process.
     """
     main_thread = threading.get_ident()
 
     def on_child(number: int, frame: FrameType | None) -> None:
-        if callable(check_workers) and _is_fetching(frame):
-            check_workers(number, frame)
+        if any(worker.exitcode for worker in _awaited_workers(frame)):
+            raise RuntimeError("a worker of the DataLoader has died")
 
     def interrupt_fetches() -> None:  # a worker may have died before the fetch
-        if _is_fetching(sys._current_frames().get(main_thread)):
+        if _awaited_workers(sys._current_frames().get(main_thread)):
             signal.pthread_kill(main_thread, signal.SIGCHLD)
 
     check_workers = signal.getsignal(signal.SIGCHLD)
@@ -147,14 +149,14 @@ def _repeating(
         thread.join()
 
 
-def _is_fetching(frame: FrameType | None) -> bool:
-    """Returns whether the stack of a frame is within `next` of a DataLoader."""
+def _awaited_workers(frame: FrameType | None) -> list[BaseProcess]:
+    """Returns the workers of a DataLoader if the stack of a frame is within its `next`."""
     while frame is not None:
         is_of_loader = frame.f_globals.get("__name__") == "torch.utils.data.dataloader"
         if is_of_loader and frame.f_code.co_name == "__next__":
-            return True
+            return getattr(frame.f_locals["self"], "_workers", [])
         frame = frame.f_back
-    return False
+    return []
 
 
 def has_loader_workers() -> bool:
