@@ -73,18 +73,18 @@ def record_programs(path):
     """Writes what XLA gets with each program, also if a cache has its result."""
     original = compiler.compile_or_get_cached
 
-    def recorded(backend, module, devices, options, *others, **named):
+    def recorded(backend, module, options, callbacks, devices, *others, **named):
         debug = options.executable_build_options.debug_options
         program = {
             "name": module.operation.attributes["sym_name"].value,
-            "platforms": [device.platform for device in devices.flat],
+            "platforms": [device.platform for device in devices],
             "options": dict(options.env_option_overrides),
             "autotuning_cache": debug.xla_gpu_per_fusion_autotune_cache_dir,
             "launch_mode": os.environ.get("NCCL_LAUNCH_MODE"),
         }
         with open(path, "a") as file:
             file.write(json.dumps(program) + "\n")
-        return original(backend, module, devices, options, *others, **named)
+        return original(backend, module, options, callbacks, devices, *others, **named)
 
     compiler.compile_or_get_cached = recorded
 

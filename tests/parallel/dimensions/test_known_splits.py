@@ -110,7 +110,7 @@ def test_a_padded_pooling_is_right_as_the_first_layer():
 
 def test_the_comparison_finds_a_fault_of_xla_without_the_guard(monkeypatch):
     monkeypatch.setattr(partitioning, "safely_split", lambda *_: None)
-    assert compare_operation(along_tensor(*FAULTS["overlapping"])).wrong == ["the gradient"]
+    assert compare_operation(along_tensor(*FAULTS["average"])).wrong == ["the gradient"]
 
 
 @pytest.mark.parametrize(
