@@ -2,9 +2,9 @@
 
 Several processes on CPUs or GPUs get no cache, since they must all compile, and at the same time.
 
-Collectives on CPUs wait for ever unless all processes have a program with the same
-fingerprint. It covers the paths and lines of the source, so these programs record none. A
-loaded program can have another fingerprint than a compiled one, so the user's own cache is off too.
+Collectives on CPUs wait for ever unless all processes have a program with the same fingerprint. It
+covers the paths and lines of the source, so these programs record none. A loaded program can have
+another fingerprint than a compiled one, so the user's own cache is off too.
 
 On GPUs, XLA divides the autotuning of a program among its processes, and each waits up to 24 hours
 for the results of all others (`xla_gpu_shard_autotuning`). So all must compile at the same time,
