@@ -21,8 +21,6 @@ from typing import Any
 
 import pytest
 
-from research.runs import opening
-
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 # The TPU plugin and the clients of object stores would ask a cloud's metadata service.
 os.environ.setdefault("TPU_SKIP_MDS_QUERY", "1")
@@ -55,6 +53,7 @@ from research.hosts.system.cpu import create_virtual_devices
 from research.models.wrapping import concrete_values
 from research.parallel.spmd.compilation import optimizations
 from research.parallel.weight_rules import hooks
+from research.runs import opening
 from research.runs.preparation import privacy_guarantee
 from research.runs.storage.metric_names import metric
 
