@@ -26,6 +26,8 @@ os.environ.setdefault("JAX_PLATFORMS", "cpu")
 os.environ.setdefault("TPU_SKIP_MDS_QUERY", "1")
 os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")
 os.environ.setdefault("NO_GCE_CHECK", "true")
+# Without a driver, JAX's check of CUDA crashes in the CUPTI that PyTorch has installed.
+os.environ.setdefault("JAX_SKIP_CUDA_CONSTRAINTS_CHECK", "1")
 # Tests stop processes and cut connections, and then wait until the others notice it.
 os.environ.setdefault("RESEARCH_HEARTBEAT_SECONDS", "10")
 # Half of a test is compilation. With these settings it takes a sixth of the time, here and in the
