@@ -53,7 +53,7 @@ def parameters(value: Callable[..., object]) -> dict[str, inspect.Parameter]:
 def members(kind: type) -> dict[str, object]:
     """Returns the explained methods and properties that a class adds to those of its bases."""
     found = {}
-    for name in vars(kind):
+    for name in [*vars(kind)]:  # reading annotations adds their cache to the class
         is_inherited = any(hasattr(base, name) for base in kind.__mro__[1:])
         if name.startswith("_") or is_inherited:
             continue
