@@ -398,7 +398,8 @@ class Dirichlet(LabelPartition):
         for label, share in enumerate(q[:-1].tolist()):
             if left and share:
                 counts[label] = random.binomial(left, min(share / rest, 1.0))
-                left, rest = left - int(counts[label]), rest - share
+                left -= int(counts[label])
+                rest -= share
         counts[-1] = left
         return counts
 

@@ -278,7 +278,8 @@ def prepare(
     place = None if has_base(experiment) else experiment.run.initialize_from
     experiment = without_start(deployable(experiment, len(sites)))
     check_is_new(to)
-    existed, folder = exists(to), RunFolder(to / AUTHORITY)
+    existed = exists(to)
+    folder = RunFolder(to / AUTHORITY)
     try:
         folder.path.mkdir(parents=True, mode=0o700)
     except OSError as error:

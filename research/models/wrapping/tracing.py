@@ -55,9 +55,8 @@ class Trace(NamedTuple):
 
     def used(self) -> Inputs:
         """Returns whether the outputs depend on each input."""
-        return self.as_inputs(
-            pruned(self.program)[1][-len(self.program.invars) :]
-        )  # without constants
+        _, is_read = pruned(self.program)
+        return self.as_inputs(is_read[-len(self.program.invars) :])  # without constants
 
     def work(self) -> Work:
         """Returns the work and the activations of the call."""

@@ -244,7 +244,8 @@ def _train(
     """Runs the rounds of the agreed `experiment`. Returns whether the last one is over, and then
     writes the model and the receipt."""
     run = RunFolder(folder.path / "run")
-    is_new, examples = not exists(run.path / "config.json"), sites.examples()
+    is_new = not exists(run.path / "config.json")
+    examples = sites.examples()
     trainings: list[DeployedTraining] = []
 
     def prepare(saved: Experiment, secret: Any = None) -> RunSetup:
