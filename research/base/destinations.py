@@ -14,6 +14,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from research.base.cache import cache_folder, read_cached, save_atomically
+from research.base.file_status import exists, is_dir, is_file
 from research.errors import UserError
 
 Stamps = dict[str, list[int]]
@@ -38,7 +39,7 @@ def check_destination(path: Path, writer: str, patterns: Collection[str] = ()) -
     `writer` completes the words "was not written by". With `patterns`, `path` is a folder that gets
     files with such names. Empty files and devices have nothing to lose.
     """
-    if patterns and os.path.exists(path) and not os.path.isdir(path):
+    if patterns and exists(path) and not is_dir(path):
         raise UserError(f"{path} is a file: give a folder")
     stamps = _stamps(path, patterns)
     if not stamps:
@@ -65,9 +66,9 @@ def record_destination(path: Path, writer: str, patterns: Collection[str] = ()) 
 def _stamps(path: Path, patterns: Collection[str]) -> Stamps:
     files = [path]
     if patterns:
-        names = sorted(os.listdir(path)) if os.path.isdir(path) else []
+        names = sorted(os.listdir(path)) if is_dir(path) else []
         files = [path / name for name in names if any(fnmatch(name, each) for each in patterns)]
-    statuses = {file.name: file.stat() for file in files if os.path.isfile(file)}
+    statuses = {file.name: file.stat() for file in files if is_file(file)}
     return {
         name: [status.st_size, status.st_mtime_ns]
         for name, status in statuses.items()

@@ -6,10 +6,10 @@ gets only the spent budget. docs/differential_privacy.md lists both for users.
 """
 
 import json
-import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from research.base.file_status import exists
 from research.base.formats import Json
 from research.errors import UserError
 from research.run_folder.storage.folder import RunFolder
@@ -49,8 +49,12 @@ def close_run(folder: RunFolder) -> None:
 
 
 def has_private_data(path: Path) -> bool:
-    """Returns whether the run in `path` has private data. Earlier versions left no mark."""
-    return any(os.path.exists(path / name) for name in (MARK, "guarantee.json"))
+    """Returns whether the run in `path` has private data. Raises OSError if the disk fails."""
+    try:
+        # Earlier versions left no mark.
+        return any(exists(path / name) for name in (MARK, "guarantee.json"))
+    except PermissionError:  # its owner has closed it, as `close_run` does
+        return True
 
 
 def public_part[Value](record: Mapping[str, Value]) -> dict[str, Value]:
