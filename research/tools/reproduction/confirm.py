@@ -399,7 +399,7 @@ def _check_variant(
     # Steps that amplify rounding differ between machines, and so can confirm nothing.
     other = first_steps_of_seed(twin, stored.seeds[0], stored.steps)
     last = _last_followed_step(curve, other, FOLLOWS * tolerance)
-    if last is None or last < 2:  # the first step shows no update
+    if not last:
         return check
     check = compare_with_curve(up_to(curve, last), up_to(stored.curves[0], last), tolerance)
     if check.verdict != "confirmed":

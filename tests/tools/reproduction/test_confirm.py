@@ -394,11 +394,18 @@ def variants""",
 )
 
 
+# The first step leads from 0.3 to 0.82, where any error decides the second one.
+SUDDEN_CHAOS = CHAOS.replace(
+    "3.9 * x * (1 - x)", "jnp.where(x < 0.5, 3.9 * x * (1 - x), jnp.sin(1e6 * x) ** 2)"
+).replace("first_steps=30", "first_steps=5")
+
+
+@pytest.mark.parametrize("code", [CHAOS, SUDDEN_CHAOS], ids=["slow", "sudden"])
 @pytest.mark.parametrize(("start", "is_confirmed"), [(0.3000001, True), (0.31, False)])
 def test_a_chaotic_curve_counts_as_far_as_a_perturbed_run_follows(
-    tmp_path, capsys, start, is_confirmed
+    tmp_path, capsys, code, start, is_confirmed
 ):
-    folder = new_experiment(tmp_path, CHAOS)
+    folder = new_experiment(tmp_path, code)
     assert main(command(folder, "--seeds", 0)) == 0
     edit(folder / "experiment.py", "START = 0.3", f"START = {start}")
     with suppress(SystemExit):
