@@ -10,6 +10,7 @@ import pytest
 import scipy.linalg
 from flax import linen, nnx
 
+from research.communication.collective import on_devices
 from research.errors import UserError
 from research.losses.fit import fitting_loss
 from research.models.wrapping import concrete_values
@@ -128,7 +129,9 @@ def test_a_cache_that_was_searched_before_keeps_no_traced_array(filled_by):
 
 def test_each_member_has_its_own_values():
     learner = learner_of(Built(partial(Net, orthogonal)))
-    members = jax.jit(jax.vmap(lambda number: learner.start(None, number, 2)[0]))(jnp.arange(2))
+    start = jax.vmap(lambda number: learner.start(None, number, 2)[0])
+    with jax.set_mesh(learner.mesh):  # an ensemble creates its members in a `shard_map`
+        members = jax.jit(partial(on_devices, start, ()))(jnp.arange(2))
     first, second = members["embed"]["embedding"]
     np.testing.assert_allclose(second @ second.T, np.eye(N), atol=1e-5)
     assert np.abs(first - second).max() > 0.1

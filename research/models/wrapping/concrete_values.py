@@ -11,7 +11,7 @@ it needs random values too, it is built outside of the trace, whole, on one devi
 import gc
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import lru_cache
 from types import FrameType, FunctionType, ModuleType
 from typing import Any, Protocol
@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary
 
 import jax
 from flax import nnx
+from jax.extend.core import take_current_trace
 
 from research.errors import UserError
 from research.parallel.weight_rules.hooks import INSTALLED
@@ -49,10 +50,7 @@ def build_traced(build: Callable[[bool], Any]) -> Any:
     except Exception:
         _clear_traced_caches()
     try:
-        with ExitStack() as stack:
-            with jax.core.eval_context():  # constants are on one device
-                stack.enter_context(jax.set_mesh(None))
-            stack.enter_context(jax.ensure_compile_time_eval())
+        with _without_mesh(), jax.ensure_compile_time_eval():  # constants are on one device
             return build(True)
     except UserError:
         raise
@@ -64,8 +62,14 @@ def build_traced(build: Callable[[bool], Any]) -> Any:
 @contextmanager
 def outside_of_traces() -> Iterator[None]:
     """Computes everything at once and without a mesh, also if the caller is being traced."""
-    with jax.core.eval_context(), jax.set_mesh(None):
+    with _without_mesh(), jax.core.eval_context():
         yield
+
+
+def _without_mesh() -> AbstractContextManager[None]:
+    """Is `jax.set_mesh(None)`, which JAX refuses in a trace or among the axes of a `shard_map`."""
+    with take_current_trace():
+        return jax.set_mesh(None)
 
 
 def check_settings(module: nnx.Module) -> None:
