@@ -90,8 +90,18 @@ class Inputs(NamedTuple):
     """The examples, and whatever else the family adds."""
 
 
+class LocalBatches(NamedTuple):
+    """All batches of a call, with one model that could take them."""
+
+    arrays: list[Tree]
+    batches: dict[int, jax.Array]  # [batches, rows, ...], by their numbers among the inputs
+
+
 class AlgorithmStep:
     """A step of `research.jit` that trains with an algorithm. Its `init` creates the state."""
+
+    _raises_for_examples = True
+    """Whether an example that fails a guard of the model ends the training."""
 
     def __init__(self, step: Jit, algorithm: Algorithm, copies: int | None):
         """The algorithm computes so many `copies` of the model in a call (None: any number)."""
@@ -154,6 +164,10 @@ class AlgorithmStep:
 
     def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:
         """Returns the arrays of one model, and a local batch whose examples come first."""
+        raise NotImplementedError
+
+    def _local_batches(self, local: LocalStep, state: State, inputs: Inputs) -> LocalBatches:
+        """Returns the batches of a call, which must pass the guards of the model."""
         raise NotImplementedError
 
     def _one_model(self, arrays: dict[int, jax.Array]) -> dict[int, jax.Array]:
@@ -420,6 +434,13 @@ class AlgorithmStep:
             arrays, batch = self._first_local(local, _listed(local, state), inputs)
             return local(arrays, local.inputs_with(inputs.shared, batch))
 
+        # JAX cannot find the checks in a client's loop, or leave out the layers around them.
+        def on_each_batch(call: Call) -> None:
+            (state, inputs), _ = restore_static(call)
+            plain = local.on_one_device()
+            arrays, batches = self._local_batches(local, _listed(local, state), inputs)
+            jax.lax.map(lambda rows: plain(arrays, plain.inputs_with(inputs.shared, rows)), batches)
+
         plan = StepPlan(
             shardings=_Shardings(local, self._placed, self._num_examples(local)),
             compilation=local.plan.compilation,
@@ -428,6 +449,8 @@ class AlgorithmStep:
             notes=local.plan.notes,
             may_skip_padding=local.plan.may_skip_padding and self._may_skip_padding(local),
             step_of_replica=step_of_replica,
+            has_checks=local.plan.has_checks and self._raises_for_examples,
+            checked_steps=on_each_batch,
         )
         stated = self._step._of_jax
         donates = jax.tree.leaves([stated.get("donate_argnums"), stated.get("donate_argnames")])

@@ -239,6 +239,10 @@ class Functions:
         rows = {name: leaf for name, leaf in batch.items() if name not in extra}
         return jax.tree.map(lambda leaf: into_microbatches(leaf, self.models_per_device), rows)
 
+    def every_batch(self, batch: Batch) -> Batch:
+        """Is `plain_batches` with all examples of a step, where that returns only some."""
+        return self.plain_batches(batch)
+
     def local_models(self, state: State, batch: Batch) -> tuple[Any, Tree] | None:
         """Returns the numbers of the replicas, workers, members or clients (-1: absent), and their
         parameters [models, ...]. None if there is one model. It gets the state of `on_devices`."""

@@ -21,6 +21,7 @@ from research.models.wrapping.tracing import Trace
 from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.library.whole_steps.model_checks import has_checks
 
 
 class Traits(NamedTuple):
@@ -45,6 +46,8 @@ class Traits(NamedTuple):
     """A line at which attention computes all scores of a long sequence."""
     axis_names: frozenset[str] = frozenset()
     """The names of axes in its constraints and collectives."""
+    has_checks: bool = False
+    """Whether it checks its inputs, as a model from PyTorch does."""
 
 
 def traits_of(trace: Trace) -> Traits:
@@ -65,6 +68,7 @@ def traits_of(trace: Trace) -> Traits:
         mapped_axes=mapped_axes(equations),
         scores=place_of_scores(equations),
         axis_names=trace.axis_names,
+        has_checks=has_checks(jaxpr),
     )
 
 

@@ -1,6 +1,7 @@
 """Inputs that PyTorch refuses give an error, or NaN under plain `jit`. Others train as usual."""
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass
 
 import jax
@@ -10,6 +11,7 @@ import pytest
 from flax import nnx
 
 import research
+from research.algorithms import DeepEnsemble, DiLoCo, FedAvg
 from research.errors import Diverged, UserError
 from research.parallel.library.whole_steps.model_checks import ModelChecks
 from research.run_folder.lifecycle import NOT_FINITE
@@ -161,6 +163,40 @@ def test_a_step_raises_the_message_and_keeps_its_state(function, x, labels, mess
     np.testing.assert_array_equal(model.layers[0].weight[...], weight)
 
 
+ALGORITHMS = {
+    "diloco": (DiLoCo(replicas=2, period=2), {"replica": 2, "stage": 2}),
+    "fedavg": (FedAvg(clients_per_round=2, schedule="vmap"), {"data": 1}),
+}
+
+
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_a_step_with_an_algorithm_raises_the_message_and_keeps_its_state(name):
+    algorithm, mesh = ALGORITHMS[name]
+    converted = research.from_torch(Loss(raises), X, LABELS, check=False)
+
+    @research.jit(algorithm=algorithm, mesh=mesh)
+    def step(model, optimizer, x, labels):
+        loss, gradients = research.value_and_grad(lambda model: model(x, labels))(model)
+        optimizer.update(model, gradients)
+        return loss
+
+    def create():
+        model = nnx.clone(converted)
+        return model, nnx.Optimizer(model, optax.sgd(0.1), wrt=nnx.Param)
+
+    def train(labels):
+        if name != "fedavg":
+            return step(*state, X, labels)
+        return step(*state, {0: X, 1: np.r_[X, X]}, {0: LABELS, 1: np.r_[LABELS, labels]})
+
+    state = step.init(create, X, LABELS)
+    assert np.isfinite(train(LABELS))
+    before = np.array(step.unreplicate(state[0]).layers[0].weight[...])
+    with pytest.raises(UserError, match="labels must be classes"):
+        train(with_label(4))
+    np.testing.assert_array_equal(step.unreplicate(state[0]).layers[0].weight[...], before)
+
+
 def test_a_check_of_labels_repeats_no_layer():
     module = Loss(lambda h, labels: F.cross_entropy(F.silu(h.relu()).log_softmax(-1), labels))
     model = research.from_torch(module, X, LABELS, check=False)
@@ -237,15 +273,47 @@ class GuardedModel:
         return research.from_torch(Guarded(), LABELS[:, None], check=False)
 
 
-@pytest.mark.parametrize("repeat_seconds", [120, -1])
-def test_a_run_ends_with_the_message_of_a_guard(tmp_path, monkeypatch, repeat_seconds):
-    monkeypatch.setattr(loop, "REPEAT_SECONDS", repeat_seconds)  # -1: too slow to repeat the steps
+def data_with_a_bad_code():
     codes = np.arange(32, dtype=np.int32) % 4
     labels = codes.copy()
     codes[5] = 4
-    data = research.ArraysConfig(
+    return research.ArraysConfig(
         train=(codes[:, None], labels), validation=(LABELS[:, None], LABELS), batch=8
     )
+
+
+EXCLUDING = {
+    "client": FedAvg(research.data.IID(num_clients=2), clients_per_round=2),
+    "member": DeepEnsemble(members=2),
+}
+
+
+@pytest.mark.parametrize("name", EXCLUDING)
+@pytest.mark.parametrize("entry", ["train", "stepper"])
+def test_a_failed_guard_ends_a_run_that_could_exclude_a_model(name, entry, tmp_path):
+    experiment = research.Experiment(
+        model=GuardedModel(),
+        data=data_with_a_bad_code(),
+        algorithm=EXCLUDING[name],
+        mesh=research.MeshConfig(data=1),
+        run=research.RunConfig(steps=4, directory=str(tmp_path)),
+    )
+    with pytest.raises(Diverged, match="ValueError: codes must be below 4.*correct the examples"):
+        if entry == "train":
+            research.train(experiment)
+        else:
+            stepper = research.Stepper(experiment)
+            with suppress(Diverged):
+                for _ in range(4):
+                    stepper.step()
+            stepper.step()  # it has not taken the failing step, and must refuse it again
+    assert not complete_steps(tmp_path / "checkpoints")
+
+
+@pytest.mark.parametrize("repeat_seconds", [120, -1])
+def test_a_run_ends_with_the_message_of_a_guard(tmp_path, monkeypatch, repeat_seconds):
+    monkeypatch.setattr(loop, "REPEAT_SECONDS", repeat_seconds)  # -1: too slow to repeat the steps
+    data = data_with_a_bad_code()
     run = research.RunConfig(steps=4, checkpoint_every=1, directory=str(tmp_path))
     with pytest.raises(Diverged, match="ValueError: codes must be below 4"):
         research.train(research.Experiment(model=GuardedModel(), data=data, run=run))

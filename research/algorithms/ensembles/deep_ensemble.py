@@ -292,6 +292,9 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         self.define(shapes, shardings, by_member)
         self.reduce_metrics = jax.jit(_reduce_metrics, out_shardings=whole)
 
+    def every_batch(self, batch: Batch) -> Batch:
+        return batch
+
     # A step: ∇ℓ(θ_m; batch of m), then the update -------------------------------------------------
 
     def _optimizer(self, values: Values) -> optax.GradientTransformation:

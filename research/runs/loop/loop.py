@@ -29,6 +29,7 @@ from research.errors import Diverged, RunError, UserError
 from research.hosts.group.log import errors_as_warnings, inform, warn_of_cost
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import PhaseStopped, stop_point
+from research.learner import Batch
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.run_folder.lifecycle import NOT_FINITE, OpenRun
 from research.run_folder.recorder import Agenda, Hooks, MetricsLogger, Recorder, State, as_floats
@@ -59,6 +60,8 @@ class Steps(Recorder):
         self.training = training
         self._counts: dict[str, float] = {}
         self._noted: Counter[str] = Counter()
+        if training.has_examples and training.account is None:  # no example ends a private run
+            _end_at_failed_checks(self)
         self.on_metrics.append(self._check_algorithm)
 
     def steps(self, feed: Iterator[Any], logger: MetricsLogger) -> Iterator[bool]:
@@ -224,6 +227,35 @@ class Loop(Steps, OpenRun):
             f"examples {examples} (all in {report}); {finding}{self._what_is_kept()}: lower "
             f"the learning rate or look at the examples, then {self.folder.how_to_continue()}"
         )
+
+
+def _end_at_failed_checks(loop: Steps) -> None:
+    """Lets the loop raise Diverged if an algorithm excludes a client, a replica or a member whose
+    examples fail a guard of the model. The metrics of such a step are finite."""
+    functions = loop.training.functions
+    if not functions.single.traits.has_checks:
+        return
+    batches: dict[int, Batch] = {}  # of the steps whose metrics are pending
+    counts: list[float] = []  # of the excluded models, each time that their number has grown
+
+    def keep(batch: Batch) -> None:
+        batches[loop.step + 1] = batch
+
+    def check(step: int, values: dict[str, float]) -> None:
+        batch = batches.pop(step)
+        excluded = sum(values.get(name, 0) for name in COUNTED)
+        if excluded <= max(counts[-1:], default=0):
+            return
+        # A simulation of failures excludes clients in every round, and each search compiles.
+        is_searched = len(counts).bit_count() <= 1  # the 1st, 2nd, 3rd, 5th, 9th, ... time
+        if is_searched and (complaint := Probe(functions).failed_check(loop.state, batch)):
+            raise Diverged(
+                f"step {step}: {complaint}; {loop._what_is_kept()}: correct the examples"
+            )
+        counts.append(excluded)
+
+    loop.on_batch.append(keep)
+    loop.on_metrics.append(check)
 
 
 def log_layers(loop: Steps, records: Sequence[Record], probe: Probe | None = None) -> None:

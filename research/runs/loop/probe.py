@@ -354,7 +354,7 @@ class Probe:
         """
         is_plain = isinstance(state, TrainState) and not self.functions.copies
         model_of = (lambda state: state._replace(optimizer=())) if is_plain else self.model
-        seen, complaint = self._watch_training(state, batch)
+        seen, complaint = self._watch_training(state, batch, self.functions.plain_batches)
         model = model_of(state)
         names, last, calls = [name for name, _ in seen], None, Counter[str]()
         if layer := self._first_bad(self.norms(model.parameters), names):
@@ -386,15 +386,16 @@ class Probe:
 
     def failed_check(self, state: Tree, batch: Batch) -> str | None:
         """Returns the message of the first of the model's own checks that `batch` fails."""
-        return self._watch_training(state, batch)[1]
+        _, complaint = self._watch_training(state, batch, self.functions.every_batch)
+        return complaint
 
     def _watch_training(
-        self, state: Any, batch: Batch
+        self, state: Any, batch: Batch, batches_of: Callable[[Batch], Batch]
     ) -> tuple[list[tuple[str, tuple[Any, Any]]], str | None]:
         """Returns each call of a layer in a step, and whether its input and output are finite.
         Also returns the `failed_check`."""
         learner, functions = self.learner, self.functions
-        batches = to_host(functions.jit(functions.plain_batches)(batch))
+        batches = to_host(functions.jit(batches_of)(batch))
         count, rows = jax.tree.leaves(batches)[0].shape[:2]
         step = int(state.step)
 

@@ -61,6 +61,7 @@ from research.learner.evaluation.totals import (
 from research.learner.placed_model import shardings_of
 from research.learner.stack import stack_copies
 from research.losses import Totals
+from research.losses.loss import divisor
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.spmd.layout import BatchLayout, batch_sharding, bytes_per_device
 from research.privacy import Ledger
@@ -338,6 +339,17 @@ class FederatedFunctions(Functions):
             return LocalBatches(examples, order).at(jnp.int32(0))
 
         return _of_each_client(first, info["order"], examples)
+
+    def every_batch(self, batch: Batch) -> Batch:
+        info, examples = split_client_info(batch)
+
+        def of_client(client: Batch, examples: Batch) -> Batch:
+            order = client["order"]
+            numbers = jnp.arange(len(order)) % divisor(client["steps"])  # none has only padding
+            return jax.lax.map(LocalBatches(examples, order).at, numbers)
+
+        batches = _of_each_client(of_client, info, examples)  # [clients, batches, rows, ...]
+        return jax.tree.map(lambda leaf: jax.lax.collapse(leaf, 0, 2), batches)
 
     def local_models(self, state: FederatedState, batch: Batch) -> tuple[Any, Tree]:
         """Returns the models of a round's clients after their local steps."""

@@ -22,6 +22,7 @@ from jax.sharding import PartitionSpec as P
 from research.algorithms.around_step import (
     AlgorithmStep,
     Inputs,
+    LocalBatches,
     State,
     arrays_in,
     is_schedule,
@@ -224,6 +225,14 @@ class FederatedStep(AlgorithmStep):
         clients = positions % self._algorithm.clients_per_round
         batch = {int(number): rows[clients, 1 + positions] for number, rows in examples.items()}
         return state.arrays, batch
+
+    def _local_batches(self, local: LocalStep, state: State, inputs: Inputs) -> LocalBatches:
+        _, examples, _ = inputs.batch
+        batches = {
+            int(number): rows[:, 1:].reshape(-1, local.rows, *rows.shape[2:])  # 0 is padding
+            for number, rows in examples.items()
+        }
+        return LocalBatches(state.arrays, batches)
 
     def _metrics(self, state: State) -> dict[str, Tree]:
         own: FederatedState = state.algorithm

@@ -145,6 +145,8 @@ class StepPlan:
     """Whether a model in the step checks its inputs, as one from PyTorch does."""
     step_of_replica: Callable[[Call], Tree] | None = None
     """With an algorithm, the local step of one replica or client, which shows a call's padding."""
+    checked_steps: Callable[[Call], Tree] | None = None
+    """With an algorithm, the local steps whose checks a call must pass."""
 
     @property
     def mesh(self) -> Mesh:
@@ -289,7 +291,8 @@ class MeshStep:
             checks = prepared.checks
             if checks is None:
                 donated = [self.options.get("donate_argnums"), self.options.get("donate_argnames")]
-                checks = ModelChecks(self.as_written, call, donates=bool(jax.tree.leaves(donated)))
+                step = prepared.plan.checked_steps or self.as_written
+                checks = ModelChecks(step, call, donates=bool(jax.tree.leaves(donated)))
                 self._known[flat.signature] = prepared._replace(checks=checks)
             return checks.around(run, call, flat.leaves)
 
