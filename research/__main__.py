@@ -30,7 +30,8 @@ def main() -> int:
 
         return run()
     finally:
-        gc.freeze()  # Python's exit would search all objects for garbage
+        if "triton" not in sys.modules:  # it comes with PyTorch, and lists frozen objects as leaks
+            gc.freeze()  # Python's exit would search all objects for garbage
         if has_default_handler:  # nothing is left to save
             signal.signal(signal.SIGINT, _end)
 

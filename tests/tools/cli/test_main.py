@@ -16,6 +16,13 @@ from research.tools.cli.options import flags
 ROOT = Path(__file__).parents[3]
 
 
+def test_a_command_that_has_imported_triton_ends_without_its_list_of_leaks():
+    pytest.importorskip("triton")  # PyTorch imports it
+    code = "import triton; from research.__main__ import main; main()"
+    done = subprocess.run([sys.executable, "-c", code, "--help"], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_help_does_not_import_jax() -> None:
     code = (
         "import sys; from research.tools.cli.main import main; status = main(['--help']); "
