@@ -45,7 +45,7 @@ def describe_model(experiment: Experiment, parameters: int, trained: int = 0) ->
     kind = type(experiment.model).__name__.removesuffix("Config") or "Config"
     size = f"{parameters:,} parameters"
     if experiment.adapter is not None:
-        size += f" and an adapter of {trained:,}"
+        size += f" ({trained:,} trained)"
     return f"{kind}, {size}, {option_name(experiment.algorithm)}"
 
 
