@@ -328,4 +328,16 @@ RETIRED = (
         matters=lambda config, record: record.get("base") or record.get("base_model"),
         today="μP also scales summed products, and lookups under vmap",
     ),
+    Retired(
+        "overshoots",
+        old_value=True,
+        first_format=13,
+        is_in=_has("data_mean", "interpolation"),
+        matters=lambda config, record: (
+            record["data_mean"]
+            and record["interpolation"] == "bicubic"
+            and config["data"]["type"] != "ImageFolderConfig"
+        ),
+        today="the pixels that the model resizes stay between black and white",
+    ),
 )

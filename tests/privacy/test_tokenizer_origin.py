@@ -113,6 +113,18 @@ def test_each_origin_has_its_verdict(case, verdict):
     assert verdict(**settings) == expected
 
 
+def test_each_verdict_names_the_model_of_the_hub(tmp_path, capsys):
+    run = tmp_path / "run"
+    commands = (
+        lambda: research.train(PRIVATE, model=research.HuggingFace(HUB), directory=str(run)),
+        lambda: research.evaluate(run),
+        lambda: research.export(run, tmp_path / "export"),
+    )
+    for command in commands:
+        command()
+        assert capsys.readouterr().out.count(f"ε does not cover the pretraining of {HUB}") == 1
+
+
 def test_a_record_is_about_its_own_vocabulary(verdict, tmp_path):
     folder = shutil.copytree("export", tmp_path / "edited")
     settings = {"tokenizer": str(folder), "source": "seen.txt"}

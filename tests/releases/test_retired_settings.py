@@ -54,6 +54,13 @@ def test_a_config_loses_retired_settings_at_any_depth():
     assert retired_in(experiment.to_json(), 12) == []
 
 
+def test_a_classifier_that_resizes_its_images_is_told_of_their_new_range():
+    model = research.models.ImageNetResNetConfig(data_mean=(0.3,), data_deviation=(0.4,))
+    stored = research.Experiment(model=model, data=research.ImagesConfig("digits")).to_json()
+    assert [each.name for each in retired_in(stored, 12)] == ["overshoots"]
+    assert retired_in(stored, 13) == []
+
+
 def test_a_users_own_fields_stay():
     own = {"type": "mine:Data", "batch": 4, "verbatim": True, "sampler": "auto", "norms": "arrays"}
     assert without_retired({"type": "Experiment", "data": own})["data"] == own

@@ -63,4 +63,12 @@ class ImageClassifierConfig:
         )
         images = images * (data_deviation / deviation) + (data_mean - mean) / deviation
         images = jnp.broadcast_to(images, (*images.shape[:3], 3))
-        return jax.image.resize(images, (len(images), self.size, self.size, 3), self.interpolation)
+        count, height, width, _ = images.shape
+        if self.data_mean is None or height == width == self.size:
+            return jax.image.resize(images, (count, self.size, self.size, 3), self.interpolation)
+        # A bicubic curve overshoots at edges. Pillow, which has resized the images of pretraining,
+        # changes the width first, and keeps each pass between black and white.
+        for rows in (height, self.size):
+            images = jax.image.resize(images, (count, rows, self.size, 3), self.interpolation)
+            images = jnp.clip(images, -mean / deviation, (1 - mean) / deviation)
+        return images

@@ -8,8 +8,10 @@ from typing import Any
 
 import jax
 import numpy as np
+from PIL import Image
 
 from research.base.file_status import exists
+from research.base.formats import Json
 from research.errors import UserError
 from research.models.classifiers import ImageClassifierConfig
 from research.models.further_layers import further_layers
@@ -101,7 +103,14 @@ def export_classifier(
     description = read_json(source / "config.json")
     if classifier.architecture is None:
         classes = {"num_classes": len(labels), "label_names": list(labels)}
-        pixels = description.get("pretrained_cfg", {}) | {"input_size": [3, *[config.size] * 2]}
+        pixels = description.get("pretrained_cfg", {}) | {
+            "input_size": [3, config.size, config.size],
+            "crop_pct": config.crop or 1.0,
+            "crop_mode": "squash" if config.crop is None else "center",
+            "interpolation": config.interpolation,
+            "mean": config.mean,
+            "std": config.deviation,
+        }
         description |= classes | {"pretrained_cfg": pixels | classes}
     else:
         for stale in ("torch_dtype", "problem_type", "num_labels", "_num_labels"):
@@ -130,14 +139,29 @@ def export_preprocessing(config: object, source: Path, folder: Path) -> None:
             for file in source.glob(pattern):
                 shutil.copyfile(file, folder / file.name)
     elif exists(path := source / "preprocessor_config.json"):
-        pixels = read_json(path)
-        sizes = {"size": config.size}
-        if pixels.get("do_center_crop") and config.crop is not None:
-            sizes = {"size": int(config.size / config.crop), "crop_size": config.size}
-        for name, size in sizes.items():
-            stated = pixels.get(name)
-            pixels[name] = dict.fromkeys(stated, size) if isinstance(stated, dict) else size
+        pixels = _with_settings(read_json(path), config)
         (folder / path.name).write_text(json.dumps(pixels, indent=2) + "\n")
+
+
+def _with_settings(pixels: Json, config: ImageClassifierConfig) -> Json:
+    """Returns a `preprocessor_config.json` that prepares images as `config` does."""
+    pixels = pixels | {
+        "resample": Image.Resampling[config.interpolation.upper()].value,
+        "do_normalize": True,
+        "image_mean": config.mean,
+        "image_std": config.deviation,
+    }
+    sizes = {"size": config.size}
+    if "crop_pct" in pixels:  # that of ResNets
+        pixels["crop_pct"] = config.crop or 1.0
+    elif pixels.get("do_center_crop") and config.crop is None:
+        pixels |= {"do_center_crop": False, "size": {"height": config.size, "width": config.size}}
+    if pixels.get("do_center_crop"):
+        sizes = {"size": int(config.size / (config.crop or 1.0)), "crop_size": config.size}
+    for name, size in sizes.items():
+        stated = pixels.get(name)
+        pixels[name] = dict.fromkeys(stated, size) if isinstance(stated, dict) else size
+    return pixels
 
 
 def _classifier_in(folder: Path) -> Classifier:

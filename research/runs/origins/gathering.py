@@ -125,11 +125,11 @@ def _initial_weights(given: Experiment, setup: RunSetup) -> list[Origin]:
     place = setup.experiment.run.initialize_from
     if place is None:
         return [Origin("weights", "the random initial weights", "seed")]
-    if setup.training.account is not None:
-        log(f"ε does not cover the data on which {place} was trained")
     kind, path, step = find_start(place)
     if kind == "huggingface" and not exists(path):
         return [Origin("weights", f"{place} on the Hub", "public")]
+    if setup.training.account is not None:
+        log(f"ε does not cover the data on which {place} was trained")
     folder = RunFolder(path.parent if is_file(path) else working_folder(path))
     if not has_records(folder):
         return [unrecorded_weights(path.name)]

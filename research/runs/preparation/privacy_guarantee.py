@@ -18,7 +18,7 @@ from research.data import Dataset, Natural, TableConfig, privacy_units
 from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema
 from research.experiment import Experiment
-from research.hosts.group.log import errors_as_warnings, inform, print_summary
+from research.hosts.group.log import errors_as_warnings, inform, log, print_summary
 from research.hosts.group.processes import is_first, on_process_0
 from research.privacy.accounting import (
     CANARIES,
@@ -65,7 +65,7 @@ from research.runs.storage.guarantee import (
     violations_of_teacher,
     warning_for,
 )
-from research.runs.storage.origin_list import write_origins
+from research.runs.storage.origin_list import origins_of, write_origins
 from research.runs.storage.privacy_records import GUARANTEE, chosen_steps, recorded_guarantee
 
 RECORDS = {
@@ -166,11 +166,19 @@ def report_guarantee(
         privacy=f"budget ε = {budget.epsilon:g} at δ = {budget.delta:g} per {budget.unit}{record}"
         f"{verdict}; logged metrics are not private"
     )
+    report_pretraining(origins_of(folder))
     if account.violations:
         _report(account.violations, experiment, "in a new run")
     if is_first():  # new settings are recorded only when they take a step
         with errors_as_warnings(f"{GUARANTEE}.json was not corrected"):  # it may be read-only
             _correct_record(folder, budget.unit, of_data)
+
+
+def report_pretraining(origins: Sequence[Origin]) -> None:
+    """Names the published weights of a private model, whose data its ε does not protect."""
+    for origin in origins:
+        if origin.kind == "weights" and origin.source == "public" and not origin.declaration:
+            log(f"ε does not cover the pretraining of {origin.name}")
 
 
 def _correct_record(folder: RunFolder, unit: str, of_data: Sequence[str]) -> None:

@@ -39,7 +39,7 @@ from research.base.risks import accepting
 from research.base.run_config import RunConfig
 from research.base.user_code.modules import find
 from research.data.federated.one_site import Texts, site_schema, site_tokenizer
-from research.data.schema import TableInputs, TokenInputs
+from research.data.schema import ImageInputs, Schema, TableInputs, TokenInputs
 from research.data.schema.encoding import decoded, uncertainty
 from research.data.tokenizers.tokenizer import Tokenizer, special_tokens, write_tokenizer
 from research.errors import UserError, in_one_line, place_of_error
@@ -47,7 +47,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import inform, log
 from research.hosts.group.processes import is_first, on_process_0, to_host
 from research.models import TransformerConfig, huggingface
-from research.models.classifiers import ClassifierConfig
+from research.models.classifiers import ClassifierConfig, ImageClassifierConfig
 from research.models.frozen import is_frozen
 from research.models.huggingface import find_model
 from research.models.huggingface.classifier_weights import export_classifier, export_preprocessing
@@ -93,6 +93,7 @@ from research.runs.preparation.privacy_guarantee import (
     advice,
     guarantee_of,
     print_guarantee,
+    report_pretraining,
     require_guarantee,
 )
 from research.runs.preparation.restore import LoadedRun, stored_modules
@@ -216,6 +217,8 @@ def export(
         _write_risks(risks, destination, is_private=guarantee is not None)
     log(f"exported step {loaded.step} of {folder.path} to {destination}")
     print_guarantee(guarantee)
+    if guarantee is not None:
+        report_pretraining(origins)
     _report(problem, is_named)
     return destination
 
@@ -453,12 +456,22 @@ def _export_for_hugging_face(
     numbers = range(functions.specification.outputs)
     labels = getattr(trained.schema.targets, "names", None) or [*map(str, numbers)]
     source = find_model(place, weights=False)
+    if isinstance(model, ImageClassifierConfig):
+        model = replace(model, crop=_crop_in_training(model, trained.schema))
     if isinstance(model, ConvertedConfig):
         cast("HubModel", trained.module).save(destination, labels)
         on_process_0(lambda: export_preprocessing(model, source, destination))
         return
     parameters = to_host(functions.parameters(state), keep=is_first())
     on_process_0(lambda: export_classifier(model, parameters, labels, source, destination))
+
+
+def _crop_in_training(model: ImageClassifierConfig, schema: Schema) -> float | None:
+    """Returns the share of an image that the model has seen. Only files get its own `crop`."""
+    inputs = schema.any_inputs
+    if not isinstance(inputs, ImageInputs) or inputs.framing == "stretch":
+        return None
+    return model.crop if inputs.framing == "crop" else 1.0
 
 
 def _add_tokenizer(tokenizer: Tokenizer, destination: Path) -> None:

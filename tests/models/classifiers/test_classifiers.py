@@ -98,6 +98,38 @@ def test_image_files_get_the_outputs_of_transformers(family, adapter, photos, tm
     assert_same(run, images, tuned, **pixels)
 
 
+PROCESSORS = {
+    "ResNet": ("ConvNextImageProcessorPil", {"size": {"shortest_edge": 32}}),
+    "RegNet": ("BitImageProcessorPil", {"size": {"shortest_edge": 36}, "crop_size": 32}),
+}
+
+
+@pytest.mark.parametrize(
+    ("family", "shape"), [("ResNet", (8, 8)), ("RegNet", (8, 12))], ids=["ported", "converted"]
+)
+def test_an_exported_processor_resizes_arrays_as_the_model_has(family, shape, tmp_path):
+    import transformers
+
+    sizes = {"embedding_size": 8, "hidden_sizes": [8], "depths": [1], "groups_width": 8}
+    config = getattr(transformers, f"{family}Config")(**sizes, num_labels=2)
+    saved(transformers.AutoModelForImageClassification.from_config(config), tmp_path / "base")
+    name, settings = PROCESSORS[family]
+    getattr(transformers, name)(**settings).save_pretrained(tmp_path / "base")
+    # A bicubic curve through black and white pixels leaves their range.
+    images = 255 * np.random.default_rng(0).integers(2, size=(24, *shape, 3), dtype=np.uint8)
+    labels = np.arange(24) % 2
+    data = research.ArraysConfig((images[:16], labels[:16]), (images[16:], labels[16:]), batch=8)
+    run = trained(tmp_path / "base", data, tmp_path)
+
+    processor = getattr(transformers, name).from_pretrained(export(run, tmp_path / "export"))
+    expected = processor([*map(Image.fromarray, images)], return_tensors="np").pixel_values
+    model = research.load(run).experiment.model
+    scaled = (images / 255 - model.data_mean) / model.data_deviation
+    pixels = model.pixels(np.float32(scaled)).transpose(0, 3, 1, 2)
+    # Pillow rounds to whole gray levels after each of its two passes.
+    np.testing.assert_allclose(pixels, expected, atol=1.5 / 255 / min(model.deviation))
+
+
 def text_model(family, folder):
     import transformers
 
