@@ -233,8 +233,6 @@ def _end_at_failed_checks(loop: Steps) -> None:
     """Lets the loop raise Diverged if an algorithm excludes a client, a replica or a member whose
     examples fail a guard of the model. The metrics of such a step are finite."""
     functions = loop.training.functions
-    if not functions.single.traits.has_checks:
-        return
     batches: dict[int, Batch] = {}  # of the steps whose metrics are pending
     counts: list[float] = []  # of the excluded models, each time that their number has grown
 
@@ -244,7 +242,8 @@ def _end_at_failed_checks(loop: Steps) -> None:
     def check(step: int, values: dict[str, float]) -> None:
         batch = batches.pop(step)
         excluded = sum(values.get(name, 0) for name in COUNTED)
-        if excluded <= max(counts[-1:], default=0):
+        has_grown = excluded > max(counts[-1:], default=0)
+        if not (has_grown and functions.single.traits.has_checks):  # the traits take a trace
             return
         # A simulation of failures excludes clients in every round, and each search compiles.
         is_searched = len(counts).bit_count() <= 1  # the 1st, 2nd, 3rd, 5th, 9th, ... time
