@@ -59,7 +59,14 @@ from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.run_folder.timing.pace import NOTABLE
 from research.run_folder.timing.profiler import Tracer
 from research.run_folder.timing.utilization import Program, utilization
-from research.runs.loop.loop import SKIPPED, Loop, SkippedBatches, log_layers, name_diverged_layer
+from research.runs.loop.loop import (
+    SKIPPED,
+    Loop,
+    SkippedBatches,
+    end_at_failed_checks,
+    log_layers,
+    name_diverged_layer,
+)
 from research.runs.migrations.upgrade import prepare_to_continue
 from research.runs.pages.run_page import RunPage
 from research.runs.plots.run_pictures import draw_data
@@ -520,6 +527,7 @@ def _look_inside(run: ActiveRun) -> None:
         log_layers(run, run.records)
     if run.training.has_examples and run.training.account is None:
         name_diverged_layer(run, partial(new_state, run.setup))
+        end_at_failed_checks(run)
 
 
 def _measure_steps(run: ActiveRun) -> None:

@@ -60,8 +60,6 @@ class Steps(Recorder):
         self.training = training
         self._counts: dict[str, float] = {}
         self._noted: Counter[str] = Counter()
-        if training.has_examples and training.account is None:  # no example ends a private run
-            _end_at_failed_checks(self)
         self.on_metrics.append(self._check_algorithm)
 
     def steps(self, feed: Iterator[Any], logger: MetricsLogger) -> Iterator[bool]:
@@ -229,7 +227,7 @@ class Loop(Steps, OpenRun):
         )
 
 
-def _end_at_failed_checks(loop: Steps) -> None:
+def end_at_failed_checks(loop: Steps) -> None:
     """Lets the loop raise Diverged if an algorithm excludes a client, a replica or a member whose
     examples fail a guard of the model. The metrics of such a step are finite."""
     functions = loop.training.functions
@@ -254,7 +252,7 @@ def _end_at_failed_checks(loop: Steps) -> None:
         counts.append(excluded)
 
     loop.on_batch.append(keep)
-    loop.on_metrics.append(check)
+    loop.on_metrics.insert(0, check)  # the algorithm's own error would not name the cause
 
 
 def log_layers(loop: Steps, records: Sequence[Record], probe: Probe | None = None) -> None:

@@ -31,7 +31,13 @@ from research.run_folder.recorder import MetricsLogger, first_not_finite
 from research.run_folder.storage.arrays.state_checks import Worst, examine
 from research.run_folder.storage.arrays.translation import by_path
 from research.run_folder.storage.logs.metrics import Record
-from research.runs.loop.loop import StepFunction, Steps, is_recorded, log_layers
+from research.runs.loop.loop import (
+    StepFunction,
+    Steps,
+    end_at_failed_checks,
+    is_recorded,
+    log_layers,
+)
 from research.runs.loop.probe import Arrays, LayerLog, Probe, by_name, norms_in
 from research.runs.plots.shardings import with_places
 from research.runs.results.load import Run
@@ -56,6 +62,8 @@ class _ByHand(Steps):
         self._probe = probe
         self.on_metrics.append(self._skip)
         self.on_record.append(lambda record: self._record.update(record))
+        if self.training.account is None:  # no example may end a private run
+            end_at_failed_checks(self)
         if self.config.log_layers:
             log_layers(self, run.records, probe)
 
