@@ -90,7 +90,7 @@ class Inputs(NamedTuple):
     """The examples, and whatever else the family adds."""
 
 
-class LocalBatches(NamedTuple):
+class CheckedBatches(NamedTuple):
     """All batches of a call, with one model that could take them."""
 
     arrays: list[Tree]
@@ -166,7 +166,7 @@ class AlgorithmStep:
         """Returns the arrays of one model, and a local batch whose examples come first."""
         raise NotImplementedError
 
-    def _local_batches(self, local: LocalStep, state: State, inputs: Inputs) -> LocalBatches:
+    def _checked_batches(self, local: LocalStep, state: State, inputs: Inputs) -> CheckedBatches:
         """Returns the batches of a call, which must pass the guards of the model."""
         raise NotImplementedError
 
@@ -438,7 +438,7 @@ class AlgorithmStep:
         def on_each_batch(call: Call) -> None:
             (state, inputs), _ = restore_static(call)
             plain = local.on_one_device()
-            arrays, batches = self._local_batches(local, _listed(local, state), inputs)
+            arrays, batches = self._checked_batches(local, _listed(local, state), inputs)
             jax.lax.map(lambda rows: plain(arrays, plain.inputs_with(inputs.shared, rows)), batches)
 
         plan = StepPlan(

@@ -21,8 +21,8 @@ from jax.sharding import PartitionSpec as P
 
 from research.algorithms.around_step import (
     AlgorithmStep,
+    CheckedBatches,
     Inputs,
-    LocalBatches,
     State,
     arrays_in,
     is_schedule,
@@ -226,13 +226,13 @@ class FederatedStep(AlgorithmStep):
         batch = {int(number): rows[clients, 1 + positions] for number, rows in examples.items()}
         return state.arrays, batch
 
-    def _local_batches(self, local: LocalStep, state: State, inputs: Inputs) -> LocalBatches:
+    def _checked_batches(self, local: LocalStep, state: State, inputs: Inputs) -> CheckedBatches:
         _, examples, _ = inputs.batch
         batches = {
             int(number): rows[:, 1:].reshape(-1, local.rows, *rows.shape[2:])  # 0 is padding
             for number, rows in examples.items()
         }
-        return LocalBatches(state.arrays, batches)
+        return CheckedBatches(state.arrays, batches)
 
     def _metrics(self, state: State) -> dict[str, Tree]:
         own: FederatedState = state.algorithm

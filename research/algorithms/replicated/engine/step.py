@@ -18,8 +18,8 @@ from jax.sharding import PartitionSpec as P
 from research.algorithms.algorithm import Algorithm
 from research.algorithms.around_step import (
     AlgorithmStep,
+    CheckedBatches,
     Inputs,
-    LocalBatches,
     State,
     arrays_in,
     is_schedule,
@@ -154,12 +154,12 @@ class ReplicatedStep(AlgorithmStep):
         # Each replica gives some rows, since the batch may be sorted.
         return replica_at(state.arrays, 0), {n: rows[:: self._count] for n, rows in batch.items()}
 
-    def _local_batches(self, local: LocalStep, state: State, inputs: Inputs) -> LocalBatches:
+    def _checked_batches(self, local: LocalStep, state: State, inputs: Inputs) -> CheckedBatches:
         batches = {}
         for number, axis in local.batch_axes.items():
             rows = jnp.moveaxis(inputs.batch[number], axis, 0)
             batches[number] = rows.reshape(self._count, local.rows, *rows.shape[1:])
-        return LocalBatches(replica_at(state.arrays, 0), batches)
+        return CheckedBatches(replica_at(state.arrays, 0), batches)
 
     def _communicate(
         self, local: LocalStep, common: Tree, number: jax.Array, replica: Tree, result: Tree
