@@ -121,7 +121,8 @@ def diagnose(run):
         ("inputs", "targets"), np.zeros((8, loaded.experiment.data.context), np.int32)
     )
     with jax.set_mesh(loaded.mesh):
-        calls, _ = Probe(loaded.functions)._watch_training(loaded.state, batch)
+        probe = Probe(loaded.functions)
+        calls, _ = probe._watch_training(loaded.state, batch, loaded.functions.plain_batches)
         assert len(calls) > 3 * LAYERS
 
 
