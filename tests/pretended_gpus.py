@@ -22,7 +22,7 @@ from jax.extend.backend import register_backend_factory
 from jaxlib import xla_client
 
 KIND = "NVIDIA H100 80GB HBM3"
-MEMORY = 60 * 10**9
+MEMORY = 80 * 10**9
 PER_HOST = 8
 PROGRAMS = "programs.jsonl"
 

@@ -2,7 +2,7 @@
 
 import jax
 
-from research.hosts.system.hardware import GPUS
+from research.hosts.system.hardware import GPUS, USABLE
 from research.parallel.compiling.memory_budget import planned_bytes
 from research.parallel.library.choice import machine
 
@@ -24,11 +24,12 @@ def refuse_above(monkeypatch, limit):
 
 
 def report_memory(monkeypatch, limit, in_use=lambda device: 0):
-    """Lets each device report `limit` bytes, of which arrays hold `in_use(device)`. The choice of a
-    plan takes the devices for H100s."""
+    """Lets each device report a pool of `limit` bytes, of which arrays hold `in_use(device)`.
+    The choice of a plan takes the devices for H100s, and may fill the whole pool."""
 
     def memory_stats(device):
         return {"bytes_limit": limit, "bytes_in_use": in_use(device)}
 
+    monkeypatch.setenv("XLA_PYTHON_CLIENT_MEM_FRACTION", str(USABLE))
     monkeypatch.setattr(jax.Device, "memory_stats", memory_stats)
     monkeypatch.setattr(machine, "hardware_like", lambda *_: GPUS["h100"])

@@ -8,7 +8,6 @@ from typing import Any
 
 from research.base.optional_packages import install_command
 from research.errors import UserError
-from research.hosts.system.accelerators import RAISED_SHARE
 from research.hosts.system.hardware import GPUS, Hardware
 from research.hosts.system.jax_internals import assume_cudnn
 from research.parallel.kernels.choices import TARGET
@@ -42,7 +41,7 @@ def compiling_for(topology: str) -> Iterator[list[Any]]:
         return
     with (
         assume_cudnn(gpu.cuda.capability, CUDNN_VERSION),
-        TARGET.changed(absent_memory=RAISED_SHARE * gpu.memory),
+        TARGET.changed(absent_memory=gpu.usable_memory),
     ):
         yield devices
 

@@ -164,7 +164,8 @@ def test_the_mesh_tells_the_compute_capability_of_every_absent_gpu() -> None:
 
 @pytest.mark.parametrize(
     ("backend", "share", "percent"),
-    [("gpu", "", None), ("gpu", "0.96", 120), ("cpu", "", 118)],  # of 80 %; 95 % if absent
+    # The percent are of 80 % of a GPU, and the default share is 95 %.
+    [("gpu", "", 118), ("gpu", "0.75", None), ("gpu", "0.96", 120), ("cpu", "", 118)],
 )
 def test_xla_schedules_for_the_memory_that_jax_may_take(backend, share, percent, monkeypatch):
     monkeypatch.setattr(jax, "default_backend", lambda: backend)

@@ -22,8 +22,8 @@ from research.hosts.system.network import host_name
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
-JAX_MEMORY_SHARE, RAISED_SHARE = 0.75, 0.95
-"""Shares of a GPU's memory that JAX takes: by default, and as we advise for a larger step."""
+SHARE_OF_JOBS = 0.75
+"""Share of a GPU's memory that several jobs divide. Each also has a context of CUDA beside it."""
 
 TORCH_FOR = {"cuda12": "torch>=2.10,<2.11", "cuda13": "torch>=2.11,<2.17"}
 """The tested releases of PyTorch whose default wheels have the CUDA of each of JAX's extras.
@@ -98,23 +98,24 @@ def process_environments(processes: int, command: Sequence[str]) -> list[dict[st
 
 def job_environments(jobs: int, command: Sequence[str]) -> list[dict[str, str]]:
     """Returns `process_environments` for independent runs. If there are more of them than GPUs,
-    each gets one GPU, and they divide the share of its memory that one process would take."""
+    each gets one GPU, and they divide `SHARE_OF_JOBS` of its memory, or the user's share."""
     gpus = usable_gpus(command)
     if not 0 < len(gpus) < jobs:
         return process_environments(jobs, command)
     chosen = [gpus[job % len(gpus)] for job in range(jobs)]
-    name, total = memory_share()
+    name, total = memory_share(default=SHARE_OF_JOBS)
     shares = {gpu: math.floor(1000 * total / chosen.count(gpu)) / 1000 for gpu in chosen}
     return [{VISIBLE: gpu, name: f"{shares[gpu]:.3f}"} for gpu in chosen]
 
 
-def memory_share() -> tuple[str, float]:
-    """Returns the variable for the share of a GPU's memory that JAX takes, and that share."""
+def memory_share(default: float) -> tuple[str, float]:
+    """Returns the variable that limits JAX to a share of a GPU's memory, and its value or the
+    `default`. Without the variable, JAX's pool can grow to the whole GPU."""
     # JAX has two names for it, and refuses to get both.
     names = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
     name = next((name for name in names if os.environ.get(name)), names[1])
     try:
-        return name, float(os.environ.get(name) or JAX_MEMORY_SHARE)
+        return name, float(os.environ.get(name) or default)
     except ValueError:
         raise UserError(f"{name} must be a share such as 0.9, but is {os.environ[name]}") from None
 

@@ -10,10 +10,11 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import jax
-import psutil
 
 from research.base import Tree
+from research.hosts.system.accelerators import memory_share
 from research.hosts.system.hardware import USABLE
+from research.hosts.system.host_memory import available_bytes
 
 NEGLIGIBLE = 0.01
 """Share of a device's memory up to which other arrays are ignored, such as keys or a batch."""
@@ -29,7 +30,7 @@ class DeviceMemory(NamedTuple):
     """The memory of one device, in bytes."""
 
     limit: float
-    """All that JAX may allocate."""
+    """All that arrays and programs may take."""
     held: float = 0.0
     """The arrays that are no arguments of the step."""
 
@@ -58,8 +59,14 @@ def is_on_host(array: Tree) -> bool:
     return isinstance(array, jax.Array) and jax.typeof(array).memory_space == jax.memory.Space.Host
 
 
+def is_in_host_memory(array: jax.Array) -> bool:
+    """Returns whether the host reads a concrete `array` in place. NumPy then gets a view of it."""
+    platform = next(iter(array.sharding.device_set)).platform  # type: ignore[attr-defined]
+    return platform == "cpu" or array.sharding.memory_kind != "device"
+
+
 def smallest_limit(devices: Iterable[jax.Device]) -> float:
-    """Returns the least memory that JAX may allocate on this process's part of the `devices`.
+    """Returns the least `DeviceMemory.limit` of this process's part of the `devices`.
 
     It is infinite if the memory is unknown, as on CPUs and on absent devices.
     """
@@ -73,7 +80,7 @@ def pinned_limit(platform: str, devices_of_host: int) -> float:
     """
     pinned = (x for x in jax.live_arrays() if x.sharding.memory_kind == PINNED_HOST)
     held = sum(array.addressable_data(0).nbytes for array in pinned)
-    free = USABLE * (psutil.virtual_memory().available / devices_of_host + held)
+    free = USABLE * (available_bytes() / devices_of_host + held)
     stated = os.environ.get(PINNED_LIMIT, "")
     allowed = 2**30 * (int(stated) if stated.isdecimal() else 64)
     return min(free, allowed if platform == "gpu" else math.inf)
@@ -103,8 +110,14 @@ def _read(devices: Iterable[jax.Device]) -> dict[jax.Device, DeviceMemory]:
     memories = {}
     for device in set(devices).intersection(jax.local_devices()):
         stats = device.memory_stats() or {}
-        if stats.get("bytes_limit"):
-            memories[device] = DeviceMemory(stats["bytes_limit"], stats.get("bytes_in_use", 0))
+        limit = stats.get("bytes_limit")
+        if not limit:
+            continue
+        if device.platform != "tpu":  # a TPU reports only what its runtime leaves
+            _, share = memory_share(default=1.0)
+            if share > USABLE:  # CUDA and NCCL need the rest
+                limit = round(limit * USABLE / share)
+        memories[device] = DeviceMemory(limit, stats.get("bytes_in_use", 0))
     return memories
 
 

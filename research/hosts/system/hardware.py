@@ -349,7 +349,7 @@ def hardware_in(report: dict[str, Any]) -> tuple[Hardware, int]:
     hardware = replace(hardware, speed=min(flops / (BEST_MATMULS * hardware.flops), 1.0))
     if copies:
         hardware = replace(hardware, bandwidth=min(min(copies) / MEMORY, hardware.bandwidth))
-    limit = min(_positive(row["memory_bytes"]) for row in rows)  # what JAX may allocate
+    limit = min(_positive(row["memory_bytes"]) for row in rows)  # what a step may take
     hardware = replace(hardware, memory=limit, usable=1.0)
     if platform == "gpu":
         hardware = replace(hardware, devices_per_host=min(counts.values()))

@@ -52,7 +52,6 @@ from research.hosts.group.processes import (
     join,
 )
 from research.hosts.system.accelerators import (
-    RAISED_SHARE,
     broken_cuda_installation,
     group_launches,
     memory_share,
@@ -78,6 +77,8 @@ MEMORY_LIMIT = "xla_gpu_memory_limit_slop_factor"
 messages and recomputes results, even if the step fits."""
 XLA_MEMORY_SHARE = 0.8
 """Share of a GPU's memory that is XLA's limit at 100 percent."""
+SCHEDULED_SHARE = 0.95
+"""The limit that XLA gets from us, unless the user limits JAX. Every plan stays below it."""
 
 COMMAND_BUFFERS = "xla_gpu_enable_command_buffer"
 """Option of XLA with the kinds of operations that it records as CUDA graphs."""
@@ -216,9 +217,9 @@ def compiler_options(deterministic: bool = False) -> dict[str, bool | int | str]
     options: dict[str, bool | int | str] = {**GPU_OPTIONS}
     if deterministic:
         options[DETERMINISTIC] = True
-    share = RAISED_SHARE
+    share = SCHEDULED_SHARE
     if jax.default_backend() == "gpu":
-        _, share = memory_share()
+        _, share = memory_share(default=SCHEDULED_SHARE)
     else:
         options[AUTOTUNING] = 0
     if share > XLA_MEMORY_SHARE:

@@ -23,7 +23,6 @@ from research.cost.plans import Budget, Plan, Planning, ReplicatedPlan, length_o
 from research.data import Dataset
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
-from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.hosts.system.hardware import GPUS, HARDWARE, NETWORK, Hardware, reported_hardware
 from research.parallel.kernels.attention_choice import FUSED, NAMES
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, ByLayer
@@ -52,7 +51,6 @@ SHARE = 0.05
 NO_FLASH = "attention falls back to XLA's slower kernel; `research inspect --topology` says why"
 UNKNOWN_BASE = "the frozen weights are float32; --adapter.base-dtype bfloat16 halves them"
 ROUNDING = "these options select bfloat16, which changes the numbers: compare a short run's loss"
-MORE_MEMORY = f"you set XLA_PYTHON_CLIENT_MEM_FRACTION={RAISED_SHARE}: JAX's default is too small"
 
 
 def plan_experiment(
@@ -111,15 +109,14 @@ def plan_experiment(
         goodput=goodput,
         length=length if budget else replace(length, steps=experiment.run.steps),
         seconds=time.perf_counter() - began,
-        assumptions=(*hardware.assumptions, *_assumptions(experiment, choice, best)),
+        assumptions=(*hardware.assumptions, *_assumptions(experiment, choice)),
         schedules=_schedules(experiment, shortlist, staged[0]) if staged else {},
         warnings=warnings,
         unit=data.unit,
     )
 
 
-def _assumptions(experiment: Experiment, choice: Choice, best: Plan) -> Iterator[str]:
-    hardware = choice.machine.hardware
+def _assumptions(experiment: Experiment, choice: Choice) -> Iterator[str]:
     if experiment.run.batch_schedule:
         _, batch = largest_batch(experiment)
         yield f"all steps have the largest batch of --run.batch-schedule, {batch:,}"
@@ -127,9 +124,6 @@ def _assumptions(experiment: Experiment, choice: Choice, best: Plan) -> Iterator
         yield UNKNOWN_BASE
     if choice.counts.lacks_fused_kernel:
         yield NO_FLASH
-    is_limited = hardware.platform == "gpu" and hardware.usable < 1  # a report has JAX's share
-    if is_limited and best.memory.total > JAX_MEMORY_SHARE * hardware.memory:
-        yield MORE_MEMORY
 
 
 # The ranking --------------------------------------------------------------------------------------

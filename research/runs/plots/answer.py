@@ -10,7 +10,6 @@ from humanize import naturalsize
 from research.base.spelling import setting
 from research.cost.advice import SMALLEST_GAIN, best_change, limit_of, parts_of_time
 from research.cost.inspect_program import Inspection
-from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.hosts.system.hardware import GPUS, Hardware, hardware_of
 from research.parallel.compiling.step_time import KernelTime
 from research.parallel.rewrites.attention.replacement import WITHOUT_KERNEL
@@ -70,10 +69,7 @@ def _fit(inspection: Inspection, gpu: Hardware) -> str:
             f"{naturalsize(memory.activations)}; weights, gradients and optimizer: "
             f"{naturalsize(state)})"
         )
-    text = f"yes: each {gpu.name} needs {needed} of {usable}"
-    if memory.total > JAX_MEMORY_SHARE * gpu.memory:
-        text += f", if you set XLA_PYTHON_CLIENT_MEM_FRACTION={RAISED_SHARE}"
-    return text
+    return f"yes: each {gpu.name} needs {needed} of {usable}"
 
 
 def _limit(inspection: Inspection) -> str:

@@ -15,7 +15,6 @@ from research.data.user_examples import indexed
 from research.errors import UserError, place_of_error
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn_of_cost
-from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.hosts.system.hardware import hardware_of
 from research.parallel.spmd.compilation import compile_program
 from research.runs.planning.inspect import LESS_MEMORY, data_for_shapes
@@ -105,7 +104,6 @@ def _problem(run: RunSetup, program: _Program) -> str | None:
     amount = f"needs {needed / 1e9:,.0f} GB on a GPU of {gpu.memory / 1e9:.0f} GB"
     if needed > gpu.memory:
         return f"{amount}: {LESS_MEMORY}"
-    if needed > JAX_MEMORY_SHARE * gpu.memory:
-        advice = f"set XLA_PYTHON_CLIENT_MEM_FRACTION={RAISED_SHARE}"
-        log(f"  it {amount}, more than JAX takes: {advice}")
+    if needed > gpu.usable_memory:
+        log(f"  it {amount}, which may leave too little for CUDA and NCCL")
     return None

@@ -18,6 +18,7 @@ from jax.sharding import Mesh, NamedSharding
 
 from research.hosts.group import processes
 from research.hosts.system.cpu import create_virtual_devices
+from research.hosts.system.device_memory import smallest_limit
 from research.parallel.spmd.compilation import prepare_process
 
 REPETITIONS = 5
@@ -39,12 +40,13 @@ def devices(cpu_devices: int | None, gpus: str | None) -> Result:
         for option in ("jax_cuda_visible_devices", "jax_rocm_visible_devices"):
             jax.config.update(option, chosen)
     own = jax.local_devices()
+    memory = smallest_limit(own)
     return {
         "platform": own[0].platform,
         "device_kind": " and ".join(sorted({device.device_kind for device in own})),
         "count": len(own),
         "runtime": " ".join(own[0].client.platform_version.split()),
-        "memory_bytes": (own[0].memory_stats() or {}).get("bytes_limit"),
+        "memory_bytes": memory if math.isfinite(memory) else None,
     }
 
 

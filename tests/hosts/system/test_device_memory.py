@@ -9,7 +9,13 @@ import psutil
 import pytest
 
 import research
-from research.hosts.system.device_memory import DeviceMemory, fullest_device
+from research.hosts.system import host_memory
+from research.hosts.system.device_memory import (
+    DeviceMemory,
+    fullest_device,
+    pinned_limit,
+    smallest_limit,
+)
 from research.hosts.system.hardware import USABLE
 from research.parallel.library.choice import machine
 from research.parallel.library.choice.machine import Machine
@@ -77,6 +83,49 @@ def test_all_processes_plan_for_the_fullest_device_of_any(monkeypatch):
     beside(monkeypatch, {"memory of devices": "[10000, 4000]", "memory of hosts": "7"})
     found = Machine.of(DEVICES)
     assert (found.memory_gb, found.host_gb) == (6000 / 1e9, 7 / 1e9)
+
+
+@pytest.mark.parametrize(("stated", "usable"), [("", 0.9), ("0.95", 0.9), ("0.5", 0.5)])
+def test_a_plan_leaves_a_tenth_of_a_gpu_to_its_libraries(stated, usable, monkeypatch):
+    """Without a stated share, JAX's pool can grow, and its limit is the whole GPU."""
+    report_memory(monkeypatch, round(80e9 * float(stated or 1)))
+    monkeypatch.setenv("XLA_PYTHON_CLIENT_MEM_FRACTION", stated)
+    assert Machine.of(DEVICES).memory_gb == pytest.approx(80 * usable)
+    assert smallest_limit(DEVICES) == pytest.approx(80e9 * usable)
+
+
+@pytest.mark.parametrize(
+    ("membership", "folder", "limit", "usage", "prefix", "unlimited"),
+    [
+        ("0::/job/task", "", "memory.max", "memory.current", "", "max"),
+        (
+            "5:cpu,cpuacct:/other\n4:memory:/job/task\n0::/",
+            "memory",
+            "memory.limit_in_bytes",
+            "memory.usage_in_bytes",
+            "total_",
+            2**63 - 4096,
+        ),
+    ],
+    ids=["version 2", "version 1"],
+)
+@pytest.mark.parametrize("limited", ["job", ""], ids=["slurm", "container"])
+def test_a_job_pins_only_what_its_control_groups_leave(
+    membership, folder, limit, usage, prefix, unlimited, limited, tmp_path, monkeypatch
+):
+    """The limit is on a parent of the process's group. Cached files take no room."""
+    (tmp_path / "cgroup").write_text(membership + "\n")
+    monkeypatch.setattr(host_memory, "MEMBERSHIP", tmp_path / "cgroup")
+    monkeypatch.setattr(host_memory, "GROUPS", tmp_path)
+    monkeypatch.setattr(jax, "live_arrays", list)
+    for name, most in {"job/task": unlimited, limited: 9000}.items():
+        group = tmp_path / folder / name
+        group.mkdir(parents=True, exist_ok=True)
+        (group / limit).write_text(f"{most}\n")
+        (group / usage).write_text("4000\n")
+        statistics = f"anon 1000\n{prefix}active_file 500\n{prefix}inactive_file 2500\n"
+        (group / "memory.stat").write_text(statistics)
+    assert pinned_limit("gpu", devices_of_host=2) == pytest.approx(USABLE * (9000 - 1000) / 2)
 
 
 def beside(monkeypatch, answers):

@@ -140,6 +140,43 @@ def test_init_and_a_resume_keep_a_module_and_its_optimizer_on_the_host(tmp_path)
     assert memories_of(nnx.state(state)) == {"pinned_host"}
 
 
+def test_the_step_after_a_checkpoint_can_donate_its_state(tmp_path):
+    """A GPU refuses to donate an array that NumPy still views. A CPU moves it instead."""
+
+    def addresses(state):
+        return {x.unsafe_buffer_pointer() for x in jax.tree.leaves(state) if x.ndim > 1}
+
+    step = step_of(ADAMW, mesh={"data": 1}, offload="optimizer")
+    with research.open_run(tmp_path, steps=7, checkpoint_every=2, tensorboard=False) as run:
+        state = run.restore_or(lambda: step.init(lambda: (WEIGHTS, ADAMW.init(WEIGHTS)), TOKENS))
+        for number in run:
+            before = addresses(state[1])
+            state = step(*state, TOKENS)[:2]
+            assert number == 0 or addresses(state[1]) == before
+            run.record(state)
+
+
+@pytest.mark.parametrize("mesh", [{"fsdp": 2}, {"data": 2}], ids=["fsdp", "data"])
+def test_a_step_may_move_its_own_state_to_the_host(mesh):
+    def moved(tree, space):
+        return jax.tree.map(lambda x: jax.device_put(x, space) if x.ndim else x, tree)
+
+    def offloading(weights, state):
+        state = moved(state, jax.memory.Space.Device)
+        weights, state, *_ = train(research, ADAMW, weights, state, TOKENS)
+        return weights, moved(state, jax.memory.Space.Host)
+
+    step = research.jit(offloading, mesh=mesh)
+    plain = jax.jit(partial(train, jax, ADAMW))
+    expected = WEIGHTS, ADAMW.init(WEIGHTS)
+    found = WEIGHTS, moved(expected[1], jax.memory.Space.Host)
+    for _ in range(2):
+        found = step(*found)
+        expected = plain(*expected, TOKENS)[:2]
+    assert_close(found, expected)
+    assert memories_of(found[1]) == {"pinned_host"}
+
+
 def llama_step(optimizer, layers=32, **options):
     """Returns a step with the shapes of Llama 3 8B's MLPs, and wider ones for its attention."""
     shapes = shapes_of_model(layers, width=4096, hidden=19_200, vocabulary=128_256)

@@ -130,15 +130,6 @@ def test_a_plan_holds_the_largest_batch_and_divides_the_smallest(capsys) -> None
     assert planning["length"]["tokens"] == (10 * 8 + 20 * 32) * 8192
 
 
-@pytest.mark.parametrize(("context", "is_large"), [(8192, False), (14_336, True)])
-def test_a_plan_says_if_it_needs_more_memory_than_jax_takes(context, is_large, capsys) -> None:
-    options = f"--hardware h100 --devices 8 --data.batch 8 --data.context {context} --json"
-    assert main([*LLAMA, *options.split()]) == 0
-    planning = json.loads(capsys.readouterr().out)
-    assert (planning["plans"][0]["memory"]["total"] > 0.75 * 80e9) == is_large
-    assert ("MEM_FRACTION=0.95" in str(planning["assumptions"])) == is_large
-
-
 def test_lora_fits_where_full_training_does_not(capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--hardware", "a100", "--devices", "1", "--adapter.matrices", "query", "--json"]
     assert main(["plan", *TUNED.split(), "lora", "--compile", "0", *options]) == 0

@@ -11,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding
 
 from research.base import Tree
 from research.hosts.group.log import warn_of_cost
+from research.hosts.system.device_memory import is_on_host
 from research.parallel.jaxprs.rewriting import connected
 from research.parallel.layer_stacks.paths import Path, ends_of
 from research.parallel.library.losses.trees import ARRAYS, names_of, shapes_of
@@ -201,6 +202,8 @@ def on_devices(leaf: Tree, sharding: NamedSharding) -> jax.Array:
         has_mesh = not jax.sharding.get_abstract_mesh().empty
         return jax.lax.with_sharding_constraint(leaf, sharding.spec if has_mesh else sharding)
     is_global = isinstance(leaf, jax.Array) and not leaf.is_fully_addressable
+    if is_on_host(leaf) and not is_global and leaf.sharding.num_devices < sharding.num_devices:
+        leaf = np.asarray(leaf)  # JAX would cut it with a program, which cannot read this memory
     if sharding.is_fully_addressable or is_global:
         return jax.device_put(leaf, sharding)
     # `device_put` would gather the array from all hosts, to compare it.

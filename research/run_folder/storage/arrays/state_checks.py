@@ -27,6 +27,7 @@ from jax.typing import ArrayLike
 from research.errors import RunError
 from research.hosts.group.processes import gather_from_processes, index
 from research.hosts.system.cpu import cores
+from research.hosts.system.device_memory import is_in_host_memory
 from research.run_folder.storage.arrays.translation import is_key
 from research.run_folder.storage.environment import processor
 
@@ -279,15 +280,10 @@ def _summaries(arrays: Mapping[str, jax.Array]) -> dict[str, list[Summary]]:
     return {name: summaries[name] for name in arrays}
 
 
-def _is_in_host_memory(array: jax.Array) -> bool:
-    platform = next(iter(array.sharding.device_set)).platform  # type: ignore[attr-defined]
-    return platform == "cpu" or array.sharding.memory_kind != "device"
-
-
 def _mesh_that_reads(array: jax.Array) -> Mesh | None:
     """Returns the mesh whose devices summarize an array, or None if the host does."""
     sharding = array.sharding
-    if _is_in_host_memory(array) or not array.size:
+    if is_in_host_memory(array) or not array.size:
         return None
     if isinstance(sharding, NamedSharding) and isinstance(sharding.mesh, Mesh):
         return sharding.mesh

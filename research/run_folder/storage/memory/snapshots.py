@@ -31,6 +31,7 @@ from research.hosts.group import processes
 from research.hosts.group.log import warn_of_failure
 from research.hosts.launcher.supervision import report_slow_work, send_report
 from research.hosts.system.cpu import cores
+from research.hosts.system.device_memory import is_in_host_memory
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.run_folder.storage import disk_errors
 from research.run_folder.storage.folder import Line, Segment
@@ -446,14 +447,10 @@ def _box(index: tuple[slice, ...], shape: tuple[int, ...]) -> Box:
 
 
 def _copies(pieces: Iterable[jax.Array | np.ndarray]) -> list[np.ndarray]:
-    """Returns arrays on the host that no step changes. On a CPU, NumPy gets only a view."""
+    """Returns arrays on the host that no step changes, and that keep no step from donating."""
     pieces = list(pieces)
-
-    def is_on_accelerator(piece: jax.Array | np.ndarray) -> bool:
-        return isinstance(piece, jax.Array) and all(d.platform != "cpu" for d in piece.devices())
-
     return [
-        array if is_on_accelerator(piece) else array.copy()
+        array.copy() if isinstance(piece, np.ndarray) or is_in_host_memory(piece) else array
         for piece, array in zip(pieces, jax.device_get(pieces), strict=True)
     ]
 

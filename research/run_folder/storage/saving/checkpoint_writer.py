@@ -8,6 +8,9 @@ A save has these phases. Only the first two keep the training waiting:
 4. One process of each disk adds `digests.json`, and flushes all files to the disk.
 5. The folder gets its final name, and the checkpoints that are not kept are deleted.
 
+An offloaded state waits for all phases. Orbax writes it in place, and meanwhile a GPU refuses to
+donate it. A copy would not fit a host that is mostly filled with that state.
+
 So a crash never damages an earlier checkpoint, and an incomplete one has no step as its name.
 If one process cannot write, all end with the same sentence (see `research.hosts.group.failures`).
 
@@ -27,6 +30,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+import jax
 import orbax.checkpoint as ocp
 
 from research.base import Tree
@@ -35,6 +39,7 @@ from research.base.file_status import exists
 from research.errors import RunError
 from research.hosts.group import failures, processes
 from research.hosts.group.processes import barrier, is_first, on_each_process
+from research.hosts.system.device_memory import is_on_host
 from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.run_folder.storage import digests, disk_errors
@@ -132,6 +137,8 @@ class CheckpointWriter:
 
         self._thread = threading.Thread(target=complete, name="checkpoint", daemon=True)
         self._thread.start()
+        if any(map(is_on_host, jax.tree.leaves(state))):
+            self.wait()
 
     @property
     def is_saving(self) -> bool:
