@@ -264,13 +264,15 @@ experiment = research.Experiment(model=Converted())
 """
 
 OWN_STEPS = """
+from functools import partial
+
 import jax.numpy as jnp
 import numpy as np
 import optax
 
 import research
 
-optimizer = optax.adam(0.05)
+adam = optax.adam(0.05)
 inputs = np.sin(np.arange(480, dtype=np.float32)).reshape(5, 4, 8, 3)  # [step, client, row, 3]
 
 
@@ -278,11 +280,11 @@ def weights():
     return {"kernel": jnp.ones((3, 2)), "bias": jnp.zeros(2)}
 
 
-def init(parameters):
+def init(parameters, optimizer=adam):
     return parameters, optimizer.init(parameters)
 
 
-def step(state, x):
+def step(state, x, *, optimizer=adam):
     def loss(parameters):
         return jnp.mean((x @ parameters["kernel"] + parameters["bias"] - x[:, :2]) ** 2)
 
@@ -317,14 +319,37 @@ def train_replicas(directory, steps):
     return compiled.unreplicate(state)[0]
 
 
+def train_federated(directory, steps, algorithm, optimizer):
+    compiled = research.jit(partial(step, optimizer=optimizer), algorithm=algorithm)
+    with opened(directory, steps) as run:
+        create = partial(init, weights(), optimizer)
+        state = run.restore_or(lambda: compiled.init(create, inputs[0, 0]))
+        for _ in run:
+            state, loss = compiled(state, dict(enumerate(inputs[run.step])))
+            run.record(state, loss=loss)
+    return compiled.unreplicate(state)[0]
+
+
 def train_clients(directory, steps):
     server = optax.sgd(1.0, 0.5)
     algorithm = research.algorithms.FedAvg(clients_per_round=4, server_optimizer=server)
-    compiled = research.jit(step, algorithm=algorithm)
+    return train_federated(directory, steps, algorithm, adam)
+
+
+def train_client_states(directory, steps):
+    clients = research.data.IID(num_clients=4)
+    algorithm = research.algorithms.Scaffold(clients_per_round=4, partition=clients)
+    return train_federated(directory, steps, algorithm, optax.sgd(0.1))
+
+
+def train_private(directory, steps):
+    compiled = research.jit(step, algorithm=research.algorithms.DPSGD(epsilon=3.0, delta=1e-4))
+    examples = inputs.reshape(-1, 3)
     with opened(directory, steps) as run:
-        state = run.restore_or(lambda: compiled.init(lambda: init(weights()), inputs[0, 0]))
+        state = run.restore_or(lambda: compiled.init(lambda: init(weights()), examples[:8]))
+        batches = compiled.batches(state, examples, steps=5)
         for _ in run:
-            state, loss = compiled(state, dict(enumerate(inputs[run.step])))
+            state, loss = compiled(state, next(batches))
             run.record(state, loss=loss)
     return compiled.unreplicate(state)[0]
 """
@@ -492,18 +517,19 @@ def runs_since_0_12(table: Experiment, text: Experiment) -> dict[str, Experiment
 
 
 def store_steps() -> dict[str, Any]:
-    """Stores step 3 of a user's step under `research.jit`: alone, with replicas and with clients.
-    Returns the weights of each after 3 steps, and those of a copy after 5."""
+    """Stores step 3 of a user's step under `research.jit`: alone, and with each family of
+    algorithms. Returns the weights after 3 steps, and a copy's weights and last record after 5."""
     Path("steps.py").write_text(OWN_STEPS)
     program = runpy.run_path("steps.py")
     expected = {}
-    for name in ("step", "replicas", "clients"):
+    for name in ("step", "replicas", "clients", "client_states", "private"):
         run_loop = program[f"train_{name}"]
         stored = run_loop(f"runs/{name}", 3)
         continued = run_loop(shutil.copytree(f"runs/{name}", "copy"), 5)
-        shutil.rmtree("copy")
         weights = {"stored": stored, "continued": continued}
         expected[name] = jax.tree.map(lambda array: array.tolist(), weights)
+        expected[name]["record"] = read(Path("copy/metrics.jsonl"))[-1]
+        shutil.rmtree("copy")
     return expected
 
 
@@ -564,7 +590,9 @@ def store_staged_runs() -> dict[str, dict[str, Any]]:
 def store_run(name: str, experiment: Experiment) -> dict[str, Any]:
     """Trains a run, and returns what the release computes from a copy of it."""
     run = replace(RUN, directory=f"runs/{name}", initialize_from=experiment.run.initialize_from)
-    if name == "private-tokenizer" and hasattr(run, "accept"):  # its ε is meant not to hold
+    if name == "chat":  # all its conversations are equal
+        run = replace(run, accept=("leaked-validation",))
+    if name == "private-tokenizer":  # its ε is meant not to hold
         run = replace(run, accept=("simulated-privacy",))
     copy = Path(shutil.copytree(train(replace(experiment, run=run)), "copy"))
     metrics = evaluate(copy)

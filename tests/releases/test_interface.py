@@ -20,9 +20,10 @@ def lines(kind):
     return [line.removeprefix(f"{kind} ") for line in text.splitlines() if line.startswith(kind)]
 
 
-def has_upgrade_step(name):
+def has_upgrade_step(name, changelog=CHANGELOG):
     """Returns whether the next release tells its users what to do about a changed name."""
-    steps = CHANGELOG.split("\n## ")[1].partition("### What you must do")[2]
+    next_release = changelog.partition("\n## Next release")[2].partition("\n## ")[0]
+    steps = next_release.partition("### What you must do")[2]
     spelling = name.strip("-").replace("-", "_").replace("_", "[-_]")
     return any(re.search(rf"\b{spelling}\b", code) for code in re.findall("`(.+?)`", steps))
 
@@ -72,7 +73,18 @@ def test_a_changed_signature_is_noticed(changed):
 
 
 def test_only_an_upgrade_step_excuses_a_change():
-    assert has_upgrade_step("--program") and not has_upgrade_step("--topology")
+    changelog = """
+## Next release
+### What you gain
+`--gained`
+### What you must do
+`--changed`
+## 0.1.0
+### What you must do
+`--earlier`
+"""
+    excused = [has_upgrade_step(name, changelog) for name in ("--gained", "--changed", "--earlier")]
+    assert excused == [False, True, False]
 
 
 def test_names_and_parameters():

@@ -47,8 +47,15 @@ EVERY = (*FAMILIES, *SYNCHRONOUS, *CORRECTED)
 OF_0_7 = (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6, *SINCE_0_7)
 OF_0_11 = (*OF_0_7, *STAGED, "hardest", "own-loss", *SINCE_0_11)
 
+LAST = "4e17a06e"
+IN_CI = (*FAMILIES, "csv", "text", "staged-interleaved", "torch")
+
 # The runs of 3891d6e pass through every migration that those of later releases need.
 RUNS = [
+    *(
+        pytest.param(LAST, name, marks=() if name in IN_CI else pytest.mark.exhaustive)
+        for name in (*OF_0_11, *SINCE_0_12)
+    ),
     *(("9f5cc391", name) for name in (*OF_0_11, *SINCE_0_12)),
     *(("095557ba", name) for name in OF_0_11),
     *(("363e460d", name) for name in (*OF_0_7, *STAGED, "hardest", "own-loss")),
@@ -119,7 +126,7 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     if (release, name) in NEW_STEPS:
         same = 2 if name == "hardest" else 3
         assert said.count("now has today's behavior") == 1
-    if release == "9f5cc391":
+    if release in ("9f5cc391", LAST):
         assert "now has today's behavior" not in said
     assert losses[:same] == pytest.approx(expected["losses"][:same], **CLOSE)
     if name == "private-text":
@@ -142,6 +149,7 @@ FORMATS = {
     "363e460d": 10,
     "095557ba": 11,
     "9f5cc391": 12,
+    LAST: 13,
 }
 """The format of each release's runs. Format 1 has its own tests."""
 
@@ -166,12 +174,16 @@ def test_a_branch_continues_a_run_of_each_format(release, tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize(
-    "release", ["9f5cc391", "363e460d", pytest.param("095557ba", marks=pytest.mark.exhaustive)]
+    "release",
+    [LAST, "9f5cc391", "363e460d", pytest.param("095557ba", marks=pytest.mark.exhaustive)],
 )
 def test_a_loop_continues_with_its_state_and_its_position(release, tmp_path):
     expected, run_folder = unpack(release, tmp_path)["loop"], tmp_path / "runs/loop"
     random = np.random.default_rng(0)
-    with research.open_run(run_folder, 5, random, log_every=1, tensorboard=False) as run:
+    options = {"log_every": 1, "tensorboard": False}
+    if release == LAST:  # it records that another script has begun this loop
+        options["accept"] = "changed-training"
+    with research.open_run(run_folder, 5, random, **options) as run:
         state = run.restore_or(lambda: {"weight": jnp.ones(3), "count": 0, "name": "halves"})
         assert run.step == 2
         for _ in run:
@@ -182,7 +194,7 @@ def test_a_loop_continues_with_its_state_and_its_position(release, tmp_path):
     assert losses == pytest.approx(expected["losses"], **CLOSE)
 
 
-@pytest.mark.parametrize("release", ["9f5cc391", "095557ba"])
+@pytest.mark.parametrize("release", [LAST, "9f5cc391", "095557ba"])
 def test_a_loop_continues_within_an_epoch_with_its_objects_and_its_best_step(release, tmp_path):
     expected = unpack(release, tmp_path)["epochs"]
     result = runpy.run_path(str(tmp_path / "epochs.py"))["train"](tmp_path / "runs/epochs")
@@ -196,11 +208,24 @@ def assert_has_weights(weights, expected):
         assert weights[key] == pytest.approx(np.array(values), **CLOSE)
 
 
-def test_a_step_continues_with_the_state_of_its_loop(tmp_path):
-    expected = unpack("9f5cc391", tmp_path)["step"]
-    run_loop = runpy.run_path(str(tmp_path / "steps.py"))["train_step"]
-    for steps, stage in [(3, "stored"), (5, "continued")]:
-        assert_has_weights(run_loop(tmp_path / "runs/step", steps), expected[stage])
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [
+        ("9f5cc391", "step"),
+        *((LAST, name) for name in ("step", "replicas", "clients", "client_states", "private")),
+    ],
+)
+def test_a_step_continues_with_the_state_of_its_loop(release, name, tmp_path):
+    expected, run = unpack(release, tmp_path)[name], tmp_path / "runs" / name
+    run_loop = runpy.run_path(str(tmp_path / "steps.py"))[f"train_{name}"]
+    assert_has_weights(run_loop(run, 3), expected["stored"])
+    weights = run_loop(run, 5)
+    if name != "private":  # its noise depends on the last bits of the gradient
+        assert_has_weights(weights, expected["continued"])
+    record = read(run / "metrics.jsonl")[-1]
+    totals = {"step", "epsilon", "bytes_sent_total"} & expected.get("record", {}).keys()
+    for total in totals:
+        assert record[total] == pytest.approx(expected["record"][total], **CLOSE)
 
 
 def port_replicas(state, folder):
