@@ -27,7 +27,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup train test test-newest test-installed test-rest test-all lint format lab notebooks docs bench confirm lock clean
+.PHONY: help setup train test test-newest test-installed test-rest test-all test-gpu lint format lab notebooks docs bench confirm lock clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -79,6 +79,9 @@ test-rest: $(SETUP)  ## what CI runs besides `make test`; some need root or an e
 # On a slow core, an exhaustive test can work for longer than the limit that ends a hang in CI.
 test-all: $(SETUP)  ## all tests: every combination of models and meshes, all papers and benchmarks; ARGS='--part 3/8' for an eighth
 	FUZZ_EXAMPLES=$(FUZZ_EXAMPLES) $(PYTEST) -m "" -o timeout=1800 -o faulthandler_timeout=3600 $(ARGS)
+
+test-gpu: $(SETUP)  ## compare the kernels and the training on one GPU with plain JAX; needs EXTRA=cuda13
+	@$(BIN)/python -m tests.gpu $(PARALLEL) $(ARGS)
 
 lint: $(SETUP)  ## style, types, and which folder imports which
 	$(BIN)/ruff check
