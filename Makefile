@@ -12,7 +12,7 @@ BIN := .venv/bin
 SETUP := .venv/.setup
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := -n auto --maxprocesses 4 --dist worksteal
-BENCHMARKS ?= $(sort $(wildcard scripts/benchmarks/*.py))
+BENCHMARKS ?= $(filter-out %/gpu.py,$(sort $(wildcard scripts/benchmarks/*.py)))
 NOTEBOOKS ?= $(sort $(wildcard notebooks/*.ipynb))
 
 # The first run has three kinds of parallelism. Options other than --run.* may not fit that mesh, and
@@ -27,7 +27,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup train test test-newest test-installed test-rest test-all test-gpu lint format lab notebooks docs bench confirm lock clean
+.PHONY: help setup train test test-newest test-installed test-rest test-all test-gpu lint format lab notebooks docs bench bench-gpu confirm lock clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -105,6 +105,9 @@ docs: $(SETUP)-docs  ## build the documentation site in build/docs/
 bench: $(SETUP)-torch  ## run scripts/benchmarks/, PyTorch's side included
 	@set -e; for benchmark in $(BENCHMARKS); do \
 	  echo "== $$benchmark"; $(BIN)/python "$$benchmark" $(ARGS); done
+
+bench-gpu: $(SETUP)  ## time steps on one GPU beside PyTorch and JAX, and write the table of docs/benchmarks.md; needs EXTRA='cuda13 torch'
+	@$(BIN)/python scripts/benchmarks/gpu.py $(ARGS)
 
 # The summary is also written if a result differs, so that it agrees with the papers' pages.
 confirm: $(SETUP)-gpu-compiler  ## check the stored results of all papers with this version, and rewrite their pages

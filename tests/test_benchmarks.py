@@ -14,11 +14,9 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 BENCHMARKS = ROOT / "scripts" / "benchmarks"
-TINY_GPT2 = "--allow-cpu --layers 2 --width 64 --heads 2 --context 64 --vocabulary-size 512"
-OPTIONS = {"gpt2_gpu": f"{TINY_GPT2} --batch 2"}
 PRINTED = {
     "elastic": r"median recovery ([\d.]+) s",
-    "gpt2_gpu": r"([\d.]+) GFLOPs per token",
+    "gpu": r"\| Reigen \| ([\d.]+) ms",
     "host_time": r"median ratio ([\d.]+)",
     "load_and_export": r"ratio ([\d.]+)",
     "own_loss": r"ratio ([\d.]+)",
@@ -33,9 +31,8 @@ PRINTED = {
 
 def quick_form(name, *options):
     """Returns the output. Benchmarks of two systems also compare their losses or parameters."""
-    options += ("--quick", *OPTIONS.get(name, "").split())
     done = subprocess.run(
-        [sys.executable, BENCHMARKS / f"{name}.py", *options],
+        [sys.executable, BENCHMARKS / f"{name}.py", "--quick", *options],
         cwd=ROOT,
         # Convolutions take 10 times as long without the compiler's optimizations.
         env=os.environ | {"PYTHONPATH": str(ROOT), "JAX_DISABLE_MOST_OPTIMIZATIONS": "0"},
@@ -80,6 +77,13 @@ def test_the_quick_form_measures_what_the_result_file_has(name, tmp_path):
 def test_the_quick_form_prints_its_measurement(name):
     found = re.findall(PRINTED[name], quick_form(name))
     assert found and all(float(figure) > 0 for figure in found)
+
+
+def test_the_benchmark_for_a_gpu_compares_three_sides_at_tiny_sizes():
+    pytest.importorskip("torch", reason="PyTorch is not installed")
+    output = quick_form("gpu", "--workloads", "table")
+    sides = re.findall(r"^\| table \| (.+?) \| [\d.]+ ms", output, re.MULTILINE)
+    assert sides == ["Reigen", "JAX by hand", "PyTorch"]
 
 
 def times(*sides, form="ms", unit="ms"):

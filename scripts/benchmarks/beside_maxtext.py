@@ -102,7 +102,7 @@ def compare_steps(
     with ours, tempfile.TemporaryDirectory() as folder:
         path = f"{folder}/weights.npz"
         losses = {"reigen": ours.call("parity", path=path, steps=contestants.UPDATES + 1)}
-        turns = {"reigen": partial(ours.call, "run", steps=STEPS, synchronize=True)}
+        turns = {"reigen": partial(ours.call, "run", steps=STEPS)}
         if peer:
             losses["MaxText"] = peer.call("parity", settings=settings, path=path)
             contestants.check_parity(*losses.values(), "MaxText", 1e-4, 1e-2)

@@ -147,13 +147,13 @@ def measure(
 
     def block(worker: workers.Worker) -> Any:
         def run() -> tuple[list[float], list[float]]:
-            wall, cpu = worker.call("run", steps=options.steps + 1, synchronize=True)
+            wall, cpu = worker.call("run", steps=options.steps + 1)
             return wall[1:], cpu[1:]
 
         return run
 
     for worker in running.values():
-        worker.call("run", steps=5, synchronize=True)
+        worker.call("run", steps=5)
     return workers.interleave(
         {name: block(worker) for name, worker in running.items()}, options.rounds
     )

@@ -59,7 +59,7 @@ class Ranks:
 
     def run(self, intervals: int) -> tuple[list[float], list[float]]:
         """Returns wall and CPU seconds per step of process 0, as `Command.run` does."""
-        steps = self._call("run", steps=(intervals + 1) * STEPS, synchronize=True)[0]
+        steps = self._call("run", steps=(intervals + 1) * STEPS)[0]
         wall, cpu = np.reshape(steps, (2, -1, STEPS))[:, 1:].mean(axis=2).tolist()
         return wall, cpu
 

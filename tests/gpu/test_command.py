@@ -1,14 +1,17 @@
-"""The command for a GPU says so if there is none."""
+"""The commands for a GPU say so if there is none."""
 
 import os
 import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 
-def test_without_a_gpu_the_tests_end_with_one_sentence(error_of):
+
+@pytest.mark.parametrize("command", ["-m tests.gpu", "scripts/benchmarks/gpu.py"])
+def test_without_a_gpu_a_command_ends_with_one_sentence(command, error_of):
     done = subprocess.run(
-        [sys.executable, "-m", "tests.gpu"],
+        [sys.executable, *command.split()],
         cwd=Path(__file__).parents[2],
         env=os.environ | {"CUDA_VISIBLE_DEVICES": ""},
         capture_output=True,

@@ -27,7 +27,6 @@ def pytorch(
     vocabulary: int,
     cpus: Sequence[int],
     *,
-    device: str = "cpu",
     compiled: bool = False,
     fused: bool = False,
     keep_memory: bool = False,
@@ -57,13 +56,12 @@ def pytorch(
         "weight_decay": optimizer.weight_decay,
         "clip": optimizer.clip,
         "dtype": model.dtype,
-        "device": device,
         "threads": len(cpus),
         "compile": compiled,
         "fused": fused,
         "keep_memory": keep_memory,
     }
-    environment = {"TORCHINDUCTOR_COMPILE_THREADS": "1"} if device == "cpu" else {}
+    environment = {"TORCHINDUCTOR_COMPILE_THREADS": "1"}
     if group is not None:
         settings, environment = settings | group, environment | {"GLOO_SOCKET_IFNAME": "lo"}
     module = "harness.torch_worker" if group is None else "harness.torch_rank"

@@ -4,21 +4,18 @@
 
 Its functions:
 
-    device        describes the device
-    parity        returns the losses of a few steps, and writes weights and data for the other side
-    parameters    returns the number of parameters
-    run           measures steps
+    parity    returns the losses of a few steps, and writes weights and data for the other side
+    run       measures steps
 """
 
 import json
 import sys
-import time
 from typing import Any
 
 import jax
 import numpy as np
 
-from harness.workers import serve
+from harness.workers import serve, timed
 from research.experiment import Experiment
 from research.runs.preparation.prepare import prepare
 
@@ -28,15 +25,6 @@ class ReigenTraining:
 
     def __init__(self, settings: dict[str, Any]):
         self.experiment = Experiment.from_json(settings["experiment"])
-
-    def device(self) -> dict[str, Any]:
-        """Returns the backend (cpu or gpu), the kind of device, and the number of devices."""
-        devices = jax.devices()
-        return {
-            "backend": jax.default_backend(),
-            "kind": devices[0].device_kind,
-            "devices": len(devices),
-        }
 
     def parity(self, path: str, steps: int) -> list[float]:
         """Returns the losses of the first `steps` steps, each before its update.
@@ -64,34 +52,9 @@ class ReigenTraining:
         self.feed = training.feed(0)
         return [self._one_step()["loss"] for _ in range(steps)]
 
-    def parameters(self) -> int:
-        """Returns the number of parameters without the learned positions."""
-        tree = dict(self.state.parameters)
-        tree.pop("position", None)
-        return sum(leaf.size for leaf in jax.tree.leaves(tree))
-
-    def run(self, steps: int, synchronize: bool) -> tuple[list[float], list[float]]:
-        """Returns wall and CPU seconds of each step, including its batch and reading its metrics.
-
-        Without `synchronize`, as on GPUs, metrics are only read after the last step. The result is
-        then a single mean.
-        """
-        wall, cpu = [], []
-        began, began_cpu = time.perf_counter(), time.process_time()
-        for _ in range(steps):
-            if synchronize:
-                self._one_step()
-                now, now_cpu = time.perf_counter(), time.process_time()
-                wall.append(now - began)
-                cpu.append(now_cpu - began_cpu)
-                began, began_cpu = now, now_cpu
-            else:
-                self.state, metrics = self.step(self.state, next(self.feed))
-        if synchronize:
-            return wall, cpu
-        jax.device_get(metrics)
-        seconds, cpu_seconds = time.perf_counter() - began, time.process_time() - began_cpu
-        return [seconds / steps], [cpu_seconds / steps]
+    def run(self, steps: int) -> tuple[list[float], list[float]]:
+        """Returns wall and CPU seconds of each step, with its batch and reading its metrics."""
+        return timed(self._one_step, steps)
 
     def _one_step(self) -> dict[str, float]:
         self.state, metrics = self.step(self.state, next(self.feed))
@@ -107,11 +70,4 @@ def _dotted(tree: Any) -> list[tuple[str, np.ndarray]]:
 
 if __name__ == "__main__":
     training = ReigenTraining(json.loads(sys.argv[1]))
-    serve(
-        {
-            "device": training.device,
-            "parity": training.parity,
-            "parameters": training.parameters,
-            "run": training.run,
-        }
-    )
+    serve({"parity": training.parity, "run": training.run})

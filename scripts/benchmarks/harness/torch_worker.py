@@ -12,7 +12,6 @@ Its functions:
 import contextlib
 import json
 import sys
-import time
 from typing import Any
 
 import numpy as np
@@ -20,31 +19,25 @@ import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from harness.torch_gpt import GPT, Sizes, adamw
-from harness.workers import serve
+from harness.workers import serve, timed
 from research.hosts.system.cpu import keep_freed_memory
 
 
 class TorchTraining:
-    """A model, its optimizer and its data on one device."""
+    """A model, its optimizer and its data on the CPU."""
 
     def __init__(self, settings: dict[str, Any]):
         self.settings = settings
-        self.device = torch.device(settings["device"])
-        if self.device.type == "cpu":
-            torch.set_num_threads(settings["threads"])
-            if settings["keep_memory"]:
-                keep_freed_memory()
-        else:
-            torch.set_float32_matmul_precision(
-                "high"
-            )  # TF32 for operations that are not in bfloat16
+        torch.set_num_threads(settings["threads"])
+        if settings["keep_memory"]:
+            keep_freed_memory()
         torch.manual_seed(0)
-        self.model = GPT(Sizes(**settings["sizes"])).to(self.device)
+        self.model = GPT(Sizes(**settings["sizes"]))
         self.call = torch.compile(self.model) if settings["compile"] else self.model
         self.step_number = 0
 
-    def load(self, path: str) -> str:
-        """Loads the file of `reigen_worker`, and returns the name of the device."""
+    def load(self, path: str) -> None:
+        """Loads the file of `reigen_worker`."""
         with np.load(path) as arrays:
             self.parameters = {
                 name.removeprefix("parameters."): arrays[name]
@@ -59,9 +52,6 @@ class TorchTraining:
             self.rates = arrays["learning_rates"].tolist()
         self.rows, self.context = self.batches[0][0].shape
         self._restart()
-        if self.device.type == "cuda":
-            return torch.cuda.get_device_name()
-        return "cpu"
 
     def _restart(self) -> None:
         self.model.load(self.parameters)
@@ -77,39 +67,16 @@ class TorchTraining:
         self._restart()
         return losses
 
-    def run(self, steps: int, synchronize: bool) -> tuple[list[float], list[float]]:
-        """Returns wall and CPU seconds of each step, including its batch and reading its loss.
-
-        Without `synchronize`, as on GPUs, the loss is only read after the last step. The result is
-        then a single mean.
-        """
-        wall, cpu = [], []
-        began, began_cpu = time.perf_counter(), time.process_time()
-        for _ in range(steps):
-            loss = self._step(*self._batch(), self.rates[-1])
-            if synchronize:
-                loss.item()
-                now, now_cpu = time.perf_counter(), time.process_time()
-                wall.append(now - began)
-                cpu.append(now_cpu - began_cpu)
-                began, began_cpu = now, now_cpu
-        if synchronize:
-            return wall, cpu
-        loss.item()
-        seconds, cpu_seconds = time.perf_counter() - began, time.process_time() - began_cpu
-        return [seconds / steps], [cpu_seconds / steps]
+    def run(self, steps: int) -> tuple[list[float], list[float]]:
+        """Returns wall and CPU seconds of each step, including its batch and reading its loss."""
+        return timed(lambda: self._step(*self._batch(), self.rates[-1]).item(), steps)
 
     def _batch(self) -> tuple[torch.Tensor, torch.Tensor]:
         starts = torch.randint(len(self.tokens) - self.context, (self.rows,)).tolist()
         windows = [self.tokens[i : i + self.context + 1].astype(np.int64) for i in starts]
         inputs = torch.stack([torch.from_numpy(window[:-1]) for window in windows])
         targets = torch.stack([torch.from_numpy(window[1:]) for window in windows])
-        if self.device.type == "cpu":
-            return inputs, targets
-        return (
-            inputs.pin_memory().to(self.device, non_blocking=True),
-            targets.pin_memory().to(self.device, non_blocking=True),
-        )
+        return inputs, targets
 
     def _step(self, inputs: torch.Tensor, targets: torch.Tensor, rate: float) -> torch.Tensor:
         for group in self.optimizer.param_groups:
@@ -129,13 +96,13 @@ class TorchTraining:
             return
         # Without flash attention, this raises an error instead of running slowly.
         with (
-            torch.autocast(self.device.type, torch.bfloat16),
+            torch.autocast("cpu", torch.bfloat16),
             sdpa_kernel(SDPBackend.FLASH_ATTENTION),
         ):
             yield
 
     def _place(self, array: np.ndarray) -> torch.Tensor:
-        return torch.from_numpy(array.astype(np.int64)).to(self.device)
+        return torch.from_numpy(array.astype(np.int64))
 
 
 if __name__ == "__main__":
