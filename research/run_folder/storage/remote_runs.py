@@ -594,8 +594,7 @@ def local_steps(folder: Path) -> list[int]:
 
 def begun_steps(store: Store) -> list[int]:
     """Returns the steps of all checkpoints at an address, also of incomplete ones, in order."""
-    names = [name.rstrip("/") for name in store.children("checkpoints")]
-    return sorted(int(name) for name in names if name.isdecimal())
+    return sorted(_files_by_step(store))
 
 
 def copied_steps(store: Store) -> list[int]:
@@ -603,9 +602,18 @@ def copied_steps(store: Store) -> list[int]:
 
     `digests.json` is copied last, so a checkpoint that has it is complete.
     """
-    steps = begun_steps(store)
-    found = in_parallel(store.has, map(digests_name, steps))
-    return [step for step, is_complete in zip(steps, found, strict=True) if is_complete]
+    files = _files_by_step(store)
+    return sorted(step for step in files if digests_name(step) in files[step])
+
+
+def _files_by_step(store: Store) -> dict[int, list[str]]:
+    """Lists files, since some buckets keep the empty folder of every deleted checkpoint."""
+    files: dict[int, list[str]] = {}
+    for name in store.find("checkpoints"):
+        step = name.removeprefix("checkpoints/").partition("/")[0]
+        if step.isdecimal():
+            files.setdefault(int(step), []).append(name)
+    return files
 
 
 def is_at_address(folder: Path, step: int) -> bool:
