@@ -93,6 +93,7 @@ class OwnPosition:
         self._data: Tree = data
         self._accessors = accessors
         self._restored: Tree = None  # the position that the data have got
+        self._of_wrapper: str | None = None  # the position that they have then reported
         self._stream_starts: list[_StreamStart] = []  # in that position
         self._counters: list[dict[str, int]] = []  # at the start, and after each of the first steps
         self._has_moved = False  # whether the anchor of a resume has another batch
@@ -185,6 +186,14 @@ class OwnPosition:
             start.is_in_loop = True
             if start.is_used and start is self._restored:
                 self._accessors.set(start)  # a stream forgets it when a pass has looked at a batch
+        if self._of_wrapper not in (None, self._position_of_wrapper()):
+            self._accessors.set(self._restored)
+
+    def _position_of_wrapper(self) -> str | None:
+        """Returns the position of a user's object around a stream. It moves with such a pass."""
+        if not self._stream_starts or is_library_loader(self._data):
+            return None
+        return json.dumps(encoded(self._accessors.get(), "the state of `data`"))
 
     def follow_step(self) -> None:
         """Tells that the loop has taken a step."""
@@ -215,6 +224,7 @@ class OwnPosition:
         try:
             self._restored = self._for_one_pass(decoded(position))
             self._accessors.set(self._restored)
+            self._of_wrapper = self._position_of_wrapper()
         except Exception as error:  # of the user's code
             if may_pass(error):
                 raise

@@ -604,15 +604,30 @@ def prefetch_to_host(batches, ahead):
             yield queue.pop(0)
 
 
+class Wrapper:
+    def __init__(self, stream):
+        self.stream = stream
+
+    def state_dict(self):
+        return {"stream": self.stream.state_dict()}
+
+    def load_state_dict(self, state):
+        self.stream.load_state_dict(state["stream"])
+
+
 @pytest.mark.parametrize("first_steps", [2, 3])  # within a pass, and at its end
 @pytest.mark.parametrize("before_loop", ["nothing", "peeks", "prefetches"])
-def test_later_passes_of_a_resumed_stream_begin_at_its_start(tmp_path, first_steps, before_loop):
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_later_passes_of_a_resumed_stream_begin_at_its_start(
+    tmp_path, first_steps, before_loop, is_wrapped
+):
     datasets = pytest.importorskip("datasets")
     seen = []
     for steps in (first_steps, 9):
         stream = datasets.Dataset.from_dict({"x": range(3)}).to_iterable_dataset()
         examples = (example["x"] for _ in range(9) for example in stream)
-        with research.open_run(tmp_path, steps, stream, tensorboard=False) as run:
+        data = Wrapper(stream) if is_wrapped else stream
+        with research.open_run(tmp_path, steps, data, tensorboard=False) as run:
             run.restore_or(lambda: 0)
             if before_loop == "peeks":
                 next(iter(stream), None)
