@@ -9,7 +9,6 @@ import os
 import socket
 import sys
 from collections.abc import Callable, Iterator
-from functools import partial
 
 from research.errors import RunError, UserError
 
@@ -38,6 +37,9 @@ LISTS = {"s3fs.core": "S3_RETRYABLE_ERRORS", "gcsfs.retry": "RETRIABLE_EXCEPTION
 
 S3_CODES = {"RequestTimeout", "RequestTimeoutException", "PriorRequestNotComplete"}
 """Codes that botocore repeats, although their status is 400."""
+
+reasons_to_give_up: list[Callable[[], bool]] = []
+"""Each tells whether a run that has got a signal must stop waiting for its data, to be saved."""
 
 
 def patience() -> int:
@@ -122,7 +124,12 @@ def retried[Result](read: Callable[[], Result]) -> Result:
     except Exception as error:
         if not is_temporary(error):
             raise
-    attempts = partial(with_three_attempts, read, is_temporary, pause=0.1)
+
+    def attempts() -> Result:
+        if any(is_overdue() for is_overdue in tuple(reasons_to_give_up)):
+            raise RunError("a signal has ended the wait for the source of the data")
+        return with_three_attempts(read, is_temporary, pause=0.1)
+
     return despite_outages(attempts, "the source of the data")
 
 

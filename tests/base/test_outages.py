@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import http.server
+import signal
 import socket
 import threading
 import urllib.request
@@ -16,6 +17,7 @@ from research.base.object_store import Store
 from research.base.outages import may_pass, status_of
 from research.data.files.download import PublishedFile, find
 from research.errors import RunError, UserError
+from research.hosts.group import stopping
 from tests.ports import free_port
 
 CONTENT = b"1,2,3\n"
@@ -192,3 +194,15 @@ def test_a_cut_connection_is_an_outage_for_every_client(client, monkeypatch):
                 assert may_pass(raised.value), repr(raised.value)
         finally:
             server.shutdown()
+
+
+def test_a_signal_ends_the_wait_for_the_source_of_the_data(monkeypatch):
+    monkeypatch.setenv(outages.VARIABLE, "3")
+    monkeypatch.setattr(stopping, "WAITING_SECONDS", 0.1)
+
+    def read():
+        raise ConnectionResetError
+
+    with stopping.StopRequest(), pytest.raises(RunError, match="a signal has ended the wait"):
+        signal.raise_signal(signal.SIGTERM)
+        outages.retried(read)

@@ -15,6 +15,7 @@ from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import NamedTuple
 
+from research.base.outages import reasons_to_give_up
 from research.errors import Interrupted, Preempted
 from research.hosts.group import processes
 from research.hosts.launcher.signals import SIGNALS, WARNINGS, handled
@@ -35,6 +36,9 @@ WORKER_CHECK_SECONDS = 0.5
 STUCK_CHECK_SECONDS = 0.5
 """Time between two checks whether the work that a signal waits for is stuck."""
 
+WAITING_SECONDS = 20.0
+"""Time for which a step still waits for other machines after a signal."""
+
 
 class PhaseStopped(BaseException):
     """Ends a long phase on all processes. It is no error, so no handler of errors may catch it."""
@@ -49,6 +53,15 @@ def stop_point() -> None:
     A long phase calls it before each batch, equally often on all processes.
     """
     _check_phase.get()()
+
+
+@contextlib.contextmanager
+def _checking(check: Callable[[], None]) -> Iterator[None]:
+    token = _check_phase.set(check)
+    try:
+        yield
+    finally:
+        _check_phase.reset(token)
 
 
 class _Point(NamedTuple):
@@ -213,6 +226,8 @@ class StopRequest:
         self._previous = self._handlers.enter_context(_Listeners.joined(self._on_signal))
         if processes.count() > 1:
             self._agreement = _Agreement(self)
+        reasons_to_give_up.append(self.is_overdue)
+        self._handlers.callback(reasons_to_give_up.remove, self.is_overdue)
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -263,11 +278,22 @@ class StopRequest:
             if reason is not None and not reason.startswith((BY_CALLBACK, GROWTH)):
                 raise PhaseStopped
 
-        token = _check_phase.set(check)
-        try:
+        with _checking(check):
             yield
-        finally:
-            _check_phase.reset(token)
+
+    def is_overdue(self) -> bool:
+        """Returns whether a signal has come so long ago that a step must no longer wait. One of
+        several processes could not save without the others, and so waits on."""
+        return processes.count() == 1 and time.monotonic() - self._signaled_at > WAITING_SECONDS
+
+    def abandoning(self) -> contextlib.AbstractContextManager[None]:
+        """Lets a step end at a `stop_point` once it `is_overdue`, as a round without its sites."""
+
+        def check() -> None:
+            if self.is_overdue():
+                raise PhaseStopped
+
+        return _checking(check)
 
     @contextlib.contextmanager
     def ending_if_stuck(self, is_stuck: Callable[[float], bool]) -> Iterator[None]:

@@ -80,7 +80,12 @@ class Steps(Recorder):
                     return
                 raise
             self.on_batch(batch)
-            yield (is_last := self.record_step(self._take_step(batch)))
+            try:
+                metrics = self._take_step(batch)
+            except PhaseStopped:
+                self._stops_without_batch()
+                return
+            yield (is_last := self.record_step(metrics))
 
     def _take_step(self, batch: Any) -> dict[str, Any]:
         step = self.step + 1
@@ -140,6 +145,10 @@ class Loop(Steps, OpenRun):
                 self._evaluate(unlogged, is_saved=True)
         if self.end == 0:  # to evaluate or export the initial weights
             self.write_checkpoint()
+
+    def _take_step(self, batch: Any) -> dict[str, Any]:
+        with self.stop.abandoning():  # a federation's round waits before it changes the state
+            return super()._take_step(batch)
 
     def _agenda(self) -> Agenda:
         agenda = super()._agenda()

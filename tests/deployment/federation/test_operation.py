@@ -20,6 +20,7 @@ from research.deployment.federation.keys import read_request
 from research.deployment.federation.members import days_left, load_key
 from research.deployment.federation.messages import read_file
 from research.errors import Preempted, UserError
+from research.hosts.group import stopping
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.restore import LoadedRun
 from research.runs.train import train
@@ -275,4 +276,24 @@ def test_a_signal_does_not_wait_for_the_evaluation_of_a_site(tables, tmp_path, m
     federation.wait()
     [record] = metrics(federation.places["server"] / "run")
     assert "validation_loss" in record and "validation_clients_absent" not in record
+    federation.check_one_model("east", "north")
+
+
+def test_a_signal_does_not_wait_long_for_a_round(tables, tmp_path, monkeypatch):
+    monkeypatch.setattr(stopping, "WAITING_SECONDS", 0.5)
+    federation = Federation(tables, tmp_path / "new", experiment_of(tables, steps=2), NAMES[:2])
+    has_stopped = threading.Event()
+
+    def hang():
+        os.kill(os.getpid(), signal.SIGTERM)
+        has_stopped.wait(20)
+
+    federation.start("east", at("train", 1, hang))
+    federation.start("north")
+    with pytest.raises(Preempted, match="at step 1"):
+        federation.serve()
+    has_stopped.set()
+    federation.serve(absent_seconds=30)
+    federation.wait()
+    assert federation.rounds == 2 * [["east", "north"]]
     federation.check_one_model("east", "north")

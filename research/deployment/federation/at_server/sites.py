@@ -176,7 +176,7 @@ class Sites:
                 is_late = time.monotonic() >= deadline or all(map(self._is_absent, self._open))
                 if self._error or (is_late and len(self._answers) >= needed):
                     break
-                stop_point()  # ends an evaluation, but no round
+                stop_point()  # ends an evaluation at once, and a round that is overdue
                 self._changed.wait(TICK_SECONDS)
             self._check_end()
             late = [self.names[site] for site in sorted(self._open)]
