@@ -22,6 +22,7 @@ from research.base.configuration import check_storable
 from research.base.file_status import exists
 from research.base.meanings import TRAINING
 from research.base.paths import expand_home, is_address
+from research.base.plain_text import listed
 from research.base.user_code.modules import is_installed
 from research.base.user_code.source import source_of
 from research.data import DataConfig, Dataset
@@ -301,6 +302,17 @@ class Opening:
             return False
         old, new = (Identity.of(each.to_json(), "", "") for each in (self.saved, experiment))
         return any(meaning_of(name) is TRAINING for name in new.differences(old))
+
+    def check_unchanged(self, experiment: Experiment, step: int) -> None:
+        """Raises UserError if a run without a step left is asked for another training."""
+        # What an earlier release has left open may differ without being asked for.
+        is_changed = self.changes_training(self.given) and self.changes_training(experiment)
+        if self.saved and is_changed and (changes := changed_options(self.given, self.saved)):
+            options = listed([f"{change.option} {change.value}" for change in changes], 4)
+            raise UserError(
+                f"{options} would have no effect, since this run is finished at step {step}: add "
+                "a larger --run.steps, or start a new run"
+            )
 
     def record_new(
         self,

@@ -242,3 +242,12 @@ def test_data_of_a_wrong_type_get_a_sentence(command, trained, tmp_path, monkeyp
     with pytest.raises(UserError, match=r"`data` is {'batch': 16}, but must be a config of data"):
         command(trained, data={"batch": 16})
     assert not any(tmp_path.iterdir())
+
+
+def test_a_finished_run_refuses_a_rate_that_no_step_would_use(run):
+    before = (run / "config.json").read_bytes()
+    with pytest.raises(UserError, match="learning-rate 0.5 would have no effect.*--run.steps"):
+        resume(run, learning_rate=0.5)
+    assert (run / "config.json").read_bytes() == before
+    assert load(resume(run, log_every=2)).model.step == 4
+    assert load(resume(run, learning_rate=0.5, steps=5)).model.step == 5

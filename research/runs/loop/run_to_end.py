@@ -66,6 +66,8 @@ def running(
         with naming_changed_state(opening.saved, setup.experiment):
             _restore(run, restoring)
         start = run.step
+        if start >= run.end:
+            opening.check_unchanged(setup.experiment, start)
         if restoring and start <= run.end:
             run.unlogged = unlogged_record(folder.path, start)
         was_finished = Outcome.read(folder.path) == Outcome("finished", start, run.end)
