@@ -33,7 +33,6 @@ authors' code of alie. There, attackers estimate μ and σ from their own update
 """
 
 from dataclasses import dataclass, field
-from inspect import signature
 from typing import Any, NamedTuple
 
 import jax
@@ -51,6 +50,7 @@ from research.aggregation.updates import (
 )
 from research.base import Tree
 from research.base.configuration import Decay, FiniteFloat, NonNegativeInt, PositiveInt
+from research.base.signatures import signature_of
 from research.data import (
     Dataset,
     FederatedDataset,
@@ -172,7 +172,7 @@ class UpdateAttack(Attack):
 
     def stage(self, byzantine: np.ndarray) -> StageFunctions:
         """Returns the attack as a stage. `byzantine` [population] marks the attackers."""
-        takes_senders = "senders" in signature(self.apply).parameters  # an override need not
+        takes_senders = "senders" in signature_of(self.apply).parameters  # an override need not
 
         def apply(
             x: StackedUpdates, state: Tree, context: AggregationContext

@@ -37,6 +37,7 @@ from research.algorithms.own_trees import free_paths, generator_of, restored, st
 from research.base import Tree
 from research.base.configuration import adapter
 from research.base.plain_text import listed
+from research.base.signatures import signature_of
 from research.data.arrays import InMemory
 from research.data.trees import as_tree
 from research.errors import UserError
@@ -248,7 +249,7 @@ def _as_function(kind: type) -> Callable[..., Tree]:
 
 def _created(create: Callable[..., Tree], key: jax.Array) -> Tree:
     """Returns `create(key)`. The layers of Equinox take their key only by name."""
-    argument = inspect.signature(create).parameters.get("key")
+    argument = signature_of(create).parameters.get("key")
     is_named = argument is not None and argument.kind is argument.KEYWORD_ONLY
     return create(key=key) if is_named else create(key)
 
@@ -267,7 +268,7 @@ def arguments_of(loss: Callable[..., Tree], trees: list[str]) -> dict[str, str]:
         raise UserError(f"the loss is {loss!r:.60}, but must be a function(parameters, batch)")
     roles = {}
     unknown = []
-    for argument in [*inspect.signature(loss).parameters.values()][2:]:
+    for argument in [*signature_of(loss).parameters.values()][2:]:
         if argument.kind in (argument.VAR_POSITIONAL, argument.VAR_KEYWORD):
             continue
         if role := _role_by_name(argument, trees):
@@ -350,7 +351,7 @@ class TreeLoss:
         """Returns how to set a number of the user's loss."""
         if is_dataclass(self.function) and name in {each.name for each in fields(self.function)}:
             return f"it belongs to your loss, so its name is objective.function.{name}"
-        if name in [*inspect.signature(self.function).parameters][2:]:
+        if name in [*signature_of(self.function).parameters][2:]:
             return "make it a field of a frozen dataclass, whose __call__ is your loss"
         return None
 

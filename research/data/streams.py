@@ -16,7 +16,6 @@ another example, the resume reads up to the position instead.
 A stream may repeat, so training skips every example that has the content of a held-out one.
 """
 
-import inspect
 import json
 import signal
 import sys
@@ -41,6 +40,7 @@ from research.base.positions import (
     refuse_other_examples,
 )
 from research.base.risks import acceptance, refuse_unless_accepted
+from research.base.signatures import signature_of
 from research.data.dataset import Scaling
 from research.data.sampling.batches import PREFETCHED_STEPS, read_ahead
 from research.data.source import (
@@ -463,7 +463,7 @@ class Stream:
 
     @cached_property
     def _takes_parts(self) -> bool:
-        return _is_function(self.value) and "parts" in inspect.signature(self.value).parameters
+        return _is_function(self.value) and "parts" in signature_of(self.value).parameters
 
     @cached_property
     def has_parts(self) -> bool:

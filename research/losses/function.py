@@ -42,6 +42,7 @@ import numpy as np
 from flax import nnx
 
 from research.base import Tree
+from research.base.signatures import signature_of
 from research.errors import UserError
 from research.losses.loss import Batch, Loss, Totals, checked_totals, scaled
 from research.models.specification import with_positions
@@ -79,7 +80,7 @@ class FunctionLoss(Loss):
     @property
     def _further(self) -> dict[str, inspect.Parameter]:
         """The parameters after `outputs` and `batch` that get an argument."""
-        further = list(inspect.signature(self.function).parameters.values())[2:]
+        further = list(signature_of(self.function).parameters.values())[2:]
         return {each.name: each for each in further if _gets_argument(each)}
 
     @property
@@ -183,7 +184,7 @@ class FunctionLoss(Loss):
             arguments[self._name_of_weights] = weights
         only_by_position = [
             arguments.pop(each.name, each.default)
-            for each in list(inspect.signature(self.function).parameters.values())[2:]
+            for each in list(signature_of(self.function).parameters.values())[2:]
             if each.kind == each.POSITIONAL_ONLY
         ]
         result = self.function(outputs, with_positions(batch), *only_by_position, **arguments)

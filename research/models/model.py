@@ -8,7 +8,6 @@ of such sequences has `documents` [batch, sequence] beside `inputs`: the number 
 document. The tokens of a document follow each other.
 """
 
-import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Annotated, Any, ClassVar, NamedTuple
@@ -20,6 +19,7 @@ from jax.extend.core import get_opaque_trace_state
 
 from research.base.configuration import Range
 from research.base.scoped import Scoped
+from research.base.signatures import signature_of
 from research.errors import UserError
 from research.models.specification import Specification
 
@@ -211,7 +211,7 @@ def inputs_of(module: Any, batch: Mapping[str, Any]) -> Any:
         return batch["inputs"]
     if getattr(module, "reads_packed_tokens", False):
         return PackedTokens(batch["inputs"], batch["documents"])
-    names = list(inspect.signature(module.__call__).parameters)
+    names = list(signature_of(module.__call__).parameters)
     if "documents" in names:
         return {names[0]: batch["inputs"], "documents": batch["documents"]}
     return batch["inputs"]

@@ -12,7 +12,6 @@ Checked against nothing else, because these optimizers are optax's own code. Dep
 is chosen by name, only matrices decay, if it has a mask for that.
 """
 
-import inspect
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
@@ -26,6 +25,7 @@ import optax.contrib
 
 from research.base import Tree
 from research.base.configuration import nearest
+from research.base.signatures import signature_of
 from research.errors import UserError, in_one_line
 from research.optimizers.by_layer import by_layer
 from research.optimizers.matrix_parameters import MatrixChoice, matrix_dimensions
@@ -92,7 +92,7 @@ class OwnScheduledOptimizer(MatrixOptimizer):
 
     def fix_for_missing(self, name: str) -> str | None:
         """Returns how to set a further argument of the function."""
-        if name not in [*inspect.signature(self.function).parameters][1:]:
+        if name not in [*signature_of(self.function).parameters][1:]:
             return None
         return (
             f"it is an argument of `{_name_of(self.function)}`, so write "
@@ -162,7 +162,7 @@ def as_optimizer(value: Any, **defaults: Any) -> Any:
         raise UserError(f"experiment.optimizer {FinishedOptimizer.why_unstorable}")
     if not callable(value) or isinstance(value, type | Optimizer):
         return value
-    first = next(iter(inspect.signature(value).parameters.values()), None)
+    first = next(iter(signature_of(value).parameters.values()), None)
     if first is None or first.name not in RATE_NAMES:
         return OwnOptimizer(function=value)
     if isinstance(first.default, int | float):
@@ -171,7 +171,7 @@ def as_optimizer(value: Any, **defaults: Any) -> Any:
 
 
 def _has_parameter(function: Any) -> bool:
-    return bool(inspect.signature(function).parameters)
+    return bool(signature_of(function).parameters)
 
 
 def with_clear_errors(
@@ -267,7 +267,7 @@ class Optax(MatrixOptimizer):
             raise UserError(
                 f"optax has no optimizer `{self.name}`: {nearest(self.name, sorted(known))}"
             )
-        accepted = dict(inspect.signature(known[self.name]).parameters)
+        accepted = dict(signature_of(known[self.name]).parameters)
         del accepted["learning_rate"]  # a setting of its own
         for name in self.arguments:
             if name not in accepted:
@@ -298,4 +298,4 @@ def optimizers_of_optax() -> dict[str, Callable[..., optax.GradientTransformatio
 def _has_learning_rate(name: str, function: Any) -> bool:
     if name.startswith(("_", "scale_by_")) or not callable(function):
         return False
-    return next(iter(inspect.signature(function).parameters), None) == "learning_rate"
+    return next(iter(signature_of(function).parameters), None) == "learning_rate"

@@ -1,18 +1,26 @@
 """A later call of a sharded loss has the results of one device, whatever differs in it."""
 
+import argparse
+import dataclasses
+import optparse
 from functools import partial
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
+from typing import TYPE_CHECKING
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import nnx
 
 import research
 from research.errors import UserError
 from research.hosts.group.log import forget_printed
 from research.parallel.library import chosen
 from research.parallel.library.choice.plans import Plan
+
+if TYPE_CHECKING:
+    from jax import Array
 
 RANDOM = np.random.default_rng(0)
 
@@ -181,3 +189,61 @@ def test_a_carried_key_is_placed_before_the_first_trace():
     for _ in range(2):
         state = step(*state, {"tokens": TOKENS})
     assert len(traces) == 1
+
+
+@pytest.mark.parametrize("kind", [argparse.Namespace, optparse.Values, ModuleType])
+def test_a_changed_setting_in_a_holder_of_the_standard_library_reaches_the_step(kind):
+    settings = kind("config") if kind is ModuleType else kind()
+    step = research.jit(lambda x, settings: x.sum() * settings.beta, mesh={"data": 1})
+    for beta in (1.0, 3.0):
+        settings.beta = beta
+        assert step(np.ones(2, "float32"), settings) == 2 * beta
+
+
+@pytest.mark.parametrize("entry", ["shard", "argument", "closure"])
+def test_a_loss_that_pops_its_labels_finds_them_in_every_trace(entry):
+    def loss(w, batch):
+        labels = batch.pop("labels", 0.0)
+        outputs = batch["x"] @ w
+        if entry == "shard":  # each of these two makes us trace the loss once more
+            scale = batch["x"].mean()
+            identity = jax.custom_jvp(lambda y: y)
+            identity.defjvp(lambda primals, tangents: (primals[0], tangents[0] * scale))
+            outputs = identity(outputs)
+        else:
+            outputs = jax.sharding.reshard(outputs, jax.P("rows"))
+        return ((outputs - labels) ** 2).mean()
+
+    def step(w, batch):
+        if entry == "closure":
+            return research.value_and_grad(lambda w: loss(w, batch))(w)
+        return research.value_and_grad(loss)(w, batch)
+
+    w = np.eye(4, dtype="float32")
+    batch = {"x": np.ones((8, 4), "float32"), "labels": np.full((8, 4), 4, "float32")}
+    if entry == "shard":
+        value = research.shard(loss, w, batch, mesh={"data": 2})(w, batch)
+    else:
+        value, _ = research.jit(step, mesh={"data": 2})(w, batch)
+    assert value == (1 - 4) ** 2
+
+
+def test_the_annotations_of_a_loss_and_a_module_may_name_what_is_not_imported():
+    class Network(nnx.Module):
+        def __init__(self, rngs):
+            self.layer = nnx.Linear(64, 10, rngs=rngs)
+
+        def __call__(self, images: Array) -> Array:
+            return self.layer(images.reshape(len(images), -1))
+
+    @dataclasses.dataclass(frozen=True)
+    class Config:
+        def build(self, specification, rngs):
+            return Network(rngs)
+
+    def loss(w: Array, x: Array) -> Array:
+        return (x @ w).sum()
+
+    w = np.eye(2, dtype="float32")
+    assert research.shard(loss, w, w, mesh={"data": 1})(w, w) == 2
+    research.prepare(research.Experiment(model=Config(), data=research.ImagesConfig(name="digits")))

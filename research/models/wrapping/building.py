@@ -19,6 +19,7 @@ from jax.sharding import AbstractMesh, use_abstract_mesh
 
 from research.base.configuration import is_shipped
 from research.base.scoped import Scoped
+from research.base.signatures import signature_of
 from research.errors import UserError
 from research.models.frozen import with_frozen_parameters
 from research.models.model import Model, Rows, inputs_of
@@ -220,7 +221,7 @@ def _knowing_hidden_flags(module: Any, specification: Specification) -> nnx.Modu
         if method.__name__ != "__init__":
             names |= FLAGS.keys() & {*method.__code__.co_varnames, *method.__code__.co_consts}
         if method.__name__ == "__call__":
-            parameters = inspect.signature(method).parameters.values()
+            parameters = signature_of(method).parameters.values()
             names |= {each.name for each in parameters if isinstance(each.default, bool)}
 
     def switches(name: str) -> bool:

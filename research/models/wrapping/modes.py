@@ -22,6 +22,7 @@ from typing import Any
 import jax
 from flax import linen, nnx
 
+from research.base.signatures import signature_of
 from research.errors import UserError
 from research.models.specification import by_position
 from research.models.wrapping.effects import layers_of
@@ -116,7 +117,7 @@ def wrapped_linen(module: Any) -> Any:
 
 def further_parameters(module: nnx.Module, inputs: Any) -> dict[str, inspect.Parameter]:
     """Returns the named parameters of `__call__` that `inputs` do not fill."""
-    signature = inspect.signature(type(wrapped_linen(module) or module).__call__)
+    signature = signature_of(type(wrapped_linen(module) or module).__call__)
     parameters = list(signature.parameters.values())[1:]
     if (in_order := by_position(inputs)) is not None or not isinstance(inputs, dict):
         positional = sum(each.kind < each.VAR_POSITIONAL for each in parameters)
@@ -277,7 +278,7 @@ def _is_own_flag(module: linen.Module, name: str) -> bool:
     """Returns whether the field `name` has the mode. If it is None, an argument may have it."""
     if name not in module.__dataclass_fields__:
         return False
-    is_argument = name in inspect.signature(type(module).__call__).parameters
+    is_argument = name in signature_of(type(module).__call__).parameters
     return getattr(module, name) is not None or not is_argument
 
 

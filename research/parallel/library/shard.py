@@ -1,6 +1,5 @@
 """`research.shard`: any loss of JAX on any mesh, for a training loop of the user's own."""
 
-import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
@@ -11,6 +10,7 @@ import jax
 from jax.sharding import Mesh
 
 from research.base import Tree
+from research.base.signatures import signature_of
 from research.errors import UserError
 from research.parallel.library.choice.choosing import Optimizer
 from research.parallel.library.losses.trees import ARRAYS, shapes_of
@@ -174,7 +174,7 @@ def shard(
 
 def options_of(**stated: Tree) -> Options:
     """Returns the `stated` options of `shard`, with its defaults for all others."""
-    defaults = inspect.signature(shard).parameters
+    defaults = signature_of(shard).parameters
     return Options(
         **{field.name: defaults[field.name].default for field in fields(Options)} | stated
     )
@@ -188,7 +188,7 @@ def _key_for(loss: Callable[..., Tree]) -> tuple[jax.ShapeDtypeStruct, ...]:
     """Returns the shape of a key if the loss needs exactly one further argument."""
     required = [
         argument.name
-        for argument in inspect.signature(loss).parameters.values()
+        for argument in signature_of(loss).parameters.values()
         if argument.default is argument.empty and argument.kind <= argument.POSITIONAL_OR_KEYWORD
     ]
     further = required[2:]

@@ -6,13 +6,16 @@ microbatches and stages need the loss itself. So the gradient has a name of its 
 
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial, wraps
+from types import FunctionType
 from typing import NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
 
 from research.base import Tree
+from research.base.user_code.modules import is_installed
 from research.errors import UserError, located
 from research.parallel.jaxprs.strict_flags import lifting_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST
@@ -222,7 +225,14 @@ def _differentiated(request: _Request, function: Function, call: Call) -> Tree:
     selectors = request.argnums if isinstance(request.argnums, Sequence) else [request.argnums]
     chosen = [_Argument(arguments, each, "allow_int" in request.rare_options) for each in selectors]
 
+    # JAX calls the loss once. If we trace it again, it must find the labels that it has popped.
+    entries = [(each, dict(each)) for each in _dicts_in([request.function, arguments, named])]
+
     def objective(weights: Tree) -> tuple[jax.Array, Tree]:
+        for mapping, before in entries:
+            if [*map(id, mapping.values())] != [*map(id, before.values())]:
+                mapping.clear()
+                mapping.update(before)
         given = [*arguments]
         for argument, own in zip(chosen, [weights] if is_single else weights, strict=True):
             given[argument.position] = argument.with_weights(own)
@@ -240,6 +250,27 @@ def _differentiated(request: _Request, function: Function, call: Call) -> Tree:
         lifting_flags(OBSERVE.value)(request.function, weights, gradients)
     loss, aux = results
     return (loss, built(aux)), built(gradients)
+
+
+def _dicts_in(values: list[object]) -> list[dict[object, object]]:
+    """Returns the dicts among the arguments of a loss, or among those that it has bound."""
+    reached = {id(value): value for value in values}
+    waiting = [*values]
+    for value in waiting:  # the list grows
+        parts: list[object] = []
+        if isinstance(value, dict):
+            parts += value.values()
+        elif isinstance(value, tuple):
+            parts += value
+        elif isinstance(value, partial):
+            parts += value.func, value.args, value.keywords
+        elif isinstance(value, FunctionType) and not is_installed(value.__code__.co_filename):
+            for cell in value.__closure__ or ():
+                with suppress(ValueError):  # the variable has no value yet
+                    parts.append(cell.cell_contents)
+        waiting += [part for part in parts if id(part) not in reached]
+        reached |= {id(part): part for part in parts}
+    return [value for value in reached.values() if isinstance(value, dict)]
 
 
 class _Argument:

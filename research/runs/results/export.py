@@ -18,7 +18,6 @@ In all formats, a private model has `guarantee.json`: ε, δ, the unit, and whet
 """
 
 import contextlib
-import inspect
 import json
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
@@ -37,6 +36,7 @@ from research.base.destinations import writing
 from research.base.file_status import exists
 from research.base.risks import accepting
 from research.base.run_config import RunConfig
+from research.base.signatures import signature_of
 from research.base.user_code.modules import find
 from research.data.federated.one_site import Texts, site_schema, site_tokenizer
 from research.data.schema import ImageInputs, Schema, TableInputs, TokenInputs
@@ -621,9 +621,7 @@ def _method(module: Any, name: str) -> Function:
         names = {each.__name__ for each in methods_of([owner]) if each.__name__[0] != "_"}
         hint = nearest(name, ["__call__", *sorted(names - {"setup"})])
         raise UserError(f"--function {name} is no method of {name_of(module)}: {hint}")
-    flags = {
-        flag: not FLAGS[flag] for flag in inspect.signature(method).parameters if flag in FLAGS
-    }
+    flags = {flag: not FLAGS[flag] for flag in signature_of(method).parameters if flag in FLAGS}
 
     def call(module: Any, inputs: Any) -> Any:
         if isinstance(inputs, dict):

@@ -3,7 +3,6 @@
 Measurements and figure are computed from `Results`: the finished runs and their metrics.
 """
 
-import inspect
 import json
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -15,6 +14,7 @@ import numpy as np
 
 from research.base.configuration import nearest
 from research.base.file_status import exists
+from research.base.signatures import signature_of
 from research.base.user_code.modules import load_file
 from research.errors import UserError
 from research.experiment import Experiment
@@ -218,7 +218,7 @@ def _check_loop(name: str, loop: OwnLoop) -> None:
 
 def _takes(function: Callable[..., object], arguments: int) -> bool:
     try:
-        inspect.signature(function).bind(*range(arguments))
+        signature_of(function).bind(*range(arguments))
     except TypeError:
         return False
     return True

@@ -10,11 +10,14 @@ A trace copies their fields into the program. So the program is valid only as lo
 import random
 import sys
 import zlib
-from collections import deque
+from argparse import Namespace
+from array import array
+from collections import UserList, deque
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from types import MethodType, SimpleNamespace
+from optparse import Values
+from types import MethodType, ModuleType, SimpleNamespace
 
 import numpy as np
 
@@ -30,6 +33,8 @@ Parts = dict[Tree, object]
 PLAIN = (type(None), bool, int, float, str, bytes)
 LIBRARIES = {*sys.stdlib_module_names, "jax", "jaxlib", "numpy"}
 """The packages whose objects are opaque."""
+NAMESPACES = (SimpleNamespace, Namespace, Values)
+"""Their classes that only hold the user's values."""
 
 
 def attributes_of(value: object) -> dict[str, object]:
@@ -55,12 +60,14 @@ def parts_of(value: object) -> Parts | None:
     """Returns the values that an object holds, or None if it is opaque."""
     if isinstance(value, Mapping):
         return dict(value)
-    if isinstance(value, list | tuple | deque):
+    if isinstance(value, list | tuple | deque | UserList):
         return dict(enumerate(value))
     if isinstance(value, set):
         return dict.fromkeys(value)
     if isinstance(value, np.ndarray):
         return {"values": zlib.crc32(value.tobytes())}
+    if isinstance(value, array | bytearray):
+        return {"values": zlib.crc32(value)}
     if isinstance(value, np.random.Generator):
         return {"state": value.bit_generator.state}
     if isinstance(value, np.random.RandomState):
@@ -71,7 +78,7 @@ def parts_of(value: object) -> Parts | None:
         return {"func": value.func, "args": value.args, "keywords": value.keywords}
     # A logger, a mesh or a compiled function changes its caches, and stays the same constant.
     has_caches = package_of(value) in LIBRARIES
-    if isinstance(value, type) or (has_caches and not isinstance(value, SimpleNamespace)):
+    if isinstance(value, type) or (has_caches and not isinstance(value, NAMESPACES)):
         return None
     return attributes_of(value)
 
@@ -120,6 +127,8 @@ def _readable_parts(value: object) -> Parts | None:
         )
     if isinstance(value, MethodType):
         return {"self": value.__self__}
+    if isinstance(value, ModuleType):  # such as the user's `config.py`, without its imports
+        return {name: x for name, x in vars(value).items() if type(x) in PLAIN}
     classes = value.__mro__ if isinstance(value, type) else type(value).__mro__
     of_classes = {
         name: attribute

@@ -139,6 +139,7 @@ class UserLoss:
         self, weights: list[jax.Array], batch: Tree, others: Others
     ) -> tuple[jax.Array, Tree]:
         others = restore_static(others)
+        batch = jax.tree.map(lambda array: array, batch)  # each trace may pop its labels
         if others.rest_of_batch is not None:
             batch = _whole_batch(batch, others.rest_of_batch)
         # The scope tells later passes which equations the user has written.

@@ -7,7 +7,6 @@ Two marks show where the loss is, after any `scan` or `vmap`. They compute nothi
     value = leaving_loss(passes(weights, batch))
 """
 
-import inspect
 import math
 from collections import Counter
 from collections.abc import Callable, Container
@@ -20,6 +19,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Primitive, jaxprs_in_params
 from jax.stages import ArgInfo, Traced
 
 from research.base import Tree
+from research.base.signatures import signature_of
 from research.errors import UserError
 from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.rewriting import Nesting, pruned, rewritten_program
@@ -86,7 +86,7 @@ def static_positions(function: Callable[..., Tree], options: dict[str, Tree]) ->
     static = {*jax.tree.leaves([options.get("static_argnums"), options.get("static_argnames")])}
     if not static:
         return static
-    for position, parameter in enumerate(inspect.signature(function).parameters.values()):
+    for position, parameter in enumerate(signature_of(function).parameters.values()):
         has_both = parameter.kind is parameter.POSITIONAL_OR_KEYWORD
         if has_both and not static.isdisjoint([position, parameter.name]):
             static |= {position, parameter.name}
