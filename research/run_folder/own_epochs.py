@@ -404,7 +404,9 @@ class EpochLoop(OwnLoop):
         # Fresh batches never begin as they did before. But neither does a data set in a new order.
         known = cursor.first_batch, cursor.first_of_run
         is_fresh = all(are_other_examples(marks or {}, marks_of(first)) for marks in known)
-        if is_fresh and isinstance(loader, Iterator):
+        if cursor.epoch and cursor.first_batch == cursor.first_of_run:  # so its epochs repeat
+            is_fresh = False
+        elif is_fresh and isinstance(loader, Iterator):
             is_fresh = not length_hint(loader)  # it cannot be searched and then read
         elif is_fresh and length_hint(loader):
             is_fresh = not _has_examples(iterator, cursor.next_examples)

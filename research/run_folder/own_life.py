@@ -4,12 +4,11 @@ after a signal."""
 import gc
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
 
-import jax
 import jax.numpy as jnp
 
 from research.base import Tree
@@ -17,11 +16,11 @@ from research.base.run_config import RunConfig
 from research.errors import Interrupted, Preempted, is_interactive
 from research.hosts.group.log import log
 from research.hosts.group.processes import (
+    is_first,
     on_process_0,
     to_host,
 )
 from research.hosts.group.stopping import BY_BREAK, StopRequest
-from research.run_folder.creation.tracing import TracedState, traced_state
 from research.run_folder.hooks import (
     attach_folder_features,
     name_slow_process,
@@ -33,11 +32,8 @@ from research.run_folder.own_loop import OwnLoop
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import OwnTree
+from research.run_folder.resuming.loop_inputs import LoopInputs
 from research.run_folder.resuming.restored_loop import FirstStep
-from research.run_folder.storage.arrays.state_checks import (
-    Worst,
-    worst_value,
-)
 from research.run_folder.storage.folder import complete_steps
 from research.run_folder.storage.outcomes import Outcome
 
@@ -66,9 +62,8 @@ def running(
     folder = opening.folder
     config = RunConfig(**opening.settings)
     has_checkpoint = not opening.is_new and on_process_0(lambda: complete_steps(folder.checkpoints))
-    traced = traced_state(create) if has_checkpoint else None
     # A second call of `create` would advance the user's random generators.
-    first_state = cache(create if traced is None else traced.take)
+    first_state = cache(create)
     tree = OwnTree(first_state())
     if has_checkpoint:
         on_process_0(opening.check_hyperparameters)
@@ -86,9 +81,9 @@ def running(
             # Flax leaves cycles that hold weights.
             loop.on_reading += [first_state.cache_clear, gc.collect]
             loop.first_step = first_step
-            loop.created_rates = _rates_in(first_state(), tree, traced)
-            if traced is not None:
-                loop.guard.find_first_values = partial(_first_values, traced, tree)
+            loop.created_rates = _rates_in(tree.by_name(first_state()), tree)
+            if is_first():
+                loop.inputs = LoopInputs.of_caller(tree.by_name(first_state()))
             loop.restore_tree(tree, position, objects, first_state)
             first_state.cache_clear()
             loop.start_uploads()
@@ -120,25 +115,14 @@ def running(
         raise _exit_for(stopped, folder.path) from None
 
 
-def _first_values(traced: TracedState, tree: OwnTree, names: Sequence[str]) -> dict[str, Worst]:
-    """Returns the worst value with which these arrays would begin, if they were only traced. So a
-    mask that begins with -inf is told from weights that have diverged."""
-    name_at = dict(zip(tree.positions(names), names, strict=True))
-    return {name_at[n]: Worst(int(x)) for n, x in traced.computed([*name_at], worst_value).items()}
-
-
-def _rates_in(created: Tree, tree: OwnTree, traced: TracedState | None) -> dict[str, float]:
+def _rates_in(created: dict[str, Tree], tree: OwnTree) -> dict[str, float]:
     """Returns the hyperparameters in a created state, as `optax.inject_hyperparams` has them."""
     names = [
         name
         for name, like in tree.abstract.items()
         if not like.shape and jnp.issubdtype(like.dtype, jnp.floating) and RATE.search(name)
     ]
-    name_at = dict(zip(tree.positions(names), names, strict=True))
-    values = dict(enumerate(jax.tree.leaves(created)))
-    if traced is not None:
-        values |= traced.computed([*name_at], lambda rate: rate)
-    rates = {name: float(to_host(values[position])) for position, name in name_at.items()}
+    rates = {name: float(to_host(created[name])) for name in names}
     return {name: rate for name, rate in rates.items() if math.isfinite(rate)}
 
 

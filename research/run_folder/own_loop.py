@@ -87,6 +87,7 @@ class OwnLoop(RestoredLoop):
         if not self._is_private:
             close_run(self.folder)
             self.on_private()
+            self._claims.training.forget_examples()
             self._is_private = True
 
     @contextmanager
@@ -162,11 +163,17 @@ class OwnLoop(RestoredLoop):
             self._start_steps()
 
     def _check_script(self) -> None:
-        self._claims.training.check_script()
+        training = self._claims.training
+        training.check_script()
         self._claims.check_rates()
         if self.is_over:
-            self._claims.training.check_uncalled(self.recorded.state)
-        elif self._wrong_position:
+            has_config = self._opening.hyperparameters is not None
+            training.check_finished(self.recorded, has_config)
+            if self._position:
+                self._position.check_anchor()
+            return
+        training.check_continued(self.recorded)
+        if self._wrong_position:
             refuse_other_examples(*self._wrong_position)
         elif self._position:
             self._position.check_resume(is_verified=self._claims.examples.knows_next)

@@ -135,15 +135,19 @@ class OwnPosition:
         if "position" not in anchor or on_process_0(lambda: self._has_moved):
             self._drop_anchor(positions)
 
-    def check_resume(self, is_verified: bool) -> None:
-        """Raises UserError if the position is wrong. If the next batch `is_verified` anyway, then
-        that shows better whether something reads ahead."""
+    def check_anchor(self) -> None:
+        """Raises UserError if the data are not those with which the run began."""
         if self._has_moved:
             refuse_other_examples(
                 f"`data` has another batch ({digest_of_example(self.anchor['batch']).hex()[:8]}) "
                 "at one of its earlier positions",
                 "give it the examples, the seed and the batch size with which the run began",
             )
+
+    def check_resume(self, is_verified: bool) -> None:
+        """Raises UserError if the position is wrong. If the next batch `is_verified` anyway, then
+        that shows better whether something reads ahead."""
+        self.check_anchor()
         if self.anchor["lacks_buffer"]:
             cause = "the position of a shuffled Hugging Face stream lacks its buffer"
             refuse_other_examples(cause, SKIP_INSTEAD)

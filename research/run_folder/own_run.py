@@ -231,9 +231,8 @@ class OwnRun:
         position. Objects that change in place, such as NNX modules, are filled in place, and parts
         that they share stay shared.
 
-        A resume still needs `create`, to learn the shapes and shardings of the state. It normally
-        only traces that function, as `jax.eval_shape` does. If a trace is not enough, it runs
-        `create`, and frees the result before it reads the checkpoint.
+        A resume still calls `create`, to learn the shapes and shardings of the state. It frees the
+        result before it reads the checkpoint.
 
         Args:
             create: a function without arguments that returns the initial state, as any pytree.

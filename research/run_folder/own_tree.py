@@ -175,13 +175,13 @@ class OwnTree:
         if casts:
             inform(f"{casts[0]}, so it is cast (arrays that are cast: {len(casts)})")
 
-    def positions(self, names: Sequence[str]) -> list[int]:
-        """Returns the numbers of these leaves in the flat state."""
-        return [self._names.index(name) for name in names]
+    def by_name(self, created: Tree) -> dict[str, Tree]:
+        """Returns the leaves of the `created` state."""
+        return dict(zip(self._names, jax.tree.leaves(created), strict=True))
 
     def first_numbers(self, created: Tree) -> dict[str, Array]:
         """Returns the stored leaves of the `created` state, except those that are only shapes."""
-        leaves = dict(zip(self._names, jax.tree.leaves(created), strict=True))
+        leaves = self.by_name(created)
         return {n: _numbers(leaves[n]) for n in self._stored if isinstance(leaves[n], NUMBERS)}
 
     def started(self, state: Tree) -> Tree:

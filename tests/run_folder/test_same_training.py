@@ -45,7 +45,7 @@ def fingerprint(rate=0.003, steps=100, rows=8, schedule="cosine", block=jnp.tanh
 
     state = jnp.eye(4), optimizer.init(jnp.eye(4))
     program = research.jit(step)._as_written((*state, np.ones((rows, 4), "f4")), {}).program
-    stored = json.dumps(Fingerprint.of(program, jax.tree.leaves(state)))
+    stored = json.dumps(Fingerprint.readings(program, jax.tree.leaves(state))[0])
     return Fingerprint(*json.loads(stored))
 
 
@@ -112,12 +112,10 @@ def test_a_large_array_in_a_closure_may_only_be_rounded_differently(has_other_de
         assert "closes over an array [8, 4]" in with_teacher(other).change_from(old, now)
 
 
-@pytest.mark.parametrize("is_traced", [False, True])
-def test_a_rate_in_the_state_must_be_created_as_before(is_traced, tmp_path):
+def test_a_rate_in_the_state_must_be_created_as_before(tmp_path):
     def start(steps, rate):
         def create():
-            state = optax.inject_hyperparams(optax.sgd)(rate).init(jnp.ones(2)), time.time()
-            return state if is_traced else jax.block_until_ready(state)
+            return optax.inject_hyperparams(optax.sgd)(rate).init(jnp.ones(2)), time.time()
 
         with open_run(tmp_path, steps) as run:
             state = run.restore_or(create)
@@ -301,3 +299,88 @@ with research.open_run({str(tmp_path / "run")!r}, 2, tensorboard=False) as run:
     start("0.1", "0.8")
     with pytest.raises(UserError, match="0.1.*changed-training"):
         start("0.2", "0.8")
+
+
+def mixed(mix=0.3, temperature=3.0, scale=0.001, rows=8):
+    def block(y):
+        return scale * (mix * jnp.sin(y / temperature) + (1 - mix) * jnp.cos(y)) / y.var(ddof=1)
+
+    return fingerprint(block=block, rows=rows)
+
+
+@pytest.mark.parametrize("rows", [8, 40])
+def test_a_number_keeps_its_place_and_another_batch_size_excuses_only_sizes(rows):
+    old = mixed()
+    assert not mixed(rows=rows).change_from(old, SAME)
+    assert "0.3, 0.7 in other places" in mixed(mix=0.7, rows=rows).change_from(old, SAME)
+    assert "6" in mixed(temperature=6.0, rows=rows).change_from(old, SAME)
+    assert "0.0001" in mixed(scale=0.0001, rows=rows).change_from(old, SAME)
+
+
+def test_a_fingerprint_of_an_earlier_release_has_no_places():
+    old = Fingerprint(*mixed()[:8])
+    assert not mixed().change_from(old, SAME)
+    assert not mixed(rows=40).change_from(old, SAME)
+    assert "0.0001" in mixed(scale=0.0001, rows=40).change_from(old, SAME)
+
+
+def test_a_number_may_follow_a_short_batch_in_any_way(tmp_path):
+    def start(steps, rate):
+        step = research.jit(lambda w, x: w - rate * (1000 / len(x)) * (x @ w).sum(0), mesh={})
+        with open_run(tmp_path, steps) as run:
+            weights = run.restore_or(lambda: jnp.eye(4))
+            for number in run:
+                weights = step(weights, X if number == 0 else X[:5])
+                run.record(weights)
+
+    start(1, 0.001)
+    with pytest.raises(UserError, match="numbers"):
+        start(2, 0.002)
+    start(2, 0.001)
+
+
+METRICS = {
+    "of each class": lambda logits, gradient: jax.nn.softmax(logits).mean(0),
+    "of the gradient": lambda logits, gradient: abs(gradient["bias"]),
+}
+
+
+@pytest.mark.parametrize("metric", METRICS)
+def test_a_new_metric_may_have_the_shape_of_a_weight(metric, tmp_path):
+    def start(steps, measure, rate=0.1):
+        def loss(weights, x):
+            logits = x @ weights["kernel"] + weights["bias"]
+            return jax.nn.logsumexp(logits, 1).mean(), logits
+
+        @research.jit(mesh={})
+        def step(weights, x):
+            gradient, logits = research.grad(loss, has_aux=True)(weights, x)
+            new = jax.tree.map(lambda w, g: w - rate * g, weights, gradient)
+            return new, measure(logits, gradient)
+
+        with open_run(tmp_path, steps) as run:
+            weights = run.restore_or(lambda: {"kernel": jnp.ones((4, 3)), "bias": jnp.ones(3)})
+            for _ in run:
+                weights, _ = step(weights, X)
+                run.record(weights)
+
+    start(1, lambda *_: None)
+    with pytest.raises(UserError, match="0.2"):
+        start(2, METRICS[metric], rate=0.2)
+    start(1, METRICS[metric])
+    start(2, METRICS[metric])
+
+
+def test_a_step_that_has_trained_does_not_vouch_for_the_one_that_replaces_it(tmp_path):
+    steps = []
+
+    def start(optimizer):
+        steps.append(research.jit(lambda w: optimizer(w), mesh={}))
+        with open_run(tmp_path, 1) as run:
+            weights = run.restore_or(lambda: jnp.ones(4))
+            for _ in run:
+                run.record(steps[-1](weights))
+
+    start(jnp.sin)
+    with pytest.raises(UserError, match="cos in place of sin"):
+        start(jnp.cos)

@@ -33,7 +33,7 @@ from research.hosts.group.processes import is_first
 from research.run_folder.own_tree import Recorded
 from research.run_folder.resuming.same_examples import SameExamples
 from research.run_folder.resuming.same_state import SameState
-from research.run_folder.resuming.same_training import SameTraining
+from research.run_folder.resuming.same_training import SameTraining, Script
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.json_files import read_json
 
@@ -54,9 +54,7 @@ class Source(Enum):
 class Claims:
     """The checks of one start. Only those of process 0 count."""
 
-    def __init__(
-        self, folder: RunFolder, saved: Json, step: int, script: str, length: int, rates: Json
-    ):
+    def __init__(self, folder: RunFolder, saved: Json, step: int, script: Script, rates: Json):
         """`saved` is a result of `to_json` from the checkpoint of `step`, or empty. `rates` are the
         hyperparameters in the state that the script has created."""
         self._rates = rates
@@ -68,7 +66,7 @@ class Claims:
             self._next_steps = {saved["id"]: stored[saved["id"]]}
             saved = saved | stored[saved["id"]]
         self._start = self._step = step
-        self.training = SameTraining(script, length, saved.get("training", {}))
+        self.training = SameTraining(script, saved.get("training", {}))
         self.examples = SameExamples(saved.get("examples", {}), step)
         self.state = SameState(saved.get("passed", ()))
         self._saved_id: str | None = None  # of a checkpoint whose next step is this one

@@ -12,10 +12,12 @@ a harmless resume changes all these. Some numbers may change too, if the `Circum
 import linecache
 import math
 import sys
+import zlib
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
+from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
 
@@ -41,6 +43,8 @@ LAYOUT = {*RESHAPES, "convert_element_type", "slice", "split", "unstack", "conca
 
 COUNTING = {*LAYOUT, "add", "sub", "neg", "mul", "min", "max", "clamp", "rem", "select_n"}
 """Primitives whose result still counts steps. A division makes it a share of the schedule."""
+
+COMMUTATIVE = {"add", "mul", "min", "max"}
 
 MAX_NUMBERS = 16
 """Size of the largest constant whose values count one by one."""
@@ -75,25 +79,58 @@ class Fingerprint(NamedTuple):
     """Digests of the user's lines of code that have led to the operations."""
     packages: list[str]
     """The packages that have traced them."""
+    structure: int = 0
+    """A checksum of the operations and their order, without shapes and numbers (0: unknown)."""
+    places: Mapping[str, int] = {}
+    """For each number, a checksum of the places in that structure where it stands."""
+    extents: Sequence[int] = ()
+    """The numbers of elements along any adjacent axes of any array."""
 
     @classmethod
-    def of(cls, program: Jaxpr, state: Iterable[Tree]) -> "Fingerprint":
-        """Returns the fingerprint of those results that have the shapes of the `state`'s floats."""
-        shapes = {jnp.shape(leaf) for leaf in state if _is_float(leaf)}
-        shapes = shapes - {()} or shapes  # a scalar beside weights is more likely a metric
-        # A scalar argument may be the number of the step, or the count of an optimizer.
-        inputs = [_Value(is_counter=_shape(each) == ()) for each in program.invars]
-        results = _follow(program, [*map(_constant, program.consts)], inputs)
-        pairs = zip(program.outvars, results, strict=True)
-        values = _needed_for(value for atom, value in pairs if _shape(atom) in shapes)
+    def readings(cls, program: Jaxpr, state: Iterable[Tree]) -> list["Fingerprint"]:
+        """Returns the fingerprint of those results that have the shapes of the `state`'s floats.
 
+        If the state has fewer arrays of a shape, some of these results are metrics. The first
+        reading leaves out those that cannot be weights. The others make other choices, and only
+        serve a comparison: the step still trains as before if any of them is like the stored one.
+        """
+        shapes = Counter(jnp.shape(leaf) for leaf in state if _is_float(leaf))
+        if shapes.keys() != {()}:  # a scalar beside weights is more likely a metric
+            del shapes[()]
+        # A scalar argument may be the number of the step, or the count of an optimizer.
+        inputs = [_Value(is_counter=_shape(x) == (), is_update=True) for x in program.invars]
+        for shape, value in zip(map(_shape, program.invars), inputs, strict=True):
+            value.ancestry = _checksum(shape if shape in shapes else None)  # a batch may change
+        results = _follow(program, [*map(_constant, program.consts)], inputs)
+        pairs = [*zip(map(_shape, program.outvars), results, strict=True)]
+        likely: list[_Value] = []
+        everything: list[_Value] = []
+        first: list[_Value] = []
+        for shape, count in shapes.items():
+            alike = [value for own_shape, value in pairs if own_shape == shape]
+            updates = [value for value in alike if value.is_update]
+            likely += updates if len(updates) >= count else alike
+            everything += alike
+            first += alike[:count]
+        choices = dict.fromkeys(map(frozenset, (likely, everything, first)))
+        return [cls._of(program, _needed_for(choice)) for choice in choices]
+
+    @classmethod
+    def _of(cls, program: Jaxpr, values: set["_Value"]) -> "Fingerprint":
         numbers: Counter[str] = Counter()
         durations: Counter[str] = Counter()
+        places: Counter[str] = Counter()
         for value in (each for each in values if each.numbers is None):
             met = [number for operand in value.operands for number in operand.numbers or ()]
             numbers.update(met)
             if any(operand.is_counter for operand in value.operands):
                 durations.update(met)
+            for position, operand in enumerate(value.operands):
+                side = 0 if value.name in COMMUTATIVE else position
+                for number in operand.numbers or ():
+                    places[number] += _checksum(value.name, value.ancestry, side)
+        del places["0"]  # a sum begins with it, whichever term comes first
+        computed = [x for x in values if x.numbers is None and x.name not in {"add", *LAYOUT}]
         wiring = sorted(value.wiring for value in values if value.numbers is None)
         arrays: dict[str, list[list[float]]] = {}
         for array in (each.array for each in values if each.array is not None):
@@ -108,6 +145,9 @@ class Fingerprint(NamedTuple):
             arrays={shape: sorted(sketches) for shape, sketches in arrays.items()},
             lines=lines,
             packages=packages,
+            structure=sum(value.ancestry for value in computed),
+            places=places,
+            extents=sorted(_extents(value.equation for value in values if value.equation)),
         )
 
     def change_from(self, old: "Fingerprint", now: Circumstances) -> str:
@@ -132,9 +172,35 @@ class Fingerprint(NamedTuple):
         old_numbers = old._numbers_beyond(self, now, is_resized, is_upgraded, repeats_alike)
         if new_numbers or old_numbers:
             return _exchange("the numbers", new_numbers, old_numbers)
+        if moved := self._moved_numbers(old, is_resized, now.has_other_length):
+            return f"has the numbers {listed(moved, 4)} in other places"
         if self.wiring != old.wiring and not (is_resized or is_upgraded):
             return f"has other shapes, dtypes or connections ({self.wiring}, was {old.wiring})"
         return ""
+
+    def _moved_numbers(self, old: "Fingerprint", is_resized: bool, is_longer: bool) -> list[str]:
+        """Returns the numbers that have changed places, as in `a * p + (1 - a) * q`."""
+        if self.structure != old.structure:
+            return []
+        moved = []
+        for text in sorted(self.places.keys() & old.places.keys()):
+            is_duration = text in self.durations or text in old.durations
+            # One size or duration may take the former value of another.
+            if is_resized and (self._is_size(float(text)) or old._is_size(float(text))):
+                continue
+            if is_duration and (is_resized or is_longer):
+                continue
+            if self.places[text] != old.places[text]:
+                moved.append(text)
+        return moved
+
+    def _is_size(self, number: float) -> bool:
+        """Returns whether a mean or a variance of some array divides or multiplies by `number`."""
+        if not self.extents:  # up to version 0.13
+            return number.is_integer() or _is_whole(1 / number)
+        counts = [number, 1 / number] if number else []
+        sizes = [size - less for size in self.extents for less in (0, 1)]
+        return any(math.isclose(count, size, rel_tol=1e-5) for count in counts for size in sizes)
 
     def _changed_array(self, old: "Fingerprint", may_round: bool) -> str:
         """Returns the shape of a large constant that has other values than before, if any."""
@@ -159,16 +225,18 @@ class Fingerprint(NamedTuple):
         unexplained = []
         for text in Counter(self.numbers) - Counter(other.numbers):
             number = float(text)
-            # Sizes are whole numbers, and a mean may also multiply by the inverse of one.
-            is_size = number.is_integer() and (is_resized or is_upgraded)
+            # A job that has other devices must go on, so any multiple of a size may follow them.
+            is_whole = number.is_integer() and (now.has_other_devices or is_upgraded)
             is_inverse = number != 0 and any(_is_whole(1 / number / size) for size in own_sizes)
+            follows_devices = is_whole or (is_inverse and now.has_other_devices)
+            is_size = follows_devices or (is_resized and self._is_size(number))
             # A peak rate may meet the counter too, as in `rate * step / warmup`, but not only.
             meetings = self.durations.get(text, 0)
             is_duration = meetings == self.numbers[text] or (meetings > 0 and number.is_integer())
             # With other devices or batches, the same epochs have another number of steps.
             is_stretched = is_duration and (now.has_other_length or is_resized)
             is_repeated = not repeats_alike and text in other.numbers
-            if not (is_size or is_inverse or is_stretched or is_repeated):
+            if not (is_size or is_stretched or is_repeated):
                 unexplained.append(text)
         return unexplained
 
@@ -194,6 +262,10 @@ class _Value:
     equation: JaxprEqn | None = None
     array: np.ndarray | None = None
     """The values of a large constant."""
+    ancestry: int = 0
+    """A checksum of the operations that lead to it."""
+    is_update: bool = False
+    """Whether it follows from an argument that has kept its shape on the way, as a weight does."""
 
 
 def _follow(jaxpr: Jaxpr, constants: Sequence[_Value], inputs: Sequence[_Value]) -> list[_Value]:
@@ -217,10 +289,10 @@ def _results_of(equation: JaxprEqn, operands: list[_Value]) -> list[_Value]:
     if bodies := bodies_of(equation, (*WITH_BODIES, "shard_map")):
         of_bodies = [_follow(body.jaxpr, (), body.inputs(operands)) for body in bodies]
         if name == "cond":
-            return [_Value(name, [operands[0], *each]) for each in zip(*of_bodies, strict=True)]
+            return [_joined(name, [operands[0], *each]) for each in zip(*of_bodies, strict=True)]
         [results] = of_bodies
         carry = results[: bodies[0].num_carried]  # any part of it may reach any result
-        return [_Value(name, [each, *carry]) for each in results] if carry else results
+        return [_joined(name, [each, *carry]) for each in results] if carry else results
 
     if name == "integer_pow":  # `x**2` is either primitive, depending on JAX's version
         name = "square" if equation.params["y"] == 2 else f"power {equation.params['y']}"
@@ -235,7 +307,35 @@ def _results_of(equation: JaxprEqn, operands: list[_Value]) -> list[_Value]:
     options = {key: value for key, value in equation.params.items() if is_plain(value)}
     types = [(_shape(each), str(getattr(each.aval, "dtype", ""))) for each in equation.outvars]
     wiring = repr((name, sorted(before) if name == "mul" else before, options, types))
-    return [_Value(name, operands, numbers, is_counter, wiring, equation)] * len(equation.outvars)
+    value = _Value(name, operands, numbers, is_counter, wiring, equation)
+    value.ancestry = 0 if numbers is not None else _ancestry(name, operands)
+    shapes = {_shape(result) for result in equation.outvars}
+    pairs = zip(equation.invars, operands, strict=True)
+    value.is_update = any(x.is_update and _shape(atom) in shapes for atom, x in pairs)
+    return [value] * len(equation.outvars)
+
+
+def _joined(name: str, operands: list[_Value]) -> _Value:
+    """Returns a result of a loop or of branches."""
+    is_update = any(each.is_update for each in operands)
+    return _Value(name, operands, ancestry=_ancestry(name, operands), is_update=is_update)
+
+
+def _ancestry(name: str, operands: list[_Value]) -> int:
+    ancestries = [each.ancestry for each in operands]
+    if name in ("add", *LAYOUT):  # a sum of the checksums is the same in any order
+        return sum(ancestries) % 2**32
+    return _checksum(name, *(sorted(ancestries) if name in COMMUTATIVE else ancestries))
+
+
+def _checksum(*parts: object) -> int:
+    return zlib.crc32(repr(parts).encode())
+
+
+def _extents(equations: Iterable[JaxprEqn]) -> set[int]:
+    shapes = {_shape(atom) or () for equation in equations for atom in equation.invars}
+    parts = (shape[a:b] for shape in shapes for a, b in combinations(range(len(shape) + 1), 2))
+    return {*map(math.prod, parts)}
 
 
 def _constant(array: Tree) -> _Value:

@@ -30,6 +30,8 @@ from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded
 from research.run_folder.resuming.claims import Claims
 from research.run_folder.resuming.detours import Detours
+from research.run_folder.resuming.loop_inputs import LoopInputs
+from research.run_folder.resuming.same_training import Script
 from research.run_folder.storage.arrays.state_checks import (
     Arrays,
     NotFinite,
@@ -51,6 +53,7 @@ class RestoredLoop(OpenRun):
     first_step: FirstStep = 0
 
     created_rates: Json
+    inputs = LoopInputs()
     is_over = False
     _is_past_record = False
     """Whether the data and the objects may have the changes of a step that was never recorded."""
@@ -107,9 +110,9 @@ class RestoredLoop(OpenRun):
         """The checks of this start. They are first needed when the state is restored."""
         opening = self._opening
         length = opening.epochs or self.config.steps
-        return Claims(
-            self.folder, self._saved_claims, self.step, opening.script, length, self.created_rates
-        )
+        saved = self._saved_claims
+        script = Script(opening.script, length, self.inputs)
+        return Claims(self.folder, saved, self.step, script, self.created_rates)
 
     def _started(self, created: Tree) -> Tree:
         """Returns the state of a run without a checkpoint, and sets its step."""

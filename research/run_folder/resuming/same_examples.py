@@ -86,7 +86,7 @@ def examples_in(batch: Tree) -> Iterator[str]:
     """Yields a digest of each example of a batch, which has a row of each of its arrays."""
     with suppress(TypeError):  # an object whose content is unknown
         for rows in zip(*map(on_host, jax.tree.leaves(batch)), strict=False):
-            yield digest_of_example([_sample(np.asarray(row)) for row in rows]).hex()[:12]
+            yield digest_of_example([sample_of(np.asarray(row)) for row in rows]).hex()[:12]
 
 
 def mark_of(leaf: Tree) -> Mark:
@@ -94,7 +94,7 @@ def mark_of(leaf: Tree) -> Mark:
     has_keys = isinstance(leaf, jax.Array) and is_key(leaf)
     array = on_host(leaf)
     has_keys |= array.dtype == np.uint32 and array.shape == (2,)  # of `jax.random.PRNGKey`
-    whole, first_row = _sample(array), _sample(array[:1])
+    whole, first_row = sample_of(array), sample_of(array[:1])
     return Mark(
         rows=len(array),
         whole=digest_of_example(whole).hex()[:12],
@@ -120,7 +120,8 @@ def on_host(leaf: Tree) -> np.ndarray:
     return np.atleast_1d(leaf)
 
 
-def _sample(array: np.ndarray) -> np.ndarray:
+def sample_of(array: np.ndarray) -> np.ndarray:
+    """Returns evenly spaced values of an array, and of floats only their leading bits."""
     if array.size <= SAMPLED:
         values = array.reshape(-1)
     else:

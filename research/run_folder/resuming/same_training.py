@@ -2,8 +2,8 @@
 
 A checkpoint has digests of the user's files, and a fingerprint of each step of `research.jit`. A
 resume compares the first call of each step. A finished run has no call, so it traces the steps of
-the script again, with arguments like those of the stored call. It also compares the variables from
-which that call took its floats.
+the script again, with arguments like those of the stored call. It also compares the `LoopInputs`,
+since it gets no batch.
 """
 
 import ast
@@ -15,25 +15,30 @@ from contextlib import suppress
 from inspect import getattr_static
 from pathlib import Path
 from typing import NamedTuple
+from weakref import WeakSet
 
 import jax
 
 from research.base import Tree
 from research.base.formats import Json
 from research.base.masking import masked_command
-from research.base.positions import digest_of_example
+from research.base.positions import digest_of_example, refuse_other_examples
 from research.base.risks import refuse_unless_accepted
 from research.base.step_calls import TracedStep, live_steps
 from research.base.user_code.modules import is_installed
 from research.hosts.system.jax_internals import is_tracing
+from research.run_folder.own_tree import Recorded
 from research.run_folder.resuming.fingerprint import Circumstances, Fingerprint
-from research.run_folder.resuming.loop_floats import LoopFloats
+from research.run_folder.resuming.loop_inputs import LoopInputs, first_weights
 
 MAX_PROGRAMS = 16
 """Number of fingerprints that a run keeps. Each shape of the batch and each phase has one."""
 
 STATE_DEPTH = 3
 """Depth down to which an argument is looked for in the state, as in `state.teacher.params`."""
+
+_used_steps: WeakSet[TracedStep] = WeakSet()
+"""The steps that a run has called. JAX's caches keep them alive after the script drops them."""
 
 
 def refuse_other_training(cause: str) -> None:
@@ -43,6 +48,15 @@ def refuse_other_training(cause: str) -> None:
         f"{cause}, but the run's state was trained without this change",
         "undo it, choose another directory for a new run",
     )
+
+
+class Script(NamedTuple):
+    """The program that has opened a run."""
+
+    file: str
+    length: int
+    """Its number of steps or epochs."""
+    inputs: LoopInputs
 
 
 class _Program(NamedTuple):
@@ -55,49 +69,61 @@ class _Program(NamedTuple):
     """The `_outline` of its arguments, if they have one."""
 
 
+class _Call(NamedTuple):
+    """The first call of a step with some shapes."""
+
+    step: TracedStep
+    state: Tree
+    programs: list[_Program]
+    """The readings of its program, as `Fingerprint.readings` has them."""
+
+
 class SameTraining:
     """Compares the training of this start with the training that made its checkpoint."""
 
-    def __init__(self, script: str, length: int, saved: Json):
-        """`script` is the file that has opened the run. `saved` is a result of `to_json`."""
+    def __init__(self, script: Script, saved: Json):
+        """`saved` is a result of `to_json`."""
         self._saved = saved
+        self._inputs = script.inputs
+        # Version 0.13 has stored only some floats, as `sources`.
+        self._old_inputs = LoopInputs(**saved.get("inputs", {"numbers": saved.get("sources", {})}))
         self._start: Json = {
-            "script": os.path.basename(script) if os.path.isfile(script) else "",
-            "files": _digests_of_files(script),
+            "script": os.path.basename(script.file) if os.path.isfile(script.file) else "",
+            "files": _digests_of_files(script.file),
             "command": digest_of_example(masked_command(sys.argv[1:])).hex()[:16],
-            "length": length,
+            "length": script.length,
             "devices": jax.device_count(),
             "versions": _versions(),
         }
         before = saved or self._start
         self.circumstances = Circumstances(
-            has_other_length=before["length"] != length,
+            has_other_length=before["length"] != script.length,
             has_other_devices=before["devices"] != jax.device_count(),
             upgraded=_changed(before["versions"], self._start["versions"]),
         )
         self._is_edited = bool(_changed(before["files"], self._start["files"]))
+        self._has_other_command = saved.get("command") != self._start["command"]
         self._old = [
             _Program(name, static, Fingerprint(*fingerprint), call)
             for name, static, fingerprint, call in saved.get("programs", ())
         ]
         # Later starts compare with the circumstances of this one.
         self._programs = [] if any(self.circumstances) else [*self._old]
-        self._unchecked: list[_Program] = []
+        self._unchecked: list[_Call] = []
         self._checked_names: set[str] = set()
         self._plans: dict[int, object] = {}  # of the traced calls; a plan keeps its id in use
         self._floats: dict[str, list[float] | None] = dict(saved.get("floats", {}))
         """The floats among each step's arguments, such as a rate (None: they have changed)."""
         self._first_floats: dict[str, list[float]] = {}
-        self._loop: LoopFloats | None = None
-        self._sources: dict[str, dict[str, float]] = {}
-        """The loop's variables from which each step gets these floats."""
 
     def to_json(self) -> Json:
         """Returns what a checkpoint has."""
-        programs = self._programs[-MAX_PROGRAMS:]
-        constant = [each for name, each in self._sources.items() if self._floats[name]]
-        sources = {name: value for each in constant for name, value in each.items()}
-        return self._start | {"programs": programs, "floats": self._floats, "sources": sources}
+        steps = {"programs": self._programs[-MAX_PROGRAMS:], "floats": self._floats}
+        return self._start | steps | {"inputs": self._inputs._asdict()}
+
+    def forget_examples(self) -> None:
+        """Tells that the data are private, so that not even their checksums may be stored."""
+        self._inputs = self._inputs.without_examples()
 
     @property
     def has_step(self) -> bool:
@@ -112,8 +138,8 @@ class SameTraining:
     @property
     def is_requeued(self) -> bool:
         """Whether this start has the code, the command and the length of the one before."""
-        has_same_command = self._saved.get("command") == self._start["command"]
-        return has_same_command and not (self._is_edited or self.circumstances.has_other_length)
+        has_other_length = self.circumstances.has_other_length
+        return not (self._has_other_command or self._is_edited or has_other_length)
 
     @property
     def may_differ(self) -> bool:
@@ -129,10 +155,9 @@ class SameTraining:
         self.follow_floats(step, *call)
         if id(plan) not in self._plans and not is_tracing():
             self._plans[id(plan)] = plan
-            if program := _program_of(step, call, state):
-                self._unchecked.append(program)
-                if self._loop and (floats := self._floats[step._name]):
-                    self._sources[step._name] = self._loop.of_call(floats)
+            _used_steps.add(step)
+            if programs := _programs_of(step, call, state):
+                self._unchecked.append(_Call(step, state, programs))
 
     def follow_floats(self, step: TracedStep, arguments: tuple[Tree, ...], named: Json) -> None:
         """Takes the floats among the arguments of a call."""
@@ -143,7 +168,6 @@ class SameTraining:
 
     def check_script(self) -> None:
         """Raises UserError for another script. One that is only renamed or only edited passes."""
-        self._loop = LoopFloats()
         name, old_name = self._start["script"], self._saved.get("script")
         is_renamed = name and old_name and name != old_name
         if is_renamed and self._start["files"][""] != self._saved["files"][""]:
@@ -152,13 +176,14 @@ class SameTraining:
     def check_calls(self, is_first_step: bool) -> None:
         """Raises UserError if the first call of a step has had another program than before."""
         while self._unchecked:
-            program = self._unchecked.pop(0)
+            call = self._unchecked.pop(0)
+            program = call.programs[0]
             rivals = [old for old in self._old if old.static == program.static]
             namesakes = [old for old in rivals if old.name == program.name]
             # Without an edit, a step with a new name begins a new phase of the training.
             if namesakes or not (is_first_step and self._is_edited):
                 rivals = namesakes
-            if program.name not in self._checked_names and self._refuse_unlike([program], rivals):
+            if program.name not in self._checked_names and self._refuse_call(call, rivals):
                 self._programs = [each for each in self._programs if each not in rivals]
             self._checked_names.add(program.name)
             self._programs = [each for each in self._programs if each != program] + [program]
@@ -171,46 +196,109 @@ class SameTraining:
                 refuse_other_training(f"`{name}` gets the arguments {floats} in place of {old}")
                 self._floats[name] = floats
 
-    def check_uncalled(self, state: Tree) -> None:
-        """Raises UserError if the script of a finished run defines other steps than it had."""
-        if self._loop and (change := self._loop.first_change(self._saved.get("sources", {}))):
+    def check_continued(self, restored: Recorded) -> None:
+        """Raises UserError if a run with steps left gets another data set or seed."""
+        if self._rounds_alike and (name := self._inputs.other_data_set(self._old_inputs)):
+            fix = "give `run.batches` the data with which the run began, choose another directory"
+            refuse_other_examples(f"`{name}` has other examples than before", fix)
+        # A script without a seed creates other weights at each start, and its job must go on.
+        if self._has_other_command or self._inputs.code != self._old_inputs.code:
+            self._check_weights(restored)
+
+    def check_finished(self, restored: Recorded, has_config: bool) -> None:
+        """Raises UserError if the script of a finished run would train something else."""
+        self._check_uncalled(restored.state)
+        if change := self._inputs.changed_number(self._old_inputs):
             refuse_other_training(change)
+        self._check_weights(restored)
+        if self._rounds_alike and (name := self._inputs.changed_array(self._old_inputs)):
+            refuse_other_training(f"`{name}` has other values")
+        if self._old or not (self._old_inputs.code and self._inputs.code):
+            return
+        # No trace can show an edit to be harmless.
+        modules = _changed(self._saved["files"], self._start["files"]) - {""}
+        if modules or self._inputs.code != self._old_inputs.code:
+            refuse_other_training(f"{min(modules, default='the code up to the loop')} is edited")
+        if self._has_other_command and not has_config:
+            refuse_other_training("the script has other arguments")
+
+    @property
+    def _rounds_alike(self) -> bool:
+        """Whether the script computes the same bits as before."""
+        now = self.circumstances
+        return not now.has_other_devices and now.upgraded.isdisjoint({"jaxlib", "numpy", "torch"})
+
+    def _check_weights(self, restored: Recorded) -> None:
+        old = self._old_inputs.weights
+        if self.circumstances.upgraded or not self._inputs.changed_weight(old):
+            return  # another library may draw other numbers from the same seed
+        # A notebook may give `restore_or` the model that it has trained in place.
+        leaves = restored.by_name()
+        trained = first_weights({name: leaves[name] for name in self._inputs.weights})
+        if name := self._inputs.changed_weight(old, old | trained):
+            refuse_other_training(f"{name} is created with other values, as by another seed")
+
+    def _check_uncalled(self, state: Tree) -> None:
         if self._old:
             gc.collect()  # a notebook's cell leaves its earlier steps in cycles
         for name, newest in {old.name: old for old in self._old if old.call}.items():
-            programs = []
-            for step in [each for each in live_steps if each._name == name]:
-                with suppress(LookupError, TypeError):  # a key of the user's own kind
-                    programs.append(_program_of(step, _rebuilt(newest.call, state), state))
-            namesakes = [old for old in self._old if old.name == name]
-            self._refuse_unlike([each for each in programs if each], namesakes)
+            traced = {x: _traced_like(newest, x, state) for x in [*live_steps] if x._name == name}
+            # A step that has trained in this process may have been replaced by a new one.
+            new = [program for x in traced if x not in _used_steps for program in traced[x]]
+            programs = new or [program for each in traced.values() for program in each]
+            self._refuse_unlike(programs, [old for old in self._old if old.name == name])
 
-    def _refuse_unlike(self, programs: list[_Program], rivals: list[_Program]) -> bool:
-        """Raises UserError if no program is like any rival. Returns whether that is accepted."""
+    def _refuse_call(self, call: _Call, rivals: list[_Program]) -> bool:
+        """Is `_refuse_unlike` for a call whose batch may have other sizes than the rivals'."""
+        sizes = call.programs[0].fingerprint.sizes
+        programs = call.programs
+        # A program for the same sizes leaves no doubt about which numbers follow them.
+        if same_sizes := [old for old in rivals if old.fingerprint.sizes == sizes]:
+            return self._refuse_unlike(programs, same_sizes)
+        if rivals and self._change(programs, rivals):
+            retraced = _traced_like(rivals[-1], call.step, call.state)
+            if retraced and not self._change(retraced, rivals[-1:]):
+                return False
+        return self._refuse_unlike(programs, rivals)
+
+    def _change(self, programs: list[_Program], rivals: list[_Program]) -> str:
+        """Returns the smallest change, or "" if any program is like any rival."""
         changes = [
             new.fingerprint.change_from(old.fingerprint, self.circumstances)
             for new in programs
             for old in rivals
         ]
-        if not changes or not all(changes):
-            return False
-        refuse_other_training(f"`{programs[0].name}` {min(sorted(changes), key=len)}")
-        return True
+        # The operations may only be those of a metric.
+        return min(sorted(changes), key=lambda text: ("operations" in text, len(text)), default="")
+
+    def _refuse_unlike(self, programs: list[_Program], rivals: list[_Program]) -> bool:
+        """Raises UserError if no program is like any rival. Returns whether that is accepted."""
+        if change := self._change(programs, rivals):
+            refuse_other_training(f"`{programs[0].name}` {change}")
+        return bool(change)
 
 
-def _program_of(
+def _programs_of(
     step: TracedStep, call: tuple[tuple[Tree, ...], Json], state: Tree
-) -> _Program | None:
-    """Returns the program of a call, unless it leaves the weights alone, as an evaluation does."""
+) -> list[_Program]:
+    """Returns the readings of a call's program. It has none if it leaves the weights alone, as an
+    evaluation does."""
     try:
         written = step._as_written(*call)
     except Exception:  # the user's code may need the real mesh, or other shapes than stored ones
-        return None
-    fingerprint = Fingerprint.of(written.program, jax.tree.leaves(state))
+        return []
+    readings = Fingerprint.readings(written.program, jax.tree.leaves(state))
     outline = None
     with suppress(TypeError):
         outline = _outline(call, [*map(_form, _parts(state))])
-    return _Program(step._name, written.static, fingerprint, outline) if fingerprint[0] else None
+    return [_Program(step._name, written.static, x, outline) for x in readings if x.operations]
+
+
+def _traced_like(old: _Program, step: TracedStep, state: Tree) -> list[_Program]:
+    """Returns the programs of a `step` for arguments like those of an `old` call."""
+    with suppress(LookupError, TypeError):  # a key of the user's own kind, or no outline
+        return _programs_of(step, _rebuilt(old.call, state), state)
+    return []
 
 
 def _outline(value: Tree, forms: list[object]) -> Json:

@@ -113,8 +113,6 @@ class StateGuard:
 
     def __init__(self) -> None:
         self._allowed: dict[str, Worst] = {}
-        self.find_first_values: Callable[[Sequence[str]], Mapping[str, Worst]] = lambda names: {}
-        """Returns the worst values with which arrays began, if that is not known in advance."""
 
     def allow(self, worst: Mapping[str, Worst]) -> None:
         """Allows these values too."""
@@ -153,13 +151,8 @@ class StateGuard:
 
     def first_violation(self, worst: Mapping[str, Worst]) -> NotFinite | None:
         """Returns the first array with a value that is not allowed."""
-        if suspects := self._violations(worst):
-            self.allow(self.find_first_values([flaw.name for flaw in suspects]))
-        return next(iter(self._violations(worst)), None)
-
-    def _violations(self, worst: Mapping[str, Worst]) -> list[NotFinite]:
         flaws = (NotFinite(name, value) for name, value in worst.items())
-        return [flaw for flaw in flaws if flaw.worst > self._allowed.get(flaw.name, Worst.FINITE)]
+        return next((x for x in flaws if x.worst > self._allowed.get(x.name, Worst.FINITE)), None)
 
 
 def examine(arrays: Arrays) -> Findings:

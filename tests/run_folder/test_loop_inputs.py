@@ -1,0 +1,107 @@
+"""A script that is started again never gets the weights of another data file, seed or rate."""
+
+import json
+import sys
+
+import numpy as np
+import pytest
+
+from research.errors import UserError
+from research.run_folder.resuming.loop_inputs import LoopInputs
+
+SCRIPT = """
+import sys, time, types, jax, numpy as np, research
+data = np.load("data.npy")
+loader = types.SimpleNamespace(parts=np.split(data, 2))
+example = np.random.default_rng().normal(size=(4, 3))
+noise = np.random.default_rng()
+shuffler = np.random.default_rng(3)
+began = time.perf_counter()
+
+@JIT
+def step(w, batch):
+    return w - 0.1 * research.grad(lambda w: ((batch @ w - 1) ** 2).mean())(w)
+
+def create():
+    return jax.random.normal(jax.random.key(0), example.shape[1:])
+
+with research.open_run("run", epochs=2, tensorboard=False) as run:
+    w = run.restore_or(create)
+    first = w + 0
+    for epoch in run:
+        for batch in run.batches(loader.parts):
+            w = step(w, 2 * shuffler.permutation(batch))
+            run.record(w, moved=abs(w - first).sum(), time=began + noise.random())
+    title = "a plot"
+"""
+DATA = np.random.default_rng(0).normal(size=(16, 3)).astype("float32")
+
+
+@pytest.fixture(params=["research.jit(mesh={})", "jax.jit"])
+def start(request, tmp_path, monkeypatch):
+    """Returns a function that runs the script after some edits. It has finished once."""
+
+    def start(*edits, data=DATA):
+        script = SCRIPT.replace("JIT", request.param)
+        for old, new in edits:
+            assert old in script
+            script = script.replace(old, new)
+        np.save("data.npy", data)
+        (tmp_path / "train.py").write_text(script)
+        variables = {}
+        try:
+            exec(compile(script, tmp_path / "train.py", "exec"), variables)
+            return variables["w"]
+        finally:
+            variables.clear()  # as a process ends, and its step with it
+
+    monkeypatch.chdir(tmp_path)
+    start.weights = start()
+    start.is_traced = request.param != "jax.jit"
+    return start
+
+
+def test_a_finished_script_returns_its_weights_only_for_the_same_training(start, monkeypatch):
+    harmless = [("a plot", "a figure"), ("@", "# a comment\n@"), ("False", "False, log_every=5")]
+    for edits in ([], harmless):
+        np.testing.assert_array_equal(start(*edits), start.weights)
+    one_changed = DATA.copy()
+    one_changed[13, 1] = 0
+    with pytest.raises(UserError, match="`loader.parts.1` has other values"):
+        start(data=one_changed)
+    refusals = {
+        ("key(0)", "key(1)"): "state is created with other values",
+        ("rng(3)", "rng(4)"): "`shuffler.seed` is 4 in place of 3",
+        ("2 * shuffler", "3 * shuffler"): "no longer has the number 2",
+        ("0.1", "0.2"): "0.2 in place of 0.1" if start.is_traced else "code up to the loop",
+    }
+    for edit, words in refusals.items():
+        with pytest.raises(UserError, match=words):
+            start(edit)
+    monkeypatch.setattr(sys, "argv", [*sys.argv, "--optimizer", "adam"])
+    if start.is_traced:
+        start(("import sys", "import os, sys"))
+    else:
+        with pytest.raises(UserError, match="other arguments"):
+            start()
+
+
+def test_more_epochs_need_the_same_data_set_and_seed(start):
+    longer = "epochs=2", "epochs=3"
+    with pytest.raises(UserError, match="`loader.parts.0` has other examples"):
+        start(longer, data=DATA + 1)
+    with pytest.raises(UserError, match="another seed"):
+        start(longer, ("key(0)", "key(1)"))
+    start(longer, data=np.concatenate([DATA[:8][::-1], DATA[8:]]))
+
+
+def test_a_private_run_keeps_only_the_sizes_of_its_data():
+    data = DATA.astype(float)
+    mean, rate = data.mean(), 0.1
+    inputs = LoopInputs.of_caller({})
+    run = []
+    for _ in run:
+        run.record(data - mean, rate)
+    assert inputs.numbers == {"mean": mean, "rate": rate} and len(inputs.arrays["data"]) > 1
+    stored = json.loads(json.dumps(inputs.without_examples()._asdict()))
+    assert (stored["numbers"], stored["arrays"]) == ({"rate": 0.1}, {"data": [16]})
