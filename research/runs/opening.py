@@ -305,13 +305,18 @@ class Opening:
 
     def check_unchanged(self, experiment: Experiment, step: int) -> None:
         """Raises UserError if a run without a step left is asked for another training."""
-        # What an earlier release has left open may differ without being asked for.
-        is_changed = self.changes_training(self.given) and self.changes_training(experiment)
-        if self.saved and is_changed and (changes := changed_options(self.given, self.saved)):
-            options = listed([f"{change.option} {change.value}" for change in changes], 4)
+        if self.saved is None or not self.changes_training(experiment):
+            return
+        changes = [
+            f"{option} {value}"
+            for option, value, _ in changed_options(self.given, self.saved)
+            if meaning_of(option[2:].replace("-", "_")) is TRAINING
+            and option != "--optimizer.microbatches"  # they follow the devices of a job
+        ]
+        if changes:
             raise UserError(
-                f"{options} would have no effect, since this run is finished at step {step}: add "
-                "a larger --run.steps, or start a new run"
+                f"{listed(changes, 4)} would have no effect, since this run is finished at step "
+                f"{step}: add a larger --run.steps, or start a new run"
             )
 
     def record_new(

@@ -78,6 +78,8 @@ def test_a_finished_script_returns_its_weights_only_for_the_same_training(start,
     for edit, words in refusals.items():
         with pytest.raises(UserError, match=words):
             start(edit)
+    monkeypatch.setattr(sys, "argv", [*sys.argv, "run"])  # the folder may have moved
+    start()
     monkeypatch.setattr(sys, "argv", [*sys.argv, "--optimizer", "adam"])
     if start.is_traced:
         start(("import sys", "import os, sys"))

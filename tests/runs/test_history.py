@@ -249,5 +249,5 @@ def test_a_finished_run_refuses_a_rate_that_no_step_would_use(run):
     with pytest.raises(UserError, match="learning-rate 0.5 would have no effect.*--run.steps"):
         resume(run, learning_rate=0.5)
     assert (run / "config.json").read_bytes() == before
-    assert load(resume(run, log_every=2)).model.step == 4
+    assert load(resume(run, log_every=2, microbatches=2)).model.step == 4
     assert load(resume(run, learning_rate=0.5, steps=5)).model.step == 5

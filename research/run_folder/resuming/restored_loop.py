@@ -111,7 +111,7 @@ class RestoredLoop(OpenRun):
         opening = self._opening
         length = opening.epochs or self.config.steps
         saved = self._saved_claims
-        script = Script(opening.script, length, self.inputs)
+        script = Script(opening.script, opening.settings["directory"], length, self.inputs)
         return Claims(self.folder, saved, self.step, script, self.created_rates)
 
     def _started(self, created: Tree) -> Tree:

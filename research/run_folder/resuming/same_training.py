@@ -54,6 +54,7 @@ class Script(NamedTuple):
     """The program that has opened a run."""
 
     file: str
+    directory: str
     length: int
     """Its number of steps or epochs."""
     inputs: LoopInputs
@@ -91,6 +92,7 @@ class SameTraining:
             "script": os.path.basename(script.file) if os.path.isfile(script.file) else "",
             "files": _digests_of_files(script.file),
             "command": digest_of_example(masked_command(sys.argv[1:])).hex()[:16],
+            "arguments": _digest_of_arguments(script.directory),
             "length": script.length,
             "devices": jax.device_count(),
             "versions": _versions(),
@@ -102,7 +104,7 @@ class SameTraining:
             upgraded=_changed(before["versions"], self._start["versions"]),
         )
         self._is_edited = bool(_changed(before["files"], self._start["files"]))
-        self._has_other_command = saved.get("command") != self._start["command"]
+        self._has_other_arguments = saved.get("arguments") != self._start["arguments"]
         self._old = [
             _Program(name, static, Fingerprint(*fingerprint), call)
             for name, static, fingerprint, call in saved.get("programs", ())
@@ -138,8 +140,8 @@ class SameTraining:
     @property
     def is_requeued(self) -> bool:
         """Whether this start has the code, the command and the length of the one before."""
-        has_other_length = self.circumstances.has_other_length
-        return not (self._has_other_command or self._is_edited or has_other_length)
+        has_same_command = self._saved.get("command") == self._start["command"]
+        return has_same_command and not (self._is_edited or self.circumstances.has_other_length)
 
     @property
     def may_differ(self) -> bool:
@@ -202,7 +204,7 @@ class SameTraining:
             fix = "give `run.batches` the data with which the run began, choose another directory"
             refuse_other_examples(f"`{name}` has other examples than before", fix)
         # A script without a seed creates other weights at each start, and its job must go on.
-        if self._has_other_command or self._inputs.code != self._old_inputs.code:
+        if self._has_other_arguments or self._inputs.code != self._old_inputs.code:
             self._check_weights(restored)
 
     def check_finished(self, restored: Recorded, has_config: bool) -> None:
@@ -219,7 +221,7 @@ class SameTraining:
         modules = _changed(self._saved["files"], self._start["files"]) - {""}
         if modules or self._inputs.code != self._old_inputs.code:
             refuse_other_training(f"{min(modules, default='the code up to the loop')} is edited")
-        if self._has_other_command and not has_config:
+        if self._has_other_arguments and not has_config:
             refuse_other_training("the script has other arguments")
 
     @property
@@ -359,6 +361,12 @@ def _of_modules(attribute: str, is_wanted: Callable[[str, str], bool]) -> dict[s
 def _versions() -> dict[str, str]:
     packages = _of_modules("__version__", lambda name, _: "." not in name and name != "__main__")
     return packages | {"jaxlib": f"{packages.get('jaxlib')} {jax.devices()[0].device_kind}"}
+
+
+def _digest_of_arguments(directory: str) -> str:
+    """Returns a digest of the command line without the run's `directory`, which may move."""
+    words = [word for word in sys.argv[1:] if Path(word.rpartition("=")[2]) != Path(directory)]
+    return digest_of_example(masked_command(words)).hex()[:16]
 
 
 def _digests_of_files(script: str) -> dict[str, str]:
