@@ -107,3 +107,15 @@ def test_a_private_run_keeps_only_the_sizes_of_its_data():
     assert inputs.numbers == {"mean": mean, "rate": rate} and len(inputs.arrays["data"]) > 1
     stored = json.loads(json.dumps(inputs.without_examples()._asdict()))
     assert (stored["numbers"], stored["arrays"]) == ({"rate": 0.1}, {"data": [16]})
+
+
+def test_tensors_and_tables_are_read_if_they_can_be():
+    torch, pandas = pytest.importorskip("torch"), pytest.importorskip("pandas")
+    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.ones(9)))
+    table = pandas.DataFrame({"text": ["a", "b"], "label": [0, 1]})
+    unreadable = torch.eye(2).to_sparse(), torch.ones(2, device="meta")
+    inputs = LoopInputs.of_caller({})
+    run = []
+    for _ in run:
+        run.record(loader, table, unreadable)
+    assert inputs.arrays.keys() == {"loader.dataset.tensors.0", "table"}

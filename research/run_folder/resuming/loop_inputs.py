@@ -290,10 +290,10 @@ def _checksums(arrays: dict[str, Tree]) -> dict[str, Sequence[int]]:
     checksums: dict[str, Sequence[int]] = {}
     budget = BUDGET
     for name, array in arrays.items():
-        is_large = getattr(array, "nbytes", 0) > min(budget, MAX_BYTES)
-        if is_large and not isinstance(array, np.ndarray) and not is_tensor(array):
-            continue  # it would have to leave its devices
-        with suppress(TypeError):  # it cannot be read
+        with suppress(TypeError, RuntimeError):  # it cannot be read, as a sparse tensor
+            is_large = array.nbytes > min(budget, MAX_BYTES)
+            if is_large and isinstance(array, jax.Array):
+                continue  # it would have to leave its devices
             rows = on_host(array)
             values = _bytes_of(sample_of(rows) if is_large else rows)
             budget -= len(values)
