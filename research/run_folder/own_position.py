@@ -93,6 +93,7 @@ class OwnPosition:
         self._data: Tree = data
         self._accessors = accessors
         self._restored: Tree = None  # the position that the data have got
+        self._of_wrapper: str | None = None  # the position that they have then reported
         self._stream_starts: list[_StreamStart] = []  # in that position
         self._counters: list[dict[str, int]] = []  # at the start, and after each of the first steps
         self._has_moved = False  # whether the anchor of a resume has another batch
@@ -134,15 +135,19 @@ class OwnPosition:
         if "position" not in anchor or on_process_0(lambda: self._has_moved):
             self._drop_anchor(positions)
 
-    def check_resume(self, is_verified: bool) -> None:
-        """Raises UserError if the position is wrong. If the next batch `is_verified` anyway, then
-        that shows better whether something reads ahead."""
+    def check_anchor(self) -> None:
+        """Raises UserError if the data are not those with which the run began."""
         if self._has_moved:
             refuse_other_examples(
                 f"`data` has another batch ({digest_of_example(self.anchor['batch']).hex()[:8]}) "
                 "at one of its earlier positions",
                 "give it the examples, the seed and the batch size with which the run began",
             )
+
+    def check_resume(self, is_verified: bool) -> None:
+        """Raises UserError if the position is wrong. If the next batch `is_verified` anyway, then
+        that shows better whether something reads ahead."""
+        self.check_anchor()
         if self.anchor["lacks_buffer"]:
             cause = "the position of a shuffled Hugging Face stream lacks its buffer"
             refuse_other_examples(cause, SKIP_INSTEAD)
@@ -185,6 +190,14 @@ class OwnPosition:
             start.is_in_loop = True
             if start.is_used and start is self._restored:
                 self._accessors.set(start)  # a stream forgets it when a pass has looked at a batch
+        if self._of_wrapper not in (None, self._position_of_wrapper()):
+            self._accessors.set(self._restored)
+
+    def _position_of_wrapper(self) -> str | None:
+        """Returns the position of a user's object around a stream. It moves with such a pass."""
+        if not self._stream_starts or is_library_loader(self._data):
+            return None
+        return json.dumps(encoded(self._accessors.get(), "the state of `data`"))
 
     def follow_step(self) -> None:
         """Tells that the loop has taken a step."""
@@ -215,6 +228,7 @@ class OwnPosition:
         try:
             self._restored = self._for_one_pass(decoded(position))
             self._accessors.set(self._restored)
+            self._of_wrapper = self._position_of_wrapper()
         except Exception as error:  # of the user's code
             if may_pass(error):
                 raise

@@ -22,6 +22,7 @@ from research.base.configuration import check_storable
 from research.base.file_status import exists
 from research.base.meanings import TRAINING
 from research.base.paths import expand_home, is_address
+from research.base.plain_text import listed
 from research.base.user_code.modules import is_installed
 from research.base.user_code.source import source_of
 from research.data import DataConfig, Dataset
@@ -301,6 +302,22 @@ class Opening:
             return False
         old, new = (Identity.of(each.to_json(), "", "") for each in (self.saved, experiment))
         return any(meaning_of(name) is TRAINING for name in new.differences(old))
+
+    def check_unchanged(self, experiment: Experiment, step: int) -> None:
+        """Raises UserError if a run without a step left is asked for another training."""
+        if self.saved is None or not self.changes_training(experiment):
+            return
+        changes = [
+            f"{option} {value}"
+            for option, value, _ in changed_options(self.given, self.saved)
+            if meaning_of(option[2:].replace("-", "_")) is TRAINING
+            and option != "--optimizer.microbatches"  # they follow the devices of a job
+        ]
+        if changes:
+            raise UserError(
+                f"{listed(changes, 4)} would have no effect, since this run is finished at step "
+                f"{step}: add a larger --run.steps, or start a new run"
+            )
 
     def record_new(
         self,
