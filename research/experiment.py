@@ -50,13 +50,11 @@ from research.base.piecewise import Piecewise
 from research.base.run_config import RunConfig
 from research.base.user_code.modules import load_file
 from research.data import (
-    IID,
     ArraysConfig,
     CSVConfig,
     DataConfig,
     ImageFolderConfig,
     ImagesConfig,
-    Natural,
     ParquetConfig,
     SyntheticConfig,
     TableConfig,
@@ -377,10 +375,6 @@ class Experiment:
             model, compute = in_one_place(self.model, self.compute)
             object.__setattr__(self, "model", model)
             object.__setattr__(self, "compute", compute)
-        has_clients = isinstance(self.data, TreeData) and self.data.has_clients
-        if has_clients and getattr(self.algorithm, "partition", None) == IID():  # the default
-            algorithm = with_settings(self.algorithm, {"partition": Natural()}, "algorithm")
-            object.__setattr__(self, "algorithm", algorithm)
         with contextlib.suppress(Exception):  # of an invalid setting, which `check` reports
             if (steps := self._steps()) != self.run.steps:
                 object.__setattr__(self, "run", replace(self.run, steps=steps))

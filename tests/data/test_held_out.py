@@ -11,7 +11,7 @@ from PIL import Image
 
 import research
 from research import ArraysConfig, CSVConfig, Experiment, LinearConfig, ParquetConfig
-from research.algorithms import DPSGD
+from research.algorithms import DPSGD, FedAvg
 from research.base.risks import accepting
 from research.data import own_dataset
 from research.data.dataset import split_by_permutation
@@ -346,3 +346,19 @@ def test_a_stream_of_few_kinds_needs_its_own_validation_examples():
 
     with pytest.raises(UserError, match="equal others by chance"):
         started(ArraysConfig(categories, batch=8))
+
+
+def test_named_clients_are_the_clients(tmp_path):
+    def trained(data, **settings):
+        setup = started(data, algorithm=FedAvg(), **settings)
+        return setup.data.train_clients.names, setup.experiment.algorithm.clients_per_round
+
+    TABLE.to_csv(tmp_path / "t.csv", index=False)
+    data = CSVConfig(str(tmp_path / "t.csv"), target="ill", client="ward", batch=8)
+    assert trained(data) == (("N", "S"), 2)
+    twelve = {"algorithm.partition.num_clients": 12}
+    with pytest.raises(UserError, match="names 2 clients.*--algorithm.partition iid"):
+        trained(data, **twelve)
+    shuffled = tuple(map(str, range(12))), 10
+    assert trained(data, **twelve, **{"algorithm.partition": "iid"}) == shuffled
+    assert trained(replace(data, client=""), **twelve) == shuffled

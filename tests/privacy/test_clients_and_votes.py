@@ -159,9 +159,13 @@ def test_each_fix_makes_epsilon_hold(tmp_path):
     assert fix(values) == "add --data.problem regression"
     assert not fix(replace(values, problem="regression"))
     inferred = replace(data, schema_text=data.load().schema.to_text())
-    assert fix(data, drawn) == fix(inferred) == STATE_SCHEMA
+    unnamed = {"client": "", "ignore": ("patient",)}
+    assert fix(replace(data, **unnamed), drawn) == fix(inferred) == STATE_SCHEMA
     stated = replace(data, schema_text=inferred.schema_text.replace("inferred", "stated"))
-    assert not fix(stated, drawn) and not fix(stated)
+    assert fix(stated, drawn) == "use --algorithm.partition natural"
+    assert not fix(stated) and not fix(stated, replace(CLIENTS, partition=FedAvg.partition))
+    stated = replace(stated, **unnamed)
+    assert not fix(stated, drawn)
     assert fix(replace(stated, class_weights="balanced"), drawn).endswith("weights as numbers")
 
 

@@ -10,6 +10,7 @@ from research.data.federated.clients import Clients
 from research.data.federated.feature_partition import Feature
 from research.data.federated.partition import (
     IID,
+    Automatic,
     Dirichlet,
     DirichletByLabel,
     Natural,
@@ -18,11 +19,13 @@ from research.data.federated.partition import (
     Shards,
     Similarity,
 )
+from research.data.privacy_units import SHUFFLED_CLIENTS
 from research.errors import UserError
 
 PARTITIONS: dict[str, type[Partition]] = choices(
     Partition,
     {
+        "auto": Automatic,
         "iid": IID,
         "shards": Shards,
         "similarity": Similarity,
@@ -58,6 +61,8 @@ class FederatedDataset(Dataset):
     def privacy_violations(self, unit: str) -> tuple[str, ...]:
         if unit == "client" and isinstance(self.partition, Natural):
             return tuple(each.reason for each in self.couplings_for(unit) if each.crosses_clients)
+        if unit == "client" and self.clients is not None:
+            return (SHUFFLED_CLIENTS.reason,)
         if unit == "client" and self.schema is not None and self.schema.protects_clients:
             unit = "drawn client"  # the estimates protect the natural ones
         return super().privacy_violations(unit)
@@ -104,6 +109,7 @@ def federate(data: Dataset, partition: Partition) -> FederatedDataset:
         >>> len(clients), int(clients.sizes.sum()) == len(digits.train)
         (10, True)
     """
+    partition = partition.for_data(data)
     clients = partition.clients(data)
     shifted = partition.apply_feature_shift(data, clients)
     return FederatedDataset(

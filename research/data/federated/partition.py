@@ -33,6 +33,10 @@ class Partition:
         """
         raise NotImplementedError
 
+    def for_data(self, data: Dataset) -> "Partition":
+        """Returns the partition that divides `data`, which a run stores."""
+        return self
+
     def apply_feature_shift(self, data: Dataset, clients: dict[str, Clients]) -> Dataset:
         """Returns `data` with the changes that each client makes to its inputs. By default, there
         are none."""
@@ -166,6 +170,22 @@ class Natural(Partition):
                 f"clients, none of which has label {missing[0]}: use a smaller number"
             )
         return with_held_out(data, train, lambda split: new_number[getattr(natural, split)])
+
+
+@dataclass(frozen=True)
+class Automatic(IID):
+    """Uses the clients that the data name (natural), and shuffles data without any (iid)."""
+
+    def for_data(self, data: Dataset) -> Partition:
+        if data.clients is None:
+            return IID(self.num_clients, self.seed)
+        if self.num_clients not in (Division.num_clients, len(data.clients.names)):
+            raise UserError(
+                f"--algorithm.partition.num-clients is {self.num_clients}, but {data.name} names "
+                f"{len(data.clients.names)} clients: leave it out, or shuffle their examples with "
+                "--algorithm.partition iid"
+            )
+        return Natural()
 
 
 def num_labels(data: Dataset) -> int:

@@ -79,7 +79,7 @@ class ImageFolderConfig:
 
     folders_are_clients: bool = False
     """Whether the folder has a folder for each client, with its classes: `photos/anna/cat/1.png`.
-    For federated algorithms with --algorithm.partition natural."""
+    For federated algorithms."""
 
     validation: InnerShare = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Share of the images that is held out for validation, if there is no folder `validation`."""

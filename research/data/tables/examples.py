@@ -125,8 +125,7 @@ class TableSettings:
     """Columns to leave out, such as names."""
 
     client: str = ""
-    """Column that says which client owns a row, such as `hospital`, for federated algorithms with
-    --algorithm.partition natural."""
+    """Column that says which client owns a row, such as `hospital`, for federated algorithms."""
 
     categories: tuple[str, ...] = field(default=(), metadata=declare(ENCODING))
     """Columns of numbers that are no quantities, such as postal codes, or texts with more than 100

@@ -75,7 +75,7 @@ class LabeledTextConfig:
     classes: tuple[str, ...] = field(default=(), metadata=declare(ENCODING))
     """Classes of the target, in the order of their numbers (empty: those that the table has)."""
     client: str = ""
-    """Column that says which client owns a row, for --algorithm.partition natural."""
+    """Column that says which client owns a row, for federated algorithms."""
     missing: Literal["refuse", "drop", "fill"] = "refuse"
     """Treatment of a row that lacks a value. fill: reads a missing text as an empty one."""
     tokenizer: PretrainedModel | None = field(default=None, metadata=declare(ENCODING))

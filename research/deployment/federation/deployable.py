@@ -27,6 +27,7 @@ from research.base.private_folders import write_private
 from research.data import Natural
 from research.data.dataset import OF_SITES
 from research.data.federated.one_site import OwnFiles, Texts, site_specification
+from research.data.federated.partition import Automatic
 from research.data.readers.read import read_table
 from research.data.schema.stated import stated_schema, takes_schema, with_split_by_record
 from research.data.splits import draw_splits
@@ -59,6 +60,8 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
 
     Raises UserError, with the reason, if it cannot run across this number of `sites`.
     """
+    if isinstance(federated(experiment).partition, Automatic):  # the sites are named clients
+        experiment = experiment.replace({"algorithm.partition": Natural()})
     algorithm = federated(experiment)
     data = experiment.data
     if has_first_round(experiment):

@@ -10,11 +10,14 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from research.algorithms import Algorithm
+from research.base.configuration import with_settings
 from research.base.paths import with_absolute_paths
 from research.data import DataConfig, Dataset, LabeledTextConfig, SoftLabels, load_data
 from research.data.arrays import refuse_stream
 from research.data.corpus import TokensConfig
 from research.data.distillation import PATE
+from research.data.federated.partition import Automatic
 from research.data.loading import check_splits
 from research.data.schema.stated import without_schema_file
 from research.data.streams import Stream
@@ -85,6 +88,13 @@ def prepare(
     loaded = load_data(experiment.data)
     if "leaked-validation" not in experiment.run.accept:
         loaded = without_copies(loaded)
+    if isinstance(getattr(experiment.algorithm, "partition", None), Automatic):
+        algorithm = _with_clients_of(loaded, experiment.algorithm)
+        if loaded.clients is not None and algorithm.privacy_needs() != "none":
+            # Named clients are prepared in another way than those that a partition draws.
+            return prepare(replace(requested, algorithm=algorithm), mesh, secret)
+        experiment = replace(experiment, algorithm=algorithm)
+        experiment.check()
     experiment = _with_context(experiment, loaded)
     data = label_data(loaded, experiment.distillation, secret.labels)
     experiment = with_model_for_data(experiment, data)
@@ -119,6 +129,17 @@ def prepare(
         check_splits(loaded, loss.ignore)
     report_choices(given, experiment)
     return run_setup
+
+
+def _with_clients_of(data: Dataset, algorithm: Algorithm) -> Algorithm:
+    """Returns `algorithm` with the partition that `auto` means for `data`. Its default cohort is
+    at most all named clients."""
+    settings = vars(algorithm)
+    changes = {"partition": settings["partition"].for_data(data)}
+    default = getattr(type(algorithm), "clients_per_round", None)
+    if data.clients is not None and default and settings["clients_per_round"] == default:
+        changes["clients_per_round"] = min(default, len(np.unique(data.clients.train)))
+    return with_settings(algorithm, changes, "algorithm")
 
 
 def _with_context(experiment: Experiment, loaded: Dataset | None = None) -> Experiment:

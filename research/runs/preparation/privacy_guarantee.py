@@ -296,6 +296,7 @@ FIXES = {
     privacy_units.ESTIMATES: "leave out --data.schema",
     privacy_units.OTHER_ESTIMATES: "leave out --data.schema",
     privacy_units.SEVERAL_CLIENTS: "give each person one client, and a name that nobody else has",
+    privacy_units.SHUFFLED_CLIENTS: "use --algorithm.partition natural",
     privacy_units.VOCABULARY: "use --data.tokenizer byte, or the tokenizer of a pretrained model",
     privacy_units.OVERLAP: "choose a --data.unit, without --data.weights",
     privacy_units.OTHER_SPLIT: "use the same --data.validation, --data.test and --data.person",

@@ -35,8 +35,9 @@ from research.algorithms.setup import Setup
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeInt, PositiveInt, divisors
 from research.base.meanings import STATE, declare
-from research.data import IID, Cohorts, FederatedDataset, Partition
+from research.data import Cohorts, FederatedDataset, Partition
 from research.data.federated.cohorts import LocalWork, Sampling
+from research.data.federated.partition import Automatic
 from research.data.source import weighted
 from research.errors import UserError
 from research.learner import Batch, Learner, Sums, TrainState, apply_gradients
@@ -384,11 +385,13 @@ class FederatedMethod(Algorithm):
     allows_streams: ClassVar[bool] = False
     shares_data: ClassVar[bool] = False
 
-    partition: Partition = field(default=IID(), metadata=declare(STATE))
-    """How the examples are divided among clients: iid, shards, dirichlet, natural, ..."""
+    partition: Partition = field(default=Automatic(), metadata=declare(STATE))
+    """How the examples are divided among clients: iid, shards, dirichlet, natural, ... (auto:
+    natural if the data name clients, and otherwise iid)."""
 
     clients_per_round: PositiveInt = 10
-    """Number of clients that take part in a round, a multiple of --mesh.replica."""
+    """Number of clients that take part in a round, a multiple of --mesh.replica. With the default,
+    fewer than 10 named clients all take part."""
 
     sampling: CohortSampling = "uniform"
     """How the clients of a round are chosen: uniform (at random), weighted (at random, by their
