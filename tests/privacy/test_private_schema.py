@@ -106,6 +106,29 @@ def test_scales_are_found_without_bounds(mean, deviation):
     assert 0.6 < number.deviation / deviation < 1.6  # rounded to powers of √2
 
 
+@pytest.mark.parametrize("size", [0, 455, 5000])
+def test_a_scale_costs_its_whole_share_whatever_noise_hides(size, monkeypatch):
+    added, shares = Noise.added, []
+
+    def counted(noise, values):
+        shares.append((27 / noise.multiplier) ** 2)
+        return added(noise, values)
+
+    monkeypatch.setattr(Noise, "added", counted)
+    for seed in range(20):
+        shares.clear()
+        private_scale(np.linspace(200, 900, size), Number("x"), Noise(bytes([seed]), 27.0))
+        assert sum(shares) == pytest.approx(1)
+
+
+def test_a_coarse_scale_has_the_size_of_the_values():
+    """A column has this noise among 30, in a table with 455 training rows at ε = 3."""
+    values = np.random.default_rng(0).lognormal(np.log(600), 0.4, 455)
+    numbers = [private_scale(values, Number("x"), Noise(bytes([n]), 27.0)) for n in range(100)]
+    sizes = np.array([np.sqrt(np.mean((values - n.mean) ** 2)) / n.deviation for n in numbers])
+    assert np.mean((sizes > 1 / 4) & (sizes < 4)) >= 0.9  # features that an optimizer can use
+
+
 def test_equal_rows_are_spread_over_the_splits():
     sizes = list(map(len, split_by_content(np.arange(10_000, dtype=np.uint64) % 2, 0.1, 0.2)))
     np.testing.assert_allclose(sizes, [7000, 1000, 2000], atol=150)  # 3 standard deviations

@@ -6,7 +6,9 @@ the noise multiplier z (Dong, Roth and Su 2019, arXiv:1905.02383, corollary 3.3)
 
 **Scales.** A histogram over powers of 2 gives a radius around a center, and the noisy mean within
 that radius moves the center. The second round finds a narrow column that is far from 0. The
-variance within twice the last radius gives the deviation.
+variance within twice the last radius gives the deviation. If noise hides a radius, the rest of the
+shares go into a coarse scale: the size of the values, and their mean. The shares of such adaptive
+queries add up in the same way (Smith and Thakurta 2022, arXiv:2210.17520).
 
 **Names.** A name is released if its noisy count is above a threshold. A name of one record passes
 with a probability below `TAIL`, for which the accountant reserves a part of δ.
@@ -32,6 +34,8 @@ SIGNIFICANT = 4.0
 """Standard deviations of noise above which an octave counts as occupied."""
 LIMIT = 8.0
 """Deviations from the mean at which values are cut, because the estimate may be too small."""
+COARSE_LIMIT = 4.0
+"""The same for a coarse scale, which may be wrong and must then not drown the other columns."""
 SHARE_OF_CLASSES = 0.3
 """Share of the release for the names of the classes, if they are not stated."""
 UNSEEN = 0.02
@@ -93,34 +97,47 @@ class Noise:
 
 
 def private_scale(values: np.ndarray, number: Number, noise: Noise) -> Number:
-    """Returns `number` with the scale of `values`. Its `count` is 0 if noise hides that scale.
+    """Returns `number` with the scale of `values`. Its `count` is 0 if that scale is coarse.
 
     `values` has NaN for missing ones.
     """
-    values, share = values[~np.isnan(values)], 1 / 6
+    values = values[~np.isnan(values)]
     if noise.is_public:
         mean, deviation = (float(values.mean()), float(values.std())) if len(values) else (0.0, 1.0)
         return replace(number, mean=mean, deviation=deviation or 1.0, origin=noise.origin)
+    share = 1 / 6  # the queries of each of the three paths below have six such shares
     count = max(float(noise.part("count", share).added(len(values))), 1.0)
-    center, is_reliable = 0.0, True
-    for name in ("first", "second"):
-        radius, is_found = _radius(values - center, noise.part(f"{name} radius", share))
-        is_reliable &= is_found
+
+    def moved(center: float, radius: float, query: Noise) -> float:
         terms = np.clip((values - center) / radius, -1, 1)
-        shift = float(noise.part(f"{name} mean", share).added(terms.sum())) / count
-        center += radius * min(max(shift, -1), 1)
+        return center + radius * min(max(float(query.added(terms.sum())) / count, -1), 1)
+
+    radius, is_found = _radius(values, noise.part("first radius", share))
+    if not is_found:
+        radius, _ = _radius(values, noise.part("first radius again", 2 * share))
+    center = moved(0.0, radius, noise.part("first mean", share))
+    rest = share
+    if is_found:
+        narrow, is_found = _radius(values - center, noise.part("second radius", share))
+        rest = 2 * share
+    if not is_found:
+        center = moved(center, radius / 2, noise.part("coarse mean", rest))
+        return replace(_with_scale(number, center, radius / 4, COARSE_LIMIT), count=0)
+    center = moved(center, narrow, noise.part("second mean", share))
     last = noise.part("variance", share)
-    squares = np.minimum(np.abs(values - center) / (2 * radius), 1) ** 2
-    deviation = (
-        2 * radius * np.sqrt(np.clip(last.added(squares.sum()), last.multiplier, None) / count)
-    )
+    squares = np.minimum(np.abs(values - center) / (2 * narrow), 1) ** 2
+    variance = np.clip(last.added(squares.sum()), last.multiplier, None) / count
+    return _with_scale(number, center, 2 * narrow * np.sqrt(variance), LIMIT)
+
+
+def _with_scale(number: Number, center: float, deviation: float, limit: float) -> Number:
+    """Returns `number` with a scale, at `limit` deviations from whose center it is cut."""
     # Rounding hides the low bits of the noise.
     deviation = float(f"{2 ** (np.round(2 * np.log2(deviation)) / 2):.3g}")
     mean = float(np.round(4 * center / deviation) * deviation / 4) + 0.0
-    if number.low is None and number.high is None and is_reliable:
-        number = replace(number, low=mean - LIMIT * deviation, high=mean + LIMIT * deviation)
-    number = replace(number, mean=mean, deviation=deviation, origin="private")
-    return number if is_reliable else replace(number, count=0)
+    if number.low is None and number.high is None:
+        number = replace(number, low=mean - limit * deviation, high=mean + limit * deviation)
+    return replace(number, mean=mean, deviation=deviation, origin="private")
 
 
 def _radius(offsets: np.ndarray, noise: Noise) -> tuple[float, bool]:
