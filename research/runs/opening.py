@@ -138,6 +138,7 @@ from research.runs.preparation.wrong_results import (
     check_evaluation,
     check_held_out_copies,
     check_ignored_label,
+    check_members_differ,
     check_private_estimates,
     check_repeated_examples,
     check_stream,
@@ -210,6 +211,7 @@ class Opening:
                 self._close_if_private(setup)
             return setup
         setup = new_setup(without_lost_callback(self.given, 0), prepare)
+        check_members_differ(setup)  # not for a Stepper, whose user may give other batches
         if self.config is not None and self.config.name == "config.json":
             _check_repeated_data(setup, RunFolder(self.config.parent))
         parent = parent_of_weights(setup) if is_first() else Parent()

@@ -1,7 +1,12 @@
 """Refuses the settings with which a run would train another model, or report a wrong score."""
 
+from contextlib import closing
+
+import jax
+import jax.numpy as jnp
 import numpy as np
 
+from research.algorithms import DeepEnsemble
 from research.algorithms.own_batches import check_short_batches
 from research.base.plain_text import listed
 from research.base.risks import refuse_unless_accepted
@@ -15,6 +20,7 @@ from research.data.user_examples import sample
 from research.errors import UserError
 from research.hosts.group.processes import on_process_0
 from research.losses import CrossEntropy, FunctionLoss
+from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.setup import RunSetup
 
 
@@ -94,6 +100,28 @@ def check_held_out_copies(setup: RunSetup) -> None:
     for copies in on_process_0(lambda: held_out_in_training(data)):
         fix = "remove them from the training data, or hold out others"
         refuse_unless_accepted("leaked-validation", f"{copies}, so scores are too good", fix)
+
+
+def check_members_differ(setup: RunSetup) -> None:
+    """Raises UserError if all members of an ensemble would train alike. All processes call it."""
+    algorithm, training = setup.experiment.algorithm, setup.training
+    if not isinstance(algorithm, DeepEnsemble) or algorithm.members == 1:
+        return
+    has_same_batches = setup.experiment.data.batch >= len(setup.data.train)
+    has_own_updates = algorithm.learning_rates or algorithm.weight_decays
+    if algorithm.member_data != "all" or has_own_updates or not has_same_batches:
+        return
+    # Only their first weights or random numbers can tell them apart, and one step shows both.
+    with jax.set_mesh(setup.mesh), closing(training.feed(0)) as feed:  # type: ignore[type-var]
+        state, metrics = training.compile()(new_state(setup), next(feed))
+        arrays = jax.tree.leaves(state.parameters)  # each is [members, ...]
+        has_same_weights = all(jnp.allclose(x.min(0), x.max(0), atol=1e-6) for x in arrays)
+    if has_same_weights and np.isclose(metrics["loss_lowest"], metrics["loss_highest"]):
+        raise UserError(
+            f"all {algorithm.members} members start from the same weights, and each batch has all "
+            "examples, so they would stay equal: use --algorithm.member-data bagging, a smaller "
+            "--data.batch, or weights that are drawn from the key that your function gets"
+        )
 
 
 def check_private_estimates(setup: RunSetup) -> None:

@@ -1,5 +1,6 @@
 """Compares members of a deep ensemble with single models, and combined predictions with NumPy."""
 
+import shutil
 from dataclasses import replace
 from functools import cache
 from typing import Any
@@ -8,6 +9,7 @@ import jax
 import numpy as np
 import pytest
 
+import research
 from research.algorithms import DeepEnsemble, Setup
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.data import shapes_only
@@ -279,3 +281,20 @@ def test_hyperparameters_that_do_not_apply_are_refused(
 def test_learning_rates_of_members_need_a_positive_peak() -> None:
     with pytest.raises(UserError, match=r"--optimizer.learning-rate, which is 0: use 0\.001"):
         DeepEnsemble(learning_rates=(0.1,)).check(MeshConfig(), AdamW(learning_rate=0.0), BATCH)
+
+
+def test_members_that_would_stay_equal_are_refused(tmp_path):
+    def loss(weights, x):
+        return ((x @ weights - 1) ** 2).mean()
+
+    def train(weights, **settings):
+        x = np.random.default_rng(0).normal(size=(16, 2))
+        experiment = research.Experiment.from_loss(loss, weights, x, steps=1)
+        algorithm = DeepEnsemble(members=2, **settings)
+        research.train(experiment.replace(algorithm=algorithm, directory=tmp_path / "run"))
+
+    with pytest.raises(UserError, match="would stay equal: use --algorithm.member-data bagging"):
+        train(np.ones(2))
+    train(np.ones(2), member_data="bagging")
+    shutil.rmtree(tmp_path / "run")
+    train(lambda key: jax.random.normal(key, (2,)))
