@@ -232,7 +232,8 @@ class ArraysConfig:
     floats for values to predict, and booleans for several labels."""
 
     validation: InMemory | Any = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
-    """Validation examples in the same form, or a share of the training examples."""
+    """Validation examples in the same form, or a share of the training examples. Clients may
+    share one central set."""
 
     test: InMemory | Any = field(default=0.0, metadata=declare(HELD_OUT_SHARE))
     """Test examples in the same form, or a share of the training examples (0: the validation
@@ -367,6 +368,24 @@ def preparation_of_records(config: object) -> Preparation | None:
             "new records need the `evaluation_transform` of this run, which only the program that "
             "started it had: transform them yourself, and call `research.load(RUN).model(inputs)`"
         ) from None
+
+
+def usual_size_of(config: object) -> float:
+    """Returns the root mean square of a typical training example, or 0 unless its inputs are an
+    array of floats that this process can read. A schema lacks it, since no ε would cover it."""
+    if not isinstance(config, ArraysConfig) or config.transform or config.evaluation_transform:
+        return 0.0
+    try:
+        train = value_of(config.train)
+    except UserError:
+        return 0.0
+    if not isinstance(train, Mapping | tuple):
+        return 0.0
+    inputs = train[0] if isinstance(train, tuple) else train.get("inputs")
+    if not isinstance(inputs, np.ndarray) or inputs.dtype.kind != "f":
+        return 0.0
+    some = inputs[:: len(inputs) // 1000 + 1].astype(np.float64)
+    return float(np.sqrt(np.median((some**2).reshape(len(some), -1).mean(axis=1))))
 
 
 def refuse_stream(config: Any) -> None:

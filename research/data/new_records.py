@@ -42,6 +42,7 @@ from research.data.schema.encoding import (
     encode_texts,
     is_missing,
     is_unknown,
+    measured,
     number_formats,
     target_columns,
     text_columns,
@@ -54,6 +55,7 @@ from research.data.schema.record import (
     Classes,
     ImageInputs,
     Missing,
+    Number,
     Schema,
     TableInputs,
     TextInputs,
@@ -92,6 +94,29 @@ class Chunk:
 CHUNK_VALUES = 2**22
 """Number of input values in a chunk, which bounds the memory."""
 MAX_ROWS = 65_536
+OTHER_SCALE = 20
+"""Factor from which numbers have another scale. Usual mistakes are 100, 255 and 1,000. At most one
+training value in 400 can be this many times their root mean square."""
+MIN_COMPARED = 10
+"""Number of different values from which their scale shows."""
+
+
+def has_other_scale(values: np.ndarray, usual: float, may_be_small: bool) -> bool:
+    """Returns whether `values` have another scale than those whose root mean square is `usual`."""
+    sizes = np.abs(values[np.isfinite(values)].astype(np.float32))
+    if not usual or not sizes.size:
+        return False
+    is_large = np.mean(sizes > OTHER_SCALE * usual) > 0.1
+    is_small = not may_be_small and sizes.max() < usual / OTHER_SCALE
+    return bool(is_large or is_small) and len(np.unique(sizes)) >= MIN_COMPARED
+
+
+def _check_scale(values: np.ndarray, usual: float, name: str, may_be_small: bool = False) -> None:
+    if has_other_scale(values, usual, may_be_small):
+        raise UserError(
+            f"{name} has values from {np.nanmin(values):.3g} to {np.nanmax(values):.3g}, but those "
+            f"of training had a size of about {usual:.3g}: give them on that scale"
+        )
 
 
 @dataclass
@@ -111,6 +136,8 @@ class NewRecords:
     with_targets: bool = False
     preparation: Preparation | None = None
     """The transform and the columns of held-out examples, if these have a transform."""
+    usual_size: float = 0.0
+    """Root mean square of a training example, if the schema does not scale it (0: unknown)."""
     notes: list[str] = field(default_factory=list)
     """Sentences about all that was replaced or left out. They are complete after the last chunk."""
 
@@ -206,6 +233,8 @@ class NewRecords:
                 lengths.update(counts.tolist())
             else:
                 replaced.add(table.select(is_usable), inputs)
+                if not self.schema.by_client:
+                    _check_units(table, inputs)
                 features = self._features(table, by_row)
             yield Chunk(
                 features, encode_targets(table, targets) if targets else None, is_usable, kept
@@ -244,13 +273,16 @@ class NewRecords:
             missing |= {name: table.columns[name].missing for name in inputs.columns}
         elif policy != "fill" and isinstance(inputs, TableInputs):
             missing |= {c.name: is_missing(table.columns[c.name], c) for c in inputs.columns}
-            for part in inputs.columns:
-                # Estimates leave out rare categories, and the model has trained on such rows.
-                if isinstance(part, Category) and part.origin not in ESTIMATED:
-                    missing[part.name] |= is_unknown(table.columns[part.name], part)
+        for part in inputs.columns if self.missing != "fill" else ():
+            # Estimates leave out rare categories, and the model has trained on such rows.
+            if isinstance(part, Category) and part.origin not in ESTIMATED:
+                unknown = is_unknown(table.columns[part.name], part)
+                missing[part.name] = unknown | missing.get(part.name, False)
         is_usable = np.ones(len(table), bool)
         for name, rows in missing.items():
-            if policy == "refuse" and rows.any():
+            # A run that fills empty cells has not said that a new spelling is one.
+            is_refused = policy == "refuse" or (policy == "fill" and name not in labels)
+            if is_refused and rows.any():
                 what = "no value"
                 if not table.columns[name].missing[rows][0] and table.columns[name].is_text:
                     text = texts_of(table.columns[name])[rows][0]
@@ -272,6 +304,18 @@ class NewRecords:
         for name in dict.fromkeys(clients):
             features[clients == name] = encode_rows(table, inputs_of(name), clients == name)
         return features
+
+
+def _check_units(table: Table, inputs: TableInputs) -> None:
+    """Raises UserError for a column of numbers on another scale than that of training."""
+    for part in inputs.columns:
+        # A stated or noisy scale need not be that of the training rows.
+        if isinstance(part, Number) and part.origin == "inferred" and not part.is_constant:
+            assert part.mean is not None and part.deviation is not None
+            values = measured(table.columns[part.name].values, part)
+            usual = math.hypot(part.mean, part.deviation)
+            is_skewed = abs(part.mean) < part.deviation  # most of its values can be near 0
+            _check_scale(values, usual, f"{table.file}: column `{part.name}`", is_skewed)
 
 
 def image_chunks(records: "NewRecords", source: Any, inputs: ImageInputs) -> Iterator[Chunk]:
@@ -447,8 +491,12 @@ def _given_arrays(records: "NewRecords", source: Any, inputs: ArrayInputs) -> It
         part = slice(start, start + records.chunk_size)
         arrays = map_arrays(lambda array, part=part: np.asarray(array[part]), source)
         arrays = to_device_types({"inputs": arrays}, "the records")["inputs"]
+        if inputs.mean is None and records.usual_size:
+            _check_scale(arrays, records.usual_size, "`inputs`")
         if inputs.mean is not None:
             scale = np.squeeze(inputs.mean), np.squeeze(np.array(inputs.deviation))
+            usual = math.sqrt(np.mean(np.hypot(*scale) ** 2))
+            _check_scale(arrays, usual, "`inputs`", may_be_small=arrays.dtype.kind != "f")
             examples = LabeledArrays(arrays, np.zeros(len(arrays), np.int32), *scale)
             arrays = examples.rows(np.arange(len(arrays)))["inputs"]
         arrays = map_arrays(_as_type, arrays, expected)

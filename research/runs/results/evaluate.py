@@ -321,7 +321,7 @@ def evaluate_records(model: TrainedModel, records: NewRecords, source: Any) -> d
 
 def _results(model: TrainedModel, chunk: Chunk) -> tuple[np.ndarray, Any] | None:
     """Returns the probabilities or values, and the targets. None if the outputs are others."""
-    outputs = in_batches(model, chunk.inputs)
+    outputs = in_batches(model.outputs, chunk.inputs)
     [(name, results)] = decoded(outputs, model.schema.targets, model.has_logits).items()
     return None if name == "outputs" else (results, chunk.targets)
 

@@ -8,6 +8,7 @@
 
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Protocol, TypedDict, Unpack, cast
 
 import jax
@@ -19,8 +20,8 @@ from research.algorithms import Functions
 from research.algorithms.own_loss import TreeModule, Trees
 from research.base import Tree
 from research.base.plain_text import printable
-from research.data.arrays import preparation_of_records
-from research.data.new_records import NewRecords
+from research.data.arrays import preparation_of_records, usual_size_of
+from research.data.new_records import NewRecords, has_other_scale
 from research.data.readers.table import Decimal, ReadOptions
 from research.data.schema import Schema
 from research.data.schema.encoding import decoded, uncertainty
@@ -109,16 +110,42 @@ class TrainedModel:
     def __call__(self, inputs: Tree) -> Tree:
         """Returns the outputs for `inputs` [examples, ...], such as the logits of classes.
 
-        `inputs` are encoded like the training data; `predict` takes raw records. A batch, which is
-        a dict with `inputs`, works as well. With several processes, all must call with the same
-        inputs.
+        `inputs` are encoded like the training data, or are a batch, which is a dict with `inputs`.
+        A data frame and raw bytes are first encoded by the schema. Raises UserError for other
+        inputs that lack their scaling. With several processes, all must call with the same inputs.
         """
         if isinstance(inputs, Mapping) and "inputs" in inputs:
             if "documents" in inputs:
                 batch = {name: inputs[name] for name in ("inputs", "documents")}
                 return self._apply(self._call_packed, batch)
             inputs = inputs["inputs"]
+        return self.outputs(self._encoded(inputs))
+
+    def outputs(self, inputs: Tree) -> Tree:
+        """Returns the outputs for `inputs` that are certainly encoded."""
         return self._apply(self._call, inputs)
+
+    def _encoded(self, inputs: Tree) -> Tree:
+        """Returns `inputs`, which are encoded here if their type shows that they are raw."""
+        is_frame = hasattr(inputs, "columns")
+        if not (is_frame or isinstance(inputs, np.ndarray | jax.Array)):
+            return inputs
+        is_raw = is_frame or inputs.dtype == np.uint8
+        if not (is_raw or has_other_scale(np.asarray(inputs), 1.0, may_be_small=True)):
+            return inputs
+        # The schema is read last, since that of an old run needs its data.
+        if np.dtype(getattr(self.input_types, "dtype", int)).kind != "f":  # such as tokens
+            return inputs
+        parts = replace(self.schema, targets=None).parts()
+        if not is_frame and all(getattr(part, "mean", None) is None for part in parts):
+            return inputs
+        if not is_raw:
+            raise UserError(
+                f"the inputs reach {np.abs(inputs).max():.3g}, but the model reads standardized "
+                "ones: give raw records to `predict`, or call `model.outputs` if these are encoded"
+            )
+        records = NewRecords(self.schema, self._functions.specification, missing="refuse")
+        return np.concatenate([chunk.inputs for chunk in records.chunks(inputs)])
 
     def totals(self, batch: dict[str, Tree]) -> Totals:
         """Returns the sums of the loss and of its metrics over a `batch` of encoded examples."""
@@ -182,10 +209,21 @@ class TrainedModel:
         columns = (keep,) if isinstance(keep, str) else tuple(keep)
         specification = self._functions.specification
         options = ReadOptions(**dialect)
-        steps = preparation_of_records(self._data)
         return NewRecords(
-            self.schema, specification, client, missing, columns, options, with_targets, steps
+            self.schema,
+            specification,
+            client=client,
+            missing=missing,
+            keep=columns,
+            options=options,
+            with_targets=with_targets,
+            preparation=preparation_of_records(self._data),
+            usual_size=self._usual_size,
         )
+
+    @functools.cached_property
+    def _usual_size(self) -> float:
+        return usual_size_of(self._data)
 
     def check_predicts(self) -> None:
         """Raises UserError if the algorithm has left a part of this model untrained."""
@@ -319,7 +357,7 @@ def predict_chunks(
         if model.is_ensemble:
             results = in_batches(functools.partial(_of_ensemble, model, targets), chunk.inputs)
         else:
-            results = decoded(in_batches(model, chunk.inputs), targets, model.has_logits)
+            results = decoded(in_batches(model.outputs, chunk.inputs), targets, model.has_logits)
         yield prediction_columns(results, targets, chunk)
     if is_empty:
         raise UserError("there are no records to predict for: give at least one")

@@ -371,3 +371,35 @@ def test_an_empty_row_of_a_workbook_shifts_no_prediction(loaded, tmp_path):
     assert len(loaded.predict(path, keep="id")["id"]) == 3
     rows.reindex(range(6)).to_excel(path, index=False, startrow=2)
     assert len(loaded.predict(path)["prediction"]) == 4
+
+
+def test_a_column_in_another_unit_is_refused(loaded):
+    rows = payments(20, 1)
+    for factor in (100, 0.01):
+        with pytest.raises(UserError, match="column `amount` has values .* about 5e"):
+            loaded.predict(rows.assign(amount=rows["amount"] * factor))
+    assert len(loaded.predict(rows.assign(amount=[1e9, *rows["amount"][1:]]))["prediction"]) == 20
+
+
+def test_a_run_that_fills_empty_cells_refuses_an_unknown_category(tmp_path):
+    loaded = research.load(trained(tmp_path, steps=1, data={"missing": "fill"}))
+    rows = {"amount": [np.nan, 5000], "shop": ["store", "Laden"]}
+    with pytest.raises(UserError, match="'Laden', which is no known category.*--missing fill"):
+        loaded.predict(rows)
+    assert np.isfinite(loaded.predict(rows, missing="fill").probabilities).all()
+
+
+@pytest.mark.parametrize("has_bytes", [True, False])
+def test_pixels_on_another_scale_are_refused(tmp_path, has_bytes):
+    pixels = np.random.default_rng(0).integers(256, size=(40, 4, 4, 1), dtype=np.uint8)
+    right, wrong = (pixels, pixels / 255) if has_bytes else (pixels / 255, pixels)
+    data = research.ArraysConfig((right, np.arange(40) % 2), batch=8)
+    run = RunConfig(steps=1, directory=str(tmp_path / "run"), tensorboard=False)
+    loaded = research.load(research.train(Experiment(MLPConfig(widths=(4,)), data, run=run)))
+    with pytest.raises(UserError, match="give them on that scale"):
+        loaded.predict(wrong)
+    expected = loaded.predict(right.astype(float)).probabilities
+    np.testing.assert_allclose(special.softmax(loaded.model(right), 1), expected, atol=1e-6)
+    if has_bytes:
+        with pytest.raises(UserError, match="give raw records to `predict`"):
+            loaded.model(right.astype(np.float32))
