@@ -14,6 +14,9 @@ from research.data.privacy_units import hashes_of, mixed
 CHANCE = 0.01
 """Largest probability that another example equals a copied one by chance."""
 
+TOLERATED = 0.01
+"""Share of held-out examples that may be copies. It changes an accuracy by one point at most."""
+
 EXAMINED_COLUMNS = 256
 """Number of an array's values in each example from which this probability is estimated."""
 

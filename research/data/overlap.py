@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from research.data.copies import originals_of
+from research.data.copies import TOLERATED, originals_of
 from research.data.dataset import SPLITS, Dataset, LabeledArrays
 from research.data.sampling.batches import shuffled
 from research.data.source import Example, Joined, as_bytes, map_arrays, read_rows, size_of
@@ -34,9 +34,6 @@ SECONDS = 0.25
 """Processor time for the training split. A held-out split gets a third of each limit."""
 TOKENS, EXAMPLES, VALUES = 2**24, 2**18, 2**25
 """Limits in place of that time: for a text, and for the examples in memory and their numbers."""
-
-TOLERATED = 0.01
-"""Share of copies that is no fault. It changes an accuracy by one point at most."""
 
 Parts = Generator[np.ndarray]  # each is [passages or examples, ...]
 

@@ -14,6 +14,7 @@ import numpy as np
 from research.base.configuration import nearest
 from research.data.copies import originals_of
 from research.data.dataset import SPLITS, NaturalClients, split_by_permutation
+from research.data.federated.clients import NOBODY
 from research.data.files.finder import Leak
 from research.data.privacy_units import numbered
 from research.data.source import Example, Source, map_arrays, read_rows
@@ -22,7 +23,6 @@ from research.data.user_examples import (
     SequenceExamples,
     collect,
     count,
-    describe,
     fingerprint,
     is_sequence,
     leaves,
@@ -101,11 +101,6 @@ def split_examples(
         for split, value in (("validation", validation), ("test", test))
         if isinstance(value, int | float)
     }
-    if clients is not None and len(shares) < 2:
-        raise UserError(
-            "clients names the clients of the training examples only: for separate validation and "
-            "test examples, use a dict with the examples of each client"
-        )
     held_out = shares.get("validation", 0.0), shares.get("test", 0.0)
     indexes = draw_splits(len(part), part.owners, *held_out)
     notes: list[str] = []
@@ -132,7 +127,7 @@ def split_examples(
 
 def _read(value: Any, where: str, clients: tuple[str, ...]) -> Part:
     """Returns the examples of one split. `clients` has the names of the clients, if there are
-    any."""
+    any. Held-out examples that are not given by client are a central set, which nobody owns."""
     if _is_by_client(value):
         if unknown := [name for name in map(str, value) if name not in clients]:
             raise UserError(
@@ -142,15 +137,12 @@ def _read(value: Any, where: str, clients: tuple[str, ...]) -> Part:
         parts = [_read(part, f"{where}[{name!r}]", ()) for name, part in value.items()]
         owners = np.repeat([clients.index(str(name)) for name in value], [len(p) for p in parts])
         return Part(_join([part.examples for part in parts], where), owners)
-    if clients:
-        raise UserError(
-            f"{where} is {describe(value)}, but the training examples have clients: use a dict "
-            "with the examples of each client, or a share"
-        )
     value = collect(value, where)
     if is_sequence(value):
-        return Part(SequenceExamples(value, where))
-    return Part(with_target_type(to_arrays(value, where)))
+        part = Part(SequenceExamples(value, where))
+    else:
+        part = Part(with_target_type(to_arrays(value, where)))
+    return Part(part.examples, np.full(len(part), NOBODY)) if clients else part
 
 
 def _is_by_client(value: Any) -> bool:
@@ -247,25 +239,34 @@ def draw_with_copies(
     test: float,
     notes: list[str],
 ) -> list[np.ndarray]:
+    """Returns `draw_with_originals` for the examples in `arrays`, each `[examples, ...]`."""
+    originals = originals_of(arrays) if validation or test else np.arange(len(arrays[0]))
+    return draw_with_originals(originals, owners, validation, test, notes)
+
+
+def draw_with_originals(
+    originals: np.ndarray,
+    owners: np.ndarray | None,
+    validation: float,
+    test: float,
+    notes: list[str],
+) -> list[np.ndarray]:
     """Returns the splits of `draw_splits`, unless they part the copies of an example.
 
-    The shares are then those of the distinct examples, and `notes` gets a sentence. The `arrays`
-    are the examples, each `[examples, ...]`.
+    The shares are then those of the distinct examples, and `notes` gets a sentence. `originals`
+    has the index of each example's first copy.
     """
-    splits = draw_splits(len(arrays[0]), owners, validation, test)
-    if not (validation or test):
-        return splits
-    originals = originals_of(arrays)
+    splits = draw_splits(len(originals), owners, validation, test)
     if all(np.isin(originals[split], split).all() for split in splits):
         return splits
-    if KEEPS_COPIES not in notes:
-        notes.append(KEEPS_COPIES)
     distinct = np.unique(originals)
     their_owners = None if owners is None else owners[distinct]
     try:
         splits = draw_splits(len(distinct), their_owners, validation, test)
     except UserError as error:
         raise UserError(f"only {len(distinct)} examples are distinct, and {error}") from None
+    if KEEPS_COPIES not in notes:
+        notes.append(KEEPS_COPIES)
     return [np.flatnonzero(np.isin(originals, distinct[split])) for split in splits]
 
 

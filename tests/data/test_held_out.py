@@ -1,6 +1,8 @@
 """A held-out score is one of new examples, and an ordinary table reads as its clean form does."""
 
 import json
+import re
+import shlex
 import sys
 from dataclasses import replace
 
@@ -22,6 +24,7 @@ from research.data.schema_report import short_form
 from research.errors import UserError
 from research.runs.opening import new_setup
 from research.runs.preparation.prepare import prepare
+from research.tools.cli.options import override
 
 RANDOM = np.random.default_rng(0)
 X, Y = RANDOM.normal(size=(60, 4)).astype("f4"), RANDOM.integers(0, 2, 60)
@@ -306,19 +309,110 @@ def test_two_spellings_of_a_label_must_be_stated(tmp_path):
     started(replace(data, classes=("Yes", "no", "yes")))
 
 
+def with_printed_fix(data, pattern, **changes):
+    """Returns the setup with those options of a refusal that the group in `pattern` finds."""
+    with pytest.raises(UserError, match=pattern) as refusal:
+        started(data, **changes)
+    words = shlex.split(re.search(pattern, str(refusal.value))[1])
+    experiment = Experiment(model=LinearConfig(), data=data).replace(changes)
+    return new_setup(override(experiment, words, "research train"), prepare)
+
+
 @pytest.mark.parametrize(
-    ("column", "code", "is_refused"), [("x", -999, True), ("y", 999, True), ("x", 999, False)]
+    ("column", "code", "kind"),
+    [
+        ("x", -999, CSVConfig),
+        ("y", 999, CSVConfig),
+        ("x", 999, CSVConfig),
+        ("x", 99, ParquetConfig),
+    ],
 )
-def test_a_code_for_missing_values_must_be_stated(tmp_path, column, code, is_refused):
+def test_a_code_for_missing_values_must_be_stated(tmp_path, column, code, kind):
     table = pd.DataFrame(np.random.default_rng(0).uniform(0, 10, (200, 2)), columns=["x", "y"])
     table.loc[::20, column] = code
-    table.to_csv(tmp_path / "t.csv", index=False)
-    data = CSVConfig(str(tmp_path / "t.csv"), target="y", batch=8)
-    if is_refused:
-        with pytest.raises(UserError, match=f"has {code} in line 2.*--data.missing-values"):
-            started(data)
-        data = replace(data, missing_values=("NA",))
-    started(data)
+    table.loc[1, "x"] = np.nan
+    path = str(tmp_path / ("t.csv" if kind is CSVConfig else "t.parquet"))
+    (table.to_csv if kind is CSVConfig else table.to_parquet)(path, index=False)
+
+    def deviation(pattern):
+        setup = with_printed_fix(kind(path, target="y", missing="fill", batch=8), pattern)
+        return next(part for part in setup.data.schema.parts() if part.name == column).deviation
+
+    assert deviation(f"has {code} in .* add (--data.*), and otherwise") < 4
+    assert deviation("otherwise (--data.*)") > 10
+
+
+def visits(path, column, names, share=1.0):
+    """Writes 5 visits of each of the `names`, whose person explains a `share` of the target."""
+    random = np.random.default_rng(0)
+    of_persons = np.repeat(random.normal(size=len(names)), 5)
+    level = share**0.5 * of_persons + (1 - share) ** 0.5 * random.normal(size=len(of_persons))
+    table = pd.DataFrame({column: np.repeat(names, 5), "a": random.normal(size=len(level))})
+    table.assign(level=level, ill=level > 0).sample(frac=1, random_state=0).to_csv(
+        path / "t.csv", index=False
+    )
+    return CSVConfig(str(path / "t.csv"), target="ill", ignore=("level",), batch=8)
+
+
+@pytest.mark.parametrize(
+    ("column", "names", "share", "settings"),
+    [
+        ("patient_id", [f"x{n}y" for n in range(80)], 1.0, {}),
+        ("Fall", [f"F-{n}" for n in range(80)], 1.0, {}),
+        ("Subject", np.arange(80), 0.5, {"target": "level", "ignore": ("ill", "Subject")}),
+    ],
+)
+def test_the_rows_of_a_person_must_stay_together(tmp_path, column, names, share, settings):
+    data = replace(visits(tmp_path, column, names, share), **settings)
+    setup = with_printed_fix(data, f"use (--data.group {column}), or accept")
+    assert [size % 5 for size in setup.data.sizes().values()] == [0, 0, 0]
+
+
+@pytest.mark.parametrize(("column", "share"), [("user_id", 0.0), ("store_id", 0.5), ("age", 1.0)])
+def test_a_repeated_value_that_is_no_leak_is_shuffled(tmp_path, column, share):
+    assert column in started(visits(tmp_path, column, np.arange(80), share)).data.columns
+
+
+def test_a_category_that_the_schema_lacks_is_refused(tmp_path):
+    schema = loaded(TABLE, tmp_path).schema.to_text()
+    TABLE.replace({"ward": {"S": "South"}}).to_csv(tmp_path / "t.csv", index=False)
+    data = CSVConfig(str(tmp_path / "t.csv"), schema_text=schema, batch=8)
+    with_printed_fix(data, "South.* no category of the schema.* with (--data.*)")
+
+
+def photos(folder, count, copies):
+    """Writes random images, of which the first have a copy each, in the folder `copies`."""
+    random = np.random.default_rng(0)
+    for number in range(count):
+        image = Image.fromarray(random.integers(256, size=(4, 4, 3), dtype="uint8"))
+        for parent, name in [(folder, number), (copies, f"{number} (1)")][: 1 + (number < 30)]:
+            (parent / "ab"[number % 2]).mkdir(parents=True, exist_ok=True)
+            image.save(parent / "ab"[number % 2] / f"{name}.png")
+
+
+def test_the_copies_of_a_photo_are_in_one_split(tmp_path):
+    photos(tmp_path, 100, copies=tmp_path)
+    data = started(research.ImageFolderConfig(str(tmp_path), 4, batch=8)).data
+    sources = data.train, data.validation, data.test
+    splits = [{*map(bytes, x.rows(np.arange(len(x)))["inputs"])} for x in sources]
+    assert [*map(len, splits)] == [80, 10, 10] and len(set.union(*splits)) == 100
+
+
+def test_all_copied_photos_of_given_splits_are_counted_and_one_is_named(tmp_path):
+    photos(tmp_path / "train", 100, copies=tmp_path / "validation")
+    with pytest.raises(UserError, match=r"30 of 30 validation images .* a/0 \(1\).png .* 0.png"):
+        started(research.ImageFolderConfig(str(tmp_path), 4, batch=8))
+
+
+@pytest.mark.parametrize("is_column", [False, True])
+def test_clients_may_share_a_validation_set(is_column):
+    data = ArraysConfig({"a": (X[:20], Y[:20]), "b": (X[20:50], Y[20:50])}, (X[50:], Y[50:]))
+    if is_column:
+        data = replace(data, train=(X[:50], Y[:50]), clients=np.repeat(["a", "b"], [20, 30]))
+    data = started(data, algorithm=FedAvg()).data
+    assert data.train_clients.sizes.tolist() == [20, 30]
+    assert data.validation_clients.sizes.tolist() == [0, 0]
+    np.testing.assert_array_equal(data.validation.inputs, X[50:])
 
 
 def test_no_list_of_a_split_is_left_out(tmp_path):

@@ -131,10 +131,14 @@ class Undecided(Leak):
 
 
 def refuse_leaks(notes: Iterable[str]) -> None:
-    """Raises UserError for the first `Leak` among the `notes` that the user has not accepted."""
-    for note in (note for note in notes if isinstance(note, Leak)):
-        if note.risk is None:
-            raise UserError(note)
+    """Raises UserError for all `Undecided` notes, or else for the first `Leak` that the user has
+    not accepted."""
+    leaks = [note for note in notes if isinstance(note, Leak)]
+    # One setting can answer several of them, so the user must see them all.
+    if undecided := [note for note in leaks if note.risk is None]:
+        raise UserError("; also ".join(undecided))
+    for note in leaks:
+        assert note.risk is not None
         cause, _, fix = note.rpartition(": ")
         refuse_unless_accepted(note.risk, cause, fix)
 

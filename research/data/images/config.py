@@ -202,7 +202,6 @@ class ImageFolderConfig:
         if self.damaged == "skip":
             images.leave_out(_damaged(images), "are damaged")
         names = images.classes
-        notes += images.notes
 
         def draw(files: LabeledFiles, validation: float, test: float) -> list[np.ndarray]:
             if self.person:
@@ -211,6 +210,7 @@ class ImageFolderConfig:
             return split_by_content(_hashes(files, names, stated.whole_files), validation, test)
 
         splits = images.split(self.validation, self.test, draw if is_by_unit else None)
+        notes += [*images.notes, *images.copies_in_training(splits)]
         if not is_private:
             return images, names, splits
         numbers = {name: number for number, name in enumerate(self.classes)}

@@ -11,8 +11,9 @@ import os
 import re
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator
 from dataclasses import dataclass, field
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
@@ -21,6 +22,8 @@ from research.base.cache import cache_folder
 from research.base.configuration import nearest
 from research.base.file_status import exists, is_dir
 from research.base.plain_text import listed, printable, quoted, similar_names
+from research.data.copies import TOLERATED
+from research.data.dataset import SPLITS
 from research.data.files.file_contents import is_hidden
 from research.data.files.finder import (
     OTHER_KIND,
@@ -41,7 +44,7 @@ from research.data.privacy_units import Units, hashes_of_persons
 from research.data.readers.read import is_columnar, read_table
 from research.data.readers.table import ReadOptions
 from research.data.schema.encoding import without_zero_fraction
-from research.data.splits import draw_splits
+from research.data.splits import draw_splits, draw_with_originals
 from research.errors import UserError
 from research.hosts.group.log import log
 
@@ -53,8 +56,9 @@ METADATA = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
 FILE_NAME, LABELS = "file_name", ("label", "labels", "class")
 """Names of the columns of metadata."""
 
-LabeledFiles = list[tuple[Path, int]]
-"""Files of images, and the numbers of their classes."""
+LabeledFile = tuple[Path, int]
+"""The file of an image, and the number of its class."""
+LabeledFiles = list[LabeledFile]
 
 
 @dataclass
@@ -73,19 +77,52 @@ class Images:
     persons: dict[Path, str] | None = None
     """Person of each image, if the metadata name it."""
 
+    @cached_property
+    def originals(self) -> dict[LabeledFile, LabeledFile]:
+        """The first image with the same class and bytes, for each image that has a copy."""
+        groups = [[image for own in self.splits.values() for image in own]]
+        # Each key rules out most images, so few are read for the next one.
+        for key in (_class_and_size, partial(_digest, size=2**12), _digest):
+            groups = [equal for group in groups for equal in _with_equal_keys(group, key)]
+        return {image: group[0] for group in groups for image in group}
+
     def split(
         self, validation: float, test: float, draw: Callable[..., list[np.ndarray]] | None = None
     ) -> list[LabeledFiles]:
         """Returns the training and validation images, and those for the test if there are any.
 
-        `draw(files, validation, test)` returns the indexes of shares (None: a fixed shuffle).
+        `draw(files, validation, test)` returns the indexes of shares (None: a fixed shuffle, which
+        keeps copies together).
         """
         if "validation" in self.splits:
             return list(self.splits.values())
         files, *others = self.splits.values()
         shares = validation, test if self.has_test_share else 0.0
-        parts = draw(files, *shares) if draw else draw_splits(len(files), None, *shares)
+        parts = (draw or self._shuffled)(files, *shares)
         return [*([files[i] for i in part] for part in parts if len(part)), *others]
+
+    def _shuffled(self, files: LabeledFiles, validation: float, test: float) -> list[np.ndarray]:
+        numbers = {image: number for number, image in enumerate(files)}
+        originals = np.array([numbers[self.originals.get(image, image)] for image in files])
+        try:
+            return draw_with_originals(originals, None, validation, test, self.notes)
+        except UserError:  # too few are distinct, which `copies_in_training` then reports
+            return draw_splits(len(files), None, validation, test)
+
+    def copies_in_training(self, splits: list[LabeledFiles]) -> list[str]:
+        """Returns a sentence for each held-out split of which too many images are trained on."""
+        trained = {self.originals[image]: image for image in splits[0] if image in self.originals}
+        sentences: list[str] = []
+        for split, own in zip(SPLITS[1:], splits[1:], strict=False):
+            copies = [image for image in own if self.originals.get(image) in trained]
+            if len(copies) > TOLERATED * len(own):
+                copy, original = copies[0][0], trained[self.originals[copies[0]]][0]
+                cause = (
+                    f"{len(copies):,} of {len(own):,} {split} images also occur in training, as "
+                    f"{copy.parent.name}/{copy.name} does as {original.name}"
+                )
+                sentences.append(Leak(printable(f"{cause}: remove them from the training images")))
+        return sentences
 
     def leave_out(self, files: set[Path], reason: str) -> None:
         """Removes some of the images, and counts them."""
@@ -96,6 +133,26 @@ class Images:
         self.account["records"].used -= len(files)
         names = [f"{file.parent.name}/{file.name}" for file in sorted(files)]
         self.account["records"].leave_out(reason, len(files), *names)
+
+
+def _class_and_size(image: LabeledFile) -> tuple[int, int]:
+    file, label = image
+    return label, file.stat().st_size
+
+
+def _digest(image: LabeledFile, size: int = -1) -> bytes:
+    with image[0].open("rb") as file:
+        return hashlib.sha256(file.read(size)).digest()
+
+
+def _with_equal_keys(
+    images: LabeledFiles, key: Callable[[LabeledFile], Hashable]
+) -> list[LabeledFiles]:
+    """Returns the groups of several images that have the same key."""
+    groups = defaultdict(list)
+    for image in images:
+        groups[key(image)].append(image)
+    return [group for group in groups.values() if len(group) > 1]
 
 
 def list_images(

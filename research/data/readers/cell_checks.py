@@ -267,13 +267,18 @@ def suspicions(name: str, column: Column, lines: np.ndarray, reading: Reading) -
                 continue
             if 0 < factor * np.ptp(others) < high - low:
                 line = lines[np.argmax(column.values == extreme)]
-                sentence = (
+                cause = (
                     f"column `{name}` has {extreme:.15g} in {reading.place} {line}, far from all "
-                    "others, which then look alike: correct it, or add it to --data.missing-values"
+                    "others, which then look alike"
                 )
-                # In an input, 999 is as often a cap, or stands for "never".
-                is_open = is_code and options.missing_values == MISSING_VALUES
-                yield Undecided(sentence) if is_open and (extreme < 0 or not is_input) else sentence
+                if is_code and options.missing_values == MISSING_VALUES:
+                    yield Undecided(
+                        f"{cause}: if it means a missing value, add --data.missing-values "
+                        f"{extreme:.15g} NA '' --data.missing fill, and otherwise "
+                        "--data.missing-values NA ''"
+                    )
+                else:
+                    yield f"{cause}: correct it, or add it to --data.missing-values"
 
 
 def _numbers_as_texts(texts: set[str]) -> str | None:

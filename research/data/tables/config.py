@@ -2,7 +2,7 @@
 
 import contextlib
 import json
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +15,7 @@ from research.data.dataset import Dataset
 from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import Found, hash_of_bytes
 from research.data.readers.read import find_table, read_chunks, read_with_splits
-from research.data.readers.table import MISSING_VALUES, Column, Decimal, ReadOptions, Table
+from research.data.readers.table import MISSING_VALUES, Decimal, ReadOptions, Table
 from research.data.schema import Category, Classes, Schema, TableInputs, Values
 from research.data.schema.encoding import target_columns
 from research.data.schema.private import Noise
@@ -31,7 +31,6 @@ from research.data.tables.examples import (
     TableSettings,
     check_columns,
     dataset_of,
-    doubts_about_split,
     private_schema,
     usable_rows,
     with_leaks,
@@ -39,6 +38,7 @@ from research.data.tables.examples import (
     without_row_numbers,
 )
 from research.data.tables.inference import with_all_options
+from research.data.tables.related_rows import doubts_about_persons, doubts_about_split
 from research.data.user_examples import specification_of
 from research.errors import UserError
 
@@ -51,7 +51,7 @@ LATER_OPTIONS = (
 )
 """Options that earlier versions lacked. With their defaults, they are not part of the digest."""
 MAX_EXAMINED = 50
-"""Number of the unread columns that are examined for an order of time."""
+"""Number of the unread columns that are examined for an order of time, and for persons."""
 
 
 @dataclass(frozen=True)
@@ -87,24 +87,40 @@ class TableFile(TableSettings):
         rows = with_open_questions(rows, has_inputs=bool(self.inputs or stated.inputs))
         raw, digest = self._digests(stated)
         data = replace(dataset_of(rows, self._completed(), stated, digest), raw_digest=raw)
-        if rows.table.splits is None and not (self.time or self.group or self.person):
-            columns = {n: c for n, c in rows.table.columns.items() if n not in self.targets}
-            for part in (part for part in rows.inputs.columns if getattr(part, "date", None)):
-                columns[part.name] = columns[part.name].as_text()
-            targets = [rows.table.columns[name] for name in self._completed().targets]
-            doubts = doubts_about_split(columns | self._unread(rows.table), targets)
-            data = replace(data, notes=(*data.notes, *doubts))
+        if not (self.time or self.group or self.person):
+            data = replace(data, notes=(*data.notes, *self._doubts_about_shuffle(rows, stated)))
         return with_class_weights(data, self.class_weights)
 
-    def _unread(self, table: Table) -> dict[str, Column]:
-        """Returns the first rows of the columns that are left out, as texts."""
-        options = replace(self.read_options(Schema()), only_texts=True)
+    def _doubts_about_shuffle(self, rows: Rows, stated: Schema) -> list[str]:
+        """Returns a sentence for each column, read or not, that suggests another split."""
+        table, targets = rows.table, self._completed().targets
+        if table.splits is not None and (table.splits == 1).any():  # files give the validation rows
+            return []
+        first = self._first_rows(table)
+        unread = [name for name in first.columns if name in table.unread]
+        doubts = []
+        if table.splits is None:
+            columns = {n: c for n, c in table.columns.items() if n not in self.targets}
+            for part in (part for part in rows.inputs.columns if getattr(part, "date", None)):
+                columns[part.name] = columns[part.name].as_text()
+            columns |= {name: first.columns[name] for name in unread}
+            doubts += doubts_about_split(columns, [table.columns[name] for name in targets])
+        has_classes = dict.fromkeys(targets, isinstance(rows.targets, Classes))
+        option = "--data.person" if stated.split == "record" else "--data.group"
+        inputs = [part.name for part in rows.inputs.columns]
+        doubts += doubts_about_persons(table, inputs, has_classes, option)
+        return doubts + doubts_about_persons(first, unread, has_classes, option)
+
+    def _first_rows(self, table: Table) -> Table:
+        """Returns the first rows of the file as texts, also of the columns that `table` lacks. If
+        there are none, or if they cannot be read, it returns `table`."""
+        options = replace(self._completed().read_options(Schema()), only_texts=True)
         if table.unread and is_file(first := self._found().files[0]):  # and no pipe
             with contextlib.suppress(UserError):  # such columns may have anything
-                names = list(table.unread)[:MAX_EXAMINED]
-                chunks = read_chunks(first, options, lambda own: [n for n in names if n in own])
-                return next(chunks).columns
-        return {}
+                names = [*list(table.unread)[:MAX_EXAMINED], *table.columns]
+                chunks = read_chunks(first, options, lambda own: [n for n in own if n in names])
+                return next(chunks)
+        return table
 
     def rows(self) -> Rows:
         """Returns the usable rows of the file, before anything is learned from them."""
@@ -221,10 +237,12 @@ class TableFile(TableSettings):
     def _digests(self, stated: Schema) -> tuple[str, str]:
         """Returns the digests of the files: alone, and with the settings that change examples."""
         settings = to_json(self)
+        is_parquet = isinstance(self, ParquetConfig)
         for each in fields(self):
             is_default = getattr(self, each.name) == each.default
             is_place = each.name in ("path", "batch", "schema", "schema_text", "file_splits")
-            if is_place or (is_default and each.name in LATER_OPTIONS):
+            is_later = each.name in LATER_OPTIONS or (is_parquet and each.name == "missing_values")
+            if is_place or (is_default and is_later):
                 del settings[each.name]
         found = self._completed()._found().splits(self.file_splits)
         if found.is_used:
@@ -270,9 +288,7 @@ class CSVConfig(TableFile):
     """Sheet of a workbook (None: the only visible one that has the columns)."""
 
     def read_options(self, stated: Schema) -> ReadOptions:
-        options = super().read_options(stated)
-        if self.missing_values != MISSING_VALUES:
-            options = replace(options, missing_values=self.missing_values)
+        options = _with_missing_values(super().read_options(stated), self.missing_values)
         dialect = ("separator", "decimal", "encoding", "header", "sheet")
         return replace(options, kind="csv", **{name: getattr(self, name) for name in dialect})
 
@@ -281,5 +297,14 @@ class CSVConfig(TableFile):
 class ParquetConfig(TableFile):
     """A Parquet file of your own."""
 
+    missing_values: tuple[str, ...] = field(default=MISSING_VALUES, kw_only=True)
+    """Texts and numbers that stand for a missing value."""
+
     def read_options(self, stated: Schema) -> ReadOptions:
-        return replace(super().read_options(stated), kind="parquet")
+        options = _with_missing_values(super().read_options(stated), self.missing_values)
+        return replace(options, kind="parquet")
+
+
+def _with_missing_values(options: ReadOptions, values: tuple[str, ...]) -> ReadOptions:
+    """Returns `options` with the `values` of a setting. Its default leaves those of a schema."""
+    return options if values == MISSING_VALUES else replace(options, missing_values=values)

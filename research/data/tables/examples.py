@@ -8,10 +8,9 @@ If the table has persons, the estimates use one row of each. The same holds for 
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from shlex import quote
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -57,6 +56,7 @@ from research.data.schema.encoding import (
     encode_rows,
     encode_targets,
     is_missing,
+    is_unknown,
     measured,
     number_formats,
     numbers_of,
@@ -89,7 +89,6 @@ from research.data.tables.inference import (
     check_texts,
     infer_inputs,
     infer_targets,
-    is_in_order_of_time,
     open_column,
     open_dates,
     open_targets,
@@ -289,7 +288,7 @@ NUMBERS_ROWS = "only number the rows"
 MIN_NUMBERED = 20
 """Number of rows below which all values of a column may differ by chance."""
 
-_IDENTIFIER = re.compile(r"(?i:(.*[ _.-])?(id|index|idx)|row[ _]?(id|no|nr|number)?)|.*[a-z]I[dD]")
+IDENTIFIER = re.compile(r"(?i:(.*[ _.-])?(id|index|idx)|row[ _]?(id|no|nr|number)?)|.*[a-z]I[dD]")
 
 
 def without_row_numbers(rows: Rows, named: Collection[str]) -> Rows:
@@ -307,7 +306,7 @@ def without_row_numbers(rows: Rows, named: Collection[str]) -> Rows:
         if len(values) < MIN_NUMBERED or (values % 1 != 0).any() or not np.diff(values).all():
             return False
         counts_up = column.values[0] in (0, 1) and (np.diff(column.values) == 1).all()
-        return bool(counts_up or _IDENTIFIER.fullmatch(part.name))
+        return bool(counts_up or IDENTIFIER.fullmatch(part.name))
 
     names = [part.name for part in rows.inputs.columns if numbers_rows(part)]
     kept = tuple(part for part in rows.inputs.columns if part.name not in names)
@@ -373,7 +372,11 @@ def with_open_questions(rows: Rows, has_inputs: bool) -> Rows:
         ]
         if sentence := similar_names(labels - {None}):
             questions.append(f"the labels have {sentence}, or name all with --data.classes")
-    notes = (*rows.table.notes, *map(Undecided, questions))
+    # A schema that lists a column's missing numbers has said what its codes mean.
+    stated = [part.name for part in rows.inputs.columns if getattr(part, "missing_numbers", ())]
+    answered = tuple(f"column `{name}` has " for name in stated)
+    kept = [note for note in rows.table.notes if not note.startswith(answered)]
+    notes = (*kept, *map(Undecided, questions))
     return rows._replace(table=replace(rows.table, notes=notes))
 
 
@@ -425,30 +428,6 @@ def split_by_keys(
     if time and (note := f"the latest rows by `{time}` are held out") not in notes:
         notes.append(note)
     return split_in_order(keys, validation, test, "--data.time" if time else "--data.group")
-
-
-def doubts_about_split(columns: Mapping[str, Column], targets: Iterable[Column] = ()) -> list[str]:
-    """Returns a sentence if one of the `columns` suggests another split than a shuffle."""
-    for name, column in columns.items():
-        if named_splits(column) is not None:
-            cause = f"column `{name}` names splits, but a shuffle would train on rows of each"
-            return [Leak(f"{cause}: use --data.group {quote(name)}")]
-    for name, column in columns.items():
-        if is_in_order_of_time(name, column):
-            cause = f"the rows are in the order of `{name}`, and a shuffle splits them"
-            fix = f"to score a forecast, hold out the latest rows with --data.time {quote(name)}"
-            if any(map(_follows_neighbors, targets)):
-                return [Leak(f"{cause}, so their neighbors give away held-out targets: {fix}")]
-            return [f"{cause}: {fix}"]
-    return []
-
-
-def _follows_neighbors(target: Column) -> bool:
-    """Returns whether the autocorrelation of a `target` exceeds 0.9, as that of a price does."""
-    values = target.texts.codes if target.is_text else target.values
-    steps = np.diff(values)
-    is_sorted_by_class = np.count_nonzero(steps) <= MAX_CLASSES
-    return not is_sorted_by_class and bool(steps.var() < 2 * (1 - 0.9) * values.var())
 
 
 def without_shared_persons(table: Table, person: str, dropped: list[str]) -> Table:
@@ -527,6 +506,8 @@ def dataset_of(rows: Rows, config: TableSettings, stated: Schema, digest: str) -
         encoded = [encode_rows(table, inputs, split) for split in splits]
         schema = replace(schema, inputs=inputs, targets=targets)
     replaced.add(table, inputs)
+    if config.missing != "fill" and not schema.by_client:
+        notes += _unknown_categories(table, inputs, splits[0])
     labels = encode_targets(table, targets)
     parts = [LabeledArrays(x, labels[split]) for x, split in zip(encoded, splits, strict=True)]
     # The digest covers files and settings. A resume must also notice what was found in the rows.
@@ -558,6 +539,21 @@ def dataset_of(rows: Rows, config: TableSettings, stated: Schema, digest: str) -
         account=table.counts(),
         units=units_of(table, config.client, config.person, stated, splits[0]),
     )
+
+
+def _unknown_categories(table: Table, inputs: TableInputs, train: np.ndarray) -> Iterator[str]:
+    """Yields a refusal for each column whose rows `train` have a text that its schema lacks."""
+    for part in inputs.columns:
+        # Estimates and the agreement of sites leave out rare categories on purpose.
+        if not isinstance(part, Category) or part.origin not in ("stated", "inferred"):
+            continue
+        column = table.columns[part.name]
+        if len(unknown := train[is_unknown(column, part)[train]]):
+            yield Undecided(
+                f"column `{part.name}` has {quoted(texts_of(column)[unknown[0]])} in line "
+                f"{table.lines[unknown[0]]}, which is no category of the schema: correct one of "
+                "them, or read it as no category with --data.missing fill"
+            )
 
 
 def clients_of(table: Table, column: str) -> tuple[tuple[str, ...], np.ndarray | None]:

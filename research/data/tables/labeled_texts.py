@@ -41,7 +41,6 @@ from research.data.tables.examples import (
     comparable_columns,
     complete_rows,
     contents_of,
-    doubts_about_split,
     keys_of_split,
     persons_of,
     private_target,
@@ -53,6 +52,7 @@ from research.data.tables.examples import (
     without_shared_persons,
 )
 from research.data.tables.inference import Problem, infer_targets, open_targets, with_all_options
+from research.data.tables.related_rows import doubts_about_persons, doubts_about_split
 from research.data.texts.text import pretrained_tokenizer
 from research.data.user_examples import ArrayExamples, specification_of
 from research.errors import UserError
@@ -255,6 +255,8 @@ class LabeledTextConfig:
             )
         if table.splits is None and not any(owners[1:]):
             notes += doubts_about_split({name: table.columns[name] for name in unread})
+            has_classes = {self.target: self.problem == "classification"}
+            notes += doubts_about_persons(table, unread, has_classes, "--data.person")
         columns = {name: column for name, column in table.columns.items() if name not in unread}
         unread |= table.unread
         return replace(table, columns=columns, notes=tuple(notes), unread=unread), texts

@@ -88,6 +88,9 @@ def _upgrades_of_data(folder: RunFolder, stored: Json, setup: RunSetup) -> list[
     may_be_same_arrays = data.raw_digest == "" and KEEPS_COPIES in data.notes
     if folder.format < FORMAT_WITHOUT_LEAKS and (has_same_files or may_be_same_arrays):
         return ["copies stay in one split, and row numbers and a row of totals are left out"]
+    is_images = isinstance(setup.experiment.data, ImageFolderConfig)
+    if is_images and has_same_files and any(KEEPS_COPIES in note for note in data.notes):
+        return ["copies of an image stay in one split"]
     return []
 
 
