@@ -86,8 +86,8 @@ def _config_of_format_2(config: Json) -> Json:
     return config
 
 
-FILES_OF_FORMAT_5 = {"file_splits": False, "join_files": False, "token_bits": 16}
-"""Settings with which files are split and joined as in versions up to 0.5."""
+FILES_OF_FORMAT_5 = {"file_splits": False, "token_bits": 16}
+"""Settings with which files are split and read as in versions up to 0.5."""
 
 
 def _config_of_format_5(config: Json) -> Json:

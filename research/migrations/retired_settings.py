@@ -194,6 +194,15 @@ RETIRED = (
         changes="examples",
     ),
     Retired(
+        "join_files",
+        old_value=False,
+        first_format=6,
+        is_in=lambda record: record["type"] == "TokensConfig" or "join_files" in record,
+        matters=_always,
+        today="short files of tokens are joined",
+        changes="examples",
+    ),
+    Retired(
         "sampler",
         old_value="numpy-2.5",
         first_format=7,

@@ -197,7 +197,6 @@ CHANGES = {
         "data.context": 8,
         "data.validation_fraction": 0.3,
         "data.windows": "anywhere",
-        "data.join_files": False,
         "data.file_splits": False,
         "model.layers": 2,
         "model.width": 16,

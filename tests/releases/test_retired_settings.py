@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import pytest
 from flax import nnx
+from PIL import Image
 from safetensors.numpy import load_file
 
 import research
@@ -221,6 +222,28 @@ def test_other_examples_need_the_users_acceptance(tmp_path, capsys):
         file.write('{"text": "a note"}\n')
     with pytest.raises(UserError, match="changed since"):  # the acceptance covers no later edit
         research.resume(run, steps=4, **ACCEPT)
+
+
+def test_short_files_that_a_run_left_out_need_the_users_acceptance(tmp_path):
+    unpack("df62713a", tmp_path)
+    run = tmp_path / "runs/short-files"
+    with pytest.raises(UserError, match="files of tokens are joined.*accept changed-examples"):
+        research.resume(run, steps=3)
+    assert len(research.resume(run, steps=3, **ACCEPT).metrics["loss"]) == 3
+
+
+def test_copies_of_images_that_a_run_has_parted_need_the_users_acceptance(tmp_path, monkeypatch):
+    for number in range(40):
+        (folder := tmp_path / "photos" / "ab"[number % 2]).mkdir(parents=True, exist_ok=True)
+        Image.new("L", (2, 2), number // 4).save(folder / f"{number}.png")
+    data = research.ImageFolderConfig(str(tmp_path / "photos"), size=2, batch=4)
+    experiment = research.Experiment(research.LinearConfig(), data)
+    with monkeypatch.context() as earlier:
+        earlier.setattr("research.data.images.folders.Images.originals", {})
+        run = research.train(experiment.replace(steps=1, directory=tmp_path / "run"))
+    with pytest.raises(UserError, match="copies of an image stay in one split.*changed-examples"):
+        research.resume(run, steps=2)
+    assert len(research.resume(run, steps=2, **ACCEPT).metrics["loss"]) == 2
 
 
 def test_a_table_of_format_12_keeps_its_row_numbers(tmp_path, monkeypatch):

@@ -56,7 +56,8 @@ RUNS = [
     *(("4a31950c", name) for name in (*OF_0_7, *STAGED)),
     *(("e7c29854", name) for name in OF_0_7),
     *(("ad0cfcf8", name) for name in (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6)),
-    *(("df62713a", name) for name in (*SINCE_0_4, *SINCE_0_5)),
+    # test_retired_settings.py has the short files of this release, which are now joined.
+    *(("df62713a", name) for name in (*SINCE_0_4, "hogwild", "split-files")),
     *(("2c258d5", name) for name in SINCE_0_4),
     *((release, name) for release in ("df62713a", "2c258d5", "30fb2d6") for name in EVERY),
     *(("3891d6e", name) for name in EVERY),

@@ -77,7 +77,7 @@ class Corpora(NamedTuple):
     notes: list[str]
     files: Count
 
-    def account(self, left_out: int, reason: str) -> Account:
+    def account(self, left_out: int = 0, reason: str = "") -> Account:
         """Returns the counts of files and of tokens, of which some are `left_out`."""
         tokens = sum(len(f) for own in self.splits.values() for each in own for f in each.files)
         records = Count(tokens - left_out, "tokens")
@@ -110,8 +110,6 @@ class TokensConfig:
     file_splits: bool = field(default=True, kw_only=True)
     """Whether files with names such as `val.bin` or `test-0.parquet` are that split, in
     place of its share of the training data."""
-    join_files: bool = field(default=True, kw_only=True)
-    """Whether short files of a source are joined. If not, each sequence is from one file."""
     token_bits: TokenBits | None = field(default=None, kw_only=True)
     """Width of the tokens in other programs' files, which then have no header (None: what the
     header or the values show)."""
@@ -163,11 +161,6 @@ class TokensConfig:
             ]
         )
         sizes = [sum(map(len, group)) for own in groups for group in own]
-        short = [size for size in sizes if size and int(size * (1 - share)) <= self.context]
-        dropped = (
-            f"{len(short):,} of {len(sizes):,} files, with {sum(short):,} tokens, are too short "
-            "for a training sequence: a new run with --data.join-files True trains on them"
-        )
         is_consecutive = self.windows == "consecutive"
         lengths = [int(size * (1 - share)) - 1 for size in sizes if is_consecutive]
         if rest := sum(length % self.context for length in lengths if length > self.context):
@@ -183,9 +176,8 @@ class TokensConfig:
             raw_digest=corpora.raw_digest,
             earlier_digest=hashlib.sha256((corpora.earlier_digest + joined).encode()).hexdigest(),
             couplings=(WINDOWS if is_consecutive else OVERLAP,),
-            dropped=(dropped,) if short else (),
             notes=tuple(corpora.notes),
-            account=corpora.account(sum(short), "are in files that are too short"),
+            account=corpora.account(),
         )
 
     def private_settings(self, has_clients: bool) -> dict[str, Any]:
@@ -375,8 +367,6 @@ class TokensConfig:
     def _groups(self, files: list[TokenFile]) -> list[list[TokenFile]]:
         """Returns consecutive files, whose tokens are one text. A long file is alone, unless the
         files beside it are too short to be."""
-        if not self.join_files:
-            return [[tokens] for tokens in files]
         shortest = min(self.validation_fraction, 1 - self.validation_fraction)
         needed = max(JOINED_TOKENS, (self.context + 2) / shortest)
         groups, size = list[list[TokenFile]](), needed

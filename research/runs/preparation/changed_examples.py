@@ -101,7 +101,7 @@ def _may_read_anew(stored: Json, setup: RunSetup, retired: Collection[str]) -> b
     place = getattr(config, "path", None) or getattr(config, "source", "")
     if "legacy_files" in retired and not os.path.isfile(place):
         return True
-    if "verbatim" not in retired and "strip_cells" not in retired:
+    if {"verbatim", "strip_cells", "join_files"}.isdisjoint(retired):
         return False
     of_files = setup.data.raw_digest
     return bool(stored.get("raw_digest", of_files).split()[:1] == of_files.split()[:1])

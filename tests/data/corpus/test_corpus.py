@@ -228,8 +228,7 @@ def test_long_files_are_not_joined(tmp_path, corpora, monkeypatch):
     config = TokensConfig(
         (pattern,), context=4, validation_fraction=0.1, tokenizer=corpora[0], windows="anywhere"
     )
-    data, apart = config.load(), replace(config, join_files=False).load()
-    assert (len(data.train), data.digest) == (2 * 86, apart.digest)
+    assert len(config.load().train) == 2 * 86
 
 
 def write_tokens(path, form, tokens):

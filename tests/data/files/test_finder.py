@@ -199,16 +199,14 @@ def test_a_folder_of_tokens_of_version_0_5_knows_its_splits(tmp_path):
 
 def test_stored_runs_keep_their_data_and_say_so(tmp_path):
     unpack("df62713a", tmp_path)
-    for name, words in (("split-files", "but trained on"), ("short-files", "10 of 11 files")):
-        folder = RunFolder(tmp_path / "runs" / name)
-        config = saved_experiment(folder).data
-        data = load_data(config)
-        data.check_unchanged(folder.read, name)
-        assert len(data.train) == folder.read("data")["examples"]["train"]
-        assert words in " ".join([*data.notes, *data.dropped])
-        new = {"file_splits": True} if name == "split-files" else {"join_files": True}
-        with pytest.raises(UserError, match="changed since"):
-            load_data(replace(config, **new)).check_unchanged(folder.read, name)
+    folder = RunFolder(tmp_path / "runs/split-files")
+    config = saved_experiment(folder).data
+    data = load_data(config)
+    data.check_unchanged(folder.read, "run")
+    assert len(data.train) == folder.read("data")["examples"]["train"]
+    assert "but trained on" in " ".join(data.notes)
+    with pytest.raises(UserError, match="changed since"):
+        load_data(replace(config, file_splits=True)).check_unchanged(folder.read, "run")
 
 
 def test_another_tokenizer_at_the_same_path_is_noticed(tmp_path):
