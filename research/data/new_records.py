@@ -103,7 +103,7 @@ MIN_COMPARED = 10
 
 def has_other_scale(values: np.ndarray, usual: float, may_be_small: bool) -> bool:
     """Returns whether `values` have another scale than those whose root mean square is `usual`."""
-    sizes = np.abs(values[np.isfinite(values)].astype(np.float32))
+    sizes = np.abs(values[np.isfinite(values)]).astype(np.float32)
     if not usual or not sizes.size:
         return False
     is_large = np.mean(sizes > OTHER_SCALE * usual) > 0.1

@@ -156,6 +156,12 @@ def test_scales_that_noise_hides_must_be_stated(tmp_path, fixed_secrets):
     data = CSVConfig(str(tmp_path / "t.csv"), target="ill", classes=classes, batch=8)
     with pytest.raises(UserError, match="too few records to estimate a under noise.*--data.schema"):
         started(data, algorithm=DPSGD(epsilon=0.5), steps=2)
+    with accepting(["weak-estimates"]):
+        accepted = started(data, algorithm=DPSGD(epsilon=0.5), steps=2).data
+    assert np.abs(accepted.train.inputs).max() <= 4  # a wrong scale drowns no other column
+    (tmp_path / "s.json").write_text(data.load().schema.to_text().replace("inferred", "stated"))
+    stated = replace(data, schema=str(tmp_path / "s.json"))
+    assert not started(stated, algorithm=DPSGD(epsilon=0.5), steps=2).training.account.violations
 
 
 def test_a_short_table_loses_its_total(tmp_path):

@@ -54,17 +54,19 @@ def doubts_about_persons(
 ) -> list[str]:
     """Returns a sentence if one of the columns `names` identifies persons whose rows share their
     target. `targets` says whether each target has classes, and `option` splits by a column."""
+    limits = {}
     for name in names:
-        column = table.columns[name]
         if _PERSON.fullmatch(name):
-            limit = SHARE_OF_PERSONS
-        elif IDENTIFIER.fullmatch(name) or _has_serial_numbers(column):
-            limit = SHARE_OF_OTHERS
-        else:
-            continue
-        # Whole copies of a row stay in one split anyway.
-        rows = np.unique(contents_of(table, ""), return_index=True)[1]
-        rows = rows[~column.missing[rows]]
+            limits[name] = SHARE_OF_PERSONS
+        elif IDENTIFIER.fullmatch(name) or _has_serial_numbers(table.columns[name]):
+            limits[name] = SHARE_OF_OTHERS
+    if not limits:
+        return []
+    # Whole copies of a row stay in one split anyway.
+    distinct = np.unique(contents_of(table, ""), return_index=True)[1]
+    for name, limit in limits.items():
+        column = table.columns[name]
+        rows = distinct[~column.missing[distinct]]
         persons = column.texts.codes if column.is_text else column.values
         for target, has_classes in targets.items():
             values = table.columns[target]
