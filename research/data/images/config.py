@@ -79,7 +79,7 @@ class ImageFolderConfig:
 
     folders_are_clients: bool = False
     """Whether the folder has a folder for each client, with its classes: `photos/anna/cat/1.png`.
-    For federated algorithms with --algorithm.partition natural."""
+    For federated algorithms."""
 
     validation: InnerShare = field(default=0.1, metadata=declare(HELD_OUT_SHARE))
     """Share of the images that is held out for validation, if there is no folder `validation`."""
@@ -202,7 +202,6 @@ class ImageFolderConfig:
         if self.damaged == "skip":
             images.leave_out(_damaged(images), "are damaged")
         names = images.classes
-        notes += images.notes
 
         def draw(files: LabeledFiles, validation: float, test: float) -> list[np.ndarray]:
             if self.person:
@@ -211,6 +210,7 @@ class ImageFolderConfig:
             return split_by_content(_hashes(files, names, stated.whole_files), validation, test)
 
         splits = images.split(self.validation, self.test, draw if is_by_unit else None)
+        notes += [*images.notes, *images.copies_in_training(splits)]
         if not is_private:
             return images, names, splits
         numbers = {name: number for number, name in enumerate(self.classes)}

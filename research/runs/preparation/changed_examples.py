@@ -88,6 +88,9 @@ def _upgrades_of_data(folder: RunFolder, stored: Json, setup: RunSetup) -> list[
     may_be_same_arrays = data.raw_digest == "" and KEEPS_COPIES in data.notes
     if folder.format < FORMAT_WITHOUT_LEAKS and (has_same_files or may_be_same_arrays):
         return ["copies stay in one split, and row numbers and a row of totals are left out"]
+    is_images = isinstance(setup.experiment.data, ImageFolderConfig)
+    if is_images and has_same_files and any(KEEPS_COPIES in note for note in data.notes):
+        return ["copies of an image stay in one split"]
     return []
 
 
@@ -98,7 +101,7 @@ def _may_read_anew(stored: Json, setup: RunSetup, retired: Collection[str]) -> b
     place = getattr(config, "path", None) or getattr(config, "source", "")
     if "legacy_files" in retired and not os.path.isfile(place):
         return True
-    if "verbatim" not in retired and "strip_cells" not in retired:
+    if {"verbatim", "strip_cells", "join_files"}.isdisjoint(retired):
         return False
     of_files = setup.data.raw_digest
     return bool(stored.get("raw_digest", of_files).split()[:1] == of_files.split()[:1])
