@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet
 
-from research.data.files.file_contents import ARROW_STREAM
+from research.data.files.file_contents import ARROW_STREAM, parse_json
 from research.data.readers.frames import arrow_cells
 from research.data.readers.interface import Batch, Cells, Reading, batch_rows
 from research.errors import UserError
@@ -57,8 +57,24 @@ def stored_rows(
     they have no other."""
     with opened(path, groups) as (schema, read, _):
         names = [column] if column and column in schema.names else schema.names
+        types = {field.name: field.type for field in schema if field.name in names}
         for batch in read(256, columns=names):  # a row can be a book or a photo
-            yield from batch.select(names).to_pylist()
+            for row in batch.select(names).to_pylist(maps_as_pydicts="lossy"):
+                yield {name: _plain(row[name], kind) for name, kind in types.items()}
+
+
+def _plain(value: Any, kind: pa.DataType) -> Any:
+    """Returns a value as it was before Arrow stored it. Arrow fills the keys that an object lacks
+    with nulls, and `datasets` stores objects with differing keys as JSON text."""
+    if isinstance(value, str) and isinstance(kind, pa.JsonType):
+        with contextlib.suppress(ValueError):  # it stays a text
+            return parse_json(value)
+    if isinstance(value, dict) and pa.types.is_struct(kind):
+        present = [field for field in kind if value[field.name] is not None]
+        return {field.name: _plain(value[field.name], field.type) for field in present}
+    if isinstance(value, list) and hasattr(kind, "value_type"):
+        return [_plain(item, kind.value_type) for item in value]
+    return value
 
 
 def image_columns(path: Path) -> tuple[str, dict[str, dict[int, str]]]:
