@@ -22,9 +22,12 @@ from research.base.file_status import exists
 from research.base.plain_text import printable
 from research.data.corpus.documents import Part, find_documents, parts_of, read_documents
 from research.data.corpus.token_files import DESCRIPTION, PLAN
-from research.data.files.finder import Count, FileSplits, find_splits
+from research.data.files.file_contents import ending
+from research.data.files.finder import TEXT, Count, FileSplits, find_splits
 from research.data.tokenizers.tokenizer import (
     Tokenizer,
+    encode_document,
+    first_token,
     smallest_unsigned,
     tokenizer_from_json,
     write_tokenizer,
@@ -42,7 +45,7 @@ Report = Callable[[int, int, int], None]
 def tokenize_documents(documents: Iterable[str], folder: Path, tokenizer: Tokenizer) -> int:
     """Writes the tokens of documents to a folder, which `TokensConfig` reads.
 
-    After each document comes the token for its end, if the tokenizer has one.
+    Each document gets the tokens for its beginning and its end, if the tokenizer uses them.
 
     Args:
         documents: the texts. They are read once, so a generator can exceed the memory.
@@ -95,6 +98,8 @@ def tokenize_files(
         "parts": [{**vars(part), "changed": os.stat(part.path).st_mtime_ns} for part in parts],
         "shards": lengths,
     }
+    if first_token(tokenizer) is not None:  # an earlier release's files lack it, and must not mix
+        plan["first_token"] = first_token(tokenizer)
     lengths = _check_plan(folder, plan).get("shards", [1] * len(parts))  # as up to version 0.5
     starts = [0, *itertools.accumulate(lengths)]
     shards = [parts[start:end] for start, end in itertools.pairwise(starts)]
@@ -207,20 +212,26 @@ def _prepare_worker() -> None:
 def _tokenize_shard(parts: list[Part], path: Path, tokenizer: str, column: str) -> tuple[int, str]:
     """Writes the tokens of some parts. Returns their number and their digest."""
     texts = (text for part in parts for text in read_documents(part, column))
-    return _write(path, _encoded(texts, _tokenizer_of(tokenizer)))
+    is_inside = parts[0].start > 0 and ending(Path(parts[0].path)) in TEXT  # of one document
+    return _write(path, _encoded(texts, _tokenizer_of(tokenizer), is_inside))
 
 
 _tokenizer_of = functools.lru_cache(1)(tokenizer_from_json)
 """Builds a tokenizer once in each process. For a large vocabulary, this takes long."""
 
 
-def _encoded(texts: Iterable[tuple[str, bool]], tokenizer: Tokenizer) -> Iterator[np.ndarray]:
-    """Yields the tokens of `texts`, with the token for the end after each whole document."""
+def _encoded(
+    texts: Iterable[tuple[str, bool]], tokenizer: Tokenizer, is_inside: bool = False
+) -> Iterator[np.ndarray]:
+    """Yields the tokens of `texts`, with those for the beginning and the end of each document.
+    The first text continues a document if it `is_inside` one."""
     end = tokenizer.special("eos_token")
     dtype = _dtype(tokenizer)
     after = np.array([] if end is None else [end], dtype)
     for text, is_whole in texts:
-        yield tokenizer.encode(text).astype(dtype, copy=False)
+        tokens = tokenizer.encode(text) if is_inside else encode_document(tokenizer, text)
+        yield tokens.astype(dtype, copy=False)
+        is_inside = not is_whole
         if is_whole:
             yield after
 

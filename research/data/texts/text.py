@@ -41,6 +41,8 @@ from research.data.tokenizers.tokenizer import (
     CharacterTokenizer,
     SubwordTokenizer,
     Tokenizer,
+    encode_document,
+    first_token,
 )
 from research.errors import UserError
 
@@ -131,6 +133,8 @@ IGNORED = -1
 """Target of padding."""
 LEARNED = ("character", "bpe")
 """Tokenizers that are learned from the text."""
+START = "\ufdd0"
+"""Stands for the tokenizer's first token in a continuous text. Unicode keeps it for such uses."""
 MEANINGS = {
     "document": "a file",
     "paragraph": "the text between blank lines",
@@ -245,12 +249,13 @@ def dataset_of_units(
     meaning = MEANINGS[unit].format(size=context + 1)
     if unit == "document" and has_rows:
         meaning = "a row of a table, or a file of plain text"
+    has_first_token = first_token(tokenizer) is not None  # which earlier releases left out
     owner_of_part = client_of_part if has_clients else None
     return dataset_of_splits(
         config.source,
         sources,
         Specification((context,), tokenizer.size, ignored=IGNORED),
-        Units(unit, "", hashes + given.astype(np.uint64)).digest,
+        Units(unit, "", hashes + given.astype(np.uint64) + has_first_token).digest,
         tokenizer,
         clients=NaturalClients.of([*clients], owner_of_part, units),
         couplings=(VOCABULARY,) if config.tokenizer in LEARNED else (),
@@ -262,10 +267,18 @@ def dataset_of_units(
 
 
 def _encoded(parts: Sequence[str], tokenizer: Tokenizer, unit: TextUnit) -> list[np.ndarray]:
-    """Returns the tokens of each part. A document gets the token for its end, if there is one."""
+    """Returns the tokens of each part, after the tokenizer's first token. A document gets the token
+    for its end, if there is one."""
     end = tokenizer.special("eos_token") if unit == "document" else None
-    tokens = [tokenizer.encode(part) for part in parts]
+    tokens = [encode_document(tokenizer, part) for part in parts]
     return tokens if end is None else [np.append(own, own.dtype.type(end)) for own in tokens]
+
+
+def _tokens_of(tokenizer: Tokenizer, text: str) -> np.ndarray:
+    """Returns the tokens of a continuous text, in which `START` may begin documents."""
+    head, *documents = [text] if first_token(tokenizer) is None else text.split(START)
+    tokens = [encode_document(tokenizer, document) for document in documents]
+    return np.concatenate([tokenizer.encode(head), *tokens])
 
 
 # Karpathy 2015, the corpus of char-rnn and of nanoGPT: 1,115,394 characters, public domain.
@@ -387,7 +400,7 @@ class TextConfig:
         if self.source == BY_ROLE:
             return self._load_clients({"train": read_speeches()}, found)
         if self.files_are_clients:
-            return self._load_clients(_lines_of_files(found, self.column), found)
+            return self._load_clients(_lines_of_files(found, self.column, self._start()), found)
         texts = self._texts_of_splits(found)
         text, given = texts["train"], {split: texts[split] for split in HELD_OUT if split in texts}
         validation_fraction = 0.0 if "validation" in given else self.validation_fraction
@@ -449,14 +462,20 @@ class TextConfig:
         splits = found.splits(self.file_splits)
         return splits, {"files": found.count(splits)}
 
+    def _start(self) -> str:
+        """Returns what stands before each document of a continuous text."""
+        is_plain = self.tokenizer in TOKENIZERS or first_token(self._tokenizer("", "")) is None
+        return "" if is_plain else START
+
     def _texts_of_splits(self, found: FileSplits | None) -> dict[str, str]:
         """Returns the text of each split that has its own files."""
         if found is None:
             return {"train": read_corpus(self.source)}
+        start = self._start()
         if not found.is_used:
-            return {"train": _joined(_by_name(list(found.names)), self.column)}
+            return {"train": _joined(_by_name(list(found.names)), self.column, start)}
         return {
-            split: _joined({found.names[path]: path for path in files}, self.column)
+            split: _joined({found.names[path]: path for path in files}, self.column, start)
             for split, files in found.by_split().items()
         }
 
@@ -471,7 +490,7 @@ class TextConfig:
 
         def windows(split: str) -> ClientWindows:
             return ClientWindows(
-                [tokenizer.encode(getattr(o, split)) for o in owners], self.context
+                [_tokens_of(tokenizer, getattr(o, split)) for o in owners], self.context
             )
 
         train, validation = windows("train"), windows("validation")
@@ -498,6 +517,7 @@ class TextConfig:
         digest = hashlib.sha256(texts["train"].encode())
         for split in (split for split in HELD_OUT if split in texts):
             digest.update(f"\0{split}\0{texts[split]}".encode())
+        characters = sum(len(text) - text.count(START) for text in texts.values())
         return dataset_of_splits(
             self.source,
             splits,
@@ -505,7 +525,7 @@ class TextConfig:
             digest.hexdigest(),
             tokenizer,
             notes=tuple(found.notes if found else ()),
-            account={"records": Count(sum(map(len, texts.values())), "characters")},
+            account={"records": Count(characters, "characters")},
             clients=clients,
             couplings=(VOCABULARY,) if self.tokenizer in LEARNED else (),
         )
@@ -621,13 +641,14 @@ def read_corpus(source: str) -> str:
     return _joined(_by_name(find_texts(source).files), "text")
 
 
-def _joined(files: dict[str, Path], column: str) -> str:
+def _joined(files: dict[str, Path], column: str, start: str = "") -> str:
     if len(files) == 1:
         [file] = files.values()
-        return read_file(file, column).text
+        return read_file(file, column).after(start).text
     parts = []
     for name in sorted(files, key=lambda name: hashlib.sha256(name.encode()).digest()):
-        parts += [f"# {name}\n", read_file(files[name], column).text, "\n"]
+        text = read_file(files[name], column).after(start).text
+        parts += [start, f"# {name}\n", text.removeprefix(start), "\n"]
     return "".join(parts)
 
 
@@ -644,7 +665,9 @@ def _texts_of_files(
     return {name: read_file(path, column) for path, name in names.items() if path in used}
 
 
-def _lines_of_files(found: FileSplits | None, column: str) -> dict[str, dict[str, list[str]]]:
+def _lines_of_files(
+    found: FileSplits | None, column: str, start: str
+) -> dict[str, dict[str, list[str]]]:
     """Returns the lines of each split and client. Raises UserError if there are no files."""
     if found is None:
         raise UserError(
@@ -656,7 +679,7 @@ def _lines_of_files(found: FileSplits | None, column: str) -> dict[str, dict[str
     for split, files in found.by_split().items():
         for path in files:
             own = lines.setdefault(split, {}).setdefault(clients[path], [])
-            own += read_file(path, column).lines
+            own += read_file(path, column).after(start).lines
     return lines
 
 
@@ -669,7 +692,7 @@ def _encode(tokenizer: Tokenizer, text: str) -> np.ndarray:
     if (content := read_cached(cached)) is not None:
         with contextlib.suppress(ValueError, EOFError):  # incomplete
             return np.load(io.BytesIO(content), allow_pickle=False)
-    tokens = tokenizer.encode(text)
+    tokens = _tokens_of(tokenizer, text)
     file = io.BytesIO()
     np.save(file, tokens, allow_pickle=False)
     save_atomically(cached, file.getvalue())

@@ -27,6 +27,10 @@ class FileText(NamedTuple):
     """The whole text, or that of each row."""
     is_table: bool = False
 
+    def after(self, start: str) -> "FileText":
+        """Returns the content with `start` before each document that is not empty."""
+        return self._replace(documents=[text and start + text for text in self.documents])
+
     @property
     def lines(self) -> list[str]:
         """The parts that a client's splits keep whole: the lines of a text, or the documents."""

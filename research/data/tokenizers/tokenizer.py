@@ -259,11 +259,16 @@ class SubwordTokenizer:
         An empty text without such a token becomes a line break.
         """
         tokens = self._encode_one(text) if text else []
-        before = self._tokenizer.encode("").ids  # special tokens of an empty text
-        start = self.special("bos_token")
-        if start is not None and (start in before or not tokens) and tokens[:1] != [start]:
+        start = self.first_token if tokens else self.special("bos_token")
+        if start is not None and tokens[:1] != [start]:
             tokens = [start, *tokens]
         return np.array(tokens or self._line_break, smallest_unsigned(self.size))
+
+    @cached_property
+    def first_token(self) -> int | None:
+        """The token with which `transformers` begins every text, if there is one."""
+        token = self.special("bos_token")
+        return token if token in self._tokenizer.encode("").ids else None
 
     def special(self, name: str) -> int | None:
         """Returns a special token by its name in `settings`, or None if there is none."""
@@ -278,10 +283,31 @@ class SubwordTokenizer:
 
     def ends(self) -> list[int]:
         """Returns all tokens with which a model ends a text. Chat models often have several."""
+        tokens = [self.special("eos_token"), *self._listed_ends()]
+        return [token for token in tokens if token is not None]
+
+    def add_ends(self, tokens: list[int]) -> None:
+        """Lets these tokens end a text too, also in the files of an export."""
+        listed = self._listed_ends() or self.ends()
+        if new := [token for token in dict.fromkeys(tokens) if token not in listed]:
+            ends, ids = {"eos_token_id": listed + new}, special_tokens(self)
+            generation = self.settings.get(GENERATION) or ids
+            self.settings = self.settings | {GENERATION: generation | ends, TOKEN_IDS: ids | ends}
+
+    def _listed_ends(self) -> list[int]:
         listed = self.settings.get(GENERATION) or self.settings.get(TOKEN_IDS) or {}
         tokens = listed.get("eos_token_id")
-        tokens = [self.special("eos_token"), *(tokens if isinstance(tokens, list) else [tokens])]
-        return [token for token in tokens if token is not None]
+        return tokens if isinstance(tokens, list) else [] if tokens is None else [tokens]
+
+    def added_tokens(self) -> dict[int, str]:
+        """Returns the texts of the tokens that were added to the vocabulary, except white space."""
+        added = self._tokenizer.get_added_tokens_decoder()
+        return {token: each.content for token, each in added.items() if each.content.strip()}
+
+    def added_tokens_in(self, text: str) -> list[int]:
+        """Returns those tokens of a text that are among the `added_tokens`."""
+        added = self.added_tokens()
+        return [token for token in self._encode_one(text) if token in added]
 
     def vocabulary(self) -> dict[str, int]:
         """Returns the number of each token, by its text."""
@@ -305,9 +331,9 @@ class SubwordTokenizer:
         token = self.settings.get(name)
         return token.get("content") if isinstance(token, dict) else token
 
-    def decode(self, tokens: Tokens) -> str:
+    def decode(self, tokens: Tokens, skip_special: bool = False) -> str:
         """Returns the text of the tokens. Invalid UTF-8 becomes U+FFFD."""
-        return self._tokenizer.decode([int(token) for token in tokens], skip_special_tokens=False)
+        return self._tokenizer.decode([int(token) for token in tokens], skip_special)
 
     def to_json(self) -> str:
         """Returns JSON text for `tokenizer_from_json`."""
@@ -335,6 +361,18 @@ def tokenizer_from_json(text: str) -> Tokenizer:
     except (ValueError, KeyError, TypeError) as error:
         raise UserError(f"the text is not the tokenizer of a run: {error}") from error
     raise UserError(f"unknown tokenizer {kind!r}: it must be byte, character or subword")
+
+
+def first_token(tokenizer: Tokenizer | None) -> int | None:
+    """Returns the token with which each document begins, if there is one."""
+    return tokenizer.first_token if isinstance(tokenizer, SubwordTokenizer) else None
+
+
+def encode_document(tokenizer: Tokenizer, text: str) -> np.ndarray:
+    """Returns the tokens of `text` after the `first_token`, unless it is empty or spells that."""
+    tokens, first = tokenizer.encode(text), first_token(tokenizer)
+    is_begun = first is None or not len(tokens) or tokens[0] == first
+    return tokens if is_begun else np.insert(tokens, 0, first or 0)
 
 
 def smallest_unsigned(size: int) -> type[np.unsignedinteger]:

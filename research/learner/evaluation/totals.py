@@ -12,7 +12,7 @@ import jax
 import numpy as np
 
 from research.base import Tree
-from research.data import Cohorts, Dataset, HeldOut, read_rows
+from research.data import Cohorts, Dataset, HeldOut, SubwordTokenizer, read_rows
 from research.data.federated.clients import NOBODY
 from research.data.federated.cohorts import EMPTY
 from research.data.sampling.batches import evaluated_examples
@@ -269,4 +269,7 @@ def _texts(data: Dataset, source: Source, batch: int, limit: int) -> Iterator[tu
         if "weights" in rows and rows["weights"].shape == counts.shape:
             counts &= rows["weights"] > 0
         targets = rows["targets"][counts]
-        yield len(targets), data.tokenizer.decode(targets)
+        if isinstance(data.tokenizer, SubwordTokenizer):  # the name of a special token is no text
+            yield len(targets), data.tokenizer.decode(targets, skip_special=True)
+        else:
+            yield len(targets), data.tokenizer.decode(targets)

@@ -14,12 +14,13 @@ from functools import partial
 from research.base.file_status import exists
 from research.base.formats import Json
 from research.base.risks import refuse_unless_accepted
-from research.data import ChatConfig, Dataset, ImageFolderConfig
+from research.data import ChatConfig, Dataset, ImageFolderConfig, TextConfig
 from research.data.dataset import OF_SITES
 from research.data.schema import Schema
 from research.data.splits import KEEPS_COPIES
 from research.data.texts.conversations import find_conversations, read_records
 from research.data.texts.text import CLEAN_STDLIB
+from research.data.tokenizers.tokenizer import first_token
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.processes import on_process_0
@@ -78,12 +79,18 @@ def why_other_examples(folder: RunFolder, saved: Experiment, setup: RunSetup) ->
 def _upgrades_of_data(folder: RunFolder, stored: Json, setup: RunSetup) -> list[str]:
     """Returns why an upgrade gives other examples to a run with this data.json, as far as no
     retired setting says so."""
-    data = setup.data
-    if getattr(setup.experiment.data, "source", None) in ("python_stdlib", CLEAN_STDLIB):
+    data, config = setup.data, setup.experiment.data
+    has_same_files = data.raw_digest != "" and stored.get("raw_digest") == data.raw_digest
+    may_have_same_files = has_same_files or "raw_digest" not in stored
+    has_first_token = first_token(data.tokenizer) is not None
+    if isinstance(config, TextConfig) and has_first_token and may_have_same_files:
+        return ["documents begin with the tokenizer's first token"]
+    if isinstance(config, ChatConfig) and has_same_files:
+        return ["flags, nulls and the arguments of calls are read anew, and each answer has an end"]
+    if getattr(config, "source", None) in ("python_stdlib", CLEAN_STDLIB):
         then = folder.read("environment").get("versions", {}).get("python")
         now = platform.python_version()
         return [] if then == now else [f"it is the source of Python {now}, and was that of {then}"]
-    has_same_files = data.raw_digest != "" and stored.get("raw_digest") == data.raw_digest
     # Arrays in memory have only the digest of their splits.
     may_be_same_arrays = data.raw_digest == "" and KEEPS_COPIES in data.notes
     if folder.format < FORMAT_WITHOUT_LEAKS and (has_same_files or may_be_same_arrays):
