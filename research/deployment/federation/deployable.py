@@ -147,7 +147,11 @@ def _texts_of_sites(data: Texts, algorithm: FederatedAlgorithm) -> Texts:
     data = replace(data, source=OF_SITES, files_are_clients=False)
     needs_unit = getattr(algorithm, "private_preparation", False)
     if isinstance(data, ChatConfig):
-        data = replace(data, context=data.length)  # all sites need the same one
+        if data.context is None:
+            raise UserError(
+                "all sites need the same length of sequences, and nobody sees all conversations: "
+                "state --data.context, at which longer ones are cut"
+            )
         if needs_unit:
             data = replace(data, **data.private_settings(has_clients=True))
         return replace(data if data.template is None else data.with_template_text(), client=None)

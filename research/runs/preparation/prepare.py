@@ -78,11 +78,22 @@ def prepare(
     if mesh is None and not chooses_plan(experiment):
         mesh = experiment.mesh.build()
     secret = secret or RunSecret.random()
-    if experiment.algorithm.privacy_needs() != "none" or isinstance(experiment.distillation, PATE):
-        # The length of the longest text must stay secret.
+    # In a private run, the length of the longest text must stay secret.
+    is_private = experiment.algorithm.privacy_needs() != "none"
+    is_private |= isinstance(experiment.distillation, PATE)
+    if is_private and not isinstance(experiment.data, ChatConfig):
         experiment = _with_context(experiment)
     given, experiment = experiment.data, with_private_schema(experiment, secret)
     loaded = load_data(experiment.data)
+    if (
+        is_private
+        and isinstance(given, ChatConfig)
+        and loaded.specification.shape[0] > given.length
+    ):
+        raise UserError(
+            f"some answers end after token {given.length}, and a private run must not take its "
+            "context from the data: state --data.context, at which longer conversations are cut"
+        )
     if "leaked-validation" not in experiment.run.accept:
         loaded = without_copies(loaded)
     experiment = _with_context(experiment, loaded)
