@@ -146,6 +146,7 @@ def config(tmp_path: Path) -> Path:
 
 SIMULATING = (TESTS / "simulated_privacy.txt").read_text().splitlines()
 WITH_REAL_DATA = (
+    "test_chat_records.py",
     "test_configs.py",
     "test_documentation.py",
     "test_examples.py",

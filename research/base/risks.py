@@ -19,6 +19,7 @@ STANDING = (
     "weak-estimates",
     "uneven-examples",
     "fewer-layers",
+    "omitted-text",
 )
 """Risks that follow from a run's settings. Their acceptance stays in these settings."""
 

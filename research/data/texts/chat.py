@@ -28,6 +28,8 @@ from research.data.files.finder import (
     Account,
     Count,
     FileSplits,
+    Leak,
+    Public,
     count_fields,
     divides,
     hash_of_bytes,
@@ -46,6 +48,7 @@ from research.data.source import Example, RowSource
 from research.data.splits import shared_persons, split_by_unit
 from research.data.texts.conversations import (
     ChatTemplate,
+    Field,
     find_conversations,
     read_records,
     template_text,
@@ -72,11 +75,20 @@ class Chat(NamedTuple):
         return int(np.flatnonzero(self.is_answer).max(initial=0))
 
 
+class Omission(Leak):
+    """A note about text that the chat template leaves out. It refuses a new run."""
+
+    risk = "omitted-text"
+
+
 Groups = list[list[Chat]]
 """The conversations of each client, or of each unit of privacy."""
 
 IGNORED = -1
 """Target of tokens that are no part of an answer."""
+
+LINKS = ("id", "tool_call_id", "name")
+"""Fields that link a message to a call or a speaker. Most templates need only the order."""
 
 OPEN_SEQUENCES = 32
 """Number of sequences that can still get a conversation."""
@@ -95,7 +107,7 @@ class ChatConfig:
     """Jinja file that turns messages into text (None: the template of the tokenizer)."""
     context: PositiveInt | None = field(default=None, metadata=declare(TRAINING))
     """Number of tokens per sequence. Longer conversations are cut, and counted (None: enough for
-    all answers, and at least 512; in a private run or a federation, 512)."""
+    all answers, and at least 512; a private run takes 512, and a federation needs a number)."""
     batch: PositiveInt = field(default=8, metadata=declare(TRAINING))
     """Global batch size: the number of sequences in one step, on all devices together."""
     validation_fraction: InnerShare = field(default=0.05, metadata=declare(HELD_OUT_SHARE))
@@ -145,7 +157,8 @@ class ChatConfig:
         found, tokenizer = listing.splits(self.file_splits), self._tokenizer()
         records, dropped = Count(noun="conversations"), list[str]()
         account = {"files": listing.count(found), "records": records}
-        chats, digest = self._read(found, ChatTemplate(tokenizer), account, dropped)
+        template = ChatTemplate(tokenizer)
+        chats, digest = self._read(found, template, account)
         if self.context is None and (needed := max(c.last_answer for c in chats)) > self.length:
             return replace(self, context=context_for(needed)).load()
         by_split = {
@@ -156,7 +169,7 @@ class ChatConfig:
         dropped += self._drop_shared_persons(by_split, records)
         records.used = sum(map(len, by_split.values()))
         names = sorted({chat.client for own in by_split.values() for chat in own})
-        notes, units = found.notes, None
+        notes, units = found.notes + _notes_on(template, len(chats)), None
         fraction = 0.0 if "validation" in by_split else self.validation_fraction
         couplings, clients = [PACKING, SPLIT] if self.pack else [SPLIT], None
         if self.person is None and self.unit is None:
@@ -215,10 +228,10 @@ class ChatConfig:
         return with_template(tokenizer, self.template, self.template_text)
 
     def _read(
-        self, found: FileSplits, template: ChatTemplate, account: Account, dropped: list[str]
+        self, found: FileSplits, template: ChatTemplate, account: Account
     ) -> tuple[list[Chat], str]:
         """Returns the conversations, sorted by file split and client, and the digest of the files.
-        Adds to the `account` and to `dropped`."""
+        Adds to the `account`."""
         names = self.client, self.person
         fields, read = dict[str, None](), {*names}
         content = hashlib.sha256()
@@ -252,11 +265,8 @@ class ChatConfig:
             else:
                 own = [chat._replace(split=split) for chat in own]
             chats += sorted(own, key=lambda chat: chat.client)
-        for kind, count in sorted(template.omitted.items()):
-            dropped.append(
-                f"the chat template leaves out {kind} in {count} of {len(chats)} conversations: "
-                "to train on them, give another one with --data.template"
-            )
+        if template.has_adjusted:  # earlier releases gave these files other tokens or targets
+            content.update(b"adjusted")
         unread = {name: "are no part of a conversation" for name in fields if name not in read}
         account["fields"] = count_fields(len(fields) - len(unread), unread)
         return chats, content.hexdigest()
@@ -358,6 +368,28 @@ class ChatConfig:
         groups, hashes = [*units.values()], np.array([unit for _, unit in units], np.uint64)
         train, validation, _ = split_by_unit(hashes, fraction, 0.0, notes)
         return [groups[i] for i in train], [groups[i] for i in validation], hashes[train]
+
+
+def _notes_on(template: ChatTemplate, conversations: int) -> list[str]:
+    """Returns what the model cannot learn with this template."""
+
+    def cause(kinds: list[Field]) -> str:
+        counts = " and ".join(
+            f"{kind} in {len(template.omitted[kind]):,}" for kind in sorted(kinds)
+        )
+        return (
+            f"the chat template leaves out {counts} of {conversations:,} conversations, as in "
+            f"{template.omitted[min(kinds)][0]}"
+        )
+
+    notes: list[str] = []
+    if texts := [kind for kind in template.omitted if kind.name not in LINKS]:
+        notes.append(Omission(f"{cause(texts)}: remove them, or give another --data.template"))
+    if links := [kind for kind in template.omitted if kind.name in LINKS]:
+        notes.append(cause(links))
+    if not template.end_tokens:
+        notes.append(Public("the tokenizer has no end token, so `sample` needs --stop"))
+    return notes
 
 
 def _by_client(chats: list[Chat]) -> Groups:

@@ -9,16 +9,17 @@ The files are JSON Lines, JSON lists, Parquet, Arrow or CSV, in the forms of fin
 
 `transformers` runs the template, and the whole text is tokenized at once. So the tokens are those
 of `apply_chat_template`. An answer is what the template marks with `{% generation %}`. Without
-marks, it is the text that a message of the assistant adds after the generation prompt.
+marks, it is the text that a message of the assistant adds after the generation prompt. The token
+that ends the turn always belongs to the answer.
 """
 
 import contextlib
 import itertools
 import json
 import re
-from collections import Counter
-from collections.abc import Collection, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from copy import copy, deepcopy
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,6 +30,7 @@ from research.data.files.download import local_data
 from research.data.files.file_contents import encoding_of, ending, open_bytes, parse_json
 from research.data.files.finder import Found, find_files
 from research.data.readers import read as reader
+from research.data.texts.flags import FLAGS, TEXTS, is_learned, with_masks
 from research.data.tokenizers.auto_tokenizer import quiet_transformers
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
@@ -49,8 +51,6 @@ PAIRS = (
     ("input", "output"),
 )
 """Fields of a question and its answer."""
-WEIGHTS = ("loss_weight", "loss", "train", "training")
-"""Other names of a message's `weight`."""
 MEDIA = ("images", "image", "videos", "video", "audios", "audio")
 NO_TEXTS = {"weight", "label", "kto_tag", "history", "chat_template_kwargs", *MEDIA}
 """Fields that a spreadsheet can only spell. Messages and tools may be JSON text in any file."""
@@ -76,7 +76,7 @@ class Conversation(NamedTuple):
 
     def counts(self, number: int) -> bool:
         """Returns whether an answer is part of the loss."""
-        return self.messages[number].get("weight") != 0
+        return is_learned(self.messages[number], self.place)
 
 
 def find_conversations(source: str) -> Found:
@@ -263,7 +263,7 @@ def _with_system(messages: list[ChatMessage], system: Any, place: str) -> list[C
 
 
 def _in_usual_form(message: Any, place: str) -> Any:
-    """Returns a message with the names of today's OpenAI form, for its calls, parts and weight."""
+    """Returns a message with the names of today's OpenAI form, for its calls and parts."""
     if not isinstance(message, dict):
         return message
     message = {key: item for key, item in message.items() if item is not None or key == "content"}
@@ -277,33 +277,40 @@ def _in_usual_form(message: Any, place: str) -> Any:
         calls = _objects(call if isinstance(call, list) else [call], "tool_calls", place)
         message["tool_calls"] = [{"type": "function", "function": each} for each in calls]
     if isinstance(parts := message.get("content"), list):
-        message["content"] = [
-            {"type": "text", "text": part["value"]} if _kind(part) == "text" else part
-            for part in parts
-            if _kind(part) not in ("reasoning", "tool_call")
-        ]
-        if thoughts := [part["value"] for part in parts if _kind(part) == "reasoning"]:
-            message["reasoning_content"] = "".join(thoughts)
+        message["content"] = [_as_text(p) for p in parts if _kind(p) in (None, "text")]
+        if thoughts := [_as_text(part) for part in parts if _kind(part) == "reasoning"]:
+            message["reasoning_content"] = thoughts
         if texts := [part["value"] for part in parts if _kind(part) == "tool_call"]:
+            if not all(is_learned(part, place) for part in parts if _kind(part) == "tool_call"):
+                raise UserError(f"{place} excludes a call from the loss: flag its whole message")
             calls = _objects(f"[{','.join(texts)}]", "tool_calls", place)
             message["tool_calls"] = [{"type": "function", "function": each} for each in calls]
-    for name in (name for name in WEIGHTS if isinstance(message.get(name), int | float)):
-        message.setdefault("weight", message[name])
     return message
 
 
 def _kind(part: Any) -> Any:
     """Returns the type of a part that has its text in `value`, as LLaMA-Factory writes it."""
     is_known = isinstance(part, dict) and isinstance(part.get("value"), str) and "text" not in part
-    return part.get("type") if is_known else None
+    return (
+        part["type"]
+        if is_known and part.get("type") in ("text", "reasoning", "tool_call")
+        else None
+    )
 
 
-def texts_of(message: ChatMessage) -> list[str]:
-    """Returns the texts in the content of a message: none, one, or those of a list of parts."""
-    content = message.get("content")
-    if isinstance(content, list):
-        return [part["text"] for part in content]
-    return [] if content is None else [content]
+def _as_text(part: Any) -> Any:
+    if _kind(part) is None:
+        return part
+    others = {key: item for key, item in part.items() if key != "value"}
+    return others | {"type": "text", "text": part["value"]}
+
+
+def texts_of(message: ChatMessage, field: str = "content") -> list[str]:
+    """Returns the texts in a field of a message: none, one, or those of a list of parts."""
+    value = message.get(field)
+    if isinstance(value, list):
+        return [part["text"] for part in value]
+    return [value] if isinstance(value, str) else []
 
 
 def _as_messages(value: Any, role: str, place: str) -> list[ChatMessage]:
@@ -340,16 +347,14 @@ def _checked(message: Any, place: str) -> ChatMessage:
         raise UserError(f"{place} has the role {role!r}: use {', '.join(ROLES)}")
     if "tool_calls" in message:
         message["tool_calls"] = _objects(message["tool_calls"], "tool_calls", place)
-    if isinstance(content, list):
-        if not all(isinstance(p, dict) and isinstance(p.get("text"), str) for p in content):
+    for parts in (message[field] for field in TEXTS if isinstance(message.get(field), list)):
+        if not all(isinstance(p, dict) and isinstance(p.get("text"), str) for p in parts):
             raise UserError(
                 f"{place} has a part of a message that is no text: leave out images and sounds, "
                 'and write texts as {"type": "text", "text": ...}'
             )
-    elif not isinstance(content, str) and not (content is None and message.get("tool_calls")):
+    if not isinstance(content, str | list) and not (content is None and message.get("tool_calls")):
         raise UserError(f"{place} has a message of the {role} without a text as its `content`")
-    if message.get("weight", 1) not in (0, 1):
-        raise UserError(f"{place} has the `weight` {message['weight']!r}: use 0 or 1")
     return message
 
 
@@ -366,8 +371,28 @@ PLAIN_TEMPLATE = (
 MARKS = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 PROBE = "\ue000answer\ue001"
 """Text that replaces an answer to show its place. These characters have no meaning in Unicode."""
+REPLY = "\ue000reply\ue001"
 
 Span = tuple[int, int]
+
+
+class Field(NamedTuple):
+    """A kind of content, such as the `thinking` of assistant messages."""
+
+    name: str
+    owner: str = ""
+
+    def __str__(self) -> str:
+        return f"the `{self.name}` of {self.owner}" if self.owner else f"the `{self.name}`"
+
+
+class TurnEnd(NamedTuple):
+    """How a template ends an answer, or a call of tools."""
+
+    tokens: list[int]
+    """The token after the last answer, and that after an earlier one if it differs."""
+    following: str
+    """The text up to the content of the next message."""
 
 
 def _read_template(path: str) -> str:
@@ -381,7 +406,10 @@ def _read_template(path: str) -> str:
 
 def with_template(tokenizer: SubwordTokenizer, path: str | None, text: str) -> SubwordTokenizer:
     """Returns `tokenizer` with the chat template in the file `path`, or else in `text`, or else
-    with its own or the plain one. Raises UserError if the file cannot be read."""
+    with its own or the plain one. The tokens that end its turns also end generation.
+
+    Raises UserError if the file cannot be read.
+    """
     template: Any = text or tokenizer.settings.get("chat_template") or PLAIN_TEMPLATE
     if path is not None:
         template = _read_template(path)
@@ -390,6 +418,7 @@ def with_template(tokenizer: SubwordTokenizer, path: str | None, text: str) -> S
             template = json.loads(text)
     result = copy(tokenizer)
     result.settings = tokenizer.settings | {"chat_template": template}
+    result.add_ends(ChatTemplate(result).end_tokens)
     return result
 
 
@@ -412,8 +441,58 @@ class ChatTemplate:
         names = [name for name in tokenizer.settings if name.endswith("_token")]
         special = {name: tokenizer.special_text(name) for name in names}
         self._special = {name: text for name, text in special.items() if isinstance(text, str)}
-        self.omitted: Counter[str] = Counter()
-        """Number of conversations by the kind of content that the template has left out."""
+        self.omitted: dict[Field, list[str]] = {}
+        """Places of the conversations in which the template has left out each field."""
+        self.has_adjusted = False
+        """Whether flags, parsed arguments or a missing end have changed any tokens or targets."""
+
+    @property
+    def end_tokens(self) -> list[int]:
+        """All tokens that end a turn of the assistant."""
+        return sorted({token for end in self._ends for token in end.tokens})
+
+    @cached_property
+    def _ends(self) -> tuple[TurnEnd, TurnEnd]:
+        """The ends of an answer and of a call of tools."""
+        answer: ChatMessage = {"role": "assistant"} | dict.fromkeys(TEXTS, PROBE)
+        end = self._end([answer], {"role": "user"}, {}, self._tokenizer.ends())
+        schema = {"type": "object", "properties": {"x": {"type": "string", "description": "x"}}}
+        tool = {"name": "f", "description": "f", "parameters": schema}
+        function = {"name": "f", "arguments": {"x": PROBE}}
+        call = {"id": "call00001", "type": "function", "function": function}
+        calls = [{"role": "assistant", "content": "", "tool_calls": [call] * n} for n in (2, 1)]
+        result = {"role": "tool", "name": "f", "tool_call_id": call["id"]}
+        variables = {"tools": [{"type": "function", "function": tool}]}
+        return end, self._end(calls, result, variables, end.tokens)
+
+    def _end(
+        self,
+        answers: list[ChatMessage],
+        reply: ChatMessage,
+        variables: dict[str, Any],
+        known: list[int],
+    ) -> TurnEnd:
+        """Returns the end of the first of these `answers` that the template takes.
+
+        Its tokens are added ones that follow the last probe, and do not separate the probes. A
+        `known` end is preferred, and serves if the template has none.
+        """
+        question = {"role": "user", "content": "?"}
+        last = continued = ""
+        for answer in answers:
+            probe = self._with_known_calls(Conversation([question, answer], variables, ""))
+            if last := self._text_or_none(probe, probe.messages) or "":
+                messages = [*probe.messages, reply | {"content": REPLY}]
+                continued = self._text_or_none(probe, messages) or ""
+                break
+        parts = last.split(PROBE)[1:] or [""]
+        following = "".join(continued.split(PROBE)[1:][-1:]).partition(REPLY)[0]
+        inside = self._tokenizer.added_tokens_in("".join(parts[:-1]))
+        closing, between = map(self._tokenizer.added_tokens_in, (parts[-1], following))
+        usual = [token for token in closing if token in known and token in between]
+        closing, between = ([t for t in tokens if t not in inside] for tokens in (closing, between))
+        # GLM writes nothing after an answer, and stops at the token that opens the next turn.
+        return TurnEnd(usual[:1] or closing[:1] + between[:1] or known[:1], following)
 
     def ask(self, question: str) -> str:
         """Returns the text of a conversation that begins with a `question`, up to the answer."""
@@ -427,7 +506,10 @@ class ChatTemplate:
 
         Raises UserError if the template refuses the conversation, or does not show its answers.
         """
-        conversation = self._in_known_form(conversation)
+        given = conversation
+        messages, masks = with_masks(given.messages, given.place)
+        self.has_adjusted |= bool(masks) or any(m.get("masked") for m in messages)
+        conversation = self._with_known_calls(given._replace(messages=messages))
         text, marked = self._render(conversation, conversation.messages)
         if max_bytes and (size := len(text.encode())) > max_bytes:
             raise UserError(
@@ -444,13 +526,69 @@ class ChatTemplate:
             spans = [self._span(conversation, number, text) for number in counted]
         if counted and not any(start < end for start, end in spans):
             raise _no_answer(conversation)
-        self.omitted.update(self._omissions(conversation, text))
-        is_answer = np.zeros(len(text) + 1, bool)
+        for kind in self._omissions(conversation, text) | _unknown_in_parts(given):
+            self.omitted.setdefault(kind, []).append(given.place)
+        is_answer, is_excluded = np.zeros((2, len(text) + 1), bool)  # by character
         for start, end in spans:
             is_answer[start:end] = True
+        for (number, field), learned in masks.items():
+            start, learned = self._located(conversation, number, field, learned, text)
+            is_answer[start : start + len(learned)] |= learned
+            is_excluded[start : start + len(learned)] = ~learned
         tokens, places = self._tokenizer.encode_with_places(text)
-        first, last = places[:, 0], places[:, 1] - 1  # a space can have an empty place
-        return tokens, is_answer[last] | is_answer[np.minimum(first, last)]
+        last = places[:, 1] - 1
+        first = np.minimum(places[:, 0], last)  # a space can have an empty place
+        excluded = np.append(0, is_excluded.cumsum())  # before each character
+        is_target = (is_answer[first] | is_answer[last]) & (excluded[first] == excluded[last + 1])
+        ranges = [(np.searchsorted(last, a), np.searchsorted(first, b)) for a, b in spans]
+        final = messages[-1] if len(messages) - 1 in counted else None
+        return self._with_ends(tokens, is_target, ranges, final)
+
+    def _with_ends(
+        self,
+        tokens: np.ndarray,
+        is_target: np.ndarray,
+        answers: list[tuple[np.intp, np.intp]],
+        final: ChatMessage | None,
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Returns tokens and targets in which each of the `answers` reaches the end of its turn.
+        If the template does not end the `final` answer, that token is added."""
+        ends = self._tokenizer.ends() + self.end_tokens
+        places = np.flatnonzero(np.isin(tokens, ends))
+        has_end = True
+        for start, end in answers:
+            # The marks of a template may end before its token does, and GLM's opens the next turn.
+            later = places[places >= start]
+            gap = self._tokenizer.decode(tokens[end : later[0] + 1]).strip() if len(later) else None
+            has_end = gap is not None and any(gap in each.following for each in self._ends)
+            if has_end and gap:
+                is_target[end : later[0] + 1] = self.has_adjusted = True
+        missing = self._ends[1 if final and final.get("tool_calls") else 0].tokens[:1]
+        if has_end or final is None or not missing:
+            return tokens, is_target
+        self.has_adjusted = True
+        return np.append(tokens[:end], np.int32(missing[0])), np.append(is_target[:end], True)
+
+    def _located(
+        self, conversation: Conversation, number: int, field: str, learned: np.ndarray, text: str
+    ) -> tuple[int, np.ndarray]:
+        """Returns where a message's `field` begins in the `text`, and the part of its mask
+        `learned` that is left after the template has trimmed it."""
+        messages = [dict(message) for message in conversation.messages]
+        value = messages[number][field]
+        space = len(value) - len(value.lstrip())
+        messages[number][field] = value[:space] + PROBE + value[space:]
+        head, found, _ = self._text(conversation, messages).partition(PROBE)
+        if not found and value.strip() not in text:  # it counts as left out
+            return 0, learned[:0]
+        if found and text.startswith(value, len(head) - space):
+            return len(head) - space, learned
+        if found and text.startswith(value.strip(), len(head)):
+            return len(head), learned[space : len(value.rstrip())]
+        raise UserError(
+            f"the chat template rewrites a text with flags in {conversation.place}: write thoughts "
+            "as `reasoning_content`, or flag only whole answers"
+        )
 
     def _span(self, conversation: Conversation, number: int, text: str) -> Span:
         """Returns the characters of message `number` in the `text` of the whole conversation."""
@@ -481,6 +619,34 @@ class ChatTemplate:
             start = len(before)
         return start, len(text) - len(tail[shared:])
 
+    def _with_known_calls(self, conversation: Conversation) -> Conversation:
+        """Returns the conversation in a known form. The arguments of its calls are objects, unless
+        the template needs JSON text."""
+        if not any(message.get("tool_calls") for message in conversation.messages):
+            return self._in_known_form(conversation)
+        parsed: list[object] = []
+
+        def as_object(arguments: object) -> object:
+            if not isinstance(arguments, str) or arguments.lstrip()[:1] not in ("{", ""):
+                return arguments  # such as the code for an interpreter
+            try:
+                parsed.append(parse_json(arguments.strip() or "{}"))
+            except ValueError as error:
+                raise UserError(
+                    f"{conversation.place} has `arguments` that are no JSON ({error}): correct them"
+                ) from None
+            return parsed[-1]
+
+        def as_text(value: object) -> object:
+            return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+        objects = self._in_known_form(_with_arguments(conversation, as_object))
+        text = self._text_or_none(objects, objects.messages)
+        if text is None or any(str(each) in text for each in parsed if each):  # Python's spelling
+            return self._in_known_form(_with_arguments(conversation, as_text))
+        self.has_adjusted |= bool(parsed)
+        return objects
+
     def _in_known_form(self, conversation: Conversation) -> Conversation:
         """Returns the conversation with plain texts as contents, unless the template knows what to
         do with its lists of parts and missing contents.
@@ -504,26 +670,30 @@ class ChatTemplate:
                 return conversation._replace(messages=form)
         return conversation._replace(messages=plain)
 
-    def _omissions(self, conversation: Conversation, text: str) -> set[str]:
+    def _omissions(self, conversation: Conversation, text: str) -> set[Field]:
         """Returns the kinds of content that the `text` of a conversation lacks."""
-        messages, kinds = conversation.messages, set()
+        messages, kinds = conversation.messages, set[Field]()
         for name in ("tools", "documents"):
             if name in conversation.variables:
                 without = conversation._replace(variables=conversation.variables | {name: None})
                 if self._text_or_none(without, messages) == text:
-                    kinds.add(f"the `{name}`")
-        if any(message.get("tool_calls") for message in messages):
-            without_calls = [{k: v for k, v in m.items() if k != "tool_calls"} for m in messages]
-            if self._text_or_none(conversation, without_calls) == text:
-                kinds.add("the `tool_calls`")
+                    kinds.add(Field(name))
+        emptied = _with_arguments(conversation, lambda arguments: type(arguments)()).messages
+        if emptied != messages and self._text_or_none(conversation, emptied) == text:
+            kinds.add(Field("arguments", "calls"))
         compact = "".join(text.split())
-        for number in conversation.answers:
-            parts = [
-                *texts_of(messages[number]),
-                str(messages[number].get("reasoning_content", "")),
-            ]
-            if any("".join(part.split()) not in compact for part in parts):
-                kinds.add("thoughts or other parts of answers")
+        for number, message in enumerate(messages):
+            for field in message:
+                kind = Field(field, f"{message['role']} messages")
+                for changed in () if kind in kinds else _changes(message, field):
+                    others = [*messages[:number], changed, *messages[number + 1 :]]
+                    if self._text_or_none(conversation, others) == text:
+                        kinds.add(kind)
+                # A template can also cut an answer, as at the end of its thoughts.
+                parts = texts_of(message, field) if field in TEXTS else []
+                is_cut = any("".join(part.split()) not in compact for part in parts)
+                if is_cut and message["role"] == "assistant":
+                    kinds.add(kind)
         return kinds
 
     def _text_or_none(self, conversation: Conversation, messages: list[ChatMessage]) -> str | None:
@@ -571,6 +741,37 @@ class ChatTemplate:
             ) from error
         texts, spans = rendered
         return texts[0], spans[0] if spans else []
+
+
+def _with_arguments(conversation: Conversation, change: Callable[[object], object]) -> Conversation:
+    messages = deepcopy(conversation.messages)
+    for call in (call for message in messages for call in message.get("tool_calls", ())):
+        function = call.get("function", call)
+        if isinstance(function, dict) and "arguments" in function:
+            function["arguments"] = change(function["arguments"])
+    return conversation._replace(messages=messages)
+
+
+def _changes(message: ChatMessage, field: str) -> Iterator[ChatMessage]:
+    """Yields changes of a message that a template shows if it writes all of this `field`."""
+    value = message[field]
+    is_empty = value in (None, [], {}) or not str(value).strip()
+    if is_empty or field in ("role", "from", "train_detail", *FLAGS):
+        return
+    if isinstance(value, str) and value in (message.get(name) for name in TEXTS):
+        # The same text may have several names, of which a template reads one.
+        yield message | {name: value + PROBE for name in TEXTS if message.get(name) == value}
+    elif isinstance(value, list):
+        yield message | {field: value[:-1]}
+    else:
+        yield {key: item for key, item in message.items() if key != field}
+
+
+def _unknown_in_parts(conversation: Conversation) -> set[Field]:
+    values = (message.get(field) for message in conversation.messages for field in TEXTS)
+    parts = (part for value in values if isinstance(value, list) for part in value)
+    keys = {key for part in parts for key, item in part.items() if item}
+    return {Field(key, "parts") for key in keys - {"type", "text", *FLAGS}}
 
 
 def _probing_call(answer: ChatMessage) -> ChatMessage | None:

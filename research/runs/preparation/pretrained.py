@@ -40,6 +40,7 @@ from research.run_folder.storage.arrays.translation import Weights
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.logs.kept_steps import Step, fetch_chosen
 from research.run_folder.storage.remote_runs import fetch_checkpoint, fetch_files
+from research.runs.preparation.untrained_tokens import with_learnable_ends
 
 # What a name means --------------------------------------------------------------------------------
 
@@ -350,6 +351,8 @@ def with_known_base(experiment: Experiment) -> Experiment:
             f"was {adapter.base_digest!s:.12}, and is {digest[:12]}): restore them, or start a new "
             "run with --adapter.base-digest None"
         )
+    if adapter.base_digest is None and is_hugging_face(place):  # a stored run keeps its layers
+        adapter = with_learnable_ends(adapter, experiment, huggingface.find_model(place))
     dtype = base.dtype if adapter.base_dtype == "auto" else adapter.base_dtype
     return replace(
         experiment,

@@ -10,6 +10,7 @@ from research.data.files.finder import Leak, refuse_leaks
 from research.data.overlap import held_out_in_training
 from research.data.schema import Category, Number
 from research.data.streams import Stream
+from research.data.texts.chat import Omission
 from research.data.texts.client_texts import ClientWindows
 from research.data.user_examples import sample
 from research.errors import UserError
@@ -85,6 +86,9 @@ def check_held_out_copies(setup: RunSetup) -> None:
     # An export repeats the cause, and ε would not cover what a search finds in the examples.
     is_hidden = setup.needs_secret and "leaked-validation" in setup.experiment.run.accept
     hidden = [n for n in data.notes if is_hidden and isinstance(n, Leak) and n.risk == Leak.risk]
+    if setup.needs_secret and Omission.risk in setup.experiment.run.accept:
+        hidden += [note for note in data.notes if isinstance(note, Omission)]
+        refuse_unless_accepted("omitted-text", "the chat template may leave out text", "")
     refuse_leaks(note for note in data.notes if note not in hidden)
     if is_hidden:
         refuse_unless_accepted("leaked-validation", "training may see held-out examples", "")

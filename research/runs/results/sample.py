@@ -58,7 +58,8 @@ def sample(
     hidden = [0] * len(prompts)  # characters of each text that are not shown
     if isinstance(data, ChatConfig):
         assert isinstance(tokenizer, SubwordTokenizer)
-        template = ChatTemplate(with_template(tokenizer, data.template, data.template_text))
+        tokenizer = with_template(tokenizer, data.template, data.template_text)
+        template = ChatTemplate(tokenizer)
         prompts = [template.ask(prompt) for prompt in prompts]
         if loaded.specification.example is None:  # up to version 0.3, training added this token
             start = tokenizer.special_text("bos_token") or ""

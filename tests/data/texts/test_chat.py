@@ -152,7 +152,7 @@ def test_what_is_left_out_or_cut_is_counted(config: ChatConfig, tmp_path: Path) 
     assert (data.account["records"].found, data.account["records"].used) == (10, 6)
     assert "of 10 conversations, 3 are left out and 2 are cut" in said
     assert "1 of 10 conversations are left out: they have no answer" in said
-    assert "leaves out the `tools` in 2 of 10 conversations" in said
+    assert "leaves out the `tools` in 2 of 10 conversations" in " ".join(data.notes)
 
 
 @pytest.mark.parametrize("option", [{"files_are_clients": True}, {"client": "site"}])

@@ -1,0 +1,360 @@
+"""Every part of a record is learned, masked or counted as left out, and a tuned model stops."""
+
+import hashlib
+import json
+import math
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet
+import pytest
+from flax import nnx
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
+
+import research
+from research import ChatConfig, Experiment, RunConfig, TextConfig, TransformerConfig
+from research.algorithms import DPSGD, FedAvg
+from research.data import Natural, SubwordTokenizer
+from research.data.corpus import documents
+from research.data.corpus.tokenize import tokenize_files
+from research.data.texts.conversations import ChatTemplate, to_conversation, with_template
+from research.data.tokenizers.tokenizer import write_tokenizer
+from research.deployment.federation.deployable import deployable
+from research.errors import UserError
+from research.experiment import HuggingFace, LoRA
+from research.learner.evaluation.totals import text_metrics
+from research.models import huggingface
+from research.models.sampling.generation import Sampling
+from research.models.specification import Specification
+from research.runs.preparation.pretrained import with_known_base
+from research.runs.results.sample import sample
+from tests.releases.stored import edit, use_one_device
+
+SPECIAL = ["<s>", "</s>", "<turn>", "<call>", "<user>", "<tool>", "<assistant>"]
+BEGIN, END, TURN = 256, 257, 258
+TINY = TransformerConfig(layers=1, width=16, heads=2, max_context=64)
+
+QUESTION, ANSWER = {"role": "user", "content": "Up?"}, {"role": "assistant", "content": "Yes."}
+CALLS = (
+    "{% for c in m.tool_calls %}{{ c.function.name }}{{ c.function.arguments | tojson }}"
+    "{% endfor %}"
+)
+
+
+def template(turn="{{ m.content | trim }}" + CALLS + "<turn>", start="{{ tools | tojson }}"):
+    prompt = "{{ '<assistant>' if add_generation_prompt else '' }}"
+    return start + "{% for m in messages %}<{{ m.role }}>" + turn + "{% endfor %}" + prompt
+
+
+def tokenizer_with(text=None, begins=True):
+    """Returns a tokenizer with a token for each byte, whose texts end with `</s>`."""
+    letters = sorted(pre_tokenizers.ByteLevel.alphabet())
+    core = Tokenizer(models.BPE({letter: number for number, letter in enumerate(letters)}, []))
+    core.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    core.decoder = decoders.ByteLevel()
+    core.add_special_tokens(SPECIAL)
+    if begins:
+        core.post_processor = processors.TemplateProcessing("<s> $A", None, [("<s>", BEGIN)])
+    settings = {"bos_token": "<s>", "eos_token": "</s>", "chat_template": text or template()}
+    return SubwordTokenizer(core, settings)
+
+
+def learned(messages, text=None):
+    """Returns the text of all targets, and the names of what the template has left out."""
+    tokenizer = tokenizer_with(text)
+    chat = ChatTemplate(tokenizer)
+    tokens, is_target = chat.tokens(to_conversation({"messages": messages}, "line 1"))
+    return tokenizer.decode(tokens[is_target]), [*map(str, chat.omitted)]
+
+
+def call(arguments, name="lift"):
+    calls = [{"type": "function", "function": {"name": name, "arguments": arguments}}]
+    return {"role": "assistant", "content": "", "tool_calls": calls}
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    """Makes a folder the current one. It has the tokenizer in `model`."""
+    use_one_device(monkeypatch)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "model").mkdir()
+    write_tokenizer(tokenizer_with(), tmp_path / "model")
+    return tmp_path
+
+
+def write(home, rows, name="rows.jsonl"):
+    (home / name).write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return str(home / name)
+
+
+def chats(home, rows, **settings):
+    return ChatConfig(write(home, rows), str(home / "model"), batch=2, **settings)
+
+
+def numbered(answer=ANSWER):
+    return [{"messages": [QUESTION | {"content": f"{number}?"}, answer]} for number in range(40)]
+
+
+# Calls and stored forms ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("arguments", [{"to": "ü"}, '{"to": "ü"}'])
+@pytest.mark.parametrize("spelling", ["{{ a | tojson }}", "{{ '' + a }}"])
+def test_arguments_are_learned_as_json_in_any_form(arguments, spelling):
+    turn = "{{ m.content }}{% for c in m.tool_calls %}{% set a = c.function.arguments %}"
+    text = template(turn + spelling + "{% endfor %}<turn>")
+    assert learned([QUESTION, call(arguments)], text) == ('{"to": "ü"}<turn>', [])
+
+
+def test_json_text_does_not_become_the_spelling_of_python():
+    text = template().replace("arguments | tojson", "arguments")
+    assert learned([QUESTION, call('{"up": true}')], text)[0] == 'lift{"up": true}<turn>'
+
+
+@pytest.mark.parametrize(
+    ("answer", "message"),
+    [
+        (call('{"to": '), "line 1 has `arguments` that are no JSON"),
+        (ANSWER | {"train": "no"}, "line 1 has the `train` 'no': use 0 or 1"),
+        (ANSWER | {"train_detail": [{"train": False}]}, "line 1 has a wrong `train_detail`"),
+    ],
+)
+def test_wrong_arguments_and_flags_are_refused(answer, message):
+    with pytest.raises(UserError, match=message):
+        learned([QUESTION, answer])
+
+
+def test_arrow_gives_the_tokens_of_the_plain_records(home):
+    rows = [
+        {"messages": [QUESTION, call({key: 1})], "tools": [{"name": "lift", "of": {key: "int"}}]}
+        for key in "aba"
+    ]
+    config = chats(home, rows, pack=False)
+    table = pa.Table.from_pylist(rows)  # gives every object the keys of all
+    pyarrow.parquet.write_table(table, home / "nulls.parquet")
+    texts = pa.array([[*map(json.dumps, row["messages"])] for row in rows])
+    table = table.set_column(0, "messages", texts.cast(pa.list_(pa.json_())))  # as `datasets` does
+    pyarrow.parquet.write_table(table, home / "json.parquet")
+    for name in ("nulls.parquet", "json.parquet"):
+        inputs = replace(config, source=name).load().train.inputs
+        np.testing.assert_array_equal(inputs, config.load().train.inputs)
+
+
+# Flags --------------------------------------------------------------------------------------------
+
+
+def span(first, last, train):
+    return {"begin_offset": first, "end_offset": last, "train": train}
+
+
+NO, YES = {"type": "text", "text": " no", "train": False}, {"type": "text", "text": " yes"}
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ({"masked": True}, ""),
+        ({"masked": False, "train": False}, ""),
+        ({"content": [NO, YES, NO]}, " yes<turn>"),
+        ({"content": [{"type": "text", "value": "no", "loss_weight": 0}, YES]}, " yes<turn>"),
+        ({"content": "no yes", "train_detail": [span(0, 1, False)]}, " yes<turn>"),
+        ({"content": "no yes no", "train_detail": [span(3, 5, True)]}, "yes<turn>"),
+        ({"thinking": [NO, YES]}, " yesYes.<turn>"),
+    ],
+)
+def test_flags_choose_what_is_learned(flags, expected):
+    text = template("{{ m.thinking }}{{ m.content | trim }}<turn>")
+    messages = [QUESTION | {"content": "no yes"}, ANSWER | flags, QUESTION, ANSWER]
+    assert learned(messages, text) == (expected + "Yes.<turn>", [])
+
+
+def test_train_adds_a_question_and_weight_does_not():
+    assert learned([QUESTION | {"train": True}, ANSWER])[0] == "Up?Yes.<turn>"
+    assert learned([QUESTION | {"weight": 1}, ANSWER])[0] == "Yes.<turn>"
+
+
+# Omissions ----------------------------------------------------------------------------------------
+
+ONLY_TALK = (
+    "{% for m in messages if m.role in ('user', 'assistant') %}<{{ m.role }}>{{ m.content }}"
+    "{{ m.tool_calls[0].function.name if m.tool_calls else '' }}<turn>{% endfor %}"
+    "{{ '<assistant>' if add_generation_prompt else '' }}"
+)
+TWO_CALLS = call({}) | {"tool_calls": 2 * call({})["tool_calls"]}
+
+
+@pytest.mark.parametrize(
+    ("messages", "omitted"),
+    [
+        # The words of these two also stand in the question.
+        ([QUESTION | {"role": "system"}, QUESTION, ANSWER], "`content` of system messages"),
+        ([QUESTION, ANSWER | {"thinking": "Up?"}], "`thinking` of assistant messages"),
+        ([QUESTION | {"role": "developer"}, QUESTION, ANSWER], "`content` of developer messages"),
+        ([QUESTION, ANSWER | {"in_loss": False, "notes": []}], "`in_loss` of assistant messages"),
+        ([QUESTION, ANSWER | {"content": [YES | {"skip": True}]}], "`skip` of parts"),
+        ([QUESTION, call({"to": 1})], "`arguments` of calls"),
+        ([QUESTION, TWO_CALLS], "`tool_calls` of assistant messages"),
+    ],
+)
+def test_what_a_template_leaves_out_is_found(messages, omitted):
+    assert learned(messages, ONLY_TALK)[1] == [f"the {omitted}"]
+
+
+def test_a_run_refuses_omitted_text_until_it_is_accepted(home):
+    def start(answer, accept=(), **options):
+        run = RunConfig(steps=0, accept=accept, tensorboard=False, public_tokenizer=True)
+        data = chats(home, numbered(answer), context=32, validation_fraction=0.3)
+        return research.Stepper(Experiment(TINY, data, run=run, **options))
+
+    with pytest.raises(UserError, match="`thinking` .* 40 of 40 .* line 1 .*accept omitted-text"):
+        start(ANSWER | {"thinking": "Hm."})
+    start(ANSWER | {"thinking": "Hm."}, "omitted-text")
+    # In a private run, an export must not show whether a record had such a text.
+    private = start(ANSWER, "omitted-text", algorithm=DPSGD())
+    assert "omitted-text" in [risk.name for risk in private._run.risks]
+    [note] = start(ANSWER | {"name": "Ada"})._run.setup.data.notes
+    assert "leaves out the `name` of assistant messages in 40 of 40" in note
+
+
+# The end of a turn --------------------------------------------------------------------------------
+
+MARKED = "{% if m.role == 'assistant' %}{% generation %}{{ m.content }}{% endgeneration %}"
+THOUGHT = "{{ m.reasoning_content ~ '<turn>' if m.reasoning_content else '' }}"
+
+
+@pytest.mark.parametrize(
+    ("turn", "ends", "expected"),
+    [
+        ("{{ m.content }}<turn>\n", "<turn>", "Yes.<turn>\nYes.<turn>\n"),
+        (MARKED + "{% else %}{{ m.content }}{% endif %} <turn>", "<turn>", 2 * "Yes. <turn>"),
+        # As GLM: the next turn's first token is the end.
+        ("{{ m.content }}" + CALLS, "<user><tool>", 2 * "Yes.<user>"),
+        # As OLMo 3: the last answer has another end.
+        ("{{ m.content }}{{ '</s>' if loop.last else '<turn>' }}", "<turn>", "Yes.<turn>Yes.</s>"),
+        # As gpt-oss: `<turn>` also follows the thoughts, so generation must go on after it.
+        (
+            THOUGHT
+            + "{{ m.content }}"
+            + CALLS
+            + "{{ '<call>' if m.tool_calls else '<turn></s>' }}",
+            "<call>",
+            2 * "Yes.<turn></s>",
+        ),
+    ],
+)
+def test_the_end_of_a_turn_is_a_target_and_a_stop(turn, ends, expected):
+    text = template(turn)
+    assert learned(2 * [QUESTION, ANSWER], text)[0] == expected
+    tokenizer = with_template(tokenizer_with(), None, text)
+    assert tokenizer.decode(sorted({*tokenizer.ends()})) == "</s>" + ends
+
+
+def test_a_template_without_special_tokens_gets_the_end_of_texts():
+    text = "{% for m in messages %}{{ m.content }};{% endfor %}"
+    assert learned([QUESTION, ANSWER], text)[0] == "Yes.;</s>"
+
+
+def publish(home, tied, reserved_rows):
+    """Writes a base model. The rows of the tokens from `TURN` on are nearly equal, or random."""
+    model, shapes = replace(TINY, tied_head=tied), Specification((64,), 256 + len(SPECIAL))
+    weights = nnx.to_pure_dict(nnx.state(model.build(shapes, nnx.Rngs(0)), nnx.Param))
+    rows = np.random.default_rng(0).normal(0, 0.3, (shapes.outputs, 16)).astype(np.float32)
+    if reserved_rows == "equal":
+        rows[TURN:] = rows[TURN] + rows[TURN:] / 100
+    weights |= {"embedding": rows} if tied else {"head": rows.T}
+    huggingface.export(model, shapes, weights, home / "model", {"eos_token_id": END})
+    data = chats(home, numbered(), context=32)
+    return Experiment(HuggingFace(str(home / "model")), data, adapter=LoRA())
+
+
+@pytest.mark.parametrize(
+    ("tied", "rows", "trained"),
+    [(True, "equal", ("embedding",)), (False, "equal", ("head",)), (True, "random", ())],
+)
+def test_lora_trains_the_output_layer_only_for_an_unlearned_end(home, tied, rows, trained):
+    assert with_known_base(publish(home, tied, rows)).adapter.trained == trained
+
+
+def test_lora_finds_the_output_layer_of_a_converted_model(home):
+    pytest.importorskip("torch")
+    from transformers import GPTNeoXConfig, GPTNeoXForCausalLM
+
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
+    base = GPTNeoXForCausalLM(GPTNeoXConfig(vocab_size=263, num_attention_heads=1, **sizes))
+    base.get_output_embeddings().weight.data[TURN:] = 0
+    base.save_pretrained(home / "model")
+    data = chats(home, numbered(), context=32)
+    setup = research.prepare(Experiment(HuggingFace(str(home / "model")), data, adapter=LoRA()))
+    trained = setup.training.functions.single.abstract_state.parameters["network"]
+    assert [name for name in trained if name != "gpt_neox"] in (["embed_out"], ["lm_head"])
+
+
+def test_a_base_model_learns_to_stop_with_lora(home):
+    experiment = publish(home, False, "equal").replace(steps=60, tensorboard=False, sample_tokens=0)
+    optimizer = research.AdamW(learning_rate=0.03, warmup_steps=0)
+    folder = research.train(replace(experiment, optimizer=optimizer))
+    assert research.evaluate(folder)["loss"] < math.log(2) / 5  # one of 5 targets is the end
+    assert sample(folder, ["7?"], 20, Sampling(temperature=0)) == ["Yes."]
+    exported = research.export(folder, "tuned")
+    for name in ("config.json", "generation_config.json"):
+        assert json.loads((exported / name).read_text())["eos_token_id"] == [END, TURN]
+
+
+# The context of a private run ---------------------------------------------------------------------
+
+
+def test_a_run_that_cannot_choose_its_context_asks_for_it(home):
+    rows = [*numbered(), {"prompt": 600 * "x", "completion": "Yes."}]
+    private = Experiment(replace(TINY, max_context=None), chats(home, rows), algorithm=DPSGD())
+    with pytest.raises(UserError, match="after token 512.*state --data.context"):
+        research.prepare(private)
+    stated = research.prepare(private.replace({"data.context": 16}))
+    assert stated.data.specification.shape == (16,)
+    across_owners = replace(private, algorithm=FedAvg(partition=Natural(), clients_per_round=2))
+    with pytest.raises(UserError, match="state --data.context"):
+        deployable(across_owners, sites=2)
+
+
+# Documents ----------------------------------------------------------------------------------------
+
+DOCUMENTS = [f"Report {number} of many." for number in range(100, 140)]
+
+
+@pytest.mark.parametrize("options", [{}, {"unit": "document"}, {"files_are_clients": True}])
+@pytest.mark.parametrize("begins", [True, False])
+def test_documents_begin_as_in_transformers(home, options, begins):
+    write_tokenizer(tokenizer := tokenizer_with(begins=begins), home / "model")
+    source = write(home, [{"text": text} for text in DOCUMENTS])
+    data = TextConfig(source, "model", context=24, **options).load()
+    text = tokenizer.decode(data.train[0]["inputs"])
+    assert text.startswith("<s>Report 1" if begins else "Report 1")
+    assert text.count("<s>") == begins * text.count("Re")
+
+
+def test_a_corpus_has_the_first_token_once_for_each_document(home, monkeypatch):
+    monkeypatch.setattr(documents, "PART_BYTES", 4)
+    (home / "a.txt").write_text("one\ntwo\nsix\n")
+    write(home, [{"text": "b"}, {"text": "<s>c"}], "b.jsonl")
+    tokenize_files(["a.txt", "b.jsonl"], home / "tokens", tokenizer_with(), workers=1)
+    files = sorted((home / "tokens").glob("*.bin"))
+    tokens = np.concatenate([np.fromfile(file, "<u2") for file in files])
+    assert tokenizer_with().decode(tokens) == "<s>one\ntwo\nsix\n</s><s>b</s><s>c</s>"
+
+
+def test_bits_per_byte_count_no_name_of_a_token(home):
+    data = chats(home, numbered()).load()
+    bits = text_metrics(math.log(2), data, batch=2, limit=0)["bits_per_byte"]
+    assert bits == pytest.approx(5 / 4)  # one bit for each of the 4 bytes of "Yes.", and the end
+
+
+def test_a_stored_run_says_why_its_examples_have_changed(home):
+    """Earlier releases learned a masked answer, and had the digest of the file alone."""
+    first = {"messages": [QUESTION, ANSWER | {"masked": True}, QUESTION, ANSWER]}
+    data = chats(home, [first, *numbered()], context=32)
+    run = RunConfig(steps=0, directory="run", tensorboard=False, sample_tokens=0)
+    research.train(Experiment(TINY, data, run=run))
+    digest = hashlib.sha256((home / "rows.jsonl").read_bytes()).hexdigest()
+    edit(home / "run" / "data.json", lambda stored: stored.update(digest=digest))
+    with pytest.raises(UserError, match="flags, nulls and .*accept changed-examples"):
+        research.resume("run", steps=1)
