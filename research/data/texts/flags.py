@@ -57,10 +57,12 @@ def _learned_characters(message: dict[str, Any], field: str, place: str) -> np.n
             flags = [is_learned(each, place) for each in ranges]
             learned &= not any(flags)  # if some ranges are chosen, the rest is not learned
             for each, flag in zip(ranges, flags, strict=True):
+                if not 0 <= each["begin_offset"] <= min(each["end_offset"], len(learned)):
+                    raise IndexError
                 learned[each["begin_offset"] : each["end_offset"] + 1] = flag
-        except AttributeError, KeyError, TypeError:
+        except AttributeError, LookupError, TypeError:
             raise UserError(
-                f"{place} has a wrong `train_detail`: write a list of "
+                f"{place} has a wrong `train_detail`: list ranges inside the text, such as "
                 '{"begin_offset": 0, "end_offset": 8, "train": false}'
             ) from None
     return None if (learned == is_answer).all() else learned

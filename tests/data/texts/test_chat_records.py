@@ -118,6 +118,7 @@ def test_json_text_does_not_become_the_spelling_of_python():
         (call('{"to": '), "line 1 has `arguments` that are no JSON"),
         (ANSWER | {"train": "no"}, "line 1 has the `train` 'no': use 0 or 1"),
         (ANSWER | {"train_detail": [{"train": False}]}, "line 1 has a wrong `train_detail`"),
+        (ANSWER | {"train_detail": [{"begin_offset": -2, "end_offset": 3}]}, "inside the text"),
     ],
 )
 def test_wrong_arguments_and_flags_are_refused(answer, message):
