@@ -242,10 +242,8 @@ class Scorer(TemplateLM):
                 for rows, chosen in self._batches(
                     numbers, self._tokens_of_batch // self.max_length
                 ):
-                    prompts = [
-                        self._cut(requests[number].args[0], options["max_gen_toks"])
-                        for number in chosen
-                    ]
+                    prompts = [requests[number].args[0] for number in chosen]
+                    room = max(self.max_length - options["max_gen_toks"], self.max_length // 2)
                     prompts += prompts[-1:] * (rows - len(prompts))
                     written = texts_of(
                         self._functions,
@@ -262,18 +260,12 @@ class Scorer(TemplateLM):
                         self.max_length,
                         [text for text in options["until"] if text],
                         programs=self._generation_programs.setdefault((key, rows), {}),
+                        longest_prompt=room,
                     )
                     for number, prompt, text in zip(chosen, prompts, written, strict=False):
                         texts[number] = text.removeprefix(prompt)
                     progress.update(len(chosen))
         return texts
-
-    def _cut(self, prompt: str, new: int) -> str:
-        """Returns the end of a prompt, so that `new` tokens have a place after it."""
-        tokens = self.tok_encode(prompt, add_special_tokens=False)
-        free = self.max_length - new - (len(self.tok_encode(prompt)) - len(tokens))
-        kept = max(free, self.max_length // 2)
-        return prompt if len(tokens) <= kept else self._tokenizer.decode(tokens[-kept:])
 
     # Batches --------------------------------------------------------------------------------------
 

@@ -130,14 +130,17 @@ def texts_of(
     show: Callable[[str], None] | None = None,
     programs: dict[str, Any] | None = None,
     is_templated: bool = False,
+    longest_prompt: int = sys.maxsize,
 ) -> list[str]:
     """Returns `prompts`, each with generated text. `show` gets a single text while it grows.
 
     `context` is the number of tokens that the model can read (None: that of the data). `programs`
     keeps the compiled programs for later calls, as for `generate`. Prompts from a chat template
-    (`is_templated`) already have their special tokens.
+    (`is_templated`) already have their special tokens. The model reads only the last
+    `longest_prompt` tokens of each.
     """
     begun = [(tokenizer.encode if is_templated else tokenizer.begin)(prompt) for prompt in prompts]
+    begun = [tokens_of_prompt[-longest_prompt:] for tokens_of_prompt in begun]
     # Some tokenizers drop a space at the beginning. So the whole text is decoded, and cut.
     starts = [len(tokenizer.decode(tokens_of_prompt)) for tokens_of_prompt in begun]
     ends = _End(tokenizer, stop)
