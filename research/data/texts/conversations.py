@@ -562,7 +562,8 @@ class ChatTemplate:
             gap = self._tokenizer.decode(tokens[end : later[0] + 1]).strip() if len(later) else None
             has_end = gap is not None and any(gap in each.following for each in self._ends)
             if has_end and gap:
-                is_target[end : later[0] + 1] = self.has_adjusted = True
+                is_target[end : later[0] + 1] = True
+                self.has_adjusted = True
         missing = self._ends[1 if final and final.get("tool_calls") else 0].tokens[:1]
         if has_end or final is None or not missing:
             return tokens, is_target
