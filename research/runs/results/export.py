@@ -1,68 +1,29 @@
-"""Exports a trained model with its schema, for `transformers` or for any program with JAX.
+"""Exports the trained model of a run or a site: chooses the format, and writes the model's records.
 
-A transformer is exported with its tokenizer, for `transformers` and `peft`. Any model can be
-exported as files that need JAX and safetensors only:
-
-schema.json           how raw records become the inputs
-weights.safetensors   all arrays of the model, by name; above 5 GB, numbered files with an index
-function.jax          `function(weights, inputs)`, serialized by `jax.export`
-
-The function returns a dict: `probabilities`, or `values` in their own units, or else the `outputs`
-of the model. An ensemble adds its uncertainty. The weights are written even if no function can be.
-
-An adapter that `peft` does not know is exported alone as `adapter.safetensors`, which is
-`weights.safetensors` without the frozen weights. `adapter.json` has its settings and its base.
+`export_hugging_face.py`, `export_jax.py` and `export_adapter.py` each write one format.
 
 In all formats, a private model has `guarantee.json`: ε, δ, the unit, and whether ε holds.
 `origins.json` lists what the model was made from, and what each file holds.
 """
 
 import contextlib
-import inspect
 import json
-from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
-from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import Any, Literal
 
-import jax
-import jax.numpy as jnp
-from flax import nnx
-
-from research.base.configuration import nearest, to_json
 from research.base.destinations import writing
 from research.base.file_status import exists
 from research.base.risks import accepting
 from research.base.run_config import RunConfig
-from research.base.user_code.modules import find
 from research.data.federated.one_site import Texts, site_schema, site_tokenizer
-from research.data.schema import ImageInputs, Schema, TableInputs, TokenInputs
-from research.data.schema.encoding import decoded, uncertainty
-from research.data.tokenizers.tokenizer import Tokenizer, special_tokens, write_tokenizer
-from research.errors import UserError, in_one_line, place_of_error
+from research.data.schema import TableInputs, TokenInputs
+from research.data.tokenizers.tokenizer import write_tokenizer
+from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform, log
-from research.hosts.group.processes import is_first, on_process_0, to_host
-from research.models import TransformerConfig, huggingface
-from research.models.classifiers import ClassifierConfig, ImageClassifierConfig
-from research.models.frozen import is_frozen
-from research.models.huggingface import find_model
-from research.models.huggingface.classifier_weights import export_classifier, export_preprocessing
-from research.models.huggingface.families import write_config
-from research.models.huggingface.tensors import SHARD_BYTES, write_files
-from research.models.model import Rows
-from research.models.specification import by_position
-from research.models.wrapping.any_module import forward, linen_streams, predicted, ready_to_call
-from research.models.wrapping.effects import methods_of
-from research.models.wrapping.lora import LoRA, unmerged
-from research.models.wrapping.modes import FLAGS, name_of, wrapped_linen
-from research.models.wrapping.sharding_annotations import call_sharded
-from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.layer_stacks.rows import Layers
-from research.privacy.brought_arrays import Program, origins_in_programs
+from research.hosts.group.processes import on_process_0
 from research.privacy.origins import (
     Origin,
     declarations_in,
@@ -70,8 +31,6 @@ from research.privacy.origins import (
     with_declarations,
     without_digests,
 )
-from research.pytorch.hub.configs import ConvertedConfig
-from research.run_folder.storage.arrays.translation import as_key, is_key
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, write_atomically
 from research.run_folder.storage.logs.kept_steps import Step
@@ -83,11 +42,9 @@ from research.run_folder.storage.risk_records import (
     report_risks,
     risks_of_model,
 )
-from research.runs.origins.arrays import constants_of_libraries
 from research.runs.origins.gathering import examined_if_private
 from research.runs.origins.inheritance import origins_of_model
 from research.runs.origins.settings import EXPORTED_FILES, content_of_file, undeclared_exports
-from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.privacy_guarantee import (
     SIMULATED,
     advice,
@@ -96,8 +53,19 @@ from research.runs.preparation.privacy_guarantee import (
     report_pretraining,
     require_guarantee,
 )
-from research.runs.preparation.restore import LoadedRun, stored_modules
+from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import SCHEMA, stored_schema, with_own_source
+from research.runs.results.export_adapter import export_adapter
+from research.runs.results.export_hugging_face import (
+    export_for_hugging_face,
+    fits_hugging_face,
+)
+from research.runs.results.export_jax import (
+    FUNCTION,
+    Function,
+    export_function,
+    origins_of_function,
+)
 from research.runs.results.load import ChosenMesh, chosen_step, on_mesh
 from research.runs.results.sample import has_tokenizer, read_tokenizer
 from research.runs.results.trained_model import TrainedModel
@@ -105,12 +73,7 @@ from research.runs.storage.guarantee import protected_data
 from research.runs.storage.origin_list import ORIGINS, write_origins
 from research.runs.storage.privacy_records import GUARANTEE
 
-if TYPE_CHECKING:
-    from research.pytorch.hub.modules import HubModel
-
 Format = Literal["auto", "huggingface", "jax"]
-Function = Callable[[Any, Any], Any]
-"""`function(module, inputs)`: the outputs for a batch of inputs."""
 
 
 @with_own_source
@@ -186,13 +149,13 @@ def export(
         if (
             only_adapter
             or format == "huggingface"
-            or (is_free and _fits_hugging_face(model, experiment))
+            or (is_free and fits_hugging_face(model, experiment))
         ):
             tokenizer = read_tokenizer(folder) if has_tokenizer(folder) else None
             if only_adapter:
-                _export_adapter(model, experiment, tokenizer, destination, format)
+                export_adapter(model, experiment, tokenizer, destination, format == "huggingface")
             else:
-                _export_for_hugging_face(model, experiment, tokenizer, destination)
+                export_for_hugging_face(model, experiment, tokenizer, destination)
             if exists(folder.path / SCHEMA):
                 on_process_0(lambda: stored_schema(folder, loaded.step).write(destination / SCHEMA))
         else:
@@ -202,7 +165,7 @@ def export(
                 on_process_0(lambda: write_tokenizer(read_tokenizer(folder), destination))
         if guarantee is not None:
             added = undeclared_exports(_files_in(destination) - earlier_files)
-            added += _origins_of_function(model, experiment, function, inputs, problem)
+            added += origins_of_function(model, experiment, function, inputs, problem)
             if added:
                 origins = with_declarations([*origins, *added], declarations_in(origins))
                 guarantee = guarantee_of(folder, loaded, step, origins)
@@ -240,34 +203,6 @@ def _check_options(is_named: bool, only_adapter: bool, format: Format) -> None:
     if is_named and (only_adapter or format == "huggingface"):
         other = "--only-adapter" if only_adapter else "--format huggingface"
         raise UserError(f"--function and --inputs are for --format jax: leave {other} out")
-
-
-def _fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
-    """Returns whether `transformers` has the model. Warns of a transformer that it lacks."""
-    model = experiment.model
-    if trained.is_ensemble:
-        return False
-    if not isinstance(model, TransformerConfig):
-        return _is_pretrained_classifier(experiment) or _is_converted_language_model(trained, model)
-    try:
-        write_config(model.complete(trained._functions.specification))
-    except UserError as error:
-        inform(f"this export has --format jax, because {error}")
-        return False
-    return True
-
-
-def _is_converted_language_model(trained: TrainedModel, model: object) -> bool:
-    specification = trained._functions.specification
-    return isinstance(model, ConvertedConfig) and model.architecture(specification).task == "tokens"
-
-
-def _is_pretrained_classifier(experiment: Experiment) -> bool:
-    """Returns whether the run has fine-tuned a Hugging Face classifier, whose files it can fill."""
-    place = experiment.run.initialize_from
-    return isinstance(experiment.model, ClassifierConfig | ConvertedConfig) and is_hugging_face(
-        place
-    )
 
 
 def _report(problem: str | None, is_named: bool) -> None:
@@ -322,27 +257,6 @@ def _publish_origins(origins: list[Origin], destination: Path) -> None:
     write_origins(destination, origins, {name: holds for name, holds in contents.items() if holds})
 
 
-def _origins_of_function(
-    model: TrainedModel,
-    experiment: Experiment,
-    function: str | Function | None,
-    inputs: Any,
-    problem: str | None,
-) -> list[Origin]:
-    """Returns the origins of the arrays that a named `function` has brought into `function.jax`."""
-    if function is None or problem:
-        return []
-    modules = stored_modules(model._functions, model._state)
-    weights, pure = _pure_function(model, modules, _call_of(modules[0], function), decodes=False)
-    shapes = {name: jax.ShapeDtypeStruct(a.shape, a.dtype) for name, a in weights.items()}
-    types = model.input_types if inputs is None else _types_of(inputs)
-    record = jax.tree.map(lambda t: jax.ShapeDtypeStruct((1, *t.shape), t.dtype), types)
-    program = Program("the exported function", lambda: make_jaxpr(pure)(shapes, record))
-    code = find(function) if isinstance(function, str) and ":" in function else function
-    known = partial(constants_of_libraries, experiment, model._functions.single)
-    return origins_in_programs([program], code, known)
-
-
 def export_site_model(
     site: RunFolder,
     is_personal: bool,
@@ -370,9 +284,9 @@ def export_site_model(
         _exporting(destination, site, name, guarantee, experiment),
     ):
         if only_adapter:
-            _export_adapter(model, experiment, tokenizer, destination, format)
-        elif format == "huggingface" or (is_free and _fits_hugging_face(model, experiment)):
-            _export_for_hugging_face(model, experiment, tokenizer, destination)
+            export_adapter(model, experiment, tokenizer, destination, format == "huggingface")
+        elif format == "huggingface" or (is_free and fits_hugging_face(model, experiment)):
+            export_for_hugging_face(model, experiment, tokenizer, destination)
         else:
             is_table = isinstance(model.schema.inputs, TableInputs)
             has_own_scales = is_table and not site_schema(experiment.data).is_complete
@@ -382,7 +296,7 @@ def export_site_model(
                 write_tokenizer(tokenizer, destination)
         if guarantee is not None:
             added = undeclared_exports(_files_in(destination) - earlier_files)
-            added += _origins_of_function(model, experiment, function, inputs, problem)
+            added += origins_of_function(model, experiment, function, inputs, problem)
             reasons = violations_of(replace(origin, declaration="") for origin in added)
             violations = [*guarantee["violations"], *reasons]
             guarantee = guarantee | {"holds": not violations, "violations": violations}
@@ -411,303 +325,3 @@ def _exporting(
     with contextlib.ExitStack() as stack:
         on_process_0(lambda: stack.enter_context(writing(destination, writer, patterns)))
         yield
-
-
-def _export_for_hugging_face(
-    trained: TrainedModel,
-    experiment: Experiment,
-    tokenizer: Tokenizer | None,
-    destination: Path,
-) -> None:
-    """Writes a Hugging Face folder.
-
-    All processes must call this. No host holds more than one tensor of a transformer beside its
-    shards.
-    """
-    model, place = experiment.model, experiment.run.initialize_from
-    functions, state = trained._functions, trained._state
-    if trained.is_ensemble:
-        raise UserError(
-            "a Hugging Face folder holds one model, but this run has trained an ensemble: use "
-            "--format jax, which has all members"
-        )
-    if isinstance(model, TransformerConfig):
-        if tokenizer is None:
-            raise UserError("this run has no tokenizer for a Hugging Face folder: use --format jax")
-        module = stored_modules(functions, state)[0]
-        if isinstance(module, nnx.Module):
-            parameters = unmerged(module)
-        else:
-            parameters = functions.parameters(state)
-        tokens = special_tokens(tokenizer)
-        huggingface.export(model, functions.specification, parameters, destination, tokens)
-        on_process_0(lambda: _add_tokenizer(tokenizer, destination))
-        return
-    if _is_converted_language_model(trained, model):
-        cast("HubModel", trained.module).save(destination)
-        if tokenizer is not None:
-            on_process_0(lambda: _add_tokenizer(tokenizer, destination))
-        return
-    if place is None or not _is_pretrained_classifier(experiment):
-        raise UserError(
-            f"this run trained a {type(model).__name__}, but only transformers and pretrained "
-            "models have a Hugging Face folder: use --format jax"
-        )
-    numbers = range(functions.specification.outputs)
-    labels = getattr(trained.schema.targets, "names", None) or [*map(str, numbers)]
-    source = find_model(place, weights=False)
-    if isinstance(model, ImageClassifierConfig):
-        model = replace(model, crop=_crop_in_training(model, trained.schema))
-    if isinstance(model, ConvertedConfig):
-        cast("HubModel", trained.module).save(destination, labels)
-        on_process_0(lambda: export_preprocessing(model, source, destination))
-        return
-    parameters = to_host(functions.parameters(state), keep=is_first())
-    on_process_0(lambda: export_classifier(model, parameters, labels, source, destination))
-
-
-def _crop_in_training(model: ImageClassifierConfig, schema: Schema) -> float | None:
-    """Returns the share of an image that the model has seen. Only files get its own `crop`."""
-    inputs = schema.any_inputs
-    if not isinstance(inputs, ImageInputs) or inputs.framing == "stretch":
-        return None
-    return model.crop if inputs.framing == "crop" else 1.0
-
-
-def _add_tokenizer(tokenizer: Tokenizer, destination: Path) -> None:
-    write_tokenizer(tokenizer, destination)
-    for weights in matching(destination, "*.safetensors"):  # only their owner may read them
-        weights.chmod((destination / "tokenizer.json").stat().st_mode)
-
-
-def _export_adapter(
-    trained: TrainedModel,
-    experiment: Experiment,
-    tokenizer: Tokenizer | None,
-    destination: Path,
-    format: Format,
-) -> None:
-    """Writes a model without its frozen weights: for `peft` if that knows it. All processes must
-    call this."""
-    model, adapter, base = experiment.model, experiment.adapter, experiment.run.initialize_from
-    if adapter is None:
-        raise UserError("this run trained a whole model, not an adapter: leave --only-adapter out")
-    modules = stored_modules(trained._functions, trained._state)
-    is_one_lora = isinstance(adapter, LoRA) and not adapter.trained and not trained.is_ensemble
-    peft_knows_names = isinstance(model, TransformerConfig | ConvertedConfig)
-    if is_one_lora and peft_knows_names and _fits_hugging_face(trained, experiment):
-        assert isinstance(adapter, LoRA) and base
-        [module] = modules
-        matrices = nnx.state(module, nnx.All(nnx.Param, nnx.Not(is_frozen)))
-        nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), matrices))
-        if isinstance(model, TransformerConfig):
-            arguments = model, trained._functions.specification, module, adapter, base, destination
-            on_process_0(lambda: huggingface.export_adapter(*arguments))
-        else:
-            on_process_0(lambda: module.save_adapter(destination, adapter, base))
-        if tokenizer is not None:
-            on_process_0(lambda: _add_tokenizer(tokenizer, destination))
-        return
-    if format == "huggingface":
-        raise UserError(
-            "--format huggingface has only the LoRA adapter of one language model, without "
-            "--adapter.trained: leave --format out"
-        )
-    arrays: Weights = {}
-    for number, module in enumerate(modules):
-        state = nnx.state(module, nnx.Not(nnx.Any(nnx.RngState, is_frozen)))
-        arrays |= _by_name(state, number if trained.is_ensemble else None)
-    _write_weights(destination / "adapter.safetensors", _as_layers(arrays))
-    settings = json.dumps({"adapter": to_json(adapter), "base": base}, indent=2) + "\n"
-    on_process_0(lambda: write_atomically(destination / "adapter.json", settings))
-
-
-WEIGHTS, FUNCTION = "weights.safetensors", "function.jax"
-PLATFORMS = ("cpu", "cuda", "tpu")
-
-Weights = dict[str, Any]
-
-
-def export_function(
-    model: TrainedModel,
-    folder: Path,
-    function: str | Function | None = None,
-    inputs: Any = None,
-    hides_scales: bool = False,
-) -> str | None:
-    """Writes the schema, the weights and the function of `model` into `folder`. See `export`.
-
-    If it `hides_scales`, the schema has no inputs. No ε covers the scales that each client has
-    computed from its own records.
-
-    Returns the reason if there is no function. With several processes, all must call this.
-    """
-    modules = stored_modules(model._functions, model._state)
-    types = model.input_types if inputs is None else _types_of(inputs)
-    call = _call_of(modules[0], function)
-    weights, pure = _pure_function(model, modules, call, function is None and inputs is None)
-    _write_weights(folder / WEIGHTS, weights)
-
-    def write() -> str | None:
-        schema = model.schema
-        if hides_scales:
-            schema = replace(schema, inputs=None, by_client=None)
-        schema.write(folder / SCHEMA)
-        (folder / FUNCTION).unlink(missing_ok=True)  # an earlier one may not fit these weights
-        try:
-            serialized = _serialized(pure, weights, types)
-        except Exception as error:
-            # The fix of a UserError is one for training.
-            is_ours = isinstance(error, UserError) and not error.place
-            reason = str(error).split(": ")[0] if is_ours else in_one_line(error)
-            reason = ": ".join(filter(None, (place_of_error(error), reason)))
-            return f"{folder} has the weights, but no {FUNCTION} ({reason})"
-        (folder / FUNCTION).write_bytes(serialized)
-        return None
-
-    return on_process_0(write)
-
-
-def _by_name(state: nnx.State, member: int | None) -> Weights:
-    """Returns the arrays of a module, which may be a `member` of an ensemble."""
-    prefix = [] if member is None else [f"member_{member}"]
-    arrays = jax.tree.leaves_with_path(state)
-    return {".".join([*prefix, *_names(path)]): array for path, array in arrays}
-
-
-def _as_layers(arrays: Weights) -> Weights:
-    return {n: Layers.of(jax.random.key_data(a) if is_key(a) else a) for n, a in arrays.items()}
-
-
-def _write_weights(file: Path, weights: Weights) -> None:
-    aligned = dict(sorted(weights.items(), key=lambda item: -item[1].dtype.itemsize))
-    write_files(file, aligned, chain(*aligned.values()), SHARD_BYTES, is_shared=True)
-
-
-def _types_of(inputs: Any) -> Any:
-    """Returns the types of one record of the user's example `inputs`."""
-    inputs = find(inputs) if isinstance(inputs, str) else inputs
-    leaves = jax.tree.leaves(inputs)
-    if not leaves or not all(getattr(x, "shape", ()) and hasattr(x, "dtype") for x in leaves):
-        raise UserError("--inputs must be an array [batch, ...], or a tuple or dict of such arrays")
-    narrowed = jax.dtypes.canonicalize_dtype
-    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], narrowed(x.dtype)), inputs)
-
-
-def _call_of(module: Any, function: str | Function | None) -> Function:
-    """Returns the user's `function` in evaluation mode. Raises UserError if it does not exist."""
-    if function is None or function == "__call__":
-        return lambda module, inputs: forward(module, inputs)[0]
-    own: Any = function
-    if isinstance(function, str):
-        own = _method(module, function) if function.isidentifier() else find(function)
-    if not callable(own):
-        raise UserError(f"--function {function} is no function: name a method, or FILE.py:NAME")
-
-    def call(module: Any, inputs: Any) -> Any:
-        keys = jax.random.split(jax.random.key(0), len(jax.tree.leaves(inputs)[0]))
-        with ready_to_call(
-            module, False, Rows(keys, None, None, linen_streams(module, False)), None
-        ):
-            return own(module, by_position(inputs) or inputs)
-
-    return lambda module, inputs: call_sharded(call, module, inputs)
-
-
-def _method(module: Any, name: str) -> Function:
-    """Returns a call of the method or layer `name`, with its usual flags set for evaluation."""
-    owner = wrapped_linen(module) or module
-    if not callable(method := getattr(owner, name, None)):
-        names = {each.__name__ for each in methods_of([owner]) if each.__name__[0] != "_"}
-        hint = nearest(name, ["__call__", *sorted(names - {"setup"})])
-        raise UserError(f"--function {name} is no method of {name_of(module)}: {hint}")
-    flags = {
-        flag: not FLAGS[flag] for flag in inspect.signature(method).parameters if flag in FLAGS
-    }
-
-    def call(module: Any, inputs: Any) -> Any:
-        if isinstance(inputs, dict):
-            return getattr(module, name)(**inputs, **flags)
-        return getattr(module, name)(*by_position(inputs) or (inputs,), **flags)
-
-    return call
-
-
-def _pure_function(
-    model: TrainedModel, modules: list[Any], call: Function, decodes: bool
-) -> tuple[Weights, Callable[[Weights, Any], Any]]:
-    """Returns the arrays of the model by name, and a function of these and of a batch of inputs.
-
-    If it `decodes`, the outputs of `call` predict the targets.
-    """
-    own: Weights = {}
-    members = []
-    for number, module in enumerate(modules):
-        graph, *parts = nnx.split(module, nnx.RngState, ...)
-        keys, state = parts
-        arrays = _by_name(state, number if model.is_ensemble else None)
-        own |= arrays
-        members.append((graph, keys, jax.tree.structure(state), [*arrays]))
-    weights = _as_layers(own)
-    targets, has_logits = model.schema.targets, model.has_logits
-
-    def function(weights: Weights, inputs: Any) -> dict[str, Any]:
-        outputs = []
-        for graph, keys, tree, names in members:
-            state = jax.tree.unflatten(tree, [as_key(own[name], weights[name]) for name in names])
-            module = nnx.merge(graph, keys, state)
-            outputs.append(predicted(lambda m: _plain(call(m, inputs)), module, is_exported=True))
-        if not decodes and model.is_ensemble:  # [records, members, ...]
-            outputs = [jax.tree.map(lambda *x: jnp.stack(x, min(x[0].ndim, 1)), *outputs)]
-        if not decodes:
-            return {"outputs": outputs[0]}
-        each = [decoded(output, targets, has_logits, jnp) for output in outputs]
-        if not model.is_ensemble:
-            return each[0]
-        combined = decoded(model.combine(jnp.stack(outputs)), targets, has_logits, jnp)
-        return combined | uncertainty(each, targets, jnp)
-
-    return weights, function
-
-
-def _plain(outputs: Any) -> Any:
-    """Returns `outputs` with dicts in place of the user's classes, which other programs lack."""
-    if outputs is None or jax.tree_util.all_leaves([outputs]):
-        return outputs
-    parts, tree = jax.tree.flatten_with_path(outputs, lambda node: node is not outputs)
-    if type(outputs) in (tuple, list, dict, OrderedDict):
-        return jax.tree.unflatten(tree, [_plain(part) for _, part in parts])
-    return {_names(path)[0]: _plain(part) for path, part in parts}
-
-
-def _names(path: Any) -> list[str]:
-    names = [jax.tree_util.keystr((key,), simple=True) for key in path]
-    return names[:-1] if names[-1] == "value" and len(names) > 1 else names
-
-
-def _serialized(function: Any, weights: Weights, inputs: Any) -> bytes:
-    """Returns the function for any number of records."""
-    shapes = {name: jax.ShapeDtypeStruct(a.shape, a.dtype) for name, a in weights.items()}
-    platforms = PLATFORMS
-    if jax.default_backend() != "cpu":  # models choose kernels for the device that they are on
-        platforms = None  # type: ignore[assignment]
-
-    def exported(function: Any) -> bytes:
-        [records] = jax.export.symbolic_shape("records")
-        batch = jax.tree.map(lambda t: jax.ShapeDtypeStruct((records, *t.shape), t.dtype), inputs)
-        return bytes(
-            jax.export.export(jax.jit(function), platforms=platforms)(shapes, batch).serialize()
-        )
-
-    def one_by_one(weights: Weights, inputs: Any, in_a_loop: bool = False) -> Any:
-        def of_record(record: Any) -> Any:
-            results = function(weights, jax.tree.map(lambda array: array[None], record))
-            return jax.tree.map(lambda x: x[0] if x.shape[:1] == (1,) else x, results)
-
-        return jax.lax.map(of_record, inputs) if in_a_loop else jax.vmap(of_record)(inputs)
-
-    with contextlib.suppress(Exception):  # a module that needs the size of its batch, as in len(x)
-        return exported(function)
-    with contextlib.suppress(NotImplementedError):  # `vmap` lacks some operations, as `ragged_dot`
-        return exported(one_by_one)
-    return exported(lambda weights, inputs: one_by_one(weights, inputs, in_a_loop=True))

@@ -98,7 +98,7 @@ def test_an_export_in_several_files_starts_some_layers_of_a_stack(run, tmp_path,
     kernels = np.asarray(stack).reshape(-1, WIDTH, WIDTH)
     assert main(["export", str(run), "--to", str(tmp_path), "--mesh.stage", "1"]) == 0
     monkeypatch.setattr(
-        importlib.import_module("research.runs.results.export"), "SHARD_BYTES", 2500
+        importlib.import_module("research.runs.results.export_jax"), "SHARD_BYTES", 2500
     )
     research.export(run, tmp_path)
     files = json.loads((tmp_path / "weights.safetensors.index.json").read_text())["weight_map"]
