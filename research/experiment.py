@@ -35,7 +35,7 @@ from research.base.configuration import (
     to_json,
     with_settings,
 )
-from research.base.file_status import is_dir
+from research.base.file_status import exists, is_dir
 from research.base.meanings import (
     CALLBACK,
     EXAMPLES,
@@ -97,11 +97,11 @@ from research.models.classifiers import (
     ImageNetResNetConfig,
     ViTConfig,
 )
-from research.models.huggingface.classifiers import read_classifier
+from research.models.huggingface.classifiers import read_classifier, read_preprocessing
 from research.models.huggingface.config_json import NoPort
 from research.models.huggingface.families import FAMILIES, read_config
 from research.models.huggingface.hub import check_preprocessing, find_model
-from research.models.huggingface.tensors import read_json
+from research.models.huggingface.tensors import check_folder, read_json
 from research.models.specification import Specification
 from research.models.wrapping.compute import ComputeConfig, in_one_place, shares_settings
 from research.models.wrapping.lora import Head, LoRA
@@ -206,19 +206,25 @@ class HuggingFace:
         """Returns the form of the model: its port, or else a config that converts it from PyTorch.
         No ported language model `classifies` texts. Raises UserError if there is no such model."""
         folder = find_model(self.place, weights=False)
+        check_folder(folder)
         path = folder / "config.json"
         description = read_json(path)
+        # A run standardizes its targets, whereas such a head predicts them in their own units.
+        new_head = description.get("problem_type") == "regression"
         try:
             if (classifier := read_classifier(folder)) is not None:
+                pixels = {}
                 if isinstance(classifier.config, ImageClassifierConfig) and classifier.architecture:
                     check_preprocessing(self.place)
-                return classifier.config
+                    if exists(folder / "preprocessor_config.json"):
+                        pixels = read_preprocessing(folder)
+                return replace(classifier.config, new_head=new_head, **pixels)
             if str(description.get("model_type")) in FAMILIES and not classifies:
                 return read_config(description, path)[1]
         except NoPort:
             if "architecture" in description:  # the models of timm are not converted
                 raise
-        return converted_config(folder)
+        return replace(converted_config(folder), new_head=new_head)
 
     def build(self, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
         """Returns a model of this form with random parameters."""

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
+from research.base.framing import resize_and_crop
 from research.base.plain_text import listed
 from research.data.dataset import LabeledArrays, Scaled, Scaling
 from research.data.images.folders import LabeledFiles
@@ -112,14 +113,9 @@ def read_pixels(
         if framing == "square":
             return np.atleast_3d(np.asarray(ImageOps.fit(image, (size, size), method)))
         if framing == "stretch":
-            return np.atleast_3d(np.asarray(image.resize((size, size), method)))
-        width, height = (size * side // min(image.size) for side in image.size)
-        if width * height > 100 * size**2:  # a long strip would fill the memory
-            image, width, height = ImageOps.fit(image, (size, size), method), size, size
-        side = cropped or size
-        left, top = (width - side) // 2, (height - side) // 2
-        image = image.resize((width, height), method).crop((left, top, left + side, top + side))
-        return np.atleast_3d(np.asarray(image))
+            return np.atleast_3d(np.asarray(resize_and_crop(image, None, size, interpolation)))
+        framed = resize_and_crop(image, size, cropped or size, interpolation)
+        return np.atleast_3d(np.asarray(framed))
 
     is_open = isinstance(file, Image.Image)
     try:

@@ -228,10 +228,12 @@ GROUP_CHARACTERS = 2**20
 def tokenizer_of(inputs: TextInputs) -> SubwordTokenizer:
     """Returns the tokenizer of these inputs. Raises UserError if it cannot pad."""
     tokenizer = tokenizer_from_json(inputs.tokenizer)
+    if isinstance(tokenizer, SubwordTokenizer) and tokenizer.special("pad_token") is None:
+        tokenizer.settings["pad_token"] = tokenizer.special_text("eos_token")
     if not isinstance(tokenizer, SubwordTokenizer) or tokenizer.special("pad_token") is None:
         raise UserError(
-            "labeled texts need a tokenizer with a token for padding: use a model such as "
-            "--model hf:distilbert/distilbert-base-uncased"
+            "labeled texts need a tokenizer with a token for padding, or else an end token: name a "
+            "`pad_token` in its tokenizer_config.json"
         )
     return tokenizer
 

@@ -101,8 +101,9 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
 
 
 def _check_base(place: str, learner: Learner) -> None:
-    """Raises UserError if the weights at `place` are of another model. It reads no matrix."""
+    """Raises UserError if the weights at `place` are of another model."""
     weights = TransformerWeights(find_model(place))
+    weights.check_tied_head()
     for part in (learner.frozen.abstract, without_adapters(learner.shards)):
         check_form(place, weights, learner, part, is_part=True)
 

@@ -25,6 +25,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from research.base import Tree
 from research.base.configuration import NonNegativeInt, PositiveFloat, PositiveInt
 from research.base.meanings import SHAPES, declare
 from research.errors import UserError
@@ -185,6 +186,8 @@ class Bert(nnx.Module):
         config, first = self.config, self.config.first_position
         visible = jax.lax.cumsum((tokens != config.padding).astype(jnp.int32), 1, reverse=True) > 0
         x = self.embedding[...][tokens].astype(jnp.float32)
+        # As with PyTorch's `padding_idx`, this row is not trained even where a text contains it.
+        x = jnp.where((tokens == config.padding)[..., None], jax.lax.stop_gradient(x), x)
         x = x + self.positions[first : first + tokens.shape[1]]
         if config.family == "bert" and config.segments > 1 and config.separator is not None:
             is_end = tokens == config.separator
@@ -219,6 +222,12 @@ class ViTConfig(EncoderConfig, ImageClassifierConfig):
             )
         return ViT(self, specification.outputs, rngs)
 
+    def patch_positions(self, positions: Tree) -> jax.Array:
+        """Returns the embeddings [rows, columns, width] of the patches, from the learned ones."""
+        learned = positions[:, 1:].reshape(self.grid, self.grid, self.width)
+        side = self.size // self.patch
+        return jax.image.resize(learned, (side, side, self.width), "bicubic", antialias=False)
+
 
 class ViT(nnx.Module):
     """Maps images [batch, height, width, channels] to logits [batch, classes]."""
@@ -237,10 +246,9 @@ class ViT(nnx.Module):
 
     def __call__(self, images: jax.Array) -> jax.Array:
         x = self.patches(self.config.pixels(images))  # [batch, rows, columns, width]
-        batch, width, grid = len(x), self.config.width, self.config.grid
+        batch, width = len(x), self.config.width
         positions = self.positions[...].astype(x.dtype)
-        learned = positions[:, 1:].reshape(grid, grid, width)
-        x = x + jax.image.resize(learned, x.shape[1:], "bicubic", antialias=False)
+        x = x + self.config.patch_positions(positions)
         first = jnp.broadcast_to(self.class_token[...] + positions[:, :1], (batch, 1, width))
         x = self.dropout(jnp.concatenate([first, x.reshape(batch, -1, width)], axis=1))
         for layer in self.layers:

@@ -2,27 +2,35 @@
 
 import json
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 from PIL import Image
 
-from research.base.file_status import exists
 from research.base.formats import Json
 from research.errors import UserError
-from research.models.classifiers import ImageClassifierConfig
+from research.models.classifiers import BertConfig, ImageClassifierConfig, ViTConfig
 from research.models.further_layers import further_layers
-from research.models.huggingface.classifiers import Classifier, read_classifier
-from research.models.huggingface.tensors import SHARD_BYTES, WeightFiles, read_json, write_files
+from research.models.huggingface.classifiers import Classifier, read_classifier, read_preprocessing
+from research.models.huggingface.tensors import (
+    SHARD_BYTES,
+    WeightFiles,
+    read_json,
+    with_mean_rows,
+    write_files,
+)
 
 EPSILON = 1e-5
 """Constant that PyTorch's BatchNorm adds to the variance."""
 
 TO_FILE = {2: (1, 0), 4: (3, 2, 0, 1)}
 """Order of a kernel's axes in PyTorch, by their number."""
+
+PROCESSOR = "preprocessor_config.json"
 
 OLD_NAMES = {"LayerNorm.weight": "LayerNorm.gamma", "LayerNorm.bias": "LayerNorm.beta"}
 
@@ -55,6 +63,9 @@ class ClassifierWeights:
         layer, _, kind = path.rpartition(".")
         order = TO_FILE[len(shape)] if kind == "kernel" else tuple(range(len(shape)))
         name = _name_in_file(self._classifier, path)
+        table = self.files.tensors.get(self._stored(name))
+        if path == "embedding" and table and (added := shape[0] - table.shape[0]) > 0:
+            return with_mean_rows(self._read(name, (table.shape[0], shape[1])), added)
         stored = self._read(name, tuple(shape[axis] for axis in order))
         value = stored.transpose(np.argsort(order).tolist())
         norm = self._classifier.names.get(f"{layer.removesuffix('.convolution')}.statistics")
@@ -82,27 +93,66 @@ class ClassifierWeights:
         return next((form for form in forms if form in self.files.tensors), name)
 
 
-def export_classifier(
-    config: Any, parameters: Any, labels: Sequence[str], source: Path, folder: Path
-) -> None:
-    """Writes a fine-tuned classifier in the format of the pretrained model in `source`.
+class Outputs(NamedTuple):
+    """The meaning of a classifier's outputs."""
 
-    `labels` are the names of its outputs.
-    """
+    labels: Sequence[str]
+    problem_type: str | None = None
+    """Name in `transformers`, from which a pipeline chooses softmax, sigmoid or neither."""
+    scale: tuple[np.ndarray, np.ndarray] | None = None
+    """Means and deviations of the targets, if the head has learned standardized ones."""
+
+    def settings(self) -> Json:
+        """Returns the entries of `config.json`."""
+        return {
+            "id2label": dict(enumerate(self.labels)),
+            "label2id": {label: number for number, label in enumerate(self.labels)},
+            "problem_type": self.problem_type,
+        }
+
+    def in_units(self, tensors: Mapping[str, Any], head: str) -> dict[str, np.ndarray]:
+        """Returns the tensors of the layer `head` that must change to predict in the targets' own
+        units. Raises UserError if the layer cannot."""
+        if self.scale is None:
+            return {}
+        if f"{head}.bias" not in tensors:
+            raise UserError(
+                "the head of this family has no bias for the mean of the targets, so "
+                "`transformers` cannot predict them: export the whole model with --format jax"
+            )
+        means, deviations = self.scale
+        return {
+            f"{head}.weight": np.asarray(tensors[f"{head}.weight"]) * deviations[:, None],
+            f"{head}.bias": np.asarray(tensors[f"{head}.bias"]) * deviations + means,
+        }
+
+
+def export_classifier(
+    config: Any, parameters: Any, outputs: Outputs, source: Path, folder: Path
+) -> None:
+    """Writes a fine-tuned classifier in the format of the pretrained model in `source`."""
     classifier = _classifier_in(source)
     tensors: dict[str, np.ndarray] = {}
     for keys, value in jax.tree.leaves_with_path(parameters):
         path = path_of(keys)
         layer, _, kind = path.rpartition(".")
         value = np.asarray(value, np.float32)
+        if path == "positions" and isinstance(config, ViTConfig):  # a pipeline interpolates none
+            patches = config.patch_positions(value).reshape(1, -1, config.width)
+            value = np.concatenate([value[:, :1], patches], axis=1)
         value = value.transpose(TO_FILE[value.ndim]) if kind == "kernel" else value
         tensors[_name_in_file(classifier, path)] = value
         if norm := classifier.names.get(f"{layer}.statistics"):  # the parameters contain them
             tensors[f"{norm}.running_mean"] = np.zeros_like(value)
             tensors[f"{norm}.running_var"] = np.full_like(value, 1 - EPSILON)
+    tensors |= outputs.in_units(tensors, classifier.names["head"])
     description = read_json(source / "config.json")
+    if isinstance(config, ViTConfig):
+        description["image_size"] = config.size
+    if isinstance(config, BertConfig):
+        description |= {"vocab_size": config.vocabulary_size, "type_vocab_size": config.segments}
     if classifier.architecture is None:
-        classes = {"num_classes": len(labels), "label_names": list(labels)}
+        classes = {"num_classes": len(outputs.labels), "label_names": list(outputs.labels)}
         pixels = description.get("pretrained_cfg", {}) | {
             "input_size": [3, config.size, config.size],
             "crop_pct": config.crop or 1.0,
@@ -113,16 +163,13 @@ def export_classifier(
         }
         description |= classes | {"pretrained_cfg": pixels | classes}
     else:
-        for stale in ("torch_dtype", "problem_type", "num_labels", "_num_labels"):
+        for stale in ("torch_dtype", "num_labels", "_num_labels"):
             description.pop(stale, None)
-        description |= {
-            "architectures": [classifier.architecture],
-            "id2label": dict(enumerate(labels)),
-            "label2id": {label: number for number, label in enumerate(labels)},
-            "dtype": "float32",
-        }
+        description |= {"architectures": [classifier.architecture], "dtype": "float32"}
+        description |= outputs.settings()
+        if isinstance(config, ImageClassifierConfig):
+            export_processor(config, source, folder)
     write_files(folder / "model.safetensors", tensors, iter(tensors.values()), SHARD_BYTES, False)
-    export_preprocessing(config, source, folder)
     (folder / "config.json").write_text(json.dumps(description, indent=2) + "\n")
 
 
@@ -131,37 +178,23 @@ def path_of(keys: Sequence[Any]) -> str:
     return ".".join(str(key.key) for key in keys)
 
 
-def export_preprocessing(config: object, source: Path, folder: Path) -> None:
-    """Writes the tokenizer or the preprocessing of the classifier in `source`."""
-    if not isinstance(config, ImageClassifierConfig):
-        # The class of the tokenizer decides which inputs `transformers` makes.
-        for pattern in ("token*.json", "special_tokens_map.json", "vocab.*", "merges.txt"):
-            for file in source.glob(pattern):
-                shutil.copyfile(file, folder / file.name)
-    elif exists(path := source / "preprocessor_config.json"):
-        pixels = _with_settings(read_json(path), config)
-        (folder / path.name).write_text(json.dumps(pixels, indent=2) + "\n")
+def export_processor(config: ImageClassifierConfig, source: Path, folder: Path) -> None:
+    """Writes an image processor that does what `config` says, if possible that in `source`."""
+    from transformers import BitImageProcessorPil
 
-
-def _with_settings(pixels: Json, config: ImageClassifierConfig) -> Json:
-    """Returns a `preprocessor_config.json` that prepares images as `config` does."""
-    pixels = pixels | {
-        "resample": Image.Resampling[config.interpolation.upper()].value,
-        "do_normalize": True,
-        "image_mean": config.mean,
-        "image_std": config.deviation,
-    }
-    sizes = {"size": config.size}
-    if "crop_pct" in pixels:  # that of ResNets
-        pixels["crop_pct"] = config.crop or 1.0
-    elif pixels.get("do_center_crop") and config.crop is None:
-        pixels |= {"do_center_crop": False, "size": {"height": config.size, "width": config.size}}
-    if pixels.get("do_center_crop"):
-        sizes = {"size": int(config.size / (config.crop or 1.0)), "crop_size": config.size}
-    for name, size in sizes.items():
-        stated = pixels.get(name)
-        pixels[name] = dict.fromkeys(stated, size) if isinstance(stated, dict) else size
-    return pixels
+    with suppress(UserError):
+        if read_preprocessing(source).items() <= vars(config).items():
+            shutil.copyfile(source / PROCESSOR, folder / PROCESSOR)
+            return
+    square = {"height": config.size, "width": config.size}
+    processor = BitImageProcessorPil(
+        size=square if config.crop is None else {"shortest_edge": int(config.size / config.crop)},
+        crop_size=square,
+        resample=Image.Resampling[config.interpolation.upper()],
+        image_mean=np.broadcast_to(config.mean, 3).tolist(),
+        image_std=np.broadcast_to(config.deviation, 3).tolist(),
+    )
+    processor.save_pretrained(folder)
 
 
 def _classifier_in(folder: Path) -> Classifier:

@@ -1,10 +1,15 @@
 """The pretrained classifiers: their settings, and the names of their layers in the files."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from research.base.file_status import exists
+import numpy as np
+from PIL import Image
+
+from research.base.framing import resize_and_crop
+from research.errors import UserError, in_one_line
 from research.models.classifiers import (
     BertConfig,
     ClassifierConfig,
@@ -22,6 +27,11 @@ TIMM_RESNETS = {
     "resnet152": ((3, 8, 36, 3), True),
 }
 """The blocks of each stage, and whether they are bottlenecks."""
+
+HALVES = (0.5, 0.5, 0.5)
+"""Mean and deviation of the pixels for a model without a processor."""
+
+PLAIN_PROCESSOR = "save a `transformers.BitImageProcessor` of your choice into a copy of the folder"
 
 LAYER_PARTS = (
     *("attention.query", "attention.key", "attention.value", "attention.output"),
@@ -47,6 +57,7 @@ class Classifier(NamedTuple):
     """The description of a pretrained classifier."""
 
     config: ClassifierConfig
+    """The model, without the settings of its image processor."""
     names: dict[str, str]
     """Names in the files by the paths of our layers and single parameters. A path that ends with
     `.statistics` names the BatchNorm after a convolution."""
@@ -94,6 +105,7 @@ def _timm_resnet(settings: Settings) -> Classifier:
 
 
 def _resnet(settings: Settings) -> Classifier:
+    settings.require("num_channels", 3)
     settings.require("hidden_act", "relu")
     settings.require("downsample_in_first_stage", False)
     settings.require("downsample_in_bottleneck", False)
@@ -102,7 +114,8 @@ def _resnet(settings: Settings) -> Classifier:
         widths=tuple(settings.get("hidden_sizes", (256, 512, 1024, 2048))),
         stem_width=settings.positive_int("embedding_size", 64),
         bottleneck=settings.require("layer_type", "bottleneck", "basic") == "bottleneck",
-        **_preprocessing(settings, 224, crop=0.875, resample=3),
+        mean=HALVES,
+        deviation=HALVES,
     )
 
     def pair(name: str) -> tuple[str, str]:
@@ -136,10 +149,11 @@ def _resnet_names(
 
 
 def _vit(settings: Settings) -> Classifier:
+    settings.require("num_channels", 3)
     settings.require("qkv_bias", True)
     size, patch = settings.positive_int("image_size", 224), settings.positive_int("patch_size", 16)
-    pixels = _preprocessing(settings, size, crop=None, resample=2)
-    config = ViTConfig(patch=patch, grid=size // patch, **_encoder(settings, 0.0), **pixels)
+    config = ViTConfig(patch=patch, grid=size // patch, size=size, **_encoder(settings, 0.0))
+    config = replace(config, crop=None, interpolation="bilinear", mean=HALVES, deviation=HALVES)
     names = {
         "patches": "vit.embeddings.patch_embeddings.projection",
         "class_token": "vit.embeddings.cls_token",
@@ -151,44 +165,46 @@ def _vit(settings: Settings) -> Classifier:
     return Classifier(config, names, "ViTForImageClassification")
 
 
-def _preprocessing(
-    settings: Settings, size: int, crop: float | None, resample: int
-) -> dict[str, Any]:
-    """Returns our settings for a `preprocessor_config.json`. The arguments are its defaults."""
-    settings.require("num_channels", 3)
-    path = settings.path.with_name("preprocessor_config.json")
-    pixels = Settings(read_json(path) if exists(path) else {}, path)
-    stated = pixels.get("size", size)
-    if isinstance(stated, dict):
-        stated = stated.get("shortest_edge", stated.get("height"))
-    size = Settings({"size": stated}, path).positive_int("size")
-    normalizes = pixels.get("do_normalize", True)
-    # The processor of ResNets stretches large images, and crops the others.
-    is_cropped = crop is not None and size < 384
-    return {
-        "size": size,
-        "crop": pixels.number("crop_pct", crop or 1) if is_cropped else None,
-        "interpolation": {2: "bilinear", 3: "bicubic"}[pixels.require("resample", resample, 2, 3)],
-        "mean": tuple(pixels.get("image_mean", [0.5] * 3) if normalizes else [0.0] * 3),
-        "deviation": tuple(pixels.get("image_std", [0.5] * 3) if normalizes else [1.0] * 3),
-    }
-
-
 def read_preprocessing(folder: Path) -> dict[str, Any]:
-    """Returns our settings for the `preprocessor_config.json` of any family. Raises UserError if it
-    is missing, or does more than to resize, crop and normalize."""
+    """Returns the settings with which we give an example the pixels of the image processor in
+    `folder`. Raises UserError if there are none, or if `transformers` cannot use the processor."""
     path = folder / "preprocessor_config.json"
-    pixels = Settings(read_json(path), path)
-    for step in ("do_flip_channel_order", "rescale_offset", "include_top", "do_pad"):
-        pixels.require(step, False)
-    pixels.require("do_rescale", True)
-    pixels.require("rescale_factor", 1 / 255)
-    settings = _preprocessing(pixels, 224, crop=pixels.get("crop_pct"), resample=3)
-    if pixels.get("do_center_crop") and (cropped := pixels.get("crop_size")):
-        height = cropped.get("height") if isinstance(cropped, dict) else cropped
-        size = Settings({"crop_size": height}, path).positive_int("crop_size")
-        settings |= {"size": size, "crop": min(size / settings["size"], 1.0)}
-    return settings
+    read_json(path)  # for its errors
+    from transformers import AutoImageProcessor
+
+    example = Image.fromarray(np.random.default_rng(0).integers(256, size=(90, 121, 3), dtype="u1"))
+    try:
+        processor = AutoImageProcessor.from_pretrained(
+            folder, backend="pil", trust_remote_code=False
+        )
+        expected = np.asarray(processor(example)["pixel_values"][0]).transpose(1, 2, 0)
+    except Exception as error:  # each processor fails in its own way
+        problem = f"`transformers` cannot use {path} ({in_one_line(error)})"
+        raise UserError(f"{problem}: {PLAIN_PROCESSOR}") from error
+    size = len(expected)
+    mean = np.broadcast_to(processor.image_mean if processor.do_normalize else 0.0, 3)
+    deviation = np.broadcast_to(processor.image_std if processor.do_normalize else 1.0, 3)
+    interpolation = "bilinear" if processor.resample == Image.Resampling.BILINEAR else "bicubic"
+    # Each family has its own rule for the crop, so we try all. A run rounds `size / crop` down, so
+    # the halves reach the sides that a rounding error skips.
+    crops = [None, getattr(processor, "crop_pct", None)]
+    crops += [size / (halves / 2) for halves in range(2 * size, 3 * size)]
+    for crop in crops:
+        shorter_side = None if crop is None else int(size / crop)
+        framed = resize_and_crop(example, shorter_side, size, interpolation)
+        pixels = (np.asarray(framed) / 255 - mean) / deviation
+        if pixels.shape == expected.shape and np.allclose(pixels, expected, atol=1e-3):
+            return {
+                "size": size,
+                "crop": crop,
+                "interpolation": interpolation,
+                "mean": tuple(mean.tolist()),
+                "deviation": tuple(deviation.tolist()),
+            }
+    raise UserError(
+        f"the processor in {path} does more than to stretch or crop an image, and to normalize it: "
+        f"{PLAIN_PROCESSOR}"
+    )
 
 
 # Texts --------------------------------------------------------------------------------------------

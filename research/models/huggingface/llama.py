@@ -24,6 +24,7 @@ def read(settings: Settings) -> TransformerConfig:
 
 def read_mistral(settings: Settings) -> TransformerConfig:
     """Returns our config of a Mistral."""
+    settings.require("layer_types", None)  # with them, `transformers` reads it as a Ministral
     # Without the entry, `transformers` uses a window of 4096 tokens.
     window = settings.positive_int("sliding_window") if settings.get("sliding_window") else None
     if "sliding_window" not in settings.values:

@@ -161,6 +161,18 @@ def index_in(folder: Path) -> Path | None:
     return next(filter(exists, (folder / INDEX, folder / "weights.safetensors.index.json")), None)
 
 
+def check_folder(folder: Path) -> None:
+    """Raises UserError if `transformers` would read weights that `WeightFiles` omits."""
+    if exists(folder / "adapter_config.json"):
+        raise UserError(
+            f"{folder} has an adapter, which a run does not load: save the model with peft's "
+            "`merge_and_unload`, or use a copy without adapter_config.json for the weights alone"
+        )
+    name = read_json(folder / "config.json").get("transformers_weights") or "model.safetensors"
+    if exists(file := folder / str(name)) and file not in _weight_files(folder):
+        raise UserError(f"{folder} has two sets of weights, one in {name}: use a copy with one set")
+
+
 def read_json(path: Path) -> dict[str, Any]:
     """Returns the object in a JSON file of a model. Raises UserError if there is none."""
     try:
@@ -303,6 +315,12 @@ class Tensor:
         transposed = np.empty(self.shape, np.float32)
         copy_in_tiles(transposed.T, tensor)
         return transposed
+
+
+def with_mean_rows(table: np.ndarray, count: int) -> np.ndarray:
+    """Returns `table` with rows for `count` added tokens. `transformers` draws them at the mean."""
+    mean = table.mean(0, np.float64).astype(table.dtype)
+    return np.concatenate([table, np.tile(mean, (count, 1))])
 
 
 def copy_in_tiles(target: np.ndarray, source: np.ndarray) -> None:

@@ -32,6 +32,7 @@ from research.models.huggingface.tensors import (
     WeightFiles,
     copy_in_tiles,
     read_json,
+    with_mean_rows,
     write_files,
 )
 from research.models.specification import Specification
@@ -53,8 +54,10 @@ Name = tuple[str, ...]
 class TransformerWeights:
     """The weights in the folder of a language model."""
 
-    def __init__(self, folder: Path):
+    def __init__(self, folder: Path, vocabulary_size: int = 0):
         """Checks the folder without reading its matrices.
+
+        For a larger `vocabulary_size`, the embedding and the head grow by their mean row.
 
         Raises UserError for unsupported families or settings, and for tensors that are missing,
         unknown, quantized, or of the wrong shape.
@@ -66,7 +69,11 @@ class TransformerWeights:
         self.specification = Specification((config.max_context,), config.vocabulary_size)
         config.check(self.specification)
         self.files = WeightFiles(folder)
-        tensors = self._named_as_stored([*family.tensors(config, Settings(description, path))])
+        settings = Settings(description, path)
+        stored = self._named_as_stored([*family.tensors(config, settings)])
+        config = replace(config, vocabulary_size=max(config.vocabulary_size, vocabulary_size))
+        pairs = zip(family.tensors(config, settings), stored, strict=True)
+        tensors = [replace(tensor, name=in_file.name) for tensor, in_file in pairs]
         biases = [tensor for tensor in tensors if tensor.paths[0][-1] == "bias"]
         if not config.has_biases and any(self.files.read(each.name).any() for each in biases):
             # Ignore `"bias": false` in config.json: the model may have been trained after the
@@ -85,6 +92,19 @@ class TransformerWeights:
             last = by_index[max(by_index)]
             stacked = tuple(number + 1 for number in last.index)
             self.shapes[name] = stacked + last.shapes[last.paths.index(name)]
+
+    def check_tied_head(self) -> None:
+        """Raises UserError if the files have another head than the embedding that is tied to it."""
+        if "lm_head.weight" not in self.files.tensors or not self.config.tied_head:
+            return
+        embedding = self._tensors["embedding",][()].name
+        rows, width = self.files.tensors[embedding].shape
+        self.files.check("lm_head.weight", (rows, width))
+        for first in range(0, rows, PIECE // width):
+            part = (slice(first, min(first + PIECE // width, rows)),)
+            pieces = [self.files.read(name, part) for name in ("lm_head.weight", embedding)]
+            if not np.array_equal(*pieces):
+                raise untied_head(self.files.folder)
 
     def may_lack(self, name: Name) -> bool:
         """Returns whether a parameter that the files do not have is zero. A Llama can have biases
@@ -132,6 +152,8 @@ class TransformerWeights:
 
     def _read_matrix(self, name: str, rows: np.ndarray, columns: np.ndarray) -> np.ndarray:
         """Returns these increasing `rows` and `columns` of a tensor."""
+        if (added := rows[-1] + 1 - self.files.tensors[name].shape[0]) > 0:
+            return with_mean_rows(self.files.read(name), added)[np.ix_(rows, columns)]
         part = tuple(slice(int(each[0]), int(each[-1]) + 1) for each in (rows, columns))
         piece = self.files.read(name, part)
         if piece.shape == (len(rows), len(columns)):
@@ -156,6 +178,14 @@ class TransformerWeights:
         for tensor in tensors:
             self.files.check(tensor.name, tensor.shape)
         return tensors
+
+
+def untied_head(place: Path | str) -> UserError:
+    """Returns the error for files whose head contradicts their config."""
+    return UserError(
+        f"{place} has a head of its own, but its config.json ties the head to the embedding: use a "
+        'copy of the folder with "tie_word_embeddings": false'
+    )
 
 
 def _flat(shape: tuple[int, ...], ranges: tuple[range, ...]) -> np.ndarray:

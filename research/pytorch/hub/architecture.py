@@ -4,6 +4,7 @@ import json
 from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ from transformers.models.auto import modeling_auto as auto
 from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.models.huggingface.tensors import WeightFiles
+from research.models.huggingface.transformer_weights import untied_head
 from research.pytorch.capture import quiet
 from research.pytorch.check import BYTES_PER_WEIGHT, MAX_BYTES
 from research.pytorch.convert import NotCompared
@@ -58,6 +60,7 @@ class Architecture(NamedTuple):
     padding: int | None = None
     size: int = 224
     """Height and width of the images in an example."""
+    vocabulary_size: int | None = None
 
     def config(self) -> transformers.PreTrainedConfig:
         """Returns the config of `transformers`. Raises UserError if the family lacks this task."""
@@ -73,8 +76,9 @@ class Architecture(NamedTuple):
         if self.padding is not None:  # a decoder finds the last token of a text by it
             settings["pad_token_id"] = self.padding
         try:
-            with quiet():
-                return transformers.AutoConfig.for_model(**settings | {"use_cache": False})
+            with quiet(), TemporaryDirectory() as folder:
+                Path(folder, "config.json").write_text(json.dumps(settings | {"use_cache": False}))
+                return transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
         except Exception as error:  # each family validates its settings in its own way
             raise _invalid(error) from error
 
@@ -93,7 +97,10 @@ class Architecture(NamedTuple):
         try:
             with quiet(), torch.device("meta"):
                 auto_class = TASKS[self.task].auto_class
-                return _for_training(auto_class.from_config(config, dtype=torch.float32))
+                module = auto_class.from_config(config, dtype=torch.float32)
+                if self.vocabulary_size:
+                    module.resize_token_embeddings(self.vocabulary_size, mean_resizing=False)
+                return _for_training(module)
         except Exception as error:
             raise _invalid(error) from error
 
@@ -104,6 +111,12 @@ class Architecture(NamedTuple):
         module = self.on_meta()
         layers = {name.split(".")[0] for name, _ in module.named_parameters()}
         return sorted(layers - {module.base_model_prefix})
+
+    def output_layer(self) -> str:
+        """Returns the name of the last layer with parameters, which gives a classifier's logits."""
+        head = self.head()
+        names = [name for name, _ in self.on_meta().named_parameters() if is_in(head, name)]
+        return names[-1].rpartition(".")[0]
 
     def example(self) -> dict[str, Tree]:
         """Returns the arguments of a small call."""
@@ -130,6 +143,20 @@ class Architecture(NamedTuple):
         }
         return arrays, sorted(report["unexpected_keys"])
 
+    def check_unused(self, names: list[str], place: str) -> None:
+        """Raises UserError if one of these tensors of the files belongs to a layer of the model.
+        The others, such as the head of another task, are harmless."""
+        module = self.on_meta()
+        layers = {name.removesuffix("weight") for name in module.state_dict()}
+        for name in names:
+            if name in module.all_tied_weights_keys:
+                raise untied_head(place)
+            if name.rpartition(".")[0] + "." in layers:
+                raise UserError(
+                    f"{place} contains a tensor {name}, which the model of its config.json does "
+                    "not have: use the config.json of these weights"
+                )
+
     def compare(self, folder: Path) -> None:
         """Raises UserError if the conversion differs from PyTorch with the weights in `folder`.
         A model is not compared if that needs too much memory."""
@@ -146,7 +173,8 @@ class Architecture(NamedTuple):
         WeightFiles(folder)  # refuses a pickle, and explains a damaged file
         transformers.logging.disable_progress_bar()
         with quiet(), torch.random.fork_rng(devices=[]):
-            return TASKS[self.task].auto_class.from_pretrained(
+            torch.default_generator.manual_seed(0)  # each resume must draw the same added rows
+            module, report = TASKS[self.task].auto_class.from_pretrained(
                 folder,
                 config=self.config(),
                 dtype=torch.float32,
@@ -155,6 +183,33 @@ class Architecture(NamedTuple):
                 ignore_mismatched_sizes=True,
                 output_loading_info=True,
             )
+            if self.vocabulary_size:
+                module.resize_token_embeddings(self.vocabulary_size)
+        return module, report
+
+
+def predictions_of(
+    folder: Path, task: str, example: Tree, are_logits: bool, options: dict[str, object]
+) -> np.ndarray:
+    """Returns the scores that the pipeline of an export gives to an `example`, in the order of its
+    labels. For a language model, it returns the logits."""
+    transformers.logging.disable_progress_bar()
+    with quiet(), torch.no_grad():
+        if task == "text-generation":
+            module = auto.AutoModelForCausalLM.from_pretrained(folder, trust_remote_code=False)
+            return np.asarray(module(torch.tensor(example).long(), use_cache=False).logits)
+        pipeline = transformers.pipeline(task, str(folder), device="cpu", trust_remote_code=False)
+        labels = pipeline.model.config.label2id
+        options = options | {"top_k": len(labels)}
+        if are_logits:
+            options["function_to_apply"] = "none"
+        if task == "text-classification":
+            [results] = pipeline([example], **options)
+        else:
+            pixels = {"pixel_values": torch.tensor(np.asarray(example))}
+            results = pipeline.postprocess(pipeline.forward(pixels), **options)
+    scores = {labels[result["label"]]: result["score"] for result in results}
+    return np.array([scores[number] for number in sorted(scores)])
 
 
 def is_in(layers: Container[str], name: str) -> bool:
@@ -164,6 +219,8 @@ def is_in(layers: Container[str], name: str) -> bool:
 
 def _without_code(settings: dict[str, Tree]) -> dict[str, Tree]:
     """Leaves out the entries of config.json that can name code or kernels on the Hub."""
+    if settings.keys() == {"__float__"}:  # the spelling of infinity
+        return settings
     return {
         name: value
         for name, value in settings.items()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from flax import nnx
 
-from research.base.configuration import NonNegativeInt, adapter
+from research.base.configuration import NonNegativeInt, PositiveInt, adapter
 from research.base.meanings import SHAPES, declare
 from research.errors import UserError
 from research.models.classifiers import ImageClassifierConfig
@@ -41,9 +41,12 @@ class ConvertedConfig:
 
         if isinstance(self, ImageClassifierConfig):
             return Architecture(self.settings, "images", specification.outputs, size=self.size)
+        assert isinstance(self, ConvertedTextConfig)
+        language_model = Architecture(self.settings, "tokens", vocabulary_size=self.vocabulary_size)
         if specification.example_of("tokens")["targets"].shape == specification.shape:
-            return Architecture(self.settings, "tokens")
-        return Architecture(self.settings, "texts", specification.outputs, vars(self)["padding"])
+            return language_model
+        classes = specification.outputs
+        return language_model._replace(task="texts", classes=classes, padding=self.padding)
 
 
 @adapter
@@ -55,6 +58,10 @@ class ConvertedTextConfig(ConvertedConfig):
     """Token that fills a classifier's sequence. A run takes it from the tokenizer."""
     separator: NonNegativeInt | None = None
     """Token after which the second text of a pair begins (None: there is one text)."""
+    vocabulary_size: PositiveInt | None = field(default=None, metadata=declare(SHAPES))
+    """Number of token embeddings, with those of added tokens (None: as in `settings`)."""
+    pads_left: bool = False
+    """Whether a classifier gets its padding before the text, because it reads the last position."""
 
     def build(self, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
         """Returns the model with random parameters. Raises UserError for other data than tokens."""
@@ -67,7 +74,7 @@ class ConvertedTextConfig(ConvertedConfig):
 
         if architecture.task == "tokens":
             return LanguageModel(architecture, rngs)
-        return TextClassifier(architecture, self.separator, rngs)
+        return TextClassifier(architecture, self.separator, self.pads_left, rngs)
 
 
 @adapter
@@ -98,7 +105,8 @@ def converted_config(folder: Path) -> ConvertedTextConfig | ConvertedImageConfig
     if family in TASKS["images"].families:
         return ConvertedImageConfig(settings=json.dumps(kept), **read_preprocessing(folder))
     if family in TASKS["tokens"].families or family in TASKS["texts"].families:
-        return ConvertedTextConfig(settings=json.dumps(kept))
+        pads_left = kept.get("summary_type") == "last"
+        return ConvertedTextConfig(settings=json.dumps(kept), pads_left=pads_left)
     raise UserError(
         f"{path} has model_type {family}, for which `transformers` has no causal language model "
         "and no classifier, and a model's own code is never run: load it in a config of your own, "

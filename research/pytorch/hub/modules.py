@@ -1,17 +1,18 @@
 """The modules that call a converted model of `transformers`, as a user's own module would."""
 
-from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import torch
 import transformers
 from flax import nnx
 
 from research.hosts.group.processes import on_process_0
 from research.models.classifiers import ImageClassifierConfig
+from research.models.huggingface.classifier_weights import Outputs
 from research.models.huggingface.transformer_weights import write_adapter
 from research.models.model import positions_in
 from research.models.wrapping.lora import LoRA
@@ -50,25 +51,28 @@ class HubModel(nnx.Module):
                 variable.set_value(jnp.full(like.shape, not name.endswith("bias"), like.dtype))
         self.new_layers = tuple(f"network.{layer}" for layer in architecture.head())
 
-    def save(self, folder: Path, labels: Sequence[str] = ()) -> None:
+    def save(self, folder: Path, outputs: Outputs | None = None) -> None:
         """Writes a folder for `transformers`, with merged adapters. All processes must call."""
         module = self.architecture.on_meta()
         self.network.to_torch(module)
         module.config.use_cache = True
         if getattr(module, "generation_config", None):
             module.generation_config.use_cache = True
-        if labels:
-            module.config.id2label = dict(enumerate(labels))
-            module.config.label2id = {label: number for number, label in enumerate(labels)}
+        if outputs is not None:
+            module.config.update(outputs.settings())
+            head = outputs.in_units(module.state_dict(), self.architecture.output_layer())
+            module.load_state_dict(jax.tree.map(torch.tensor, head), strict=False)
         transformers.logging.disable_progress_bar()
         with quiet():
             on_process_0(lambda: module.save_pretrained(folder))
 
-    def save_adapter(self, folder: Path, lora: LoRA, base: str) -> None:
+    def save_adapter(self, folder: Path, lora: LoRA, base: str, outputs: Outputs) -> None:
         """Writes the adapters and a classifier's head for peft. They must be on the host."""
         head = self.architecture.head()
         variables = variables_of(self.network)
         tensors = {name: x.get_value() for name, x in variables.items() if is_in(head, name)}
+        if head:
+            tensors |= outputs.in_units(tensors, self.architecture.output_layer())
         targets = []
         for weight, layer in adapted_layers(self.network).items():
             targets.append(weight.removesuffix(".weight"))
@@ -99,10 +103,13 @@ class LanguageModel(HubModel):
 class TextClassifier(HubModel):
     """Maps tokens [batch, context], with padding at their end, to logits [batch, classes]."""
 
-    def __init__(self, architecture: Architecture, separator: int | None, rngs: nnx.Rngs):
+    def __init__(
+        self, architecture: Architecture, separator: int | None, pads_left: bool, rngs: nnx.Rngs
+    ):
         super().__init__(architecture, rngs)
         config = architecture.config()
         self.padding = config.pad_token_id
+        self.pads_left = pads_left
         self.separator = separator if getattr(config, "type_vocab_size", 0) > 1 else None
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
@@ -112,6 +119,8 @@ class TextClassifier(HubModel):
         if self.separator is not None:
             is_end = tokens == self.separator
             inputs["token_type_ids"] = visible * (jnp.cumsum(is_end, axis=1) > is_end)
+        if self.pads_left:
+            inputs = {name: jax.vmap(jnp.roll)(x, -visible.sum(1)) for name, x in inputs.items()}
         return self.network(**inputs).logits
 
 

@@ -33,12 +33,15 @@ from research.learner import Learner
 from research.learner.state import as_weights
 from research.models import huggingface
 from research.models.classifiers import ClassifierConfig
+from research.models.decoder.transformer import Transformer
 from research.models.further_layers import further_layers
 from research.models.huggingface.classifier_weights import ClassifierWeights, path_of
+from research.models.huggingface.tensors import check_folder
 from research.models.huggingface.transformer_weights import TransformerWeights
 from research.models.wrapping.lora import ADAPTER_MATRICES
 from research.parallel.layer_stacks.rows import PADDING, LayerOrder
 from research.parallel.layer_stacks.stored_parameters import possible_stacks
+from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.arrays.translation import (
     Shape,
     Translation,
@@ -283,14 +286,23 @@ class Fit:
 def check_initial_layers(experiment: Experiment, learner: Learner, weights: Weights | None) -> None:
     """Raises UserError if the model of a new run has other layers than its initial `weights`
     (None: those of a ported family)."""
+    model = experiment.model
+    place = experiment.run.initialize_from or ""
+    if is_hugging_face(place):
+        check_folder(huggingface.find_model(place))
     further: list[str] = []
     if weights is not None:
         fit = Fit(experiment, learner, weights)
         fit.check_new_layers()
         further = fit.further
-    elif isinstance(experiment.model, ClassifierConfig):  # `check_form` checks a transformer
-        files = ClassifierWeights(huggingface.find_model(experiment.run.initialize_from or ""))
+        if isinstance(model, ConvertedConfig) and is_hugging_face(place):
+            unused = [name.removeprefix("network.") for name in fit.left_out]
+            model.architecture(learner.specification).check_unused(unused, place)
+    elif isinstance(model, ClassifierConfig):
+        files = ClassifierWeights(huggingface.find_model(place))
         further = files.further_layers(_report_of_hugging_face(experiment, learner).loaded)
+    else:  # `check_form` checks a transformer's layers
+        TransformerWeights(huggingface.find_model(place)).check_tied_head()
     if further:
         cause = f"the initial weights have more layers than the model, such as {further[0]}"
         refuse_unless_accepted("fewer-layers", cause, "use the --model of these weights")
@@ -423,8 +435,10 @@ def pretrained_weights(
     They have the shapes, types and shardings of `abstract`, which has all parameters of the model
     unless it `is_part`. Raises UserError if they have another form.
     """
-    weights = TransformerWeights(huggingface.find_model(place))
     learner: Any = getattr(functions, "single", functions)
+    is_transformer = isinstance(learner.shapes, Transformer)  # `check_form` refuses other models
+    rows = learner.shapes.embedding.shape[0] if is_transformer else 0
+    weights = TransformerWeights(huggingface.find_model(place), rows)
     check_form(place, weights, learner, abstract, is_part)
     orders = getattr(learner, "orders", {})
 

@@ -64,7 +64,7 @@ def with_fixed_start(experiment: Experiment) -> Experiment:
             "Orbax tree, safetensors, or a name on the Hub such as openai-community/gpt2"
         )
     if kind == "huggingface":
-        return experiment
+        return _with_added_tokens(experiment, huggingface.find_model(place, weights=False))
     folder = path.parent if is_file(path) else path
     if kind == "run":
         run = RunFolder.existing(path)
@@ -77,6 +77,21 @@ def with_fixed_start(experiment: Experiment) -> Experiment:
         place = place.rpartition("@")[0]
     experiment = experiment.replace(initialize_from=place if step is None else f"{place}@{step}")
     return with_encoding_of(folder, experiment)
+
+
+def _with_added_tokens(experiment: Experiment, folder: Path) -> Experiment:
+    """Returns `experiment`, whose model has a row for each token of the tokenizer in `folder`."""
+    description = read_json(folder / "config.json")
+    rows = (description.get("text_config") or description).get("vocab_size")
+    if not rows or getattr(experiment.model, "vocabulary_size", 0) not in (rows, None):
+        return experiment
+    size = 0
+    with suppress(UserError):  # arrays of tokens need no tokenizer, and other data report the error
+        size = SubwordTokenizer.of_folder(folder).size
+    if size <= rows:
+        return experiment
+    log(f"the tokenizer has {size:,} tokens, so the model's {rows:,} embeddings grow by their mean")
+    return experiment.replace({"model.vocabulary_size": size})
 
 
 def with_encoding_of(folder: Path, experiment: Experiment) -> Experiment:

@@ -18,7 +18,7 @@ from research.base.file_status import exists
 from research.base.risks import accepting
 from research.base.run_config import RunConfig
 from research.data.federated.one_site import Texts, site_schema, site_tokenizer
-from research.data.schema import TableInputs, TokenInputs
+from research.data.schema import TableInputs, TokenInputs, Values
 from research.data.tokenizers.tokenizer import write_tokenizer
 from research.errors import UserError
 from research.experiment import Experiment
@@ -94,7 +94,7 @@ def export(
 
     Args:
         path: a `Run`, or its folder.
-        destination: a folder without another model. Only an export of the same step is replaced.
+        destination: a folder without another model. Only the same export is replaced.
         only_adapter: whether to leave out the pretrained weights. `peft` reads the LoRA adapter
             of a language model, and any other adapter becomes `adapter.safetensors`.
         format: huggingface is a folder for `transformers`, and jax has safetensors and a serialized
@@ -138,26 +138,22 @@ def export(
     origins = examined_if_private(folder)
     guarantee = guarantee_of(folder, loaded, step, origins)
     earlier_files = _files_in(destination)
-    is_free = format == "auto" and not is_named
     experiment = loaded.experiment
     model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
     model.check_predicts()
+    kind = _kind_of(model, experiment, is_named, only_adapter, format)
     with (
         accepting_in(folder.path, [*experiment.run.accept, *accept]) as met,
-        _exporting(destination, folder, f"step {loaded.step}", guarantee, experiment),
+        _exporting(destination, folder, f"step {loaded.step} {kind}", guarantee, experiment),
     ):
-        if (
-            only_adapter
-            or format == "huggingface"
-            or (is_free and fits_hugging_face(model, experiment))
-        ):
+        if kind != "for JAX":
             tokenizer = read_tokenizer(folder) if has_tokenizer(folder) else None
             if only_adapter:
                 export_adapter(model, experiment, tokenizer, destination, format == "huggingface")
             else:
                 export_for_hugging_face(model, experiment, tokenizer, destination)
             if exists(folder.path / SCHEMA):
-                on_process_0(lambda: stored_schema(folder, loaded.step).write(destination / SCHEMA))
+                on_process_0(lambda: _write_schema(model, destination))
         else:
             hides_scales = guarantee is not None and bool(model.schema.by_client)
             problem = export_function(model, destination, function, inputs, hides_scales)
@@ -203,6 +199,29 @@ def _check_options(is_named: bool, only_adapter: bool, format: Format) -> None:
     if is_named and (only_adapter or format == "huggingface"):
         other = "--only-adapter" if only_adapter else "--format huggingface"
         raise UserError(f"--function and --inputs are for --format jax: leave {other} out")
+
+
+def _kind_of(
+    model: TrainedModel, experiment: Experiment, is_named: bool, only_adapter: bool, format: Format
+) -> Literal["as an adapter", "for transformers", "for JAX"]:
+    """Returns the kind of an export. A folder takes only one, since `transformers` would add an
+    adapter to the weights beside it, which already contain it."""
+    if only_adapter:
+        return "as an adapter"
+    is_free = format == "auto" and not is_named
+    if format == "huggingface" or (is_free and fits_hugging_face(model, experiment)):
+        return "for transformers"
+    return "for JAX"
+
+
+def _write_schema(model: TrainedModel, destination: Path) -> None:
+    """Writes the schema. For `transformers` and `peft`, the head contains the targets' scale."""
+    schema, targets = model.schema, model.schema.targets
+    has_plain_head = model.has_logits or exists(destination / "adapter.json")
+    if isinstance(targets, Values) and not has_plain_head:
+        columns = tuple(replace(column, mean=0.0, deviation=1.0) for column in targets.columns)
+        schema = replace(schema, targets=Values(columns))
+    schema.write(destination / SCHEMA)
 
 
 def _report(problem: str | None, is_named: bool) -> None:
@@ -275,17 +294,16 @@ def export_site_model(
     _check_options(is_named, only_adapter, format)
     model.check_predicts()
     earlier_files = _files_in(destination)
-    is_free = format == "auto" and not is_named
     tokenizer = site_tokenizer(experiment.data) if isinstance(experiment.data, Texts) else None
-    kind = "personal" if is_personal else "shared"
-    name = f"the {kind} model of step {model.step}"
+    kind = _kind_of(model, experiment, is_named, only_adapter, format)
+    name = f"the {'personal' if is_personal else 'shared'} model of step {model.step} {kind}"
     with (
         accepting([*experiment.run.accept, *accept]) as met,
         _exporting(destination, site, name, guarantee, experiment),
     ):
         if only_adapter:
             export_adapter(model, experiment, tokenizer, destination, format == "huggingface")
-        elif format == "huggingface" or (is_free and fits_hugging_face(model, experiment)):
+        elif kind == "for transformers":
             export_for_hugging_face(model, experiment, tokenizer, destination)
         else:
             is_table = isinstance(model.schema.inputs, TableInputs)
@@ -320,7 +338,7 @@ def _exporting(
     """Raises UserError if the ε of a private model does not hold, or if `destination` has files of
     any model but this `model` of the `run`."""
     _check_guarantee(guarantee, experiment)
-    writer = f"an export of {model} of the run {run.known_identity() or run.path.resolve()}"
+    writer = f"an export of {model}, from the run {run.known_identity() or run.path.resolve()}"
     patterns = [*EXPORTED_FILES, f"{GUARANTEE}.json", f"{ORIGINS}.json", "parent.json", RISKS]
     with contextlib.ExitStack() as stack:
         on_process_0(lambda: stack.enter_context(writing(destination, writer, patterns)))

@@ -23,7 +23,7 @@ from research.parallel.layer_stacks.rows import Layers
 from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.folder import write_atomically
 from research.runs.preparation.restore import stored_modules
-from research.runs.results.export_hugging_face import add_tokenizer, fits_hugging_face
+from research.runs.results.export_hugging_face import add_tokenizer, fits_hugging_face, outputs_of
 from research.runs.results.export_jax import Weights, arrays_by_name, as_layers, write_weights
 from research.runs.results.trained_model import TrainedModel
 
@@ -52,7 +52,9 @@ def export_adapter(
             arguments = model, trained._functions.specification, module, adapter, base, destination
             on_process_0(lambda: huggingface.export_adapter(*arguments))
         else:
-            on_process_0(lambda: module.save_adapter(destination, adapter, base))
+            on_process_0(
+                lambda: module.save_adapter(destination, adapter, base, outputs_of(trained))
+            )
         if tokenizer is not None:
             on_process_0(lambda: add_tokenizer(tokenizer, destination))
         return

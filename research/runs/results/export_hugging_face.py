@@ -1,12 +1,16 @@
 """Exports a model as a folder for `transformers`, with its tokenizer or its image processor."""
 
+import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+import numpy as np
 from flax import nnx
 
-from research.data.schema import ImageInputs, Schema
+from research.data.schema import ImageInputs, Labels, Schema, TextInputs, Values
+from research.data.schema.encoding import tokenizer_of
 from research.data.tokenizers.tokenizer import Tokenizer, special_tokens, write_tokenizer
 from research.errors import UserError
 from research.experiment import Experiment
@@ -15,13 +19,19 @@ from research.hosts.group.processes import is_first, on_process_0, to_host
 from research.models import TransformerConfig, huggingface
 from research.models.classifiers import ClassifierConfig, ImageClassifierConfig
 from research.models.huggingface import find_model
-from research.models.huggingface.classifier_weights import export_classifier, export_preprocessing
+from research.models.huggingface.classifier_weights import (
+    Outputs,
+    export_classifier,
+    export_processor,
+)
 from research.models.huggingface.families import write_config
 from research.models.wrapping.lora import unmerged
 from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.json_files import read_json
 from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.restore import stored_modules
+from research.runs.results.export_check import check_export
 from research.runs.results.trained_model import TrainedModel
 
 if TYPE_CHECKING:
@@ -62,10 +72,10 @@ def export_for_hugging_face(
     tokenizer: Tokenizer | None,
     destination: Path,
 ) -> None:
-    """Writes a Hugging Face folder.
+    """Writes a Hugging Face folder, and checks it if the model came from one.
 
     All processes must call this. No host holds more than one tensor of a transformer beside its
-    shards.
+    shards, except for that check.
     """
     model, place = experiment.model, experiment.run.initialize_from
     functions, state = trained._functions, trained._state
@@ -85,28 +95,67 @@ def export_for_hugging_face(
         tokens = special_tokens(tokenizer)
         huggingface.export(model, functions.specification, parameters, destination, tokens)
         on_process_0(lambda: add_tokenizer(tokenizer, destination))
-        return
-    if _is_converted_language_model(trained, model):
+    elif _is_converted_language_model(trained, model):
         cast("HubModel", trained.module).save(destination)
         if tokenizer is not None:
             on_process_0(lambda: add_tokenizer(tokenizer, destination))
-        return
-    if place is None or not _is_pretrained_classifier(experiment):
+    elif place is not None and _is_pretrained_classifier(experiment):
+        _export_classifier(trained, model, find_model(place, weights=False), destination)
+    else:
         raise UserError(
             f"this run trained a {type(model).__name__}, but only transformers and pretrained "
             "models have a Hugging Face folder: use --format jax"
         )
-    numbers = range(functions.specification.outputs)
-    labels = getattr(trained.schema.targets, "names", None) or [*map(str, numbers)]
-    source = find_model(place, weights=False)
+    if is_hugging_face(place):
+        check_export(trained, experiment, destination)
+
+
+def _export_classifier(trained: TrainedModel, model: object, source: Path, folder: Path) -> None:
     if isinstance(model, ImageClassifierConfig):
         model = replace(model, crop=_crop_in_training(model, trained.schema))
+    outputs = outputs_of(trained)
     if isinstance(model, ConvertedConfig):
-        cast("HubModel", trained.module).save(destination, labels)
-        on_process_0(lambda: export_preprocessing(model, source, destination))
+        cast("HubModel", trained.module).save(folder, outputs)
+        if isinstance(model, ImageClassifierConfig):
+            on_process_0(lambda: export_processor(model, source, folder))
+    else:
+        parameters = to_host(trained._functions.parameters(trained._state), keep=is_first())
+        on_process_0(lambda: export_classifier(model, parameters, outputs, source, folder))
+    if not isinstance(model, ImageClassifierConfig):
+        on_process_0(lambda: _copy_tokenizer(source, trained.schema, folder))
+
+
+def outputs_of(trained: TrainedModel) -> Outputs:
+    """Returns the meaning of a classifier's outputs."""
+    targets = trained.schema.targets
+    if isinstance(targets, Values):
+        names = [column.name for column in targets.columns]
+        if trained.has_logits:
+            return Outputs(names, "multi_label_classification")
+        means = np.array([column.mean for column in targets.columns], np.float32)
+        deviations = np.array([column.deviation for column in targets.columns], np.float32)
+        return Outputs(names, "regression", (means, deviations))
+    if isinstance(targets, Labels):
+        return Outputs(targets.names, "multi_label_classification")
+    numbers = [*map(str, range(trained._functions.specification.outputs))]
+    return Outputs(getattr(targets, "names", None) or numbers)
+
+
+def _copy_tokenizer(source: Path, schema: Schema, folder: Path) -> None:
+    """Copies a classifier's tokenizer, whose class decides which inputs `transformers` makes."""
+    for pattern in ("token*.json", "special_tokens_map.json", "vocab.*", "merges.txt"):
+        for file in source.glob(pattern):
+            shutil.copyfile(file, folder / file.name)
+    if not isinstance(schema.any_inputs, TextInputs):
         return
-    parameters = to_host(functions.parameters(state), keep=is_first())
-    on_process_0(lambda: export_classifier(model, parameters, labels, source, destination))
+    # The tokenizer must make the run's inputs. GPT-2 would add the embeddings of any token types.
+    names = ["input_ids", "attention_mask"]
+    if read_json(folder / "config.json").get("type_vocab_size", 0) > 1:
+        names.insert(1, "token_type_ids")
+    padding = tokenizer_of(schema.any_inputs).special_text("pad_token")
+    path = folder / "tokenizer_config.json"
+    settings = read_json(path) | {"pad_token": padding, "model_input_names": names}
+    path.write_text(json.dumps(settings, indent=2) + "\n")
 
 
 def _crop_in_training(model: ImageClassifierConfig, schema: Schema) -> float | None:

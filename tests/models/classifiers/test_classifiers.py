@@ -121,7 +121,7 @@ def test_an_exported_processor_resizes_arrays_as_the_model_has(family, shape, tm
     data = research.ArraysConfig((images[:16], labels[:16]), (images[16:], labels[16:]), batch=8)
     run = trained(tmp_path / "base", data, tmp_path)
 
-    processor = getattr(transformers, name).from_pretrained(export(run, tmp_path / "export"))
+    processor = transformers.AutoImageProcessor.from_pretrained(export(run, tmp_path / "export"))
     expected = processor([*map(Image.fromarray, images)], return_tensors="np").pixel_values
     model = research.load(run).experiment.model
     scaled = (images / 255 - model.data_mean) / model.data_deviation

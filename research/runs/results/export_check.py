@@ -1,0 +1,87 @@
+"""Compares a Hugging Face export with its run on one example, as `transformers` computes it."""
+
+from importlib.util import find_spec
+from pathlib import Path
+
+import jax
+import numpy as np
+
+from research.data.schema import TextInputs
+from research.data.schema.encoding import decoded, tokenizer_of
+from research.errors import UserError, in_one_line
+from research.experiment import Experiment
+from research.hosts.group.log import inform, log
+from research.hosts.group.processes import on_process_0
+from research.models.classifiers import ImageClassifierConfig
+from research.models.huggingface.tensors import read_json
+from research.runs.origins.settings import content_of_file
+from research.runs.results.trained_model import TrainedModel
+
+MAX_BYTES = 2 * 2**30
+"""Size of the largest weights that are compared. One host has to load them whole."""
+
+
+def check_export(trained: TrainedModel, experiment: Experiment, folder: Path) -> None:
+    """Raises UserError, and removes the export in `folder`, if it predicts something else than the
+    run. All processes must call this."""
+    size = on_process_0(lambda: sum(file.stat().st_size for file in folder.glob("*.safetensors")))
+    if size > MAX_BYTES or find_spec("torch") is None:
+        log("the export is not compared with the run, which needs PyTorch and at most 2 GiB")
+        return
+    is_timm = on_process_0(lambda: "pretrained_cfg" in read_json(folder / "config.json"))
+    if is_timm or (example := _example(trained, experiment.model)) is None:
+        return
+    from research.pytorch.hub.architecture import predictions_of
+
+    inputs, task, given = example
+    results = decoded(trained(inputs), trained.schema.targets, trained.has_logits)
+    [(kind, expected)] = results.items()
+    dtypes = {getattr(experiment.model, name, None) for name in ("dtype", "products")}
+    is_float32 = dtypes | {experiment.compute.dtype} <= {None, "float32"}
+    # float8 keeps three bits of a factor, and accelerators round the factors of float32 too.
+    share = 1e-3 if is_float32 and jax.default_backend() == "cpu" else 0.2
+    tolerance = share * max(np.abs(expected).max(), 1.0)
+
+    def difference(**options: object) -> float:
+        exported = predictions_of(folder, task, given, kind == "outputs", options)
+        # The mean over positions forgives a token for which rounding has chosen another expert.
+        return float(np.abs(exported - expected).max(-1).mean())
+
+    def check() -> None:
+        padded = {"padding": "max_length", "max_length": inputs.shape[1]}
+        try:
+            found = difference()
+            if not found > tolerance:  # the NaN of a diverged run passes
+                return
+            if task == "text-classification" and difference(**padded) <= tolerance:
+                inform(f"this family also reads its padding, so call its pipeline with {padded}")
+                return
+            problem = f"its {kind} differ by {found:.2g} from the run's"
+        except Exception as error:  # each family fails in its own way
+            problem = in_one_line(error)
+        for file in folder.iterdir():
+            if content_of_file(file.name):
+                file.unlink()
+        raise UserError(f"this export fails in `transformers` ({problem}): use --format jax")
+
+    on_process_0(check)
+
+
+def _example(trained: TrainedModel, model: object) -> tuple[np.ndarray, str, object] | None:
+    """Returns an example for the run, the task in `transformers`, and the same example for that.
+    There is none for a classifier of tokens without a tokenizer."""
+    specification, inputs = trained._functions.specification, trained.schema.any_inputs
+    if isinstance(model, ImageClassifierConfig):
+        images = np.random.default_rng(0).standard_normal((1, *specification.shape), np.float32)
+        return images, "image-classification", model.pixels(images).transpose(0, 3, 1, 2)
+    if isinstance(inputs, TextInputs):
+        texts = ("a", "b") if len(inputs.columns) == 2 else "a"
+        tokens, _ = tokenizer_of(inputs).encode_padded([texts], inputs.context)
+        given = "a" if texts == "a" else {"text": "a", "text_pair": "b"}
+        return tokens, "text-classification", given
+    if specification.example_of("tokens")["targets"].shape != specification.shape:
+        return None
+    # `transformers` knows no separator of documents. Every mesh can divide 128 positions.
+    usable = [n for n in range(specification.outputs) if n != getattr(model, "separator", None)]
+    tokens = np.resize(np.array(usable, np.int32), (1, min(specification.shape[0], 128)))
+    return tokens, "text-generation", tokens
