@@ -189,8 +189,8 @@ def test_a_classifier_of_images_keeps_its_preprocessing_and_its_statistics(tmp_p
     command("export", run, "--to", tmp_path / "tuned")
 
     written = json.loads((tmp_path / "tuned/preprocessor_config.json").read_text())
-    # The run has seen the whole of each digit.
-    assert (written["size"], written["crop_size"]) == ({"height": 8, "width": 8},) * 2
+    square = {"height": 8, "width": 8}  # the run has seen the whole of each digit
+    assert (written["size"], written["crop_size"]) == ({"shortest_edge": 8}, square)
     tuned, model = auto_class.from_pretrained(tmp_path / "tuned"), research.load(run).model
     assert not tuned.regnet.embedder.embedder.normalization.running_mean.any()
     images = np.random.default_rng(0).standard_normal((2, 8, 8, 1), np.float32)

@@ -274,7 +274,7 @@ def small_config(task, family):
 @pytest.mark.parametrize("task", ["tokens", "texts"])
 def test_a_drawn_family_is_exported_or_refused_at_the_start(task, tmp_path):
     families = sorted(TASKS[task].families)
-    random.Random(transformers.__version__).shuffle(families)  # each release gives another one
+    random.Random(1).shuffle(families)  # the draw changes when `transformers` adds a family
     config = next(filter(None, (small_config(task, family) for family in families)))
     publish(tmp_path / "base", config, TASKS[task].auto_class)
     data = conversations(tmp_path / "chat.jsonl") if task == "tokens" else table(tmp_path)

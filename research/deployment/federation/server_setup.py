@@ -24,11 +24,9 @@ from research.deployment.federation.first_round import with_any_schema
 from research.errors import UserError
 from research.experiment import Experiment
 from research.learner import Learner
-from research.models.huggingface import find_model
-from research.models.huggingface.transformer_weights import TransformerWeights
 from research.privacy.keys import KEY_BYTES
 from research.run_folder.storage.logs.kept_steps import AUTO, PREFIX, Criterion
-from research.runs.preparation.initial_weights import check_form, without_adapters
+from research.runs.preparation.initial_weights import fitting_weights, without_adapters
 from research.runs.preparation.pretrained_inputs import check_tokenizer
 from research.runs.preparation.setup import (
     RunSetup,
@@ -102,10 +100,9 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
 
 def _check_base(place: str, learner: Learner) -> None:
     """Raises UserError if the weights at `place` are of another model."""
-    weights = TransformerWeights(find_model(place))
-    weights.check_tied_head()
     for part in (learner.frozen.abstract, without_adapters(learner.shards)):
-        check_form(place, weights, learner, part, is_part=True)
+        weights = fitting_weights(place, learner, part, is_part=True)
+    weights.check_tied_head()
 
 
 def _check_criterion(training: FederatedTraining, setting: str) -> None:

@@ -167,9 +167,9 @@ def export_classifier(
             description.pop(stale, None)
         description |= {"architectures": [classifier.architecture], "dtype": "float32"}
         description |= outputs.settings()
-        if isinstance(config, ImageClassifierConfig):
-            export_processor(config, source, folder)
     write_files(folder / "model.safetensors", tensors, iter(tensors.values()), SHARD_BYTES, False)
+    if isinstance(config, ImageClassifierConfig) and classifier.architecture:
+        export_processor(config, source, folder)
     (folder / "config.json").write_text(json.dumps(description, indent=2) + "\n")
 
 

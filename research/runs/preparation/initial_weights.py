@@ -33,7 +33,6 @@ from research.learner import Learner
 from research.learner.state import as_weights
 from research.models import huggingface
 from research.models.classifiers import ClassifierConfig
-from research.models.decoder.transformer import Transformer
 from research.models.further_layers import further_layers
 from research.models.huggingface.classifier_weights import ClassifierWeights, path_of
 from research.models.huggingface.tensors import check_folder
@@ -301,7 +300,7 @@ def check_initial_layers(experiment: Experiment, learner: Learner, weights: Weig
     elif isinstance(model, ClassifierConfig):
         files = ClassifierWeights(huggingface.find_model(place))
         further = files.further_layers(_report_of_hugging_face(experiment, learner).loaded)
-    else:  # `check_form` checks a transformer's layers
+    else:  # `fitting_weights` checks a transformer's layers
         TransformerWeights(huggingface.find_model(place)).check_tied_head()
     if further:
         cause = f"the initial weights have more layers than the model, such as {further[0]}"
@@ -436,10 +435,7 @@ def pretrained_weights(
     unless it `is_part`. Raises UserError if they have another form.
     """
     learner: Any = getattr(functions, "single", functions)
-    is_transformer = isinstance(learner.shapes, Transformer)  # `check_form` refuses other models
-    rows = learner.shapes.embedding.shape[0] if is_transformer else 0
-    weights = TransformerWeights(huggingface.find_model(place), rows)
-    check_form(place, weights, learner, abstract, is_part)
+    weights = fitting_weights(place, learner, abstract, is_part)
     orders = getattr(learner, "orders", {})
 
     def placed(path: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
@@ -472,7 +468,7 @@ def _read_shard(
     (0..1, 2..3) are the rows 2, 3, 6 and 7. An `order` says which layer each row holds.
     """
     shard = _aligned_zeros([*map(len, ranges)], like.dtype)
-    if (shape := weights.shapes.get(name)) is None:  # `check_form` has allowed it to be missing
+    if (shape := weights.shapes.get(name)) is None:  # `fitting_weights` lets it be missing
         return shard
     if like.shape == shape and not order:
         weights.read_into(shard, name, ranges)
@@ -493,15 +489,16 @@ def _aligned_zeros(shape: list[int], dtype: np.dtype) -> np.ndarray:
     return memory[-memory.ctypes.data % 64 :][:size].view(dtype).reshape(shape)
 
 
-def check_form(
-    place: str, weights: TransformerWeights, learner: Any, abstract: Any, is_part: bool
-) -> None:
-    """Raises UserError if the parameters in the files differ from those of `abstract`."""
+def fitting_weights(place: str, learner: Any, abstract: Any, is_part: bool) -> TransformerWeights:
+    """Returns the weights at `place`. Raises UserError if they differ from the parameters of
+    `abstract`, which may only have more tokens."""
+    wanted = shapes_of(abstract)
+    rows = wanted.get("embedding", (0,))[0] or wanted.get("head", (0,))[-1]
+    weights = TransformerWeights(huggingface.find_model(place), rows)
     tree = unflatten_mapping(
         {name: jax.ShapeDtypeStruct(shape, np.float32) for name, shape in weights.shapes.items()}
     )
     stored = shapes_of(jax.eval_shape(lambda x: learner.to_pipeline_layout(x), tree))
-    wanted = shapes_of(abstract)
 
     def is_misfit(path: str) -> bool:
         if path not in stored:  # it stays zero, as a bias does that this family lacks
@@ -514,3 +511,4 @@ def check_form(
             f"{place} holds another model: {misfit_shapes(stored, wanted, misfits)}; use --model "
             f"hf:{place}"
         )
+    return weights
