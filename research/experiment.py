@@ -213,7 +213,7 @@ class HuggingFace:
         new_head = description.get("problem_type") == "regression"
         try:
             if (classifier := read_classifier(folder)) is not None:
-                pixels = {}
+                pixels: dict[str, Any] = {}
                 if isinstance(classifier.config, ImageClassifierConfig) and classifier.architecture:
                     check_preprocessing(self.place)
                     if exists(folder / "preprocessor_config.json"):

@@ -131,7 +131,7 @@ def test_a_config_is_that_of_transformers(family, settings, name, tmp_path):
     [
         *((name, {}) for name in ("Bit", "ConvNext", "Levit", "PoolFormer", "ViT", "CLIP")),
         ("ConvNext", {"size": {"shortest_edge": 384}}),  # from this size on, it stretches
-        ("Bit", {"size": {"shortest_edge": 299}}),  # 224 / (224 / 299) is below 299
+        ("Bit", {"size": 118, "crop_size": 96}),  # 96 / (96 / 118) is below 118 in floats
     ],
 )
 def test_an_image_gets_the_pixels_of_its_processor(name, settings, tmp_path):

@@ -73,7 +73,8 @@ def _example(trained: TrainedModel, model: object) -> tuple[np.ndarray, str, obj
     specification, inputs = trained._functions.specification, trained.schema.any_inputs
     if isinstance(model, ImageClassifierConfig):
         images = np.random.default_rng(0).standard_normal((1, *specification.shape), np.float32)
-        return images, "image-classification", model.pixels(images).transpose(0, 3, 1, 2)
+        pixels = model.pixels(jax.numpy.asarray(images)).transpose(0, 3, 1, 2)
+        return images, "image-classification", pixels
     if isinstance(inputs, TextInputs):
         texts = ("a", "b") if len(inputs.columns) == 2 else "a"
         tokens, _ = tokenizer_of(inputs).encode_padded([texts], inputs.context)

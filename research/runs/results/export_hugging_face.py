@@ -100,6 +100,8 @@ def export_for_hugging_face(
         if tokenizer is not None:
             on_process_0(lambda: add_tokenizer(tokenizer, destination))
     elif place is not None and _is_pretrained_classifier(experiment):
+        if isinstance(model, ImageClassifierConfig):
+            model = replace(model, crop=_crop_in_training(model, trained.schema))
         _export_classifier(trained, model, find_model(place, weights=False), destination)
     else:
         raise UserError(
@@ -111,8 +113,6 @@ def export_for_hugging_face(
 
 
 def _export_classifier(trained: TrainedModel, model: object, source: Path, folder: Path) -> None:
-    if isinstance(model, ImageClassifierConfig):
-        model = replace(model, crop=_crop_in_training(model, trained.schema))
     outputs = outputs_of(trained)
     if isinstance(model, ConvertedConfig):
         cast("HubModel", trained.module).save(folder, outputs)
