@@ -168,6 +168,25 @@ def test_a_loss_with_an_effect_runs_once_and_as_written():
     assert len(calls) == 1
 
 
+def test_a_value_that_all_examples_share_counts_once_in_any_order_of_the_rows(monkeypatch, capsys):
+    """Example 0 is the second one in the microbatch of the longest examples."""
+    monkeypatch.setattr(shortened, "MOST_MICROBATCHES", 4)
+
+    def loss(w, x, mask):
+        def layer(x, matrix):
+            return jnp.tanh(x @ matrix), (matrix**2).sum()
+
+        x, penalties = jax.lax.scan(layer, x, w)
+        return (x.sum(-1) * mask).sum() / mask.sum() + penalties.sum(), penalties
+
+    mask = np.float32(np.arange(64) < np.array([50, 64, 9, 8, 7, 6, 5, 4])[:, None])
+    arguments = jnp.stack([jnp.eye(4)] * 2), np.ones((8, 64, 4), np.float32), mask
+    expected = jax.value_and_grad(loss, has_aux=True)(*arguments)
+    compare = partial(np.testing.assert_allclose, rtol=1e-5)  # microbatches add in another order
+    jax.tree.map(compare, step_of(loss)(*arguments), expected)
+    assert SKIPS in capsys.readouterr().err
+
+
 def test_a_nan_that_only_the_window_has_reaches_no_result():
     assert_same_results(PaddedLoss("last key"), ["right"])
 

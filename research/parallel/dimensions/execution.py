@@ -92,7 +92,13 @@ def _taken(whole: jax.Array, value: Value, part: Part) -> jax.Array:
         rows = rows_first(whole, value.form, part.count)[part.rows]
         return rows_in_place(rows, value.form, shape(value.atom), part.count)
     assert value.form is Reduction.SUM
-    return jnp.where(part.rows[0] == 0, whole, jnp.zeros_like(whole))  # one part counts it
+    return in_one_part(whole, part.rows)
+
+
+def in_one_part(shared: jax.Array, rows: jax.Array) -> jax.Array:
+    """Returns a value that all parts have in the part with row 0, and zeros in the others, so that
+    their sum counts it once. The `rows` may have any order: skipped padding sorts them."""
+    return jnp.where(jnp.any(rows == 0), shared, jnp.zeros_like(shared))
 
 
 def _run_step(step: Step, operands: Arrays, part: Part) -> Sequence[jax.Array]:

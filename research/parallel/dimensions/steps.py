@@ -40,7 +40,7 @@ class Part:
     size: int
     count: int
     rows: jax.Array | None
-    """Their numbers, [size]. A program that does not `needs_rows` may get None."""
+    """Their numbers in any order, [size]. A program that does not `needs_rows` may get None."""
     keeps_own_mesh: bool = True
     """Whether equations that a model has traced on a mesh with explicit axes stay on it."""
 

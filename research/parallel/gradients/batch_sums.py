@@ -19,7 +19,7 @@ import jax.numpy as jnp
 from jax.extend.core import Var
 
 from research.base import Tree
-from research.parallel.dimensions.execution import keeps_its_mesh, run
+from research.parallel.dimensions.execution import in_one_part, keeps_its_mesh, run
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
 from research.parallel.dimensions.steps import (
@@ -110,7 +110,7 @@ class _Share:
         if self.form is Reduction.SUM:
             return summable
         if self.form is None:  # all parts have the same value
-            return jnp.where(rows[0] == 0, summable, 0)
+            return in_one_part(summable, rows)
         sizes = summable.shape[1:] if isinstance(self.form, Split) else summable.shape
         return jnp.broadcast_to(summable, (len(rows), *sizes))
 
