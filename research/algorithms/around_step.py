@@ -260,7 +260,7 @@ class AlgorithmStep:
         for listener_before in before_traced_step:
             listener_before(self, arguments, named)
         local, state, inputs = self._call(arguments, named)
-        after, outputs = self._programs(local)(state, self._used(arguments, inputs))
+        after, outputs = self._programs(local)(state, self._used(arguments, state, inputs))
         self._check_step(after)
 
         parts = self._wrapped(after)
@@ -277,7 +277,7 @@ class AlgorithmStep:
             listener(self, self._first, arguments, named)
         return local.result(parts, outputs)
 
-    def _used(self, arguments: tuple[Tree, ...], inputs: Inputs) -> Inputs:
+    def _used(self, arguments: tuple[Tree, ...], state: State, inputs: Inputs) -> Inputs:
         """Returns the `inputs` of a step that is about to run. `check` and `lower` only read."""
         return inputs
 

@@ -201,6 +201,19 @@ def test_only_drawn_batches_train_and_only_within_the_budget():
         step(state, batch)
 
 
+def test_a_batch_of_another_step_is_refused():
+    """A loop that makes its batches before it restores the state would repeat their samples."""
+    step, first = started(DPSGD(noise_multiplier=2.0), 8, {"data": 1})
+    batches = step.batches(first, DATA, steps=3, public_weights=True)
+    trained, _ = step(first, next(batches))
+    with pytest.raises(UserError, match="drawn for step 2, but the state is at step 1"):
+        step(first, next(batches))
+    restored = jax.tree.map(jnp.copy, trained)
+    from_the_start = step.batches(first, DATA, steps=3, public_weights=True)
+    with pytest.raises(UserError, match="drawn for step 1, but the state is at step 2.*restore_or"):
+        step(restored, next(from_the_start))
+
+
 def test_a_print_after_the_gradient_shows_no_single_example():
     printed = []
 

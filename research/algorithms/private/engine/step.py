@@ -74,6 +74,8 @@ class Spending(NamedTuple):
 class DrawnBatch:
     """A batch of `PrivateStep.batches`. Its examples and its noise are secret, and serve once."""
 
+    number: int
+    """The number of steps that the state must have taken."""
     _gradient: PrivateGradient = field(repr=False)
     _draw: Callable[[], Batch] | None = field(repr=False)
 
@@ -105,6 +107,9 @@ class PrivateStep(AlgorithmStep):
         self._has_stored_key = False
         self._is_checked = False
         """Whether the latest batch is one after which the host waits for the dropped examples."""
+        self._counter: jax.Array | None = None
+        self._steps_taken = 0
+        """The counter of steps that the last call has returned, and its value."""
 
     def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
         algorithm = self._algorithm
@@ -195,7 +200,7 @@ class PrivateStep(AlgorithmStep):
 
         def drawn() -> Iterator[Tree]:
             for step in range(first, last):
-                batch = DrawnBatch(gradient, partial(draw, step))
+                batch = DrawnBatch(step, gradient, partial(draw, step))
                 yield batch if len(data) == 1 else (batch,) * len(data)
             if last < steps:
                 raise BudgetReached(
@@ -243,10 +248,20 @@ class PrivateStep(AlgorithmStep):
             )
         return local, _DrawnInputs(shared, batch._draw())
 
-    def _used(self, arguments: tuple[Tree, ...], inputs: Inputs) -> Inputs:
-        for argument in arguments:
-            if isinstance(argument, DrawnBatch):  # two steps with one noise reveal their difference
-                argument._draw = None
+    def _used(self, arguments: tuple[Tree, ...], state: State, inputs: Inputs) -> Inputs:
+        batch = next(argument for argument in arguments if isinstance(argument, DrawnBatch))
+        # Reading the counter waits for the devices, so a state that the last call returned is known.
+        counter = state.algorithm.step
+        steps_taken = self._steps_taken if counter is self._counter else int(counter)
+        if batch.number != steps_taken:
+            raise UserError(
+                f"this batch was drawn for step {batch.number + 1}, but the state is at step "
+                f"{steps_taken + 1}, and ε needs a new sample in each step: call `step.batches` "
+                "with the state that you train, after `restore_or`, and skip none of them"
+            )
+        self._counter = None
+        self._steps_taken = steps_taken + 1
+        batch._draw = None  # two steps with one noise reveal their difference
         # The two sums of `check` differ by rounding, and must get the same noise.
         inputs.batch["is_repeatable"] = np.uint32(self._has_stored_key)
         return inputs
@@ -291,6 +306,7 @@ class PrivateStep(AlgorithmStep):
 
     def _check_step(self, state: State) -> None:
         own: Spending = state.algorithm
+        self._counter = own.step
         gradient = self._gradient if self._is_checked else None
         if gradient and (reason := gradient.why_failed(int(own.dropped), int(own.step))):
             raise RunError(reason)
