@@ -70,7 +70,8 @@ class _Fact(NamedTuple):
 def with_sparse_updates(program: Jaxpr) -> Jaxpr:
     """Returns a finished step that leaves unread rows alone, or the same object if it cannot."""
     inputs = [*program.constvars, *program.invars]
-    tables = [array for array in inputs if math.prod(shape(array)) >= FEWEST_ENTRIES]
+    large = [array for array in inputs if math.prod(shape(array)) >= FEWEST_ENTRIES]
+    tables = [*filter(_is_real, large)]  # the proof is about floats, whose unread rows may be NaN
     if not tables:
         return program
     scatters = filter(_scatters_rows, equations_of(program))

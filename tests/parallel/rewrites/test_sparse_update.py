@@ -307,3 +307,13 @@ def test_other_dtypes_and_strict_flags_work(dtype):
         found, expected = sharded(*arguments), step(*arguments, grad=jax.grad)
         rounding = 2 * float(jnp.finfo(dtype).eps)
         np.testing.assert_allclose(*np.float64([found, expected]), rtol=rounding)
+
+
+def test_a_table_of_integers_counts_the_read_rows():
+    def step(table, counts, ids):
+        gradient = research.grad(lambda table: ((table[ids] - 1) ** 2).mean())(table)
+        return table - 0.1 * gradient, counts + jnp.bincount(ids, length=ROWS)
+
+    ids = np.array([3, 3, 7, 0])
+    _, counts = research.jit(step, mesh={})(jnp.zeros((ROWS, WIDTH)), jnp.zeros(ROWS, int), ids)
+    np.testing.assert_array_equal(counts, np.bincount(ids, minlength=ROWS))
