@@ -13,6 +13,10 @@ import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 
+FEW_EXAMPLES = 2**16
+"""Number of examples up to which each gets its own random number, in less than a millisecond.
+For more, a sample draws only the gaps between its members."""
+
 
 class RandomStreams:
     """Independent random numbers for every (seed, purpose, round, client).
@@ -64,7 +68,26 @@ def random_stream(key: bytes) -> Callable[[int], bytes]:
 def poisson_sample(count: int, probability: float, key: bytes, max_size: int) -> np.ndarray:
     """Returns the examples that a step with this `key` samples out of `count`, int64 [max_size or
     fewer], in random order."""
-    words = np.frombuffer(random_stream(key)(8 * count), "<u8")
-    numbers = (words >> np.uint64(11)) * 2.0**-53  # uniform in [0, 1)
-    sampled = np.flatnonzero(numbers < probability)
-    return sampled[np.argsort(numbers[sampled])][:max_size]
+    stream = random_stream(key)
+    if count <= FEW_EXAMPLES or not 0 < probability < 1:
+        numbers = _uniform(stream, count)
+        sampled = np.flatnonzero(numbers < probability)
+        return sampled[np.argsort(numbers[sampled])][:max_size]
+
+    # Independent trials fail k times before their next success with probability (1 - q)^k · q.
+    # That is the chance that 1 - u lies in ((1 - q)^(k+1), (1 - q)^k] for a uniform u.
+    chunks = []
+    last = -1
+    while last < count:
+        numbers = _uniform(stream, 16 + round(1.1 * probability * (count - last)))
+        failures = np.minimum(np.log1p(-numbers) / np.log1p(-probability), count).astype(np.int64)
+        chunks.append(last + np.cumsum(failures + 1))
+        last = int(chunks[-1][-1])
+    successes = np.concatenate(chunks)
+    sampled = successes[successes < count]
+    return sampled[np.argsort(_uniform(stream, len(sampled)))][:max_size]
+
+
+def _uniform(stream: Callable[[int], bytes], count: int) -> np.ndarray:
+    """Returns `count` numbers in [0, 1), with 53 random bits each."""
+    return (np.frombuffer(stream(8 * count), "<u8") >> np.uint64(11)) * 2.0**-53

@@ -2,9 +2,11 @@
 
 import numpy as np
 import pytest
+from scipy import stats
 from scipy.stats import binom
 
 from research.data import CyclicBatches, LabeledArrays, PoissonBatches
+from research.data.sampling import random_streams
 from research.data.sampling.poisson import TAIL, padded_batch_size
 from research.data.sampling.random_streams import keys_of_seed, poisson_sample
 
@@ -45,6 +47,22 @@ def test_all_examples_can_be_sampled() -> None:
     np.testing.assert_array_equal(np.sort(poisson_sample(100, 1.0, bytes(32), 100)), np.arange(100))
 
 
+@pytest.fixture(params=["by example", "by gaps"])
+def _both_samplers(request, monkeypatch):
+    if request.param == "by gaps":
+        monkeypatch.setattr(random_streams, "FEW_EXAMPLES", 0)
+
+
+def test_a_sample_costs_random_numbers_for_its_members_only():
+    """A number for each of these examples would take 8 TB."""
+    samples = [poisson_sample(10**12, 1e-10, keys_of_seed(0)(step), 999) for step in range(100)]
+    members = np.concatenate(samples)
+    assert len(members) == pytest.approx(10_000, abs=500)  # five standard deviations
+    assert len(set(members)) == len(members)
+    assert stats.kstest(members / 10**12, "uniform").pvalue > 1e-4
+
+
+@pytest.mark.usefixtures("_both_samplers")
 def test_every_example_is_sampled_independently() -> None:
     steps, q, keys = 4_000, 0.3, keys_of_seed(7)
     is_sampled = np.zeros((steps, COUNT))
@@ -88,6 +106,7 @@ def test_some_rows_are_the_same_as_in_the_whole_batch() -> None:
     np.testing.assert_array_equal(ahead["inputs"], whole["inputs"])
 
 
+@pytest.mark.usefixtures("_both_samplers")
 def test_examples_that_do_not_fit_are_left_out_at_random() -> None:
     samples = [poisson_sample(COUNT, 0.5, keys_of_seed(0)(step), 10) for step in range(300)]
     assert {len(sample) for sample in samples} == {10}
