@@ -42,20 +42,19 @@ from research.parallel.library.losses.trees import ARRAYS, restore_static, shape
 from research.parallel.library.meshes import as_mesh, create_on
 from research.parallel.library.placing.step_shardings import StepShardings
 from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, StepPlan
-from research.parallel.spmd.compilation import prepare_own_loop
-from research.parallel.spmd.mesh import MeshConfig, describe
-from research.parallel.steps.initial_state import creation_of
-from research.parallel.steps.jit import Jit
-from research.parallel.steps.local_step import (
+from research.parallel.local_steps.local_step import (
     LocalStep,
     LocalSteps,
     Selection,
     as_array,
     size_of_replica_axis,
-    state_first,
 )
+from research.parallel.local_steps.roles import is_returned, state_first
+from research.parallel.spmd.compilation import prepare_own_loop
+from research.parallel.spmd.mesh import MeshConfig, describe
+from research.parallel.steps.initial_state import creation_of
+from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import hide_settings, merge_modules, split_modules
-from research.parallel.steps.roles import is_returned
 from research.parallel.steps.survey import forward_program
 
 
@@ -139,6 +138,10 @@ class AlgorithmStep:
         """Returns the number of examples in an average call, if the shapes tell it."""
         return local.rows * self._num_parts(local.mesh.shape["replica"])
 
+    def _with_roles(self, local: LocalStep) -> LocalStep:
+        """Returns the step whose `weights` are all that the algorithm must change."""
+        return local
+
     def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
         """Returns the state before the first step, given the arrays of the user's `create`."""
         raise NotImplementedError
@@ -151,6 +154,7 @@ class AlgorithmStep:
         """Returns the local step and its inputs for the arguments after the state."""
         assert self._steps is not None
         local, arrays = self._steps.for_inputs(others, named)
+        local = self._with_roles(local)
         shared = [None if n in local.batch_axes else array for n, array in enumerate(arrays)]
         return local, Inputs(shared, {number: arrays[number] for number in local.batch_axes})
 
@@ -178,8 +182,12 @@ class AlgorithmStep:
         """Returns a `function` of one model's arrays as a function of the state's."""
         return function
 
-    def _check_step(self, state: State) -> None:
-        """Raises RunError if the training has failed, given the `state` after a step."""
+    def _check_step(self, state: State, inputs: Inputs, outputs: list[Tree]) -> None:
+        """Raises RunError if the training has failed, given the results of `_advance`. It takes
+        any `outputs` of the family's own from the end of that list."""
+
+    def _check_last_step(self) -> None:
+        """Raises RunError for a failure for which `_check_step` has not waited."""
 
     def _metrics(self, state: State) -> dict[str, Tree]:
         raise NotImplementedError
@@ -211,7 +219,7 @@ class AlgorithmStep:
         self._init_call = (create, *arguments), named
         marked = [position for position, argument in enumerate(arguments) if argument is ...]
         arguments = tuple(argument for argument in arguments if argument is not ...)
-        is_spread = type(shapes) is tuple and not self._step._binds(shapes, *arguments, **named)
+        is_spread = self._spreads(shapes, arguments, named, len(marked))
         created = shapes if is_spread else (shapes,)
         self._positions = marked or [*range(len(created))]
         fits = len(self._positions) == len(created)
@@ -229,9 +237,9 @@ class AlgorithmStep:
         state = jax.tree.map(_as_shape, created)
         with located(), spelled_as_arguments():
             steps = LocalSteps(self._step, state, self._positions, self._num_parts(groups), groups)
-            local, _ = steps.for_inputs(arguments, named)
+            local = self._with_roles(steps.for_inputs(arguments, named)[0])
             self._first = local
-            for number in () if self._takes_complex else local.roles.weights:
+            for number in () if self._takes_complex else local.model.weights:
                 if local.state_shapes[number].dtype.kind == "c":
                     refuse_complex(local.roles.arrays[number].name)
             self._shapes = jax.eval_shape(lambda x: self._start(local, x), local.state_shapes)
@@ -254,6 +262,26 @@ class AlgorithmStep:
         parts = self._wrapped(created)
         return tuple(parts) if is_spread else parts[0]
 
+    def _spreads(
+        self, created: Tree, others: tuple[Tree, ...], named: dict[str, Tree], marked: int
+    ) -> bool:
+        """Returns whether `create` returns several arguments of the step, of which the user has
+        `marked` so many by `...`.
+
+        With default values, both readings fit a signature: `init(create, x, 0.1)` may fill
+        `(state, x, rate, decay=0)` or `(weights, moments, x, decay=0)`. A trace then decides.
+        """
+        if type(created) is not tuple:
+            return False
+        if marked:
+            return marked > 1
+        if not self._step._binds(created, *others, **named):
+            return True
+        if not self._step._binds(*created, *others, **named):
+            return False
+        state = (jax.tree.map(_as_shape, created),)
+        return not LocalSteps(self._step, state, [0], parts=1, groups=1).traces(others, named)
+
     @lifting_flags
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
         """Takes a step, and returns what your function returns."""
@@ -261,7 +289,7 @@ class AlgorithmStep:
             listener_before(self, arguments, named)
         local, state, inputs = self._call(arguments, named)
         after, outputs = self._programs(local)(state, self._used(arguments, state, inputs))
-        self._check_step(after)
+        self._check_step(after, inputs, outputs)
 
         parts = self._wrapped(after)
         leaves = jax.tree.leaves(local.roles.result, is_leaf=is_returned)
@@ -291,6 +319,7 @@ class AlgorithmStep:
             state: one argument of the step's state, or a tuple of several.
         """
         local = self._checked_parts(state)
+        self._check_last_step()
 
         def of_argument(part: Tree) -> Tree:
             if not isinstance(part, StepState):
@@ -306,8 +335,8 @@ class AlgorithmStep:
         """Returns the state after a change between two steps, such as a new target network.
 
         Args:
-            function: takes your own pytree or module, and returns one with the same shapes. It
-                changes each replica by itself, or the server's model.
+            function: takes your own pytree or module, and returns one with the same shapes or
+                changes it in place. It changes each replica by itself, or the server's model.
             state: one argument of the step's state.
         """
         local = self._checked_parts(state)
@@ -319,7 +348,9 @@ class AlgorithmStep:
         def changed(arrays: Tree) -> Tree:
             tree = local.user_tree(state.argument, selection.put(arrays, local.state_shapes))
             assert self._steps is not None
-            result = split_modules(with_user_flags(function)(merge_modules(tree)))
+            merged = merge_modules(tree)
+            returned = with_user_flags(function)(merged)
+            result = split_modules(merged if returned is None else returned)
             leaves = self._steps.pure.flat((*[None] * state.argument, result), {}).leaves
             shapes = [local.state_shapes[number] for number in members]
             if [*map(jnp.shape, leaves)] != [shape.shape for shape in shapes]:
@@ -340,6 +371,7 @@ class AlgorithmStep:
             state: the step's state, or a tuple of all its arguments that `init` has created.
         """
         whole = self._whole(state)
+        self._check_last_step()
         with jax.set_mesh(self._first.mesh):
             metrics = self._metrics(_listed(self._first, whole))
         return {name: float(value) for name, value in metrics.items()}
@@ -384,7 +416,7 @@ class AlgorithmStep:
         local = self._first
         arrays = local.roles.arrays
         batch = [arrays[len(local.state_shapes) + number].name for number in local.batch_axes]
-        size = sum(local.state_shapes[number].size for number in local.roles.weights)
+        size = sum(local.state_shapes[number].size for number in local.model.weights)
         return (
             f"{self._method} trains {size:,} weights on {describe(local.mesh)}, and finds the "
             f"examples in {listed(batch, 4)}"
@@ -524,8 +556,8 @@ class AlgorithmStep:
     @property
     def _owner(self) -> int:
         """The argument that has the algorithm's own state."""
-        roles = self._first.roles
-        return roles.arrays[roles.weights[0]].argument
+        local = self._first
+        return local.roles.arrays[local.trained.differentiated.weights[0]].argument
 
     def _wrapped(self, state: State) -> list[Tree]:
         """Returns the arguments of a `state`. Those without arrays, as of SGD, are the user's."""

@@ -262,11 +262,6 @@ class Functions:
     """Whether the bytes that the training of a single model sends are known. For clients they are
     not, because their numbers of steps differ."""
 
-    def had_unproven_ghost(self, rows: int) -> bool:
-        """Returns whether versions up to 0.8.0 may have clipped something else than single
-        examples, in a microbatch of so many `rows`."""
-        return False
-
     def rows_of_a_model(self, batch: int) -> int:
         """Returns the number of examples for one model, in a step with `batch` examples."""
         return batch

@@ -11,8 +11,8 @@ import numpy as np
 
 from research.base import Tree
 from research.parallel.library.losses.trees import ARRAYS, names_of
+from research.parallel.local_steps.local_step import folded
 from research.parallel.spmd.layout import path_text
-from research.parallel.steps.local_step import folded
 
 KEY_OF_RUNS = 0x7FFF_FFFF
 """Folded into a user's key first, since NNX and `split` have already folded in small numbers."""

@@ -13,7 +13,7 @@ from research.aggregation import Clip, SecureSum
 from research.aggregation.robust import Median
 from research.algorithms import FedAvg, FedProx, Scaffold
 from research.data import IID
-from research.errors import UserError
+from research.errors import RunError, UserError
 from tests.algorithms.own_steps import (
     BATCHES,
     WEIGHTS,
@@ -144,10 +144,22 @@ def test_a_round_equals_that_of_a_run(algorithm):
     assert_close(step.unreplicate(state)[0], stepper.trees().parameters)
 
 
-def test_a_client_that_is_not_finite_is_left_out_and_counted():
+def test_a_client_that_is_not_finite_ends_the_training():
+    clients = {0: FIRST_BATCH, 7: np.nan * FIRST_BATCH}
+    step, state, value = trained(*plain_step(), FedAvg(clients_per_round=2), [clients])
+    assert np.isnan(value)
+    with pytest.raises(RunError, match="update of client 7 is not finite"):
+        step.unreplicate(state)
+    state, _ = step(state, clients)
+    with pytest.raises(RunError, match="update of client 7 is not finite"):
+        step(state, clients)
+
+
+def test_a_robust_rule_leaves_out_and_counts_a_client_that_is_not_finite():
     function, create = plain_step()
     clients = {0: FIRST_BATCH, 1: np.nan * FIRST_BATCH}
-    step, state, value = trained(function, create, FedAvg(clients_per_round=2), [clients])
+    algorithm = FedAvg(clients_per_round=2, aggregate=(Median(byzantine=0),), weighting="uniform")
+    step, state, value = trained(function, create, algorithm, [clients])
     (weights, _), expected = function(create(), FIRST_BATCH)
     assert_close((step.unreplicate(state)[0], value), (weights, expected))
     assert step.metrics(state)["clients_dropped"] == 1

@@ -174,7 +174,6 @@ OF_ALGORITHMS = [
         "dp-sgd --data.unit block --data.batch 16000",
         "cannot have 16,000 of 599 blocks",
     ),
-    ("dp-sgd --algorithm.norm-method ghost", "is no linear layer or convolution: use auto"),
     (
         "dp-sgd --optimizer.microbatches 2",
         "batches of a fixed size, and the size of private batches varies",

@@ -11,7 +11,9 @@ import pytest
 import research
 from research.parallel.compiling.memory_budget import planned_bytes
 from research.parallel.pipelines.executor import skips_partitioned_passes
-from tests.laws.random_steps import Draw, convolutional, difference, draw, listed
+from tests.laws.random_steps.comparison import difference
+from tests.laws.random_steps.grammar import Draw
+from tests.laws.random_steps.models import convolutional, listed
 
 PIECES = {"mesh": {"stage": 2}, "blocks": "*"}
 GIVEN = {
@@ -20,18 +22,11 @@ GIVEN = {
     "no target": Draw("large head", {"mesh": {}}, habits=("empty mask",)),
     "a logged norm": Draw("scanned", PIECES, habits=("zero weights",)),
 }
-DRAWN = [pytest.param(draw(n), id=str(n), marks=pytest.mark.exhaustive) for n in range(150)]
 
 
-@pytest.mark.parametrize("case", [*(pytest.param(c, id=n) for n, c in GIVEN.items()), *DRAWN])
+@pytest.mark.parametrize("case", GIVEN.values(), ids=GIVEN)
 def test_a_step_has_the_results_of_plain_jax(case):
     assert difference(case) is None
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", range(150, 200))
-def test_a_step_of_research_jit_has_the_results_of_plain_jax(seed):
-    assert difference(draw(seed)._replace(jit="research")) is None
 
 
 def problem(model):

@@ -15,7 +15,6 @@ from research.algorithms import DPSGD, DeepEnsemble, FedAvg, FedAvgDPSGD
 from research.algorithms.federated.engine.base import ClientPrivacy
 from research.data import IID
 from research.errors import UserError
-from research.hosts.group.log import forget_printed
 from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy.accounting import CROSSED_DEVICES, UNBOUNDED_INFLUENCE, UNPROVEN_GHOST
 from research.run_folder.storage.folder import RunFolder
@@ -214,19 +213,11 @@ def test_a_model_that_mixes_examples_is_not_trained_on_single_ones(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("layout", "method", "warns"),
-    [
-        ("time-major", "ghost", False),
-        ("flat time-major", "ghost", False),
-        ("constant", "ghost", True),
-        ("reversed", "ghost", True),
-        ("loop", "auto", False),
-    ],
+    "layout", ["time-major", "flat time-major", "constant", "reversed", "loop"]
 )
-def test_examples_are_clipped_wherever_a_layer_has_them(layout, method, warns, capfd):
+def test_examples_are_clipped_wherever_a_layer_has_them(layout):
     """The microbatch has as many examples as time steps, so no shape tells them apart."""
-    forget_printed()
-    setup = prepare(experiment(Layout(layout), **{"algorithm.norm_method": method}))
+    setup = prepare(experiment(Layout(layout), **{"algorithm.norm_method": "ghost"}))
     module = Arranged(layout, nnx.Rngs(0))
     parameters = nnx.to_pure_dict(nnx.state(module))
     rows = {"inputs": X[:4], "targets": Y[:4].astype(np.int32), "weights": np.ones(4, np.float32)}
@@ -245,7 +236,6 @@ def test_examples_are_clipped_wherever_a_layer_has_them(layout, method, warns, c
         summed = jax.jit(setup.training.functions.clipping(4).summed)
         found = summed((parameters, {}), rows, np.float32([0.01]))
     np.testing.assert_allclose(found["head"]["kernel"], expected, atol=1e-7)  # 1e-5 of the norm
-    assert ("needs a proof" in capfd.readouterr().err) == warns
 
 
 def as_of_an_earlier_version(run, copy):
@@ -277,10 +267,6 @@ def test_steps_of_an_earlier_version_lose_their_verdict_if_ghost_clipping_guesse
     guessed = as_of_an_earlier_version(tmp_path / "run", tmp_path / "guessed")
     research.resume(guessed.path, {"algorithm.norm_method": "per_example"})
     assert judge(guessed) == (UNPROVEN_GHOST,)
-
-    right = prepare(experiment(Layout("flat")))
-    with jax.set_mesh(right.mesh):
-        assert not right.training.functions.had_unproven_ghost(4)
 
 
 def test_a_stored_run_that_fails_the_test_continues_without_its_verdict(tmp_path, monkeypatch):

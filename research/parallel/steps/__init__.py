@@ -13,7 +13,4 @@ lifting.py         a closure as `loss(weights, batch, *others)`
 examples.py        the inputs of a program that hold its examples
 as_written.py      mixed precision and sharded weights for a loss that cannot be rewritten
 planner.py         one plan for all losses of a step, on the mesh of its arrays
-dataflow.py        what each result of a step is computed from
-roles.py           which arrays are the state, the trained weights, the keys and the batch
-local_step.py      the step as a pure function, around which an algorithm runs
 """

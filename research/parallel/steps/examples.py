@@ -87,9 +87,9 @@ def _looked_up(equation: JaxprEqn) -> int:
 
 
 def find_examples(
-    program: Jaxpr, inputs: Sequence[Var], computed: Sequence[Var] = ()
+    program: Jaxpr, inputs: Sequence[Var], computed: Sequence[Var] = (), share: float = LITTLE_WORK
 ) -> Examples | None:
-    """Returns the batch among some `inputs` of a `program`, or None if none divides much work.
+    """Returns the batch among some `inputs`, or None if none divides this `share` of the work.
 
     One array of the batch may also be among the `computed` ones, such as the noise of a GAN.
     """
@@ -101,13 +101,13 @@ def find_examples(
     read = [operand for operand in dict.fromkeys(operands) if operand in candidates]
 
     usual = _best_trial(program, read, axis=0, total=total)
-    best = usual if usual and usual.work >= LITTLE_WORK * total else None
+    best = usual if usual and usual.work >= share * total else None
     single = [array for array in read if shape(array)[:1] == (1,)]
     if _is_single_example(program, single, best, total):
         return Examples(1, dict.fromkeys(single, 0))
 
     for arrays, axis in ((computed, 0), (read, 1)):
-        least = LITTLE_WORK * total if best is None else CLEARLY_MORE * best.work
+        least = share * total if best is None else CLEARLY_MORE * best.work
         unusual = _best_trial(program, arrays, axis, total) if least <= total else None
         if unusual and unusual.work >= least:
             best = unusual

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 import jax
+from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.sensitivity import excess_influence
@@ -85,13 +86,21 @@ def _faults_of_earlier_steps(setup: RunSetup, folder: RunFolder) -> Iterator[str
     axes = {axis for config in configs for axis in _axes_between_units(config, devices)}
     if axes and _reaches(setup.training.functions.single, axes):
         yield CROSSED_DEVICES
-    functions = setup.training.functions
-    if any(map(_allows_ghost, configs)):
-        rows = max(setup.training.rows_at_once, 2)  # a single example shows no axis
-        with jax.set_mesh(setup.mesh):
-            is_unproven = functions.had_unproven_ghost(rows)
-        if is_unproven:
-            yield UNPROVEN_GHOST
+    if any(map(_allows_ghost, configs)) and _had_ghost_clipping(setup):
+        yield UNPROVEN_GHOST
+
+
+def _had_ghost_clipping(setup: RunSetup) -> bool:
+    """Returns whether a user's model is one that these versions gave ghost clipping: a subclass of
+    `Model` whose parameters all belong to linear layers and convolutions."""
+    learner = setup.training.functions.single
+    if not learner.structure.is_model or not any(own_parts((setup.experiment.model,))):
+        return False
+    state = learner.abstract_state
+    nodes = nnx.iter_graph(learner.structure.merge(state.parameters, state.buffers))
+    layers = {path for path, node in nodes if type(node) in (nnx.Linear, nnx.Conv)}
+    paths = (path for path, _ in jax.tree.leaves_with_path(state.parameters))
+    return all(tuple(key.key for key in path[:-1]) in layers for path in paths)
 
 
 def _allows_ghost(config: dict[str, Any]) -> bool:

@@ -15,7 +15,11 @@ import research
 from research.algorithms import LocalSGD
 from research.data import shapes_only
 from research.parallel.rewrites.operations import cpu_convolutions
-from research.parallel.rewrites.operations.cpu_convolutions import patches, with_fast_convolutions
+from research.parallel.rewrites.operations.cpu_convolutions import (
+    Axis,
+    patches_along,
+    with_fast_convolutions,
+)
 from research.runs.preparation.setup import RunSetup
 
 LAYOUTS = {3: ("NWC", "WIO", "NWC"), 4: ("NHWC", "HWIO", "NHWC"), 5: ("NDHWC", "DHWIO", "NDHWC")}
@@ -203,7 +207,7 @@ def test_an_image_smaller_than_its_kernel_uses_matmuls():
 
 def test_patches_are_the_inputs_of_each_output():
     x = jnp.arange(12.0).reshape(1, 3, 4, 1)
-    inputs = patches(x, (2, 2), "VALID")
+    inputs = patches_along(x, [Axis(outputs, stride=1, taps=2) for outputs in (2, 3)])
     assert inputs.shape == (1, 2, 3, 4)
     np.testing.assert_array_equal(inputs[0, 1, 2], [6, 7, 10, 11])
 

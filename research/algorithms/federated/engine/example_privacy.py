@@ -32,7 +32,11 @@ from research.algorithms.private.engine.base import (
     releases_of,
     why_failed,
 )
-from research.algorithms.private.engine.clipping import ClippedSum, per_example
+from research.algorithms.private.engine.clipping import (
+    ClippedSum,
+    gradient_of_objective,
+    per_example,
+)
 from research.algorithms.sensitivity import Clipping
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
@@ -147,7 +151,8 @@ class ExamplePrivacy(FederatedAlgorithm):
         sampled = jnp.pad(jnp.where(is_sampled, positions, 0)[order], (0, -len(order) % MICROBATCH))
         batches = LocalBatches(client.batches.examples, sampled.reshape(-1, MICROBATCH))
         dropout = jax.random.wrap_key_data(subkey(key, 0, DROPOUT)[:2], impl="threefry2x32")
-        clip = per_example(model.objective, Groups.of(parameters, False), model.fixed, grid)
+        gradient = gradient_of_objective(model.objective, model.fixed)
+        clip = per_example(gradient, Groups.of(parameters, False), grid)
         parameters = model.gathered(parameters)
 
         def clipped(i: jax.Array) -> ClippedSum:
@@ -257,7 +262,8 @@ class PrivateClientFunctions(FederatedFunctions):
 
         def on_device(model: tuple[Tree, Tree], batch: Batch, bounds: jax.Array) -> Tree:
             parameters, buffers = model
-            clip = per_example(learner.objective, Groups.of(parameters, False), learner.fixed)
+            gradient = gradient_of_objective(learner.objective, learner.fixed)
+            clip = per_example(gradient, Groups.of(parameters, False))
             clipped = clip((learner.gathered(parameters), buffers), batch, bounds)
             return jax.lax.psum(clipped.gradients, DEVICE)
 

@@ -35,15 +35,15 @@ from research.algorithms.federated.engine.round import FederatedState, Populatio
 from research.algorithms.functions import with_model_at
 from research.base import Tree
 from research.communication.collective import DEVICE
-from research.errors import UserError, in_one_line, place_of_error
+from research.errors import RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_of_cost
 from research.learner import Batch, StepMetrics, Sums, TrainState
 from research.learner.stack import check_divides, stack_copies
 from research.losses import Totals
 from research.models.model import Extras
 from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
+from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.jit import Jit
-from research.parallel.steps.local_step import LocalStep
 
 OF_RUNS = (
     *("sampling", "failure_rate", "stragglers", "attack", "privacy"),
@@ -61,6 +61,13 @@ class _ShortSizes(frozenset[int]):
     """The sizes of the clients' short last batches. The round has a copy of the step for each."""
 
 
+class _Answers(NamedTuple):
+    """The clients of a round, and whether each has sent a finite update."""
+
+    clients: np.ndarray
+    is_finite: jax.Array
+
+
 class FederatedStep(AlgorithmStep):
     """A step of `research.jit` whose calls are rounds. Each takes `{number: examples}`."""
 
@@ -72,6 +79,7 @@ class FederatedStep(AlgorithmStep):
         self._sizes: set[int] = set()
         """The numbers of examples that clients have had so far."""
         self._round = cache(self._new_round)
+        self._last_round: _Answers | None = None
 
     def _new_round(self, local: LocalStep) -> "_RoundOfStep":
         algorithm = self._algorithm
@@ -91,6 +99,9 @@ class FederatedStep(AlgorithmStep):
             population=Population(max(self._num_clients, cohort), cohort, least),
             byzantine=None,
         )
+
+    def _with_roles(self, local: LocalStep) -> LocalStep:
+        return local.with_copies
 
     def _num_examples(self, local: LocalStep) -> None:
         return None
@@ -214,7 +225,28 @@ class FederatedStep(AlgorithmStep):
 
         arrays = model.buffers.put(after.buffers, local.weights.put(after.parameters, state.arrays))
         own = after._replace(parameters=(), buffers=(), clients=clients)
-        return State(arrays, own), _outputs(round_, state.arrays, inputs.shared, metrics)
+        outputs = _outputs(round_, state.arrays, inputs.shared, metrics)
+        # An algorithm may also give the weight 0 to a client that has answered.
+        is_finite = (results.separate.weight != 0) | (results.sums.answered == len(info["client"]))
+        return State(arrays, own), [*outputs, jax.lax.with_sharding_constraint(is_finite, P())]
+
+    def _check_step(self, state: State, inputs: Inputs, outputs: list[Tree]) -> None:
+        # The host checks the round before, so that it need not wait for this one.
+        info, _, _ = inputs.batch
+        answers = _Answers(info["client"], outputs.pop())
+        self._check_last_step()
+        if not self._round(self._first).tolerates_faults:
+            self._last_round = answers
+
+    def _check_last_step(self) -> None:
+        answers = self._last_round
+        self._last_round = None
+        if answers is not None and (failed := answers.clients[~np.asarray(answers.is_finite)]).size:
+            raise RunError(
+                f"the update of client {failed[0]} is not finite, so the model cannot learn from "
+                "it: look for NaN in its examples, lower the learning rate, or let a robust rule "
+                "in `aggregate` leave out such clients"
+            )
 
     def _may_skip_padding(self, local: LocalStep) -> bool:
         return self._round(local).width == 1
@@ -249,11 +281,10 @@ class _ModelOfStep:
         self.mesh = local.mesh
         self.fixed = jax.tree.map(lambda _: False, local.weights.numbers)
         self.buffers = local.select({*jax.tree.leaves(local.buffers.numbers)} - local.roles.keys)
-        self.renewed = local.select(
-            {*local.roles.optimizer, *local.roles.keys} & {*local.roles.state}
-        )
-        self.averaged = [n for n in range(len(local.output_axes)) if local.has_mean(n)]
-        """The positions of the outputs that are averaged over all local steps."""
+        optimizer = jax.tree.leaves(local.optimizer.numbers)
+        self.renewed = local.select({*optimizer, *local.roles.keys} & {*local.roles.state})
+        self.metrics_of_steps = [*filter(local.results.is_metric, range(len(local.roles.outputs)))]
+        """The positions of the outputs that are added or averaged over all local steps."""
 
     def key(self, step: jax.Array) -> jax.Array:
         return key_of_step(step)
@@ -264,12 +295,33 @@ class _ModelOfStep:
     def metrics(
         self, step: jax.Array, sums: Sums, gradient_norm: jax.Array, parameter_norm: jax.Array
     ) -> StepMetrics:
-        return {name: total / sums.totals.targets for name, total in sums.totals.metrics.items()}
+        totals = sums.totals
+        return {
+            name: total if self.local.results.is_total(int(name)) else total / totals.targets
+            for name, total in totals.metrics.items()
+        }
+
+    def sums_of(self, outputs: Sequence[jax.Array], rows: jax.Array) -> Sums:
+        """Returns what a local step with so many `rows` adds to the results of the round."""
+        count = rows.astype(jnp.float32)
+        metrics = {}
+        for position in self.metrics_of_steps:
+            output = outputs[position]
+            if not self.local.results.is_total(position):
+                output = count * output
+            is_float = jnp.issubdtype(output.dtype, jnp.floating)
+            metrics[str(position)] = output.astype(jnp.float32) if is_float else output
+        return Sums(Totals(loss=jnp.zeros(()), metrics=metrics, targets=count), Extras({}, {}))
 
 
 @dataclass(frozen=True)
 class _RoundOfStep(Round):
     model: _ModelOfStep
+
+    @property
+    def tolerates_faults(self) -> bool:
+        """Whether a robust rule expects updates that are not finite. Without one, they are bugs."""
+        return self.aggregation.has_rule
 
     def training(self, state: FederatedState, client: jax.Array) -> "_TrainingOfStep":
         return _TrainingOfStep(self, _Visit(state.step, client), *state.optimizer)
@@ -325,11 +377,9 @@ class _TrainingOfStep:
             inputs = local.inputs_with(self._shared, examples, *self._visit, before.step)
             return local(self._in_round(arrays), inputs, on_gradients if change else None)
 
-        after, outputs = self._for_size(of_first, jnp.sum(~batch["padding"]))
-        averaged = {str(n): outputs[n].astype(jnp.float32) for n in self._model.averaged}
-        sums = Sums(
-            Totals(loss=jnp.zeros(()), metrics=averaged, targets=jnp.ones(())), Extras({}, {})
-        )
+        rows = jnp.sum(~batch["padding"])
+        after, outputs = self._for_size(of_first, rows)
+        sums = self._model.sums_of(outputs, rows)
         return TrainState(before.step + 1, *(part.of(after) for part in parts)), sums
 
     def _for_size(self, of_first: Callable[[int], Tree], rows: jax.Array) -> Tree:
@@ -389,8 +439,12 @@ class _TrainingOfStep:
         return 0.0
 
     def _check_plain_sgd(self) -> None:
-        roles = self._local.roles
-        if moments := [*filter(roles.follows_gradient, roles.optimizer)]:
+        local = self._local
+        roles = local.roles
+        model = local.model
+        differentiated = {model.views.get(n, n) for n in local.trained.differentiated.weights}
+        others = [*jax.tree.leaves(local.optimizer.numbers), *{*model.weights} - differentiated]
+        if moments := [*filter(roles.follows_gradient, others)]:
             raise UserError(
                 f"{self._method} computes with local steps of plain SGD, but the step's optimizer "
                 f"keeps {roles.arrays[moments[0]].name}: use SGD without momentum, or FedAvg"
@@ -413,12 +467,18 @@ def _without_examples(local: LocalStep, shared: list[Tree]) -> list[Tree]:
 def _outputs(
     round_: _RoundOfStep, arrays: list[Tree], shared: list[Tree], metrics: StepMetrics
 ) -> list[Tree]:
-    """Returns the outputs of a round. The means are NaN if it had too few finite updates."""
+    """Returns the outputs of a round. Its floats are NaN if it had too few finite updates."""
     local = round_.model.local
-    has_enough = metrics["clients"] >= round_.population.min_clients
+    population = round_.population
+    least = population.min_clients if round_.tolerates_faults else population.cohort
+    has_enough = metrics["clients"] >= least
     has_enough &= metrics.get("groups", jnp.inf) >= round_.aggregation.min_updates
-    outputs = {n: jnp.where(has_enough, metrics[str(n)], jnp.nan) for n in round_.model.averaged}
-    if len(outputs) < len(local.output_axes):  # such as the next key
+    outputs = {}
+    for position in round_.model.metrics_of_steps:
+        output = metrics[str(position)]
+        is_float = jnp.issubdtype(output.dtype, jnp.floating)
+        outputs[position] = jnp.where(has_enough, output, jnp.nan) if is_float else output
+    if len(outputs) < len(local.roles.outputs):  # such as the next key
         _, of_one_step = local.on_one_device()(arrays, _without_examples(local, shared))
         outputs = dict(enumerate(of_one_step)) | outputs
     return [outputs[number] for number in sorted(outputs)]

@@ -5,7 +5,7 @@ determines the noise. A subclass returns its batches, and describes its clipping
 `Mechanism`. The training step is:
 
     g_i = ∇ℓ(w_t; x_i)                        i ∈ B, ℓ: the mean over the targets of an example
-    ḡ_i = g_i · min(1, C / ‖g_i‖₂)            by `per_example` or `ghost`
+    ḡ_i = g_i · min(1, C / ‖g_i‖₂)            by `per_example`
     g̃ = 1/(q·N) · (Σ_{i ∈ B} ḡ_i + z·C·y_t)   y_t: noise, independent or correlated over steps
     w_{t+1} = w_t + optimizer(g̃)              any optimizer of optax, without a cost in ε
 
@@ -25,7 +25,7 @@ import operator
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, Literal, NamedTuple, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 import jax
 import jax.numpy as jnp
@@ -37,13 +37,11 @@ from research.algorithms.own_loss import TreeModule
 from research.algorithms.private.engine.clipping import (
     ClipMicrobatch,
     ClippedSum,
-    LinearLayers,
-    ghost,
-    obstacle,
+    NormMethod,
+    gradient_of_objective,
     padded_batch,
     per_example,
     sum_over_microbatches,
-    traced_layers,
 )
 from research.algorithms.sensitivity import Clipping
 from research.algorithms.setup import Setup
@@ -57,14 +55,11 @@ from research.data.privacy_units import UnitExamples
 from research.data.schema import Schema
 from research.data.shapes import ShapesOnly
 from research.errors import UserError
-from research.hosts.group.log import warn_of_cost
 from research.learner import Batch, Learner, StepMetrics, TrainState, num_rows
 from research.learner.placed_model import shardings_of
 from research.learner.state import without_shardings
 from research.learner.traits import never_updated
-from research.losses import Loss
 from research.optimizers import Optimizer
-from research.parallel.dimensions.splits import Split
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.spmd.layout import BatchLayout, batch_sharding, constrain
 from research.parallel.spmd.mesh import MeshConfig
@@ -90,9 +85,6 @@ from research.privacy.clipping import MIXED_EXAMPLES
 from research.privacy.exact_noise import EXACT_NOISE, CountNoise, Grid
 from research.privacy.keys import DROPOUT, NOISE, derive
 from research.privacy.noise import COUNTS, KEY, KEY_WORDS, key_words
-
-NormMethod = Literal["auto", "ghost", "per_example"]
-"""Ways to compute the norms of the examples' gradients."""
 
 
 class Mechanism(NamedTuple):
@@ -348,52 +340,8 @@ class PrivateFunctions(PrivateGradient, Functions):
                 "--algorithm.exact-noise True rounds the gradient of each example, which "
                 "--algorithm.norm-method ghost does not compute: use auto"
             )
-        of_each = per_example(
-            self.single.objective, self.groups, fixed, self.grid, self._clipped_apart
-        )
-        if norm_method == "per_example" or self.grid is not None:
-            return of_each
-        if (reason := self._obstacle_to_ghost()) is not None:
-            if norm_method == "auto":
-                return of_each
-            raise UserError(
-                f"--algorithm.norm-method ghost does not work for this model, as {reason}: use auto"
-            )
-
-        def without_proof(model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array) -> ClippedSum:
-            if norm_method == "ghost":
-                warn_of_cost(
-                    "--algorithm.norm-method ghost needs a proof of where each layer has its "
-                    "examples, which this model lacks: the run uses per_example, with more memory"
-                )
-            return of_each(model, rows, bounds)
-
-        if self.single.analysis.mixing(True):  # the proof would not see a row's number in its loss
-            return without_proof
-        assert isinstance(self.single.loss, Loss)
-        return ghost(self.structure, self.single.loss, self.groups, fixed, without_proof)
-
-    def had_unproven_ghost(self, rows: int) -> bool:
-        """Returns whether versions up to 0.8.0 gave ghost clipping to this model, although nothing
-        proves their assumption: that every layer has its `rows` examples first, one by one."""
-        if self._obstacle_to_ghost() is not None:
-            return False
-        single = self.single
-        loss = single.loss
-        assert isinstance(loss, Loss)
-        traces: list[LinearLayers] = []
-
-        def examine(weights: Tree, parameters: Tree, buffers: Tree, batch: Batch) -> None:
-            batch = batch | {"keys": jax.random.split(jax.random.key(0), rows)}
-            with single.frozen.replaced(weights):
-                traces.append(traced_layers(self.structure, loss, parameters, buffers, batch))
-
-        model = without_shardings((single.abstract_state.parameters, single.abstract_state.buffers))
-        jax.eval_shape(examine, single.frozen.abstract, *model, self.specification.batch(rows))
-        [(uses, splits)] = traces
-        if splits is None:
-            return True
-        return any(splits[path] != Split(0, len(x) // rows) for path, [(x, _)] in uses.items())
+        gradient = gradient_of_objective(self.single.objective, fixed, self._clipped_apart)
+        return per_example(gradient, self.groups, self.grid, norm_method, self._clipped_apart)
 
     def _never_updated(self) -> Tree:
         """Returns the parameters that the optimizer leaves as they are, like `Learner.fixed`."""
@@ -410,26 +358,6 @@ class PrivateFunctions(PrivateGradient, Functions):
                     lambda p, _: lists.mask(by_name.get, p), state.parameters
                 )
         return never_updated(optimizer, state)
-
-    def _obstacle_to_ghost(self) -> str | None:
-        """Returns the `obstacle` of the model, without reading its frozen weights."""
-        single, reasons, loss = self.single, [], self.single.loss
-        if not isinstance(loss, Loss):
-            return f"the objective {loss.name} calls the module itself"
-        if single.stack.members:
-            return "--pipeline.blocks stacks the layers"
-        mixing = single.analysis.mixing(True) if single.structure.is_model else None
-        if mixing and mixing.is_certain:
-            return f"it mixes the examples of a batch ({mixing.place})"
-        model = single.abstract_state.parameters, single.abstract_state.buffers
-
-        def examine(weights: Tree) -> None:
-            with single.frozen.replaced(weights):
-                batch = self.specification.batch(2)
-                reasons.append(obstacle(self.structure, loss, *model, batch))
-
-        jax.eval_shape(examine, single.frozen.abstract)
-        return reasons[0]
 
 
 def why_failed(dropped: float, steps: float, expected: float, q: float) -> str | None:
@@ -522,8 +450,8 @@ class PrivateAlgorithm(AuditableAlgorithm):
 
     norm_method: NormMethod = "auto"
     """How the gradients' norms are computed: per_example (from the gradient of each example), ghost
-    (without these gradients, for models of linear layers and convolutions), or auto (ghost if
-    possible). Without a proof of where each layer has its examples, both use per_example."""
+    (from the factors of matmuls, convolutions and lookups), or auto (the cheaper way for each
+    weight). A weight of any other operation keeps the gradient of each example."""
 
     microbatch: PositiveInt = 32
     """Number of examples that a device clips at a time. A smaller number needs less memory."""

@@ -21,7 +21,6 @@ from typing import NamedTuple, NoReturn
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -44,21 +43,25 @@ from research.losses import Totals
 from research.losses.loss import mean_loss
 from research.models.model import Extras
 from research.optimizers import SGD
+from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.library.settings import Settings
+from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.as_written import in_stated_dtype
 from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
 from research.parallel.steps.jit import Jit
-from research.parallel.steps.local_step import LocalStep
 from research.privacy import Account, Event, Groups, Ledger, StepKeys, accounting
 from research.privacy.brought_arrays import Program, origins_in_programs
 from research.privacy.origins import unknown_reason
 from research.privacy.secret_file import load_secret, write_secret
 from research.run_folder.own_loop import OwnLoop
+
+NEVER_EMPTY = 21
+"""The expected number of examples from which less than one sample in 10⁹ is empty."""
 
 
 class Spending(NamedTuple):
@@ -115,6 +118,9 @@ class PrivateStep(AlgorithmStep):
         algorithm = self._algorithm
         algorithm.check(MeshConfig(**local.mesh.shape), SGD(), local.rows)
         _prove_privacy(local)
+        local.check_gradients()
+        if not self._step._of_shard.independent_examples:
+            _check_examples_are_apart(local)
         groups = Groups.of(local.weights.numbers, algorithm.clip_by_layer)
         bounds = jnp.asarray(groups.bounds(algorithm.clip_norm))
         zero = jnp.zeros((), jnp.int32)
@@ -191,7 +197,10 @@ class PrivateStep(AlgorithmStep):
             self._is_checked = step + 1 == last or step.bit_count() == 1
             sample = sampler.rows(step, np.arange(rows))
             # The step's other results come from as many examples as `init` has seen.
-            shown = np.resize(sampler.indexes(step), local.rows)
+            members = sampler.indexes(step)
+            if not len(members):  # an empty sample has no loss, so others stand in
+                members = (step * local.rows + np.arange(local.rows)) % len(source)
+            shown = np.resize(members, local.rows)
             return {
                 "sample": sample | gradient.extra_inputs(step),
                 "shown": {name: array[shown] for name, array in examples.items()},
@@ -250,7 +259,7 @@ class PrivateStep(AlgorithmStep):
 
     def _used(self, arguments: tuple[Tree, ...], state: State, inputs: Inputs) -> Inputs:
         batch = next(argument for argument in arguments if isinstance(argument, DrawnBatch))
-        # Reading the counter waits for the devices, so a state that the last call returned is known.
+        # Reading the counter waits for the devices, so the host counts its own calls.
         counter = state.algorithm.step
         steps_taken = self._steps_taken if counter is self._counter else int(counter)
         if batch.number != steps_taken:
@@ -278,11 +287,10 @@ class PrivateStep(AlgorithmStep):
         bounds = own.bounds if is_adaptive else jnp.asarray(gradient._stated_bounds())
 
         sample, secrets = gradient.split_secrets(inputs.batch["sample"])
-        shifts = jax.tree.map(jnp.zeros_like, local.weights.of(state.arrays))
-        fixed = jax.tree.map(lambda _: False, shifts)
-        objective = partial(_loss_of_example, plain, self._step._of_shard.settings_on(plain.mesh))
-        clip = per_example(objective, gradient.groups, fixed, gradient.grid)
-        model = shifts, (state.arrays, inputs.shared)
+        settings = self._step._of_shard.settings_on(plain.mesh)
+        of_example = partial(_gradient_of_example, plain, settings)
+        clip = per_example(of_example, gradient.groups, gradient.grid, self._algorithm.norm_method)
+        model = state.arrays, inputs.shared
         sample = gradient.with_keys(sample, secrets.dropout)
         summed = sum_over_microbatches(clip, model, sample, bounds, gradient.microbatches)
         checksum = inputs.batch["is_repeatable"] * _checksum(
@@ -293,8 +301,12 @@ class PrivateStep(AlgorithmStep):
 
         def with_noisy_gradient(objective: Objective, weights: Tree, usual: Differentiate) -> Tree:
             with DIFFERENTIATE(None):
-                loss, aux = objective(weights)
-            loss = mean_loss(summed.metrics.totals).astype(loss.dtype)
+                of_shown, aux = objective(weights)
+            is_sum = any(loss.power == 1 for loss in local.results.losses)
+            loss = mean_loss(summed.metrics.totals) * (local.rows if is_sum else 1)
+            loss = loss.astype(of_shown.dtype)
+            if local.rows < NEVER_EMPTY:  # otherwise XLA can leave out this forward pass
+                loss = jnp.where(summed.examples > 0, loss, of_shown)
             return (loss, aux), local.to_cut(noisy, jax.tree.map(jnp.zeros_like, weights), weights)
 
         shown = {number: inputs.batch["shown"][str(number)] for number in local.batch_axes}
@@ -304,7 +316,7 @@ class PrivateStep(AlgorithmStep):
         ledger = accounting.add_event(own.ledger, gradient.mechanism.event)
         return State(arrays, Spending(own.step + 1, bounds, dropped, ledger)), outputs
 
-    def _check_step(self, state: State) -> None:
+    def _check_step(self, state: State, inputs: Inputs, outputs: list[Tree]) -> None:
         own: Spending = state.algorithm
         self._counter = own.step
         gradient = self._gradient if self._is_checked else None
@@ -361,18 +373,27 @@ def _prove_privacy(local: LocalStep) -> None:
             ).at(cut.place)
 
 
+def _check_examples_are_apart(local: LocalStep) -> None:
+    """Raises UserError for a loss that compares examples. Each one alone has another gradient."""
+    for loss in local.results.losses:
+        if loss.mixed_at is not None:
+            raise UserError(
+                "DP-SGD computes each example alone, but here the loss compares the examples of "
+                "its batch, as a contrastive loss and BatchNorm do: use a loss of single examples "
+                "and GroupNorm, or accept that with independent_examples=True"
+            ).at(place_of(loss.mixed_at))
+
+
 class _ReachedLoss(BaseException):
     """Ends the trace of a step at its loss, so that a `jax.debug.print` after it shows no single
     example. A user's `except Exception` lets it pass."""
 
 
-def _loss_of_example(
-    local: LocalStep, settings: Settings, shifts: Tree, others: Tree, batch: Batch
-) -> Tree:
-    """Is the objective of `per_example`: the step's loss plus the product of its gradient and the
-    `shifts`. These are zeros like the weights, so their gradient is the one that the step asks for.
-    """
-    arrays, shared = others
+def _gradient_of_example(
+    local: LocalStep, settings: Settings, model: tuple[Tree, Tree], batch: Batch
+) -> tuple[Tree, Sums]:
+    """Is the `GradientOfRow` of a step: the one that it asks for, if it gets a single example."""
+    arrays, shared = model
     example = {number: batch[str(number)] for number in local.batch_axes}
     policy = REMAT_POLICIES.get(first_policy(settings.remat))
 
@@ -385,17 +406,17 @@ def _loss_of_example(
 
         (loss, _), gradients = in_stated_dtype(settings, without_aux, weights)
         gradients = local.from_cut(gradients, [*map(jnp.zeros_like, arrays)], weights)
-        raise _ReachedLoss(loss.astype(jnp.float32) + optax.tree.vdot(gradients, shifts))
+        raise _ReachedLoss(loss.astype(jnp.float32), gradients)
 
     secret = jax.random.bits(batch["keys"][0], (2,))  # each example gets its own dropout
     try:
         inputs = local.inputs_with(shared, example, *secret)
         local.run(local.state_with_keys(arrays, *secret), inputs, stop_at_loss)
     except _ReachedLoss as reached:
-        [loss] = reached.args
+        loss, gradients = reached.args
     except (TypeError, ValueError) as error:
         raise UserError(
             f"the step fails for a single example ({in_one_line(error)}): take the number of "
             "examples from the shape of the batch"
         ).at(place_of_error(error)) from error
-    return loss, (Sums(Totals(loss=loss, metrics={}, targets=jnp.ones(())), Extras({}, {})), ())
+    return gradients, Sums(Totals(loss=loss, metrics={}, targets=jnp.ones(())), Extras({}, {}))

@@ -50,9 +50,9 @@ from research.learner.stack import (
 from research.parallel.layer_stacks.find import outer_layers
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.library.losses.trees import names_of
+from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.steps.jit import Jit
-from research.parallel.steps.local_step import LocalStep
 
 
 class Exchanged(NamedTuple):
@@ -88,15 +88,24 @@ class ReplicatedStep(AlgorithmStep):
     def _new_rule(self, local: LocalStep) -> tuple[Rule, Replicas]:
         check_divides(self._count, local.mesh, "replicas", "replicas =")
         devices = local.mesh.shape[DEVICE]
+        if self._count > 1:
+            local.results.check_whole()
         layers = _layers_by_name(local)
         replicas = Replicas(
             devices, self._count // devices, describe=lambda name: layers.get(name, Parameter())
         )
         return self._rule_for(cast(Setup, _SetupOfStep(self._method, local)), replicas), replicas
 
+    def _with_roles(self, local: LocalStep) -> LocalStep:
+        rule, _ = self._rule(local)
+        changes_weights = rule.on_parameters is not unchanged or rule.on_updates is not unchanged
+        return local.with_copies if changes_weights else local
+
     def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
         rule, replicas = self._rule(local)
         rule_state = rule.init(local.weights.of(arrays))
+        if rule.on_gradients is not unchanged:
+            local.check_gradients()
         remembers = self._drops or jax.tree.leaves(rule_state)
         is_repeated = len(local.cuts) > 1 or not local.cuts[0].runs_once
         if rule.on_gradients is not unchanged and remembers and is_repeated:
@@ -140,8 +149,11 @@ class ReplicatedStep(AlgorithmStep):
         )
         changed = {*local.roles.changed}
         arrays = [arrays[n] if n in changed else state.arrays[n] for n in local.roles.state]
-        alive = dropped == own.dropped if self._drops else None
-        outputs = [_of_all(local, number, rows, alive) for number, rows in enumerate(outputs)]
+        if replicas.count == 1:
+            outputs = [rows[0] for rows in outputs]
+        else:
+            whole = [*state.arrays, *(inputs.batch.get(n, x) for n, x in enumerate(inputs.shared))]
+            outputs = local.results.of_whole_batch(outputs, whole, alive=dropped == own.dropped)
         return State(arrays, Exchanged(own.step + 1, rule_state, dropped)), outputs
 
     def _may_skip_padding(self, local: LocalStep) -> bool:
@@ -158,7 +170,7 @@ class ReplicatedStep(AlgorithmStep):
         batches = {}
         for number, axis in local.batch_axes.items():
             rows = jnp.moveaxis(inputs.batch[number], axis, 0)
-            batches[number] = rows.reshape(self._count, local.rows, *rows.shape[1:])
+            batches[number] = rows.reshape(self._count, -1, *rows.shape[1:])
         return CheckedBatches(replica_at(state.arrays, 0), batches)
 
     def _communicate(
@@ -230,16 +242,6 @@ class ReplicatedStep(AlgorithmStep):
         return metrics
 
 
-def _of_all(local: LocalStep, number: int, rows: jax.Array, alive: jax.Array | None) -> jax.Array:
-    """Returns an output of the whole batch, given that of each replica, [replicas, ...]."""
-    if (axis := local.output_axes[number]) is not None:  # such as logits
-        return jax.lax.collapse(jnp.moveaxis(rows, 0, axis), axis, axis + 2)
-    if not local.has_mean(number):
-        return rows[0]
-    is_counted = None if alive is None else alive.reshape(-1, *[1] * (rows.ndim - 1))
-    return jnp.mean(rows, axis=0, where=is_counted)
-
-
 def _layers_by_name(local: LocalStep) -> dict[str, Parameter]:
     """Returns the weights that belong to repeated layers, as Streaming DiLoCo and PowerSGD ask."""
     names, numbers = zip(*leaves_by_name(local.weights.numbers), strict=True)
@@ -278,8 +280,9 @@ class _SetupOfStep:
         of_optax = arrays_in(local, lambda node: type(node).__module__.startswith("optax"))
         counters = {n for n in of_optax if jnp.issubdtype(roles.arrays[n].dtype, jnp.integer)}
         counters -= {*arrays_in(local, is_schedule)}
-        for number, array in enumerate(roles.arrays):
-            is_rate = math.prod(array.shape) == 1 and roles.steers_update(number)
+        for number in sorted(roles.read_by_updates(local.model.weights)):
+            array = roles.arrays[number]
+            is_rate = math.prod(array.shape) == 1
             if is_rate and number not in counters and not roles.follows_gradient(number):
                 fix = f"use a constant rate, and keep {array.name} out of the update"
                 self._refuse("the schedule of the learning rate", fix)

@@ -64,8 +64,6 @@ MAX_PATCHES = 2**26
 _CONVOLUTION = StandIn(primitives.conv_general_dilated_p, is_linear=(True, True))
 _POOLING_GRADIENT = StandIn(primitives.select_and_scatter_add_p, is_linear=(True, False))
 
-Padding = Sequence[tuple[int, int]]
-
 
 class Axis(NamedTuple):
     """A spatial axis of a convolution: output p reads the inputs p·stride + k·dilation."""
@@ -99,24 +97,7 @@ def _in_linear_solve(equation: JaxprEqn) -> list[JaxprEqn]:
     return [equation.replace(params=equation.params | {"jaxprs": rewritten})]
 
 
-def patches(
-    x: jax.Array, kernel: Sequence[int], padding: str | Padding, strides: Sequence[int] = (1, 1)
-) -> jax.Array:
-    """Returns the inputs of each output of a convolution.
-
-    [batch, height, width, channels] becomes [batch, height', width', kernel · kernel · channels].
-    """
-    sizes = x.shape[1:3]
-    if isinstance(padding, str):
-        padding = lax.padtype_to_pads(sizes, kernel, strides, padding)
-    axes = [
-        Axis((size + sum(pads) - taps) // stride + 1, stride, taps, padding=pads)
-        for size, taps, stride, pads in zip(sizes, kernel, strides, padding, strict=True)
-    ]
-    return _patches(x, axes)
-
-
-def _patches(x: jax.Array, axes: Sequence[Axis]) -> jax.Array:
+def patches_along(x: jax.Array, axes: Sequence[Axis]) -> jax.Array:
     """Returns [batch, *outputs, taps · channels] for `x` [batch, *pixels, channels]."""
     pads = [(*axis.padding, axis.input_dilation - 1) for axis in axes]
     x = lax.pad(x, jnp.zeros((), x.dtype), [(0, 0, 0), *pads, (0, 0, 0)])
@@ -296,7 +277,7 @@ def _channels_last(
 
 
 def _matmul_of_patches(x: jax.Array, kernel: jax.Array, axes: Sequence[Axis]) -> jax.Array:
-    return _patches(x, axes) @ kernel.reshape(-1, kernel.shape[-1])
+    return patches_along(x, axes) @ kernel.reshape(-1, kernel.shape[-1])
 
 
 def _kernel_gradient(
@@ -326,7 +307,7 @@ def _kernel_gradient(
         of_delta[-1] = Axis(width, 1, last.outputs, last.stride, padding)
 
     def product(x: jax.Array, delta: jax.Array) -> jax.Array:
-        factors = _patches(x, of_x), _patches(delta, of_delta)
+        factors = patches_along(x, of_x), patches_along(delta, of_delta)
         # With more than one axis of positions, XLA would transpose a factor.
         return jnp.einsum("pi,pj->ij", *(rows.reshape(-1, rows.shape[-1]) for rows in factors))
 

@@ -11,12 +11,14 @@ import copy
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial, wraps
+from functools import cached_property, partial, wraps
 from itertools import takewhile
+from types import MappingProxyType
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
 from research.base import Tree
@@ -31,13 +33,22 @@ from research.parallel.library.losses.trees import restore_static
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.whole_steps.around_loss import static_positions
 from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, Signature, StepPlan
+from research.parallel.local_steps.dataflow import Dataflow, as_sources
+from research.parallel.local_steps.results import Results, Twins
+from research.parallel.local_steps.roles import (
+    Roles,
+    arrays_of,
+    batch_axes,
+    is_returned,
+    state_first,
+    with_further_batches,
+)
+from research.parallel.local_steps.weights import Model, Origin, Weights
 from research.parallel.spmd.mesh import AXES
-from research.parallel.steps.dataflow import Cut, Dataflow, as_sources, key_of_cut
 from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective, by_jax
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import merge_modules, split_modules
 from research.parallel.steps.planner import Planned, Planner
-from research.parallel.steps.roles import Roles, batch_axes, is_returned
 
 Arrays = Sequence[jax.Array]
 OnGradients = Callable[[Tree, Tree], Tree]
@@ -48,6 +59,8 @@ class Selection(NamedTuple):
     """Some arrays of a list, as a nested dict."""
 
     numbers: Tree
+    views: Mapping[int, int] = MappingProxyType({})
+    """For each array of the list that is a cast of a selected one, the number of that one."""
 
     @classmethod
     def at(cls, paths: Mapping[int, Path]) -> "Selection":
@@ -62,6 +75,7 @@ class Selection(NamedTuple):
     def put(self, tree: Tree, arrays: Sequence[Tree]) -> list[Tree]:
         """Returns the `arrays`, with those of a `tree` like the selection in their place."""
         new = self.by_number(tree)
+        new |= {view: new[number].astype(arrays[view].dtype) for view, number in self.views.items()}
         return [new.get(number, array) for number, array in enumerate(arrays)]
 
 
@@ -77,13 +91,6 @@ def size_of_replica_axis(step: Jit, copies: int | None) -> int:
     island = "process_index" if devices[0].platform == "cpu" else "slice_index"
     islands = {getattr(device, island, 0) for device in devices}
     return len(islands) if len(islands) > 1 else len(devices)
-
-
-def state_first(arguments: Sequence[Tree], positions: Sequence[int]) -> tuple[Tree, ...]:
-    """Returns the `arguments` of a user's call in our order: those at the `positions` lead."""
-    return tuple(
-        arguments[n] for n in sorted(range(len(arguments)), key=lambda n: n not in positions)
-    )
 
 
 class LocalSteps:
@@ -115,6 +122,7 @@ class LocalSteps:
             options = {"static_argnums": numbers, "static_argnames": names}
             del pure.__wrapped__
         self.state = state
+        self.positions = positions
         self.parts = parts
         self.pure: MeshStep = step._mesh_step(pure, options)
         self._step = step
@@ -133,6 +141,14 @@ class LocalSteps:
             inputs = self.pure.flat(without_state, named)  # a number may have become static
             self._known[inputs.signature] = LocalStep(self, call)
         return self._known[inputs.signature], inputs.leaves
+
+    def traces(self, others: tuple[Tree, ...], named: dict[str, Tree]) -> bool:
+        """Returns whether the user's function accepts these arguments after the state."""
+        try:
+            Dataflow(self.pure.as_written, self.pure.flat((*self.state, *others), named))
+        except Exception:  # it may fail in any way for arguments in the wrong places
+            return False
+        return True
 
     def planned(self, call: Flat) -> Planned:
         """Returns the plan for the `call` of one replica."""
@@ -169,9 +185,14 @@ class LocalStep:
         self._as_written = steps.pure.as_written
         num_state = len(steps.state)
         whole = Dataflow(self._as_written, call)
-        axes = batch_axes(whole, call, num_state)
+        arrays = arrays_of(call, steps.positions)
+        axes = batch_axes(whole, arrays, num_state)
+        if steps.parts > 1:
+            axes = with_further_batches(whole, arrays, num_state, axes, steps.parts)
         self._call = _part_of(call, axes, steps.parts)
-        self.roles = roles = Roles(self._flow_of_part(whole, steps.parts), self._call, num_state)
+        flow = self._flow_of_part(whole, steps.parts)
+        self.roles = roles = Roles(flow, self._call, steps.positions)
+        self.trained = Weights(roles)
         self.cuts = [*roles.flow.cuts.values()]
 
         size = len(roles.state)
@@ -187,18 +208,14 @@ class LocalStep:
 
         self.arguments = self.select(roles.state)
         """All arrays of the state, by the position of their argument and their names in it."""
-        paths = {number: self._path(number) for number in roles.weights}
-        parents = zip(*(path[:-1] for path in paths.values()), strict=False)
-        shared = len([*takewhile(lambda names: len({*names}) == 1, parents)])
-        self.weights = Selection.at({number: path[shared:] for number, path in paths.items()})
-        """The trained weights, without the names that they all begin with, such as `params`."""
-        self.optimizer = self.select(roles.optimizer)
-        self.buffers = self.select({*roles.changed} - {*roles.weights, *roles.optimizer})
-        """All else that the step changes, such as statistics, a moving average or a key."""
+        self._divide_state(self.trained.differentiated)
 
-        of_part, of_whole = (jax.tree.leaves(flow.results) for flow in (roles.flow, whole))
-        self.output_axes = [_grown_axis(of_part[n].shape, of_whole[n].shape) for n in roles.outputs]
-        """For each output, the axis that has an entry for each example, or None."""
+        if steps.parts > 1 and self.rows > 1:
+            twins: Twins | None = Twins(whole, flow, growth=1 / steps.parts)
+        else:
+            twins = self._larger_twins(whole, call, axes)
+        known = [number for number in range(size, len(arrays)) if number not in roles.keys]
+        self.results = Results(whole, twins, roles.outputs, axes, known)
 
         self.planned = steps.planned(self._call)
         self.plan: StepPlan = self.planned.plan
@@ -209,6 +226,34 @@ class LocalStep:
             None if sharding is self.plan.shardings.unknown else sharding
             for sharding in shardings[size:]
         ]
+
+    def _divide_state(self, model: Model) -> None:
+        """Divides the arrays that the step changes, given those of its `model`."""
+        roles = self.roles
+        self.model = model
+        paths = {number: self._path(number) for number in model.weights}
+        parents = zip(*(path[:-1] for path in paths.values()), strict=False)
+        shared = len([*takewhile(lambda names: len({*names}) == 1, parents)])
+        weights = Selection.at({number: path[shared:] for number, path in paths.items()})
+        self.weights = weights._replace(views=model.views)
+        """The trained weights, without the names that they all begin with, such as `params`."""
+        others = {*roles.changed} - {*model.weights, *model.views}
+        optimizer = others & roles.read_by_updates(model.weights)
+        self.optimizer = self.select(optimizer)
+        """The arrays from which the step computes its update, such as Adam's moments."""
+        self.buffers = self.select(others - optimizer)
+        """All else that the step changes, such as statistics, a moving average or a key."""
+
+    @cached_property
+    def with_copies(self) -> "LocalStep":
+        """The same step for an algorithm that changes its weights, which then include master
+        weights and the like. Raises UserError if the step would undo such a change."""
+        model = self.trained.with_copies()
+        if model == self.model:
+            return self
+        local = copy.copy(self)
+        local._divide_state(model)
+        return local
 
     def select(self, numbers: Iterable[int]) -> Selection:
         """Returns the arrays of the state with these `numbers`."""
@@ -226,6 +271,20 @@ class LocalStep:
                 f"the step fails for 1/{parts} of the batch ({in_one_line(error)}): take the "
                 "number of examples from the shape of the batch"
             ).at(place_of_error(error)) from error
+
+    def _larger_twins(self, whole: Dataflow, call: Flat, axes: Mapping[int, int]) -> Twins | None:
+        """Returns the traces for the batch and for twice that, or None if its size is fixed."""
+
+        def flow_for(factor: int) -> Dataflow:
+            return Dataflow(self._as_written, _resized(call, axes, lambda rows: factor * rows))
+
+        first = min(axes)
+        try:
+            if call.leaves[first].shape[axes[first]] == 1:  # JAX then leaves out some operations
+                return Twins(flow_for(2), flow_for(4), growth=2)
+            return Twins(whole, flow_for(2), growth=2)
+        except Exception:  # the user's code may refuse a size that it never gets in any way
+            return None
 
     def on_one_device(self) -> "LocalStep":
         """Returns the same step with JAX's own gradient, as a reference."""
@@ -249,9 +308,10 @@ class LocalStep:
             result, gradients = usual(objective, weights)
             assert on_gradients is not None
             zeros = [*map(jnp.zeros_like, state)]
-            new = on_gradients(
-                self.from_cut(gradients, zeros, weights), self.from_cut(weights, state, weights)
-            )
+            # The cut may have a masked or rounded weight, but only it has one after an update.
+            is_first = len(self.cuts) == 1 and self.cuts[0].runs_once
+            current = self.weights.of(state) if is_first else self.from_cut(weights, state, weights)
+            new = on_gradients(self.from_cut(gradients, zeros, weights), current)
             return result, self.to_cut(new, gradients, weights)
 
         return self.run(state, inputs, changed if on_gradients else None)
@@ -276,37 +336,38 @@ class LocalStep:
             after[number] = as_array(results[self.roles.successors[number]], state[number].dtype)
         return after, [jnp.asarray(results[number]) for number in self.roles.outputs]
 
+    def check_gradients(self) -> None:
+        """Raises UserError unless `on_gradients` can get each gradient as that of one weight."""
+        for cut in self.roles.flow.cuts:
+            self.trained.origins(cut)
+
     def from_cut(self, tree: Tree, others: Arrays, weights: Tree) -> Tree:
         """Converts a `tree` like the differentiated `weights` to one like our `weights`. The list
         `others`, which is like the state, gives the arrays that it lacks."""
         arrays = [*others]
-        for number, leaf in zip(self._origins(weights), jax.tree.leaves(tree), strict=True):
-            if number is not None:
-                arrays[number] = jnp.asarray(leaf, arrays[number].dtype)
+        for origin, leaf in zip(self._origins(weights), jax.tree.leaves(tree), strict=True):
+            if origin is not None:
+                in_order = jnp.transpose(leaf, np.argsort(origin.axes).tolist())
+                arrays[origin.number] = in_order.astype(arrays[origin.number].dtype)
         return self.weights.of(arrays)
 
     def to_cut(self, tree: Tree, others: Tree, weights: Tree) -> Tree:
         """Inverts `from_cut`. The tree `others` gives the arrays that do not train."""
         trained = self.weights.by_number(tree)
-        leaves, structure = jax.tree.flatten(others)
-        pairs = zip(self._origins(weights), leaves, strict=True)
-        arrays = [leaf if n is None else trained[n].astype(leaf.dtype) for n, leaf in pairs]
+        arrays, structure = jax.tree.flatten(others)
+        for position, origin in enumerate(self._origins(weights)):
+            if origin is not None:
+                in_order = jnp.transpose(trained[origin.number], origin.axes)
+                arrays[position] = in_order.astype(arrays[position].dtype)
         return jax.tree.unflatten(structure, arrays)
 
-    def _origins(self, weights: Tree) -> list[int | None]:
-        """Returns the number of each differentiated array in the state, if it is trained."""
-        cut: Cut = self.roles.flow.cuts[key_of_cut(weights)]
-        trained = {*self.roles.weights}
-        numbers: list[int | None] = []
-        for weight, origins in zip(cut.weights, cut.origins, strict=True):
-            shapes = [self.state_shapes[number].shape for number in origins & trained]
-            if shapes not in ([], [weight.shape]):
-                raise UserError(
-                    "the algorithm changes this gradient, which serves several sets of weights: "
-                    "differentiate them together, outside of any `vmap`"
-                ).at(cut.place)
-            numbers.append(min(origins & trained, default=None))
-        return numbers
+    def _origins(self, weights: Tree) -> list[Origin | None]:
+        """Returns the place of each differentiated array among our `weights`, if it is trained."""
+        views = self.model.views
+        return [
+            origin and origin._replace(number=views.get(origin.number, origin.number))
+            for origin in self.trained.origins(self.roles.flow.running_cut(weights))
+        ]
 
     # Keys, batches and results ------------------------------------------------------------------
 
@@ -344,14 +405,6 @@ class LocalStep:
         flow = self.roles.flow
         return bool(flow.sources[output] & (self._batch | flow.gradient))
 
-    def has_mean(self, position: int) -> bool:
-        """Returns whether the output at this `position` is a metric. A key or a counter is not."""
-        output = self.roles.outputs[position]
-        dtype = self.roles.flow.program.outvars[output].aval.dtype  # type: ignore[attr-defined]
-        if jnp.issubdtype(dtype, jax.dtypes.prng_key):
-            return False
-        return jnp.issubdtype(dtype, jnp.inexact) or self.reads_data(output)
-
     def user_tree(self, argument: int, state: Sequence[Tree]) -> Tree:
         """Returns an argument with split modules: with the arrays of a `state`, or with shapes."""
         arguments, _ = self._call.call([*state, *self.input_shapes])
@@ -380,22 +433,26 @@ def as_array(leaf: Tree, dtype: jnp.dtype) -> jax.Array:
 
 def _part_of(call: Flat, axes: Mapping[int, int], parts: int) -> Flat:
     """Returns the shapes of a `call` with one of so many `parts` of its batch."""
+
+    def share(rows: int) -> int:
+        if rows % parts or not rows:
+            raise UserError(
+                f"a batch of {rows} examples does not divide over {parts} replicas: use "
+                f"{multiples_near(rows, parts)} examples"
+            )
+        return rows // parts
+
+    return _resized(call, axes, share)
+
+
+def _resized(call: Flat, axes: Mapping[int, int], new_rows: Callable[[int], int]) -> Flat:
+    """Returns the shapes of a `call` with another number of examples."""
     shapes = [*map(abstract_value, call.leaves)]
     for number, axis in axes.items():
         sizes = [*shapes[number].shape]
-        if sizes[axis] % parts or not sizes[axis]:
-            raise UserError(
-                f"a batch of {sizes[axis]} examples does not divide over {parts} replicas: use "
-                f"{multiples_near(sizes[axis], parts)} examples"
-            )
-        sizes[axis] //= parts
+        sizes[axis] = new_rows(sizes[axis])
         shapes[number] = shapes[number].update(shape=tuple(sizes))
     return Flat.of(call.call(shapes))
-
-
-def _grown_axis(part: tuple[int, ...], whole: tuple[int, ...]) -> int | None:
-    axes = [axis for axis, sizes in enumerate(zip(part, whole, strict=True)) if len({*sizes}) > 1]
-    return axes[0] if len(axes) == 1 else None
 
 
 def folded(key: jax.Array, numbers: Sequence[jax.Array | int]) -> jax.Array:

@@ -8,7 +8,9 @@ The state is the first few arguments. All numbers are positions among the leaves
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import reduce
+from operator import or_
 from typing import NamedTuple
 
 import jax
@@ -19,17 +21,23 @@ from research.base import Tree
 from research.errors import UserError
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.library.losses.trees import names_of
+from research.parallel.library.losses.undivided_work import LITTLE_WORK
 from research.parallel.library.whole_steps.mesh_step import Flat
+from research.parallel.local_steps.dataflow import Dataflow, as_sources, numbers_in
 from research.parallel.spmd.layout import path_text
-from research.parallel.steps.dataflow import Dataflow, as_sources
 from research.parallel.steps.examples import find_examples
 from research.parallel.steps.modules import changes_in_place, is_split_module
+
+SECOND_BATCH = 0.05
+"""Share of a step's multiplications from which a further batch is split like the first."""
 
 
 class Array(NamedTuple):
     """An array among the arguments of a step."""
 
     argument: int
+    position: int
+    """The number of that argument in the user's function, where the state need not come first."""
     path: Path
     """The names that lead to the leaf within its argument."""
     shape: tuple[int, ...]
@@ -37,7 +45,7 @@ class Array(NamedTuple):
 
     @property
     def name(self) -> str:
-        place = f"argument {self.argument}"
+        place = f"argument {self.position}"
         return f"`{path_text(self.path)}` of {place}" if self.path else place
 
 
@@ -48,15 +56,17 @@ class Returned(NamedTuple):
 
 
 class Roles:
-    """The roles of the arrays in a `call` whose first `num_state` arguments are the state.
+    """The roles of the arrays in a `call` whose first arguments are the state.
 
     The traced step returns a pair: these arguments as it has left them, and its own result.
     """
 
-    def __init__(self, flow: Dataflow, call: Flat, num_state: int):
-        """Raises UserError unless the step returns its state with trained weights."""
+    def __init__(self, flow: Dataflow, call: Flat, positions: Sequence[int]):
+        """The user has the state at these `positions` among the arguments. Raises UserError
+        unless the step returns what it changes."""
         self.flow = flow
-        self.arrays = arrays_of(call)
+        self.arrays = arrays_of(call, positions)
+        num_state = len(positions)
         self.state = [n for n, array in enumerate(self.arrays) if array.argument < num_state]
         self.keys = keys_among(self.arrays, flow)
         self._members: dict[int, list[int]] = defaultdict(list)
@@ -84,10 +94,6 @@ class Roles:
             for number, output in sorted(self.successors.items())
             if flow.program.outvars[output] is not inputs[number]
         ]
-        self.weights = self._trained_weights()
-        self.optimizer = [number for number in self.changed if self.steers_update(number)]
-        """The arrays from which the step computes its update, such as Adam's moments and count. A
-        target network is not among them, since only the loss reads it."""
         self._check_dtypes()
 
     def follows_gradient(self, number: int) -> bool:
@@ -95,31 +101,13 @@ class Roles:
         output = self.successors.get(number)
         return output is not None and bool(self.flow.direct_sources[output] & self.flow.gradient)
 
-    def _trained_weights(self) -> list[int]:
-        """Returns the differentiated arrays, without those that the optimizer has frozen."""
-        cuts = self.flow.cuts.values()
-        if not cuts:
-            raise UserError(
-                "the step has no `research.value_and_grad` or `research.grad`, so the algorithm "
-                "cannot find its trained weights: use one of them in place of JAX's function"
-            )
-        weights: set[int] = set()
-        for cut in cuts:
-            origins = {number for origins in cut.origins for number in origins}
-            weights |= {*filter(self.follows_gradient, origins)}
-        if not weights:
-            raise UserError(
-                "the weights of this gradient are not among the step's results: take them from the "
-                "first arguments, which `create` returns, and return these with the same structure"
-            ).at(next(iter(cuts)).place)
-        return sorted(weights)
-
-    def steers_update(self, number: int) -> bool:
-        """Returns whether the update of the weights reads an array outside of the loss."""
-        if number in self.weights or number in self.keys:
-            return False
-        updates = (self.flow.direct_sources[self.successors[weight]] for weight in self.weights)
-        return any(sources >> number & 1 for sources in updates)
+    def read_by_updates(self, weights: Sequence[int]) -> set[int]:
+        """Returns the arrays that the updates of these `weights` read outside of the loss, such as
+        Adam's moments and count. A target network is not among them, since only the loss reads it.
+        """
+        sources = [self.flow.direct_sources[self.successors[weight]] for weight in weights]
+        read = {*numbers_in(reduce(or_, sources) & ~self.flow.gradient)}
+        return read - {*weights} - self.keys
 
     def _check_dtypes(self) -> None:
         results = jax.tree.leaves(self.flow.results)
@@ -175,14 +163,17 @@ class Roles:
         if has_modules or (path is None and any(map(changes_in_place, nodes))):
             if not self._is_like(argument, as_left):
                 raise UserError(
-                    f"the step adds or removes variables in argument {argument}: let `create` "
-                    "return it with all its variables"
+                    f"the step adds or removes variables in argument {self._position(argument)}: "
+                    "let `create` return it with all its variables"
                 )
             self.in_place.add(argument)
             successors = as_left
         pairs = zip(self._members[argument], successors, strict=False)
         self.successors |= {number: output.number for number, output in pairs}
         return path
+
+    def _position(self, argument: int) -> int:
+        return self.arrays[self._members[argument][0]].position
 
     def _is_like(self, argument: int, part: "_Part") -> bool:
         members = self._members[argument]
@@ -215,8 +206,9 @@ class Roles:
             is_trained = any(self.flow.direct_sources[x.number] & self.flow.gradient for x in part)
             if updates and is_trained:
                 raise UserError(
-                    f"the step updates argument {argument}, which is not from `create`: let that "
-                    "function return a tuple of the step's first arguments, including this one"
+                    f"the step updates argument {self._position(argument)}, which is not from "
+                    "`create`: let that function return a tuple of the step's first arguments, "
+                    "including this one"
                 )
 
 
@@ -244,12 +236,21 @@ def _subtrees(results: Tree) -> dict[KeyPath, _Part]:
     return dict(subtrees)
 
 
-def arrays_of(call: Flat) -> list[Array]:
+def state_first(arguments: Sequence[Tree], positions: Sequence[int]) -> tuple[Tree, ...]:
+    """Returns the `arguments` of a user's call in our order: those at the `positions` lead."""
+    return tuple(
+        arguments[n] for n in sorted(range(len(arguments)), key=lambda n: n not in positions)
+    )
+
+
+def arrays_of(call: Flat, positions: Sequence[int]) -> list[Array]:
     """Returns all arrays of a `call`, in the order of its leaves."""
     forms = iter(call.signature.forms)
+    trees = call.trees()
+    of_user = state_first(range(len(trees)), positions)
     return [
-        Array(argument, names_of(path), form.shape, form.dtype)
-        for argument, tree in enumerate(call.trees())
+        Array(argument, of_user[argument], names_of(path), form.shape, form.dtype)
+        for argument, tree in enumerate(trees)
         for (path, _), form in zip(jax.tree.leaves_with_path(tree), forms, strict=False)
     ]
 
@@ -266,21 +267,20 @@ def keys_among(arrays: Sequence[Array], flow: Dataflow) -> set[int]:
     return {number for number, array in enumerate(arrays) if is_key(number, array)}
 
 
-def batch_axes(flow: Dataflow, call: Flat, num_state: int) -> dict[int, int]:
+def batch_axes(flow: Dataflow, arrays: Sequence[Array], num_state: int) -> dict[int, int]:
     """Returns the axis of the examples in each array of the batch. Raises UserError without one."""
-    arrays = arrays_of(call)
     keys = keys_among(arrays, flow)
     inputs = [n for n, array in enumerate(arrays) if array.argument >= num_state and array.shape]
     data = [number for number in inputs if number not in keys]
     if not data:
         raise UserError("the step gets no batch: pass its examples as arrays after the state")
 
-    variables = flow.program.invars
-    examples = find_examples(flow.program, [variables[number] for number in inputs])
-    found = examples.axes if examples else {}
-    axes = {number: found[variables[number]] for number in inputs if variables[number] in found}
-    # A GAN spends most of its work on noise, and a small model may have no matmul.
-    axes = axes or {n: 0 for n in data if arrays[n].shape[0] == arrays[data[0]].shape[0]}
+    axes = _examples_among(flow, inputs, LITTLE_WORK)
+    if not axes:  # Muon and a GAN's noise take most of the work, or the model has no matmul
+        axes = {n: 0 for n in data if arrays[n].shape[0] == arrays[data[0]].shape[0]}
+        found = _examples_among(flow, [*axes], share=0)
+        if any(found.values()):  # the first axis is that of a scan over several batches
+            axes = found
 
     first = min(axes)
     rows = arrays[first].shape[axes[first]]
@@ -293,3 +293,33 @@ def batch_axes(flow: Dataflow, call: Flat, num_state: int) -> dict[int, int]:
             )
         axes[number] = 0
     return axes
+
+
+def with_further_batches(
+    flow: Dataflow, arrays: Sequence[Array], num_state: int, axes: Mapping[int, int], parts: int
+) -> dict[int, int]:
+    """Returns the `axes` of a batch with those of all others that so many `parts` divide.
+
+    Two batches, such as labeled and unlabeled examples, meet only in scalars, as their losses do.
+    The rows of a frozen matrix, of a graph's nodes or of prototypes meet the examples earlier, so
+    all replicas need all of them.
+    """
+    keys = keys_among(arrays, flow)
+    inputs = [n for n, array in enumerate(arrays) if array.argument >= num_state and array.shape]
+    apart = [number for number in inputs if number not in axes and number not in keys]
+    if apart:
+        meeting = flow.meeting_in_losses(as_sources(axes))
+        apart = [number for number in apart if not meeting >> number & 1]
+    axes = dict(axes)
+    while found := _examples_among(flow, apart, SECOND_BATCH):
+        if all(arrays[number].shape[axis] % parts == 0 for number, axis in found.items()):
+            axes |= found
+        apart = [number for number in apart if number not in found]
+    return axes
+
+
+def _examples_among(flow: Dataflow, inputs: Sequence[int], share: float) -> dict[int, int]:
+    variables = flow.program.invars
+    examples = find_examples(flow.program, [variables[number] for number in inputs], share=share)
+    found = examples.axes if examples else {}
+    return {number: found[variables[number]] for number in inputs if variables[number] in found}

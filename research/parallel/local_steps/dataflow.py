@@ -11,10 +11,11 @@ result cannot depend on an input that is not among its sources.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial, reduce
+from functools import cached_property, partial, reduce
 from operator import or_
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -23,10 +24,13 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var, get_opaque_trace_state
 
 from research.base import Tree
 from research.errors import place_of_caller
+from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.bodies import Body, bodies_of, condition_of
+from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.library.checking.comparison import Call
 from research.parallel.library.whole_steps.mesh_step import Flat
+from research.parallel.local_steps.terms import TermsOfStep, Value
 from research.parallel.steps.gradient import DIFFERENTIATE, Objective
 from research.parallel.steps.lifting import Origin
 from research.parallel.steps.survey import follow_origins, trace_step
@@ -35,7 +39,8 @@ Sources = int
 """A set of inputs, in which bit n stands for input n. Sets of Python would be slow: after a clip by
 the global norm, thousands of arrays depend on thousands of inputs."""
 
-_LOSS = "loss of the step"
+LOSS = "loss of the step"
+"""The `checkpoint_name` of each loss in the trace."""
 _GRADIENT = "gradient of the step"
 
 
@@ -44,30 +49,52 @@ def as_sources(numbers: Iterable[int]) -> Sources:
     return _joined(1 << number for number in numbers)
 
 
+def numbers_in(sources: Sources) -> Iterator[int]:
+    """Yields the numbers of the inputs in a set."""
+    while sources:
+        lowest = sources & -sources
+        yield lowest.bit_length() - 1
+        sources ^= lowest
+
+
+@dataclass
+class Differentiated:
+    """An array at which a gradient is taken. A step may reach that line several times."""
+
+    shape: jax.ShapeDtypeStruct
+    sources: list[Sources] = field(default_factory=list)
+    values: list[Value] = field(default_factory=list)
+
+
 @dataclass
 class Cut:
     """A call of `research.value_and_grad`, at which an algorithm can change the gradient."""
 
     place: str | None
     """The user's file and line."""
-    weights: list[jax.ShapeDtypeStruct]
-    origins: list[set[int]] = field(default_factory=list)
-    """For each of the `weights`, the inputs that it is, perhaps after a cast or an update."""
+    weights: list[Differentiated]
     runs_once: bool = True
     """Whether the step calls it once, outside of any loop, branch or other transformation."""
 
 
-def key_of_cut(weights: Tree) -> Hashable:
-    """Returns what the running call of `research.value_and_grad` has in common in all traces."""
-    leaves, structure = jax.tree.flatten(weights)
-    return place_of_caller(), structure, *map(jnp.shape, leaves)
+class CutKey(NamedTuple):
+    """What a call of `research.value_and_grad` has in common in all traces."""
+
+    place: str | None
+    form: Hashable
+
+    @classmethod
+    def of(cls, weights: Tree) -> "CutKey":
+        """Returns the key of the running call."""
+        leaves, structure = jax.tree.flatten(weights)
+        return cls(place_of_caller(), (structure, *map(jnp.shape, leaves)))
 
 
 class Dataflow:
     """The trace of a `step` for the shapes of a `call`. Inputs and outputs are numbered leaves."""
 
     def __init__(self, step: Callable[[Call], Tree], call: Flat):
-        self.cuts: dict[Hashable, Cut] = {}
+        self.cuts: dict[CutKey, Cut] = {}
 
         def forward(call: Call) -> Tree:
             with DIFFERENTIATE(partial(self._forward, get_opaque_trace_state())):
@@ -83,33 +110,70 @@ class Dataflow:
         """The inputs from which the step makes random keys, as from `jax.random.PRNGKey`'s."""
         self.draws: dict[JaxprEqn, Sources] = defaultdict(int)
         """The sources of each draw of random numbers."""
-        inputs = [1 << number for number in range(count)]
-        self.sources = _walk(self.program, inputs, self._of_equation)
+        self._inputs = [1 << number for number in range(count)]
+        self._marked: dict[str, list[Sources]] = defaultdict(list)
+        self.sources = _walk(self.program, self._inputs, self._of_equation)
         """The sources of each output."""
-        self.direct_sources = _walk(self.program, inputs, self._outside_of_losses)
+        self.direct_sources = _walk(self.program, self._inputs, self._outside_of_losses)
         """The sources that reach each output by another way than the value of a loss."""
 
-        marks: dict[str, list[Origin]] = defaultdict(list)
-        origins = follow_origins(self.program, [Origin(0, n) for n in range(count)], marks)
+        origins = follow_origins(self.program, [Origin(0, n) for n in range(count)], {})
         self.origins = [origin and origin.leaf for origin in origins]
         """For each output, the input of which it looks like an update, or None."""
+        terms = TermsOfStep(self.program)
+        self.values = terms.outputs
+        """The terms of each output."""
         for number, cut in enumerate(self.cuts.values()):
-            of_weights = (marks[_mark(number, n)] for n in range(len(cut.weights)))
-            cut.origins = [{origin.leaf for origin in found} for found in of_weights]
+            for position, array in enumerate(cut.weights):
+                array.sources = [*self._marked[_mark(number, position)]]
+                array.values = terms.marked[_mark(number, position)]
+
+    def running_cut(self, weights: Tree) -> CutKey:
+        """Returns the cut that a later trace has reached. A step from an installed package has no
+        line of the user's, so its place is that of its call, which changes."""
+        key = CutKey.of(weights)
+        return key if key in self.cuts else next(cut for cut in self.cuts if cut.form == key.form)
+
+    @cached_property
+    def smooth_sources(self) -> list[Sources]:
+        """The direct sources that reach each output through floats, and so by no comparison."""
+
+        def rule(equation: JaxprEqn, operands: Sources) -> Sources:
+            is_smooth = any(map(is_float, equation.outvars))
+            return self._outside_of_losses(equation, operands) if is_smooth else 0
+
+        return _walk(self.program, self._inputs, rule)
+
+    def meeting_in_losses(self, batch: Sources) -> Sources:
+        """Returns the inputs that reach a loss through an array that also follows the `batch`. A
+        scalar does not count."""
+        shift = self.gradient.bit_length()  # the higher bits are the inputs that have met the batch
+        losses = []
+
+        def rule(equation: JaxprEqn, operands: Sources) -> Sources:
+            if equation.primitive.name == "name" and equation.params["name"] == LOSS:
+                losses.append(operands)
+            if operands & batch and any(map(shape, equation.outvars)):
+                return operands | (operands & (self.gradient - 1)) << shift
+            return operands
+
+        _walk(self.program, self._inputs, rule)
+        return _joined(losses) >> shift
 
     def _forward(self, trace_of_step: object, objective: Objective, weights: Tree) -> Tree:
         """Is the `Differentiate` of this trace."""
-        key = key_of_cut(weights)
+        key = CutKey.of(weights)
         is_new = key not in self.cuts
         leaves = jax.tree.leaves(weights)
-        cut = self.cuts.setdefault(key, Cut(place_of_caller(), [*map(abstract_value, leaves)]))
+        arrays = [Differentiated(abstract_value(leaf)) for leaf in leaves]
+        cut = self.cuts.setdefault(key, Cut(place_of_caller(), arrays))
         cut.runs_once = is_new and get_opaque_trace_state() == trace_of_step
         for position, weight in enumerate(leaves):
             checkpoint_name(weight, _mark([*self.cuts].index(key), position))
         with DIFFERENTIATE(None):
             loss, aux = objective(weights)
         gradients = jax.tree.map(lambda w: checkpoint_name(jnp.zeros_like(w), _GRADIENT), weights)
-        return (checkpoint_name(loss, _LOSS), aux), gradients
+        return (checkpoint_name(loss, LOSS), aux), gradients
 
     def _of_equation(self, equation: JaxprEqn, operands: Sources) -> Sources:
         name = equation.primitive.name
@@ -126,7 +190,8 @@ class Dataflow:
     def _outside_of_losses(self, equation: JaxprEqn, operands: Sources) -> Sources:
         if equation.primitive.name != "name":
             return operands
-        return {_LOSS: 0, _GRADIENT: self.gradient}.get(equation.params["name"], operands)
+        self._marked[equation.params["name"]].append(operands)
+        return {LOSS: 0, _GRADIENT: self.gradient}.get(equation.params["name"], operands)
 
 
 def _mark(cut: int, position: int) -> str:

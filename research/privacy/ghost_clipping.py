@@ -1,0 +1,194 @@
+"""Norms and weighted sums of the gradients of single examples, without these gradients.
+
+Goodfellow 2015, *Efficient Per-Example Gradient Computations*, arXiv:1510.01799; Li et al. 2021,
+*Large Language Models Can Be Strong Differentially Private Learners*, arXiv:2110.05679, §4; Bu et
+al. 2022, arXiv:2210.00038 (Book-Keeping). An example uses y = x·W at T positions. With δ = ∂ℓ/∂y:
+
+    ∂ℓ/∂W = xᵀ·δ                          [inputs, T]·[T, outputs]
+    ‖xᵀ·δ‖² = ⟨x·xᵀ, δ·δᵀ⟩                two Gram matrices [T, T]
+    Σ_i c_i·x_iᵀ·δ_i = xᵀ·(c·δ)           one matmul for all examples, as without clipping
+
+A weight that is used again has more positions. A lookup is such a product with a one-hot x, and a
+tied table has both. `factoring.py` finds these factors in a traced gradient.
+"""
+
+import math
+from dataclasses import dataclass, field
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from research.base import Tree
+from research.privacy.clipping import EXACT, scaled_sum
+
+Shape = tuple[int, ...]
+
+WORK_PER_ENTRY = 128
+"""Number of multiplications in the time in which a device stores one entry of an example's
+gradient, and reads it for the norm and for the sum."""
+CANCELLATION = 2.0**-21
+"""Allowance for the rounding of each term of a Gram form: eight times that of one float32."""
+
+
+@jax.tree_util.register_dataclass
+@dataclass(frozen=True)
+class Product:
+    """The gradient `(left * right).sum(0)`.
+
+    Both factors are [positions, ...], with the axes of the weight. A factor has the size 1 on the
+    axes of the other one. Both have the axes of layers or experts, which are *groups*.
+    """
+
+    left: jax.Array
+    right: jax.Array
+
+    @property
+    def shape(self) -> Shape:
+        return np.broadcast_shapes(self.left.shape[1:], self.right.shape[1:])
+
+    def axes(self) -> tuple[list[int], list[int], list[int]]:
+        """Returns the weight's axes that are groups, those of the left and those of the right."""
+        sizes = [*enumerate(zip(self.left.shape[1:], self.right.shape[1:], strict=True))]
+        return (
+            [axis for axis, (left, right) in sizes if left == right],
+            [axis for axis, (left, right) in sizes if left > right],
+            [axis for axis, (left, right) in sizes if left < right],
+        )
+
+    def matrices(self) -> tuple[jax.Array, jax.Array]:
+        """Returns x [positions, groups, inputs] and δ [positions, groups, outputs]."""
+        groups, inputs, outputs = self.axes()
+        order = [0, *(axis + 1 for axis in (*groups, *inputs, *outputs))]
+        size = len(self.left), math.prod(self.shape[axis] for axis in groups), -1
+        return self.left.transpose(order).reshape(size), self.right.transpose(order).reshape(size)
+
+    def dense(self) -> jax.Array:
+        """Returns the gradient itself, in float32."""
+        groups, inputs, outputs = self.axes()
+        order = [*groups, *inputs, *outputs]
+        by_group = _exact_einsum("tgi,tgo->gio", *self.matrices())
+        return by_group.reshape([self.shape[axis] for axis in order]).transpose(np.argsort(order))
+
+    def is_cheaper(self) -> bool:
+        """Returns whether the two Gram matrices take less time than the stored gradient."""
+        _, of_left, of_right = self.axes()
+        inputs = math.prod(self.shape[axis] for axis in of_left)
+        outputs = math.prod(self.shape[axis] for axis in of_right)
+        return len(self.left) ** 2 * (inputs + outputs) <= WORK_PER_ENTRY * inputs * outputs
+
+
+@jax.tree_util.register_dataclass
+@dataclass(frozen=True)
+class Lookup:
+    """The gradient of a table, which has the sum of its positions' `values` in each read row."""
+
+    rows: jax.Array  # [positions]
+    values: jax.Array  # [positions, ...], with the size 1 on the table's axis of rows
+    axis: int = field(metadata={"static": True})
+    num_rows: int = field(metadata={"static": True})
+
+    @property
+    def shape(self) -> Shape:
+        sizes = self.values.shape[1:]
+        return *sizes[: self.axis], self.num_rows, *sizes[self.axis + 1 :]
+
+    def dense(self) -> jax.Array:
+        """Returns the gradient itself, in float32."""
+        values = self.values.squeeze(self.axis + 1).astype(jnp.float32)
+        return jnp.moveaxis(jax.ops.segment_sum(values, self.rows, self.num_rows), 0, self.axis)
+
+
+@jax.tree_util.register_dataclass
+@dataclass(frozen=True)
+class Factored:
+    """The gradient of one weight for one example, as the sum of its `product` and its `lookup`.
+
+    If it has both, the left factor of the product has the table's rows, and no other axis.
+    """
+
+    product: Product | None = None
+    lookup: Lookup | None = None
+
+    def squared_norm(self) -> jax.Array:
+        """Returns an upper bound of the squared norm, which is tight unless the positions nearly
+        cancel each other. Rounding could then hide most of the norm."""
+        terms = []  # each is [groups, positions, positions]
+        if self.product is not None:
+            x, delta = self.product.matrices()
+            terms.append(_gram(x) * _gram(delta))
+        if self.lookup is not None:
+            rows = self.lookup.rows
+            values = self.lookup.values.reshape(len(rows), 1, -1)
+            terms.append(jnp.where(rows[:, None] == rows, _gram(values), 0))
+        if self.product is not None and self.lookup is not None:
+            terms.append(2 * x[:, 0, rows] * _exact_einsum("sgo,tgo->gst", delta, values))
+        total = jnp.stack([jnp.sum(each + CANCELLATION * jnp.abs(each)) for each in terms]).sum()
+        return jnp.maximum(total, 0)
+
+    def weighted_sum(self, factors: jax.Array) -> jax.Array:
+        """Returns Σ_i c_i·g_i in float32, if all arrays have a first axis of examples. An example
+        with the factor 0 adds nothing, even if its gradient is not finite."""
+        sums = []
+        if self.product is not None:
+            left = _as_positions(self.product.left, factors)
+            right = _as_positions(_scaled(self.product.right, factors), factors)
+            sums += [Product(left, part).dense() for part in _summands(right, left.dtype)]
+        if (lookup := self.lookup) is not None:
+            values = _as_positions(_scaled(lookup.values, factors), factors)
+            sums.append(Lookup(lookup.rows.ravel(), values, lookup.axis, lookup.num_rows).dense())
+        return sum(sums[1:], sums[0])
+
+
+Gradient = Factored | jax.Array
+"""The gradient of one weight for one example."""
+
+
+def with_norms(gradients: Tree) -> Tree:
+    """Returns one example's `gradients`, with its norm in the place of each factored one."""
+
+    def is_factored(node: object) -> bool:
+        return isinstance(node, Factored)
+
+    def norm_or_array(gradient: Gradient) -> jax.Array:
+        return jnp.sqrt(gradient.squared_norm()) if isinstance(gradient, Factored) else gradient
+
+    return jax.tree.map(norm_or_array, gradients, is_leaf=is_factored)
+
+
+def weighted_sum(gradients: Gradient, factors: jax.Array) -> jax.Array:
+    """Returns the sum of one weight's `gradients` [examples, ...] times their `factors`."""
+    if isinstance(gradients, Factored):
+        return gradients.weighted_sum(factors)
+    return scaled_sum(gradients, factors)
+
+
+def _exact_einsum(formula: str, *operands: jax.Array) -> jax.Array:
+    """Multiplies without rounding the operands, and adds in float32."""
+    if any(operand.dtype != jnp.bfloat16 for operand in operands):
+        operands = tuple(operand.astype(jnp.float32) for operand in operands)
+    return jnp.einsum(formula, *operands, precision=EXACT, preferred_element_type=jnp.float32)
+
+
+def _gram(factor: jax.Array) -> jax.Array:
+    """Returns [groups, positions, positions] for a factor [positions, groups, features]."""
+    return _exact_einsum("sgi,tgi->gst", factor, factor)
+
+
+def _scaled(rows: jax.Array, factors: jax.Array) -> jax.Array:
+    return rows.astype(jnp.float32) * factors.reshape(-1, *[1] * (rows.ndim - 1))
+
+
+def _as_positions(rows: jax.Array, factors: jax.Array) -> jax.Array:
+    """Returns [examples · positions, ...], with zeros for the examples whose factor is 0."""
+    is_kept = factors.reshape(-1, *[1] * (rows.ndim - 1)) > 0
+    return jax.lax.collapse(jnp.where(is_kept, rows, 0), 0, 2)
+
+
+def _summands(scaled: jax.Array, dtype: jnp.dtype) -> list[jax.Array]:
+    """Returns arrays whose sum is `scaled`. One array of bfloat16 could round an example past its
+    bound, whereas two have 16 bits of precision, and are still faster than a matmul in float32."""
+    if dtype != jnp.bfloat16:
+        return [scaled]
+    high = jax.lax.reduce_precision(scaled, exponent_bits=8, mantissa_bits=7)  # XLA keeps this one
+    return [high.astype(dtype), (scaled - high).astype(dtype)]

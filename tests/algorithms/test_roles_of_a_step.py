@@ -1,0 +1,228 @@
+"""An algorithm proves the role of each array and each result of a step, or refuses the step."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+
+import research
+from research.algorithms import DPSGD, DiLoCo, FedAvg, GradientAveraging, LocalSGD
+from research.errors import UserError
+from tests.algorithms.own_steps import BATCHES, assert_close
+
+X = BATCHES[0]
+W = np.eye(8, dtype="f4") / 2
+IDS = np.arange(8)[::-1]
+
+
+def loss(w, x):
+    return jnp.mean((x @ w - x) ** 2)
+
+
+def started(function, create, *inputs, algorithm=None, **options):
+    algorithm = algorithm or LocalSGD(replicas=2, period=1)
+    step = research.jit(function, algorithm=algorithm, mesh={}, **options)
+    return step, step.init(create, *(inputs or [X]))
+
+
+def names_of_weights(step):
+    local = step._first
+    return {local.roles.arrays[number].path[-1] for number in local.model.weights}
+
+
+def looked_up(s, x):
+    gradient = research.grad(loss)(s["w"][IDS], x)
+    return s | {"w": s["w"].at[IDS].add(-gradient)}
+
+
+def pruned(s, x):
+    w = s["w"] - research.grad(loss)(s["other"] * s["w"], x)
+    return {"w": w, "other": (abs(w) > 0.1) * 1.0}
+
+
+def looking_ahead(s, x):
+    momentum = 0.9 * s["other"] - research.grad(loss)(0.9 * s["other"] + s["w"], x)
+    return {"w": s["w"] + momentum, "other": momentum}
+
+
+def with_slow_weights(s, x):
+    fast = s["w"] - research.grad(loss)(s["w"], x)
+    slow = s["other"] + 0.5 * (fast - s["other"])
+    return {"w": fast + 0.1 * (slow - fast), "other": slow}
+
+
+def with_sum_of_squares(s, x):
+    gradient = research.grad(loss)(s["w"], x)
+    squares = s["other"] + gradient**2
+    return {"w": 0.99 * s["w"] - gradient / jnp.sqrt(squares), "other": squares}
+
+
+def factorized(s, x):
+    product, backward = jax.vjp(jnp.matmul, s["w"], s["other"])
+    first, second = backward(research.grad(loss)(product, x))
+    return {"w": s["w"] - first, "other": s["other"] - second}
+
+
+def two_arrays():
+    return {"w": jnp.array(W), "other": jnp.ones((8, 8))}
+
+
+@pytest.mark.parametrize(
+    ("function", "weights"),
+    [
+        (looked_up, {"w"}),
+        (pruned, {"w"}),
+        (looking_ahead, {"w"}),
+        (with_sum_of_squares, {"w"}),
+        (with_slow_weights, {"w", "other"}),
+        (factorized, {"w", "other"}),
+    ],
+)
+def test_replicas_exchange_the_weights_and_their_copies_alone(function, weights):
+    assert names_of_weights(started(function, two_arrays)[0]) == weights
+
+
+def binarized(s, x):
+    latent = s["other"] - research.grad(loss)(s["w"], x)
+    return {"w": jnp.sign(latent), "other": latent}
+
+
+def from_the_start(s, x):
+    return s | {"w": s["w"] + (s["other"] - research.grad(loss)(s["w"], x) - s["w"])}
+
+
+@pytest.mark.parametrize("function", [binarized, from_the_start])
+def test_an_update_that_would_undo_an_exchange_is_refused(function):
+    with pytest.raises(UserError, match="next `w` of argument 0 from `other` of argument 0"):
+        started(function, two_arrays)
+    step, _ = started(function, two_arrays, algorithm=GradientAveraging(replicas=2))
+    assert names_of_weights(step) == {"w"}  # an exchange of gradients stays
+
+
+def tied(s, x):
+    gradients = research.grad(lambda a, b: loss(a @ b, x), (0, 1))(s["w"], s["w"].T)
+    return s | {"w": s["w"] - gradients[0] - gradients[1].T}
+
+
+@pytest.mark.parametrize("function", [looked_up, tied, factorized])
+@pytest.mark.parametrize("algorithm", [GradientAveraging(replicas=2), DPSGD()], ids=["mean", "dp"])
+def test_a_changed_gradient_must_be_that_of_one_weight(function, algorithm):
+    with pytest.raises(UserError, match="not the one gradient of `(w|other)` of argument 0"):
+        started(function, two_arrays, algorithm=algorithm)
+
+
+def descend(w, x):
+    return w - 0.1 * research.grad(loss)(w, x)
+
+
+def test_a_result_that_the_replicas_cannot_combine_is_refused():
+    def function(w, x):
+        return descend(w, x), {"spread": (x @ w).std()}
+
+    with pytest.raises(UserError, match=r"step.py:\d+: the step's result `1.spread` is no sum"):
+        started(function, lambda: W)
+
+    def with_its_rows(w, x):
+        outputs = x @ w
+        return descend(w, x), outputs.std(), outputs
+
+    step, state = started(with_its_rows, lambda: W)
+    assert_close(step(state, X)[1], (X @ W).std())
+
+
+def test_a_second_batch_is_split_but_a_frozen_matrix_is_not():
+    def function(w, x, unlabeled, prototypes):
+        def both(w):
+            sizes = ((unlabeled @ w) ** 2).mean(1)
+            return loss(w, x) + sizes.mean() + jnp.tanh(x @ w @ prototypes.T).mean(), sizes
+
+        gradient, sizes = research.grad(both, has_aux=True)(w)
+        return w - 0.1 * gradient, sizes
+
+    inputs = X, BATCHES[1, :24], BATCHES[2, :12]
+    step, state = started(function, lambda: W, *inputs)
+    assert "finds the examples in argument 1, argument 2\n" in f"{step}\n"
+    state, sizes = step(state, *inputs)
+    assert_close((step.unreplicate(state), sizes), function(W, *inputs))
+
+
+COMPARISONS = {
+    "contrastive": lambda h: jax.nn.logsumexp(h @ h.T, axis=1).mean(),
+    "batch norm": lambda h: jnp.abs(h - h.mean(0)).mean(),
+    "survival": lambda h: jax.lax.cumlogsumexp(h[:, 0]).mean(),
+}
+
+
+@pytest.mark.parametrize("name", COMPARISONS)
+def test_a_private_loss_must_not_compare_examples(name):
+    def function(w, x):
+        return w - research.grad(lambda w: COMPARISONS[name](x @ w))(w)
+
+    with pytest.raises(UserError, match=r"step.py:\d+: .*the loss compares the examples"):
+        started(function, lambda: W, algorithm=DPSGD())
+    started(function, lambda: W, algorithm=DPSGD(), independent_examples=True)
+
+
+def test_a_private_sum_has_the_size_of_a_batch_and_an_empty_sample_has_a_loss():
+    def function(w, x):
+        value, gradient = research.value_and_grad(lambda w: jnp.sum(w + x))(w)
+        return w - 0 * gradient, value
+
+    data = np.ones(64, "f4")
+    algorithm = DPSGD(noise_multiplier=9.0, seed=0)
+    step, state = started(function, lambda: jnp.zeros(()), data[:2], algorithm=algorithm)
+    for batch in step.batches(state, data, steps=40, accept="simulated-privacy"):
+        state, value = step(state, batch)  # each sample is empty with the probability 0.13
+        assert value == 2
+
+
+def test_a_step_without_a_line_of_the_users_is_found_again():
+    """The same holds for a step from an installed package."""
+    names = {"research": research, "loss": loss}
+    exec("def function(w, x): return w - 0.1 * research.grad(loss)(w, x)", names)
+    step = research.jit(names["function"], algorithm=GradientAveraging(replicas=2), mesh={})
+    state = step.init(lambda: W, X)
+    assert_close(step.unreplicate(step(state, X)), descend(W, X))
+
+
+def test_messages_number_the_arguments_as_the_users_step_does():
+    step, _ = started(lambda x, w: descend(w, x), lambda: W, X, ...)
+    assert "finds the examples in argument 0" in repr(step)
+
+
+@pytest.mark.parametrize("is_spread", [True, False])
+def test_a_default_argument_shifts_no_other(is_spread):
+    def spread(w, count, x, rate=0.0):
+        return w - rate * research.grad(loss)(w, x), count + 1
+
+    def whole(state, x, rate, decay=0.0):
+        return spread(*state, x, rate)
+
+    step, state = started(spread if is_spread else whole, lambda: (W, 0), X, 0.1)
+    state = step(*state, X, 0.1) if is_spread else step(state, X, 0.1)
+    assert_close(step.unreplicate(state)[0], descend(W, X))
+
+
+def test_map_takes_a_change_in_place():
+    def function(w, average, x):
+        average.update(values=x)
+        return descend(w, x)
+
+    algorithm = DiLoCo(replicas=2)
+    step, (w, average) = started(function, lambda: (W, nnx.metrics.Average()), algorithm=algorithm)
+    step(w, average, X)
+    assert step.unreplicate(average).count[...] > 0
+    assert step.unreplicate(step.map(lambda each: each.reset(), average)).count[...] == 0
+
+
+def test_clients_find_the_examples_of_a_step_that_scans_over_batches():
+    def function(w, batches):
+        return jax.lax.scan(lambda w, x: (descend(w, x), None), w, batches)[0]
+
+    batches = BATCHES[:2]
+    step, state = started(
+        function, lambda: W, batches[:, :8], algorithm=FedAvg(clients_per_round=1)
+    )
+    expected = function(function(W, batches[:, :8]), batches[:, 8:16])
+    assert_close(step.unreplicate(step(state, {0: batches[:, :16]})), expected)

@@ -1,0 +1,142 @@
+"""Each method as its paper has it, around the plain step of a `Problem`.
+
+A function here takes the inputs of all calls, and returns the last state and all metrics.
+"""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+PERIOD, MU, BOUND, LOCAL_ROWS = 2, 0.5, 0.05, 8
+
+
+def plain_gradients(problem):
+    return [jax.value_and_grad(loss, has_aux=True) for loss in problem.losses]
+
+
+def example_axis(problem):
+    return int("scan" in problem.case.habits)
+
+
+def mean(trees, weights=None):
+    def average(*arrays):
+        average = np.average(np.array(arrays, float), axis=0, weights=weights)
+        return (average if arrays[0].dtype.kind == "f" else average.round()).astype(arrays[0].dtype)
+
+    return jax.tree.map(average, *trees)
+
+
+def model_of(state):
+    """Returns all arrays that hold weights: those that the optimizer updates, and its own `z`."""
+    weights = state.get("masters", state["weights"])
+    return {"weights": weights, "z": optax.tree.get(state["moments"], "z")}
+
+
+def with_model(state, model):
+    new = {"weights": model["weights"]}
+    if "masters" in state:
+        new = {"masters": model["weights"], "weights": optax.tree.cast(new["weights"], "float16")}
+    if model["z"] is not None:
+        new["moments"] = optax.tree.set(state["moments"], z=model["z"])
+    return state | new
+
+
+def _replicas(problem, batches, on_gradients=None, exchange=None):
+    axis = example_axis(problem)
+    advance = problem.advance(plain_gradients(problem), on_gradients)
+    advance = jax.jit(jax.vmap(advance, axis_name="replicas"))
+    first = problem.create()
+    copies = [first | {"key": jax.random.fold_in(first["key"], number)} for number in range(2)]
+    metrics = []
+    for number, batch in enumerate(batches, 1):
+        halves = jax.tree.map(lambda rows: np.stack(np.split(rows, 2, axis)), batch)
+        states, (losses, aux) = advance(jax.tree.map(lambda *x: jnp.stack(x), *copies), halves)
+        copies = [jax.tree.map(lambda rows, n=n: rows[n], states) for n in range(2)]
+        if exchange and number % PERIOD == 0:
+            model = exchange(mean([*map(model_of, copies)]))
+            copies = [with_model(state, model) for state in copies]
+        # A loss in a loop has the same weight for each replica.
+        loss = np.average(losses, weights=None if axis else aux["targets"])
+        metrics.append(problem.results(loss, {"size": aux["size"].ravel()}, batch))
+    return mean(copies) | {"key": copies[0]["key"]}, metrics
+
+
+def diloco(problem, batches):
+    outer = optax.sgd(0.7, momentum=0.9, nesterov=True)
+    start = model_of(problem.create())
+    velocity = outer.init(start)
+
+    def exchange(average):
+        nonlocal start, velocity
+        updates, velocity = outer.update(optax.tree.sub(start, average), velocity)
+        start = optax.apply_updates(start, updates)
+        return start
+
+    return _replicas(problem, batches, exchange=exchange)
+
+
+def gradient_averaging(problem, batches):
+    return _replicas(problem, batches, lambda gradients, _: jax.lax.pmean(gradients, "replicas"))
+
+
+def fedavg(problem, rounds, mu=0.0):
+    axis = example_axis(problem)
+
+    @jax.jit
+    def step(state, batch, start):
+        def with_proximal_term(gradients, weights):
+            return optax.tree.add_scale(gradients, mu, optax.tree.sub(weights, start))
+
+        return problem.step(plain_gradients(problem), with_proximal_term)(state, batch)
+
+    server = problem.create()
+    metrics = []
+    for number, clients in enumerate(rounds):
+        states = []
+        steps = []
+        for client, examples in clients.items():
+            key = jax.random.fold_in(jax.random.fold_in(server["key"], number), client)
+            state = server | {"key": key}
+            cuts = range(LOCAL_ROWS, examples["mask"].shape[axis], LOCAL_ROWS)
+            parts = (np.split(examples[name], cuts, axis) for name in ("x", "mask"))
+            for x, mask in zip(*parts, strict=True):
+                batch = {"x": x, "mask": mask}
+                state, results = step(state, batch, model_of(server)["weights"])
+                steps.append((results, mask.shape[axis]))
+            states.append(state)
+        average = mean(states, [examples["mask"].shape[axis] for examples in clients.values()])
+        renewed = {name: server[name] for name in ("moments", "key")}
+        server = with_model(average | renewed, model_of(average))
+        metrics.append(_of_round(*zip(*steps, strict=True)))
+    return server, metrics
+
+
+def _of_round(results, rows):
+    """Adds up the counts of all local steps, and averages the rest over their examples."""
+    of_round = {}
+    for name in results[0]:
+        values = [each[name] for each in results]
+        is_total = name in ("sum", "count", "examples")
+        of_round[name] = sum(values) if is_total else np.average(values, weights=rows)
+    return of_round
+
+
+def dp_sgd(problem, batches):
+    """Has no noise, and samples all examples. Its metrics come from single examples."""
+
+    def clipped(weights, batch, key):
+        def of_example(example):
+            alone = jax.tree.map(lambda array: array[None], example)
+            gradient, _ = jax.grad(problem.loss, has_aux=True)(weights, alone, key)
+            gradient = optax.tree.cast(gradient, "float32")
+            return optax.tree.scale(1 / jnp.maximum(optax.tree.norm(gradient) / BOUND, 1), gradient)
+
+        gradients = jax.tree.map(lambda rows: rows.mean(0), jax.vmap(of_example)(batch))
+        return problem.loss(weights, batch, key), gradients
+
+    step = jax.jit(problem.step([clipped]))
+    state = problem.create()
+    for batch in batches:
+        state, _ = step(state, batch)
+    return state, []

@@ -1,0 +1,386 @@
+"""The parts of an ordinary step, which are drawn independently, and the step that they make."""
+
+import random
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from flax import linen, nnx
+
+from tests.laws.random_steps.models import LENGTH, MODELS, WITH_TOKENS, WORDS
+
+ROWS = 16
+
+# Libraries: each returns `function(weights, *others)` from a module that holds the weights.
+
+
+class InLinen(linen.Module):
+    function: object
+
+    def __call__(self, *others):
+        return self.function(self.variables["params"]["tree"], *others)
+
+
+class InNnx(nnx.Module):
+    def __init__(self, weights):
+        self.tree = nnx.data(jax.tree.map(nnx.Param, weights))
+
+    def __call__(self, function, *others):
+        return function(nnx.as_pure(self.tree), *others)
+
+
+class InEquinox(eqx.Module):
+    tree: object
+    function: object = eqx.field(static=True)
+
+    def __call__(self, *others):
+        return self.function(self.tree, *others)
+
+
+LIBRARIES = {
+    "jax": lambda function, weights, *others: function(weights, *others),
+    "linen": lambda function, weights, *others: InLinen(function).apply(
+        {"params": {"tree": weights}}, *others
+    ),
+    "nnx": lambda function, weights, *others: InNnx(weights)(function, *others),
+    "equinox": lambda function, weights, *others: InEquinox(weights, function)(*others),
+}
+
+
+class View(NamedTuple):
+    """The form in which a step differentiates each stored weight."""
+
+    of_weight: object = lambda weight, mask: weight
+    stored: object = lambda array: array
+    """Returns a weight or its gradient as the state has it."""
+
+
+VIEWS = {
+    "plain": View(),
+    "masked": View(lambda weight, mask: mask * weight),
+    "transposed": View(lambda weight, mask: weight.T, jnp.transpose),
+}
+
+RESULTS = {
+    "rows": lambda loss, size, mask: size,
+    "sum": lambda loss, size, mask: size.sum(),
+    "count": lambda loss, size, mask: (mask & (size > 0.01)).sum(),
+    "examples": lambda loss, size, mask: len(mask),
+    "mean": lambda loss, size, mask: 100 * size.mean(),
+    "masked mean": lambda loss, size, mask: (size * mask).sum() / jnp.maximum(mask.sum(), 1),
+    "largest": lambda loss, size, mask: size.max(),
+    "root": lambda loss, size, mask: jnp.sqrt(loss),
+}
+
+# What lies around the loss: each takes and returns a function like `value_and_grad`.
+
+
+def mean_of_first_axis(tree):
+    """Keys and counters are the same in each row."""
+    return jax.tree.map(lambda x: x.mean(0) if x.dtype.kind == "f" else x[0], tree)
+
+
+def clipped_examples(gradient):
+    def clipped(weights, batch, key):
+        rows = jax.tree.map(lambda array: array[:, None], batch)
+        values, each = jax.vmap(gradient, (None, 0, None))(weights, rows, key)
+        factors = 1 / jnp.maximum(jax.vmap(optax.tree.norm)(each), 1)
+        return mean_of_first_axis((values, jax.vmap(optax.tree.scale)(factors, each)))
+
+    return clipped
+
+
+def several_models(gradient):
+    def of_models(weights, batch, key):
+        models = jax.tree.map(lambda w: jnp.stack([w, w * 0.5]), weights)
+        return mean_of_first_axis(jax.vmap(gradient, (0, None, None))(models, batch, key))
+
+    return of_models
+
+
+def in_condition(gradient):
+    def conditional(weights, batch, key):
+        def halved(*arguments):
+            values, gradients = gradient(*arguments)
+            return values, optax.tree.scale(0.5, gradients)
+
+        return jax.lax.cond(batch["x"].sum() > 0, gradient, halved, weights, batch, key)
+
+    return conditional
+
+
+AROUND = {
+    "examples": clipped_examples,
+    "models": several_models,
+    "cond": in_condition,
+    "jit": jax.jit,
+}
+
+# Arguments: the batch in a Python form, whose method `batch` depends on the rules of the `jit`.
+
+
+class Flagged(NamedTuple):
+    arrays: dict
+    skips: bool = True
+    level: int = 1
+
+    def batch(self):
+        factor = jnp.where(~self.skips, 2, 1) + 2**-self.level  # 1 if traced, and else 2.5
+        return self.arrays | {"x": factor * self.arrays["x"]}
+
+
+class Filtered(eqx.Module):
+    arrays: dict
+    activation: object
+    level: int
+
+    def __init__(self, arrays):
+        self.arrays = arrays
+        self.activation = jnp.tanh
+        self.level = 1
+
+    def batch(self):
+        return self.arrays | {"x": self.activation(self.arrays["x"]) + 2**-self.level}
+
+
+@partial(jax.tree_util.register_dataclass, data_fields=["arrays"], meta_fields=[])
+@dataclass
+class Measured:
+    arrays: dict
+
+    def __post_init__(self):
+        self.width = self.arrays["x"].shape[-1]
+
+    def batch(self):
+        return self.arrays | {"x": self.arrays["x"] / self.width}
+
+
+ARGUMENTS = {"flags": Flagged, "equinox": Filtered, "shapes": Measured}
+
+OPTIMIZERS = {
+    "sgd": optax.sgd(0.1, momentum=0.9),
+    "plain sgd": optax.sgd(0.1),
+    "adagrad": optax.adagrad(0.03),
+    "adam": optax.adam(0.01, eps=1e-3),  # with a smaller ε, rounding decides the signs of steps
+    "muon": optax.contrib.muon(0.02, eps=1e-3),
+    "schedule-free": optax.contrib.schedule_free_sgd(0.1),
+}
+
+LAYOUTS = [
+    {"mesh": {}},
+    {"mesh": {"data": 8}},
+    {"mesh": {"data": 2}, "microbatches": 2},
+    {"mesh": {"fsdp": 4}},
+    {"mesh": {"fsdp": 4}, "zero": 1, "microbatches": 2},
+    {"mesh": {"fsdp": 2}, "remat": True},
+    {"mesh": {"fsdp": 2}, "memory_gb": 10},
+    {"mesh": {"data": 2, "fsdp": 2, "tensor": 2}},
+    {"mesh": {"data": 2, "fsdp": 2, "tensor": 2}, "microbatches": 2},
+    {"mesh": {"stage": 2, "data": 2}},
+    {"mesh": {"stage": 2, "data": 2}, "blocks": "*"},
+    {"mesh": {"stage": 2, "fsdp": 2}, "schedule": "zb-h1"},
+    {"mesh": {"stage": 2, "context": 2}},
+]
+
+
+OF_MANY_MODELS = [
+    {"mesh": {}},
+    {"mesh": {}, "microbatches": 2},
+    {"mesh": {"replica": 2}},
+    {"mesh": {"replica": 2, "fsdp": 2}},
+]
+OF_SINGLE_EXAMPLES = [{"mesh": {}}, {"mesh": {"data": 2}}, {"mesh": {"fsdp": 2, "tensor": 2}}]
+METHODS = {
+    "diloco": OF_MANY_MODELS,
+    "gradient averaging": OF_MANY_MODELS,
+    "fedavg": OF_MANY_MODELS,
+    "fedprox": OF_MANY_MODELS,
+    "dp-sgd": OF_SINGLE_EXAMPLES,
+}
+HABITS = (
+    *("scan", "two losses", "MultiSteps", "clipping", "average", "masters", "dropout"),
+    *("empty mask", "zero weights", "short batch"),
+)
+
+
+class Draw(NamedTuple):
+    model: str
+    layout: dict
+    around: tuple[str, ...] = ()
+    """The names of the wrappers of the loss, from the inside out."""
+    optimizer: str = "sgd"
+    habits: tuple[str, ...] = ()
+    jit: str = "sharded"
+    """The entry point: `research.jit`, or `research.shard` in one of three `jit`s."""
+    arguments: str | None = None
+    """The form of the batch, if the step has `research.jit`."""
+    library: str = "jax"
+    view: str = "plain"
+    results: tuple[str, ...] = ("mean",)
+    method: str | None = None
+    fires: str | None = None
+    """The pass that must rewrite the step."""
+
+
+def draw(seed):
+    """Returns a step for a method, for a pass, or with wrappers around its loss."""
+    choose = random.Random(seed)
+    case = Draw(
+        model=choose.choice([*MODELS]),
+        layout=choose.choice(LAYOUTS),
+        optimizer=choose.choice([*OPTIMIZERS]),
+        habits=tuple(habit for habit in HABITS if choose.random() < 0.3),
+        jit="research",
+        library=choose.choice([*LIBRARIES]),
+        view=choose.choice([*VIEWS]),
+        results=tuple(name for name in RESULTS if choose.random() < 0.5),
+    )
+    subject = choose.choice([*METHODS, "padding", "sparse rows", *["wrappers"] * 3])
+    if subject == "dp-sgd":  # it pays for one gradient, and its dropout is secret
+        case = without(case, "scan", "two losses", "dropout")._replace(fires="ghost clipping")
+    if subject in METHODS:
+        return case._replace(method=subject, layout=choose.choice(METHODS[subject]))
+    if subject == "padding":  # the probe for padding does not look into a loop
+        case = without(case, "scan")
+        model = choose.choice([*WITH_TOKENS])
+        return case._replace(fires=subject, model=model, layout=choose.choice(LAYOUTS[:4:3]))
+    if subject == "sparse rows":  # all other parts would move the rows that no token reads
+        case = without(case, "scan", "MultiSteps", "masters", "two losses")
+        return case._replace(
+            fires=subject,
+            model=choose.choice([name for name in WITH_TOKENS if name != "tied"]),
+            layout={"mesh": {}},
+            optimizer=choose.choice(["plain sgd", "adagrad"]),
+            view="plain",
+        )
+    return case._replace(
+        around=tuple(choose.sample([*AROUND], choose.choice([0, 1, 1, 2, 2]))),
+        jit=choose.choice(["research", "research", "sharded", "jax", "nnx"]),
+        arguments=None if case.model in WITH_TOKENS else choose.choice([None, *ARGUMENTS]),
+    )
+
+
+def without(case, *habits):
+    return case._replace(habits=tuple(habit for habit in case.habits if habit not in habits))
+
+
+class Problem:
+    """The losses, the first state, the batches and the step of a draw."""
+
+    def __init__(self, case):
+        self.case = case
+        self.view = VIEWS[case.view]
+        self._numbers = np.random.default_rng(0)
+
+        def last(*shape):
+            return self._new(*shape) * ("zero weights" not in case.habits)
+
+        self.weights, self._example, self._errors = MODELS[case.model](self._new, last)
+        self.losses = [self.loss]
+        if "two losses" in case.habits:
+            self.losses.append(lambda w, batch, key: self.loss(w, _flipped(batch), key))
+
+        self.optimizer = OPTIMIZERS[case.optimizer]
+        if "clipping" in case.habits:
+            self.optimizer = optax.chain(optax.clip_by_global_norm(0.1), self.optimizer)
+        if "MultiSteps" in case.habits:
+            self.optimizer = optax.MultiSteps(self.optimizer, 2)
+
+    def _new(self, *shape):
+        return self._numbers.normal(0, 0.3, shape).astype("float32")
+
+    def create(self):
+        weights = jax.tree.map(self.view.stored, self.weights)
+        state = {
+            "weights": weights,
+            "moments": self.optimizer.init(weights),
+            "key": jax.random.PRNGKey(0),
+            "calls": jnp.int32(0),
+        }
+        if self.case.view == "masked":
+            state["mask"] = jax.tree.map(lambda w: np.float32(abs(w) < 0.5), self.weights)
+        if "average" in self.case.habits:
+            state["average"] = weights
+        if "masters" in self.case.habits:
+            state |= {"masters": weights, "weights": optax.tree.cast(weights, "float16")}
+        return state
+
+    def batch(self, number, rows=ROWS):
+        """Returns batches with ever less padding. A `scan` over steps gets two in one."""
+        steps = (2,) * ("scan" in self.case.habits)
+        x = 3 * self._new(*steps, rows, *self._example)
+        if self.case.model in WITH_TOKENS:
+            lengths = self._numbers.integers(1, 6 + 8 * number, (*steps, rows, 1))
+            lengths[..., :2, :] = [[LENGTH - 2], [LENGTH]]  # example 0 is not the longest
+            x = self._numbers.integers(1, WORDS, x.shape) * (np.arange(LENGTH) < lengths)
+        mask = self._new(*steps, rows) < 0.2
+        if number == 1 and "empty mask" in self.case.habits:
+            mask[..., : rows if self.case.method is None else rows // 2] = False
+        return {"x": x, "mask": mask}
+
+    def loss(self, weights, batch, key):
+        weights = optax.tree.cast(weights, "float32")
+        own_key = key if "dropout" in self.case.habits else None
+        errors = LIBRARIES[self.case.library](self._errors, weights, batch["x"], own_key)
+        counts = batch["mask"].reshape(-1, *[1] * (errors.each.ndim - 1)) & errors.is_real
+        counts = jnp.broadcast_to(counts, errors.each.shape)
+        loss = jnp.where(counts, errors.each, 0).sum() / jnp.maximum(counts.sum(), 1)
+        aux = {"size": errors.size, "targets": counts.sum(), "calls": jnp.int32(errors.calls)}
+        aux["key"] = jax.random.fold_in(key if own_key is None else errors.key, 0)
+        return loss + errors.penalty, aux
+
+    def results(self, loss, aux, batch):
+        """Returns the metrics of a step's last update."""
+        mask = batch["mask"][-1] if "scan" in self.case.habits else batch["mask"]
+        metrics = {name: RESULTS[name](loss, aux["size"], mask) for name in self.case.results}
+        return metrics | {"loss": loss}
+
+    def step(self, gradients, on_gradients=None):
+        """Returns `step(state, batch)`, which returns the state and the metrics."""
+        advance = self.advance(gradients, on_gradients)
+
+        def step(state, batch):
+            batch = batch if isinstance(batch, dict) else batch.batch()
+            state, (loss, aux) = advance(state, batch)
+            return state, self.results(loss, aux, batch)
+
+        return step
+
+    def advance(self, gradients, on_gradients=None):
+        """Returns the step without its metrics, given the `value_and_grad` of each loss."""
+        for name in self.case.around:
+            gradients = [*map(AROUND[name], gradients)]
+        model = "masters" if "masters" in self.case.habits else "weights"
+
+        def update(state, batch):
+            masks = state.get("mask", state["weights"])
+            weights = jax.tree.map(self.view.of_weight, state["weights"], masks)
+            total = optax.tree.zeros_like(state[model])
+            for gradient in gradients:
+                (loss, aux), each = gradient(weights, batch, state["key"])
+                each = optax.tree.cast(jax.tree.map(self.view.stored, each), "float32")
+                each = on_gradients(each, state[model]) if on_gradients else each
+                total = optax.tree.add(total, each) if len(gradients) > 1 else each
+            updates, moments = self.optimizer.update(total, state["moments"], state[model])
+            new = {"moments": moments, "key": aux["key"], "calls": state["calls"] + aux["calls"]}
+            new[model] = optax.apply_updates(state[model], updates)
+            if model == "masters":
+                new["weights"] = optax.tree.cast(new[model], "float16")
+            if "average" in state:
+                new["average"] = optax.incremental_update(new[model], state["average"], 0.1)
+            return state | new, (loss, aux)
+
+        def two_updates(state, batches):
+            state, results = jax.lax.scan(update, state, batches)
+            return state, jax.tree.map(lambda rows: rows[-1], results)
+
+        return two_updates if "scan" in self.case.habits else update
+
+
+def _flipped(batch):
+    return batch | {"x": jnp.flip(batch["x"], 1) if batch["x"].ndim > 2 else batch["x"] // 2}

@@ -1,0 +1,123 @@
+"""The factors of an example's gradient give its norm and the clipped sum, for any traced loss."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from research.privacy import ghost_clipping
+from research.privacy.factoring import with_factors
+from research.privacy.ghost_clipping import Factored, weighted_sum, with_norms
+
+RANDOM = np.random.default_rng(0)
+TOKENS = RANDOM.integers(-2, 9, (3, 5))  # a table of 7 rows lacks some of these
+FEATURES = RANDOM.normal(size=(3, 5, 4)).astype("f4")
+FACTORS = jnp.array([0.5, 0.0, 2.0])
+
+
+def convolved(kernel, x, layout=("NHWC", "HWIO", "NHWC"), strides=(1, 1), **options):
+    image = jnp.sin(x[..., None] * np.arange(1, 3))[None]  # [1, 5, 4, 2]
+    image = jnp.einsum(f"NHWC->{layout[0]}", image)
+    options = {"padding": ((1, 0), (1, 2)), "dimension_numbers": layout} | options
+    return jax.lax.conv_general_dilated(image, kernel, strides, **options)
+
+
+def layers(stack, x):
+    return jax.lax.scan(lambda x, w: (jnp.tanh(x @ w), None), x, stack)[0]
+
+
+FACTORED = {  # the shape of a weight, and an example's outputs
+    "matmul": ((4, 6), lambda w, x, t: x @ w),
+    "one position": ((4, 6), lambda w, x, t: x[0] @ w),
+    "heads": ((4, 2, 3), lambda w, x, t: jnp.einsum("td,dhk->htk", x, w)),
+    "interleaved": (
+        (2, 3, 2),
+        lambda w, x, t: jnp.einsum("tab,aob->to", x.reshape(5, 2, 2), w),
+    ),
+    "reshaped": ((4, 2, 3), lambda w, x, t: x @ w.reshape(4, 6)),
+    "scaled": ((4, 6), lambda w, x, t: x @ (3 * w)),
+    "experts": ((2, 4, 3), lambda w, x, t: jnp.einsum("etd,edo->eto", jnp.stack([x, x**2]), w)),
+    "reused": ((4, 4), lambda w, x, t: jnp.tanh(x @ w) @ w.T),
+    "in remat": ((4, 4), lambda w, x, t: jax.checkpoint(lambda w: jnp.tanh(x @ w))(w)),
+    "in jit": ((4, 4), lambda w, x, t: jax.jit(jnp.matmul)(x, w)),
+    "scanned layers": ((3, 4, 4), lambda w, x, t: layers(w, x)),
+    "lookup": ((7, 4), lambda w, x, t: w[t] * x),
+    "filled lookup": ((7, 4), lambda w, x, t: jnp.take(w, t, axis=0, fill_value=0) * x),
+    "clipped lookup": ((7, 4), lambda w, x, t: jnp.take(w, t, axis=0, mode="clip") * x),
+    "tied": ((7, 4), lambda w, x, t: (w[t] + x) @ w.T),
+    "tied and transposed": ((4, 7), lambda w, x, t: (w.T[t] + w.T[t // 2] * x) @ w),
+    "convolution": ((3, 2, 2, 3), lambda w, x, t: convolved(w, x)),
+    "strides": ((3, 2, 2, 3), lambda w, x, t: convolved(w, x, strides=(2, 3))),
+    "dilation": ((3, 2, 2, 3), lambda w, x, t: convolved(w, x, rhs_dilation=(2, 1))),
+    "upsampling": ((3, 2, 2, 3), lambda w, x, t: convolved(w, x, lhs_dilation=(2, 2))),
+    "channels first": ((3, 2, 3, 2), lambda w, x, t: convolved(w, x, ("NCHW", "OIHW", "NCHW"))),
+}
+STORED = {
+    "bias": ((4,), lambda w, x, t: x + w),
+    "flattened": ((3, 8), lambda w, x, t: x @ w.reshape(4, 6)),
+    "masked": ((4, 6), lambda w, x, t: x @ (w * np.tri(4, 6))),
+    "with a penalty": ((4, 6), lambda w, x, t: x @ w + jnp.sum(w**2)),
+    "recurrent": ((4, 4), lambda w, x, t: jax.lax.scan(lambda h, x: (h @ w + x, h), x[0], x)[1]),
+    "depthwise": ((3, 2, 1, 2), lambda w, x, t: convolved(w, x, feature_group_count=2)),
+}
+
+
+@jax.jit(static_argnums=0)
+def both_ways(loss, weight, *examples):
+    def factored(*example):
+        gradient, _ = with_factors(lambda: (jax.grad(loss)(weight, *example), ()), always=True)
+        return gradient, jnp.linalg.norm(jnp.ravel(with_norms(gradient)))
+
+    gradients, norms = jax.vmap(factored)(*examples)
+    plain = jax.vmap(lambda *example: jax.grad(loss)(weight, *example))(*examples)
+    return gradients, norms, weighted_sum(gradients, FACTORS), plain
+
+
+@pytest.mark.parametrize("name", FACTORED | STORED)
+def test_the_factors_give_the_norms_and_the_sum_of_the_gradients(name, monkeypatch):
+    monkeypatch.setattr(ghost_clipping, "CANCELLATION", 0)  # the test of rounding has it
+    size, outputs = (FACTORED | STORED)[name]
+    weight = np.random.default_rng(1).normal(0, 0.5, size).astype("f4")
+    gradients, norms, total, plain = both_ways(
+        lambda *arguments: jnp.sin(outputs(*arguments)).sum(), weight, FEATURES, TOKENS
+    )
+    assert isinstance(gradients, Factored) == (name in FACTORED)
+    # Both ways add some dozen numbers of float32, in other orders.
+    np.testing.assert_allclose(norms, np.linalg.norm(plain.reshape(3, -1), axis=1), rtol=1e-5)
+    np.testing.assert_allclose(total, np.tensordot(FACTORS, plain, 1), atol=1e-5 * norms.max())
+
+
+def test_an_example_with_the_factor_0_adds_nothing_even_if_it_is_nan():
+    def loss(w, x, t):
+        return jnp.sin(FACTORED["tied"][1](w, x, t)).sum()
+
+    features = FEATURES * np.float32([1, np.nan, 1])[:, None, None]
+    _, norms, total, plain = both_ways(loss, np.ones((7, 4), "f4"), features, TOKENS)
+    assert np.isnan(norms[1])
+    np.testing.assert_allclose(total, 0.5 * plain[0] + 2 * plain[2], rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize(("dtype", "gap"), [("float32", 1e-4), ("bfloat16", 2e-2), ("bfloat16", 1)])
+def test_rounding_lets_no_example_exceed_its_bound(dtype, gap):
+    """Two positions nearly cancel each other, if the `gap` between their inputs is small."""
+    x = RANDOM.normal(size=(200, 1, 16)) + gap * RANDOM.normal(size=(200, 2, 16))
+    delta = RANDOM.normal(size=(200, 1, 16)) * [[1], [-1]]
+
+    def clipped_norm(x, delta):
+        gradient = jax.grad(lambda w: jnp.sum((x @ w) * delta, dtype="float32"))
+        factors, _ = with_factors(lambda: (gradient(jnp.zeros((16, 16), dtype)), ()), always=True)
+        alone = jax.tree.map(lambda factor: factor[None], factors)
+        return jnp.linalg.norm(weighted_sum(alone, 1 / with_norms(factors)[None]))
+
+    norms = jax.jit(jax.vmap(clipped_norm))(jnp.asarray(x, dtype), jnp.asarray(delta, dtype))
+    assert norms.max() <= 1 + 1e-5  # the rounding of the norm that this test computes
+    assert gap < 1 or norms.min() > 1 - 1e-4
+
+
+@pytest.mark.parametrize(("positions", "is_factored"), [(8, True), (512, False)])
+def test_a_weight_gets_the_cheaper_form(positions, is_factored):
+    def factors(w, x):
+        return with_factors(lambda: (jax.grad(lambda w: jnp.sin(x @ w).sum())(w), ()), False)[0]
+
+    found = jax.eval_shape(factors, jnp.ones((64, 64)), jnp.ones((positions, 64)))
+    assert isinstance(found, Factored) == is_factored
