@@ -92,7 +92,7 @@ def tokenize_files(
         itertools.chain(*by_source.values()), key=lambda file: found.roles[file] != "train"
     )
     parts, roles, lengths = _plan_shards(files, found)
-    plan = {
+    plan: dict[str, object] = {
         "tokenizer": hashlib.sha256(tokenizer.to_json().encode()).hexdigest(),
         "column": column,
         "parts": [{**vars(part), "changed": os.stat(part.path).st_mtime_ns} for part in parts],

@@ -102,8 +102,8 @@ class TransformerWeights:
         self.files.check("lm_head.weight", (rows, width))
         for first in range(0, rows, PIECE // width):
             part = (slice(first, min(first + PIECE // width, rows)),)
-            pieces = [self.files.read(name, part) for name in ("lm_head.weight", embedding)]
-            if not np.array_equal(*pieces):
+            head = self.files.read("lm_head.weight", part)
+            if not np.array_equal(head, self.files.read(embedding, part)):
                 raise untied_head(self.files.folder)
 
     def may_lack(self, name: Name) -> bool:

@@ -122,7 +122,7 @@ class Results:
             for equation in self._whole.program.eqns
             if equation.primitive.name == "name"
         }
-        positions = {}
+        positions: dict[Var, int] = {}
         for position in filter(self._combines, range(len(self._atoms))):
             for variable in variables([self._atoms[position]]):
                 positions |= dict.fromkeys(variables([marked.get(variable, variable)]), position)
@@ -143,7 +143,7 @@ class Results:
                 f"the step's result `{name}` is no sum, mean or extreme over the examples, so the "
                 "replicas cannot compute it for the whole batch: return the sums or the rows that "
                 "it is made of, and compute it after the step"
-            ).at(source and place_of(source))
+            ).at(place_of(source) if source else None)
 
     def of_whole_batch(
         self, of_replicas: Sequence[jax.Array], inputs: Sequence[jax.Array], alive: jax.Array

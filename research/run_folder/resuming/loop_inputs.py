@@ -83,7 +83,7 @@ class LoopInputs(NamedTuple):
         loop, later = _statements_after(script, frame.f_lineno)
         reads = _reachable(loop, script, loop)
         words = {*_names(reads), *(node.attr for node in reads if isinstance(node, ast.Attribute))}
-        words |= {node.value for node in reads if isinstance(node, ast.Constant)}
+        words |= {str(node.value) for node in reads if isinstance(node, ast.Constant)}
         # In a notebook, what the loop assigns still has its value from the last start.
         names = _names(reads) - _assigned(loop)
         variables = frame.f_globals | dict(frame.f_locals)
@@ -322,7 +322,9 @@ def first_weights(leaves: dict[str, Tree]) -> dict[str, list[float]]:
         budget -= array.nbytes
         if budget < 0 or len(weights) == MAX_WEIGHTS:
             break
-        shards = () if getattr(array, "is_fully_addressable", True) else array.addressable_shards
+        shards: Sequence[jax.Shard] = ()
+        if isinstance(array, jax.Array) and not array.is_fully_addressable:
+            shards = array.addressable_shards
         if array.size and not (shards and any(part.start for part in shards[0].index)):
             with suppress(TypeError):  # it cannot be read
                 rows = on_host(array)

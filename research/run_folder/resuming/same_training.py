@@ -237,7 +237,7 @@ class SameTraining:
         # A notebook may give `restore_or` the model that it has trained in place.
         leaves = restored.by_name()
         trained = first_weights({name: leaves[name] for name in self._inputs.weights})
-        if name := self._inputs.changed_weight(old, old | trained):
+        if name := self._inputs.changed_weight(old, {**old, **trained}):
             refuse_other_training(f"{name} is created with other values, as by another seed")
 
     def _check_uncalled(self, state: Tree) -> None:

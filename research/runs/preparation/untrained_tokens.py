@@ -17,7 +17,7 @@ from research.hosts.group.log import inform_once
 from research.hosts.group.processes import on_process_0
 from research.models.huggingface.tensors import WeightFiles, read_json
 from research.models.specification import Specification
-from research.models.wrapping.lora import Adapter, LoRA
+from research.models.wrapping.lora import Head, LoRA
 from research.pytorch.hub.configs import ConvertedTextConfig
 
 ALIKE = 0.05
@@ -25,7 +25,7 @@ ALIKE = 0.05
 For `<|im_end|>`, the nearest row is at 0.015 in SmolLM2-135M, and at 0.14 in its tuned version."""
 
 
-def with_learnable_ends(adapter: Adapter, experiment: Experiment, base: Path) -> Adapter:
+def with_learnable_ends(adapter: LoRA | Head, experiment: Experiment, base: Path) -> LoRA | Head:
     """Returns `adapter`, which trains the LM head if that cannot tell an end from other tokens."""
     model, data = experiment.model, experiment.data
     if not (isinstance(adapter, LoRA) and isinstance(data, ChatConfig)):
