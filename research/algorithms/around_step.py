@@ -451,14 +451,17 @@ class AlgorithmStep:
         call = Flat.of(((local.state_shapes, local.input_shapes), {}))
         return AsWritten(forward_program(like_state, call), static=[])
 
-    def _on_devices(self, devices: Sequence[jax.Device]) -> "AlgorithmStep":
-        """Returns the same step after its `init` for other `devices`, which may be absent."""
+    def _call_on_devices(
+        self, devices: Sequence[jax.Device], arguments: tuple[Tree, ...]
+    ) -> tuple["AlgorithmStep", tuple[Tree, ...]]:
+        """Returns the same step after its `init` for other `devices`, which may be absent, and the
+        `arguments` of a call for it."""
         if self._steps is None:
             raise self._not_from_init()
         moved = cast(AlgorithmStep, self._around(self._step._on_devices(devices)))
-        arguments, named = self._init_call
-        jax.eval_shape(lambda: hide_settings(moved.init(*arguments, **named)))
-        return moved
+        first, named = self._init_call
+        jax.eval_shape(lambda: hide_settings(moved.init(*first, **named)))
+        return moved, arguments
 
     def _program(self, local: LocalStep) -> MeshStep:
         def step_of_replica(call: Call) -> Tree:

@@ -10,6 +10,7 @@ that its shape and a setting decide, such as a range or a causal mask.
 """
 
 import inspect
+import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
@@ -23,7 +24,7 @@ from research.base.user_code.closures import Array, values_in_reach
 from research.data.arrays import InMemory
 from research.errors import UserError
 from research.models.wrapping.concrete_values import NeedsValues
-from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.jaxprs.rewriting import caller_of, equations_of
 from research.privacy.origins import PUBLIC_WEIGHTS, Origin
 
 MASKED = -1e4
@@ -119,8 +120,10 @@ def constants_of(program: Jaxpr) -> Iterator[Array]:
 
 def _has_callback(program: Jaxpr) -> bool:
     """Returns whether a program gets values from Python while it runs."""
-    equations = equations_of(program)
-    return any("callback" in each.primitive.name and each.outvars for each in equations)
+    callbacks = (each for each in equations_of(program) if "callback" in each.primitive.name)
+    # That of `equinox.error_if`, which every solver of Diffrax has, can only raise.
+    check = os.path.join("equinox", "_errors.py")
+    return any(each.outvars and not caller_of(each).endswith(check) for each in callbacks)
 
 
 def _has_values_of(constant: Array, array: Array) -> bool:

@@ -2,6 +2,7 @@
 
 import shutil
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -212,6 +213,82 @@ def test_a_batch_of_another_step_is_refused():
     from_the_start = step.batches(first, DATA, steps=3, public_weights=True)
     with pytest.raises(UserError, match="drawn for step 1, but the state is at step 2.*restore_or"):
         step(restored, next(from_the_start))
+
+
+class Pairs:
+    """A source of inputs and labels, which remembers what is read."""
+
+    def __init__(self):
+        self.rows = [*np.tile(DATA, (8, 1))]
+        self.reads = []
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        self.reads.append(index)
+        return self.rows[index], {"label": self.rows[index][::-1]}
+
+
+@pytest.fixture(scope="module")
+def train_on_pairs():
+    def function(weights, x, y):
+        return descend(weights, x * y["label"]), x
+
+    step = research.jit(function, algorithm=DPSGD(noise_multiplier=2.0, seed=0), mesh={"data": 2})
+    first = step.init(random_weights, DATA[:8], {"label": DATA[:8]})
+
+    def train(*data, **options):
+        state = first
+        for batch in step.batches(state, *data, steps=2, accept="simulated-privacy", **options):
+            state, shown = step(state, *batch)
+        return step.unreplicate(state), shown
+
+    return train
+
+
+def test_a_source_is_read_only_where_it_is_sampled(train_on_pairs):
+    def noisy(example, generator):
+        x, y = example
+        return x + generator.normal(size=8).astype("f4"), y
+
+    source = Pairs()
+    rows = np.array(source.rows)
+    arrays = rows, {"label": rows[:, ::-1]}
+    weights, shown = train_on_pairs(source)
+    assert len(source.reads) < 2 * 20  # twice about 8, and the row of the padding
+    assert {row.tobytes() for row in np.array(shown)} <= {rows[n].tobytes() for n in source.reads}
+    assert_close((weights, shown), train_on_pairs(*arrays), tolerance=0)
+
+    augmented = train_on_pairs(source, transform=noisy)
+    assert_close(augmented, train_on_pairs(*arrays, transform=noisy), tolerance=0)
+    assert np.std(augmented[1] - shown) > 0.5
+
+
+def test_a_source_that_fails_or_changes_its_length_ends_the_training(train_on_pairs):
+    source = Pairs()
+    with pytest.raises(UserError, match="reading an example fails.* with ZeroDivisionError"):
+        train_on_pairs(source, transform=lambda *_: 1 / 0)
+    with pytest.raises(UserError, match="differ from each other or from those of `init`"):
+        train_on_pairs(source, transform=lambda pair, rng: (pair[0][: rng.integers(8)], pair[1]))
+
+    def growing(example, generator):
+        source.rows.append(DATA[0])
+        return example
+
+    with pytest.raises(research.errors.RunError, match="had 256 examples and now have"):
+        train_on_pairs(source, transform=growing)
+
+
+def test_a_check_that_can_only_raise_needs_no_declaration():
+    def function(weights, x):
+        checked = lambda w: loss(w, eqx.error_if(x, jnp.isnan(x).any(), "NaN"))  # noqa: E731
+        return jax.tree.map(jnp.subtract, weights, research.grad(checked)(weights))
+
+    step = research.jit(function, algorithm=DPSGD(noise_multiplier=2.0), mesh={"data": 1})
+    state = step.init(random_weights, DATA[:8])
+    state = step(state, next(step.batches(state, DATA, steps=1)))
+    assert step.metrics(state)["epsilon"] > 0
 
 
 def test_a_print_after_the_gradient_shows_no_single_example():

@@ -10,6 +10,7 @@ import research
 from research.algorithms import DPSGD, DiLoCo, FedAvg, GradientAveraging, LocalSGD
 from research.errors import UserError
 from tests.algorithms.own_steps import BATCHES, assert_close
+from tests.parallel.kernels.test_cudnn_attention import needs_compiler
 
 X = BATCHES[0]
 W = np.eye(8, dtype="f4") / 2
@@ -226,3 +227,14 @@ def test_clients_find_the_examples_of_a_step_that_scans_over_batches():
     )
     expected = function(function(W, batches[:, :8]), batches[:, 8:16])
     assert_close(step.unreplicate(step(state, {0: batches[:, :16]})), expected)
+
+
+@needs_compiler
+@pytest.mark.parametrize("algorithm", [FedAvg(clients_per_round=2), DPSGD()], ids=["clients", "dp"])
+def test_a_step_that_forms_its_batches_is_inspected_for_absent_gpus(algorithm):
+    step = research.jit(descend, algorithm=algorithm)
+    state = step.init(lambda: jnp.zeros((8, 8)), X[:8])
+    is_private = isinstance(algorithm, DPSGD)
+    batch = next(step.batches(state, X, steps=2)) if is_private else {0: X, 1: X[:16]}
+    inspection = research.inspect(step, state, batch, topology="h100:2")
+    assert inspection.mesh["data" if is_private else "replica"] == 2

@@ -75,6 +75,8 @@ def inspect_whole_step(
         sizes = stated.shape if isinstance(stated, Mesh) else stated
         topology = _topology_for(AbstractMesh(tuple(sizes.values()), tuple(sizes)), topology)
     with compiling_for(topology) as devices:
+        if isinstance(step, AlgorithmStep):  # it forms its inputs from real examples
+            return _inspect_planned(*step._call_on_devices(devices, arguments))
         return _inspect_planned(step._on_devices(devices), shapes_on_no_mesh(arguments))
 
 

@@ -31,10 +31,18 @@ from research.algorithms.private.engine.clipping import (
     per_example,
     sum_over_microbatches,
 )
+from research.algorithms.private.engine.samples import (
+    IndexedExamples,
+    RowsOf,
+    Samples,
+    Transform,
+    is_source,
+)
 from research.base import Tree
 from research.base.risks import accepting, refuse_unless_accepted
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import SecretInputs
+from research.data import PoissonBatches, Source
 from research.data.user_examples import ArrayExamples
 from research.errors import BudgetReached, RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.processes import on_process_0
@@ -105,6 +113,8 @@ class PrivateStep(AlgorithmStep):
         self._algorithm = algorithm
         self._gradient: PrivateGradient | None = None
         """The clipping and the noise of the latest `batches`."""
+        self._data: tuple[Source, int] | None = None
+        """Their examples, and their number of steps."""
         self._violations: tuple[str, ...] = ()
         """The reasons why their ε does not hold, which the user has accepted."""
         self._has_stored_key = False
@@ -135,6 +145,7 @@ class PrivateStep(AlgorithmStep):
         state: Tree,
         *data: Tree,
         steps: int,
+        transform: Transform | None = None,
         public_weights: bool = False,
         accept: str | Sequence[str] = (),
     ) -> Iterator[Tree]:
@@ -147,7 +158,11 @@ class PrivateStep(AlgorithmStep):
             state: the step's state, or a tuple of its arguments. It tells how many steps are done.
             *data: all training examples, in the form of the step's batch. If that has several
                 arguments, such as inputs and labels, give one array for each, and get tuples.
+                An object with `__len__` and `__getitem__`, such as a PyTorch `Dataset`, may take
+                their place. Only the sampled examples are then read, one step ahead.
             steps: the number of steps of the whole training.
+            transform: a function of one example and a NumPy generator that returns the changed
+                example, as for an augmentation. The generator has a secret seed.
             public_weights: whether the arrays that `create` and the step bring along, such as
                 pretrained weights, have never seen the `data`.
             accept: `simulated-privacy`, to train although ε does not hold, as with a `seed`.
@@ -171,46 +186,29 @@ class PrivateStep(AlgorithmStep):
             for cause, fix in fixes.items():
                 refuse_unless_accepted("simulated-privacy", cause, fix)
         self._violations = tuple(fixes)
-        local = self._first
-        if len(data) == 1 and type(data[0]) is tuple and len(self._batch_arguments) > 1:
-            data = data[0]
-        examples = self._examples(data)
-        source = ArrayExamples(examples)
-        plan = algorithm.budget.plan(len(source), local.rows, steps, algorithm.noise_multiplier)
-        keys = StepKeys.of(None, algorithm.seed)
-        rows, microbatches = padded_batch(plan.most, algorithm.microbatch, local.mesh)
-        sampler = algorithm.batches(source, plan.event, rows, microbatches, keys)
-        gradient = PrivateGradient(algorithm.mechanism(plan, keys), microbatches, _shards(local))
-        self._gradient = gradient
-        self._has_stored_key = False
-        self._programs.cache_clear()  # they have the noise of earlier batches
+        source = self._source_of(data, transform)
+        self._data = source, steps
+        sampler, gradient = self._plan(source, steps)
 
-        account = Account(algorithm.budget, plan.event, lambda own: own.ledger, _with_ledger)
+        event = gradient.mechanism.event
+        account = Account(algorithm.budget, event, lambda own: own.ledger, _with_ledger)
         first = int(own.step)
         with spelled_as_arguments():
             last = account.last_step(own, first, steps) if first < steps else steps
+        samples = Samples(sampler, self._first.rows, last)
+        copies = len(self._batch_arguments)
 
         def draw(step: int) -> Batch:
             for loop in OwnLoop.open_loops:
                 loop.keep_private()
-            self._use_stored_key(keys, plan.event)
+            self._use_stored_key(gradient.mechanism.keys, event)
             self._is_checked = step + 1 == last or step.bit_count() == 1
-            sample = sampler.rows(step, np.arange(rows))
-            # The step's other results come from as many examples as `init` has seen.
-            members = sampler.indexes(step)
-            if not len(members):  # an empty sample has no loss, so others stand in
-                members = (step * local.rows + np.arange(local.rows)) % len(source)
-            shown = np.resize(members, local.rows)
-            return {
-                "sample": sample | gradient.extra_inputs(step),
-                "shown": {name: array[shown] for name, array in examples.items()},
-                "is_repeatable": np.uint32(0),
-            }
+            return _batch_of(step, samples, gradient)
 
         def drawn() -> Iterator[Tree]:
             for step in range(first, last):
                 batch = DrawnBatch(step, gradient, partial(draw, step))
-                yield batch if len(data) == 1 else (batch,) * len(data)
+                yield batch if copies == 1 else (batch,) * copies
             if last < steps:
                 raise BudgetReached(
                     f"step {last + 1} would exceed the budget of ε = {algorithm.epsilon:g}: use "
@@ -218,6 +216,61 @@ class PrivateStep(AlgorithmStep):
                 )
 
         return drawn()
+
+    def _source_of(self, data: Sequence[Tree], transform: Transform | None) -> Source:
+        """Returns the user's `data` with their arrays by their numbers among the inputs."""
+        local = self._first
+        has_several = len(self._batch_arguments) > 1
+        if len(data) == 1 and type(data[0]) is tuple and has_several:
+            data = data[0]
+        axes = [axis for _, axis in sorted(local.batch_axes.items())]
+
+        def stacked(examples: list[Tree]) -> Batch:
+            first = [*examples[0]] if has_several else [examples[0]]
+            columns = zip(*map(jax.tree.leaves, examples), strict=True)
+            try:
+                arrays = [np.stack(rows, axis) for rows, axis in zip(columns, axes, strict=True)]
+            except ValueError as error:
+                raise UserError(
+                    "the examples of the source differ from each other or from those of `init` "
+                    f"({in_one_line(error)}): let it return arrays of the same shapes"
+                ) from error
+            return self._examples(jax.tree.unflatten(jax.tree.structure(first), arrays))
+
+        if len(data) == 1 and is_source(data[0]):
+            return IndexedExamples(data[0], transform, stacked)
+        arrays = self._examples(data)
+        if transform is None:
+            return ArrayExamples(arrays)
+        structure = jax.tree.structure(tuple(data) if has_several else data[0])
+        rows = RowsOf(structure, [arrays[str(number)] for number in sorted(local.batch_axes)])
+        return IndexedExamples(rows, transform, stacked)
+
+    def _plan(self, source: Source, steps: int) -> tuple[PoissonBatches, PrivateGradient]:
+        """Chooses the sampling and the noise of the next batches."""
+        algorithm = self._algorithm
+        local = self._first
+        plan = algorithm.budget.plan(len(source), local.rows, steps, algorithm.noise_multiplier)
+        keys = StepKeys.of(None, algorithm.seed)
+        rows, microbatches = padded_batch(plan.most, algorithm.microbatch, local.mesh)
+        mechanism = algorithm.mechanism(plan, keys)
+        self._gradient = PrivateGradient(mechanism, microbatches, _shards(local))
+        self._has_stored_key = False
+        self._programs.cache_clear()  # they have the noise of earlier batches
+        return algorithm.batches(source, plan.event, rows, microbatches, keys), self._gradient
+
+    def _call_on_devices(
+        self, devices: Sequence[jax.Device], arguments: tuple[Tree, ...]
+    ) -> tuple[AlgorithmStep, tuple[Tree, ...]]:
+        """A batch is padded for the mesh of its step, so other devices draw their own."""
+        moved, arguments = super()._call_on_devices(devices, arguments)
+        assert isinstance(moved, PrivateStep)
+        if self._data is None:
+            return moved, arguments
+        sampler, gradient = moved._plan(*self._data)
+        samples = Samples(sampler, moved._first.rows, last=1)
+        batch = DrawnBatch(0, gradient, partial(_batch_of, 0, samples, gradient))
+        return moved, tuple(batch if isinstance(x, DrawnBatch) else x for x in arguments)
 
     def _unknown_arrays(self) -> list[str]:
         """Returns the names of the arrays whose origin ε does not cover, as a run finds them."""
@@ -335,6 +388,12 @@ class PrivateStep(AlgorithmStep):
             "examples_dropped": own.dropped,
             **({"epsilon_holds": 0.0} if self._violations else {}),
         }
+
+
+def _batch_of(step: int, samples: Samples, gradient: PrivateGradient) -> Batch:
+    batch = samples.of_step(step)
+    sample = batch["sample"] | gradient.extra_inputs(step)
+    return batch | {"sample": sample, "is_repeatable": np.uint32(0)}
 
 
 def _shards(local: LocalStep) -> Tree:
