@@ -13,22 +13,34 @@ tied table has both. `factoring.py` finds these factors in a traced gradient.
 """
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from research.base import Tree
-from research.privacy.clipping import EXACT, scaled_sum
+from research.privacy.clipping import EXACT, Groups, scaled_sum
 
 Shape = tuple[int, ...]
 
 WORK_PER_ENTRY = 128
 """Number of multiplications in the time in which a device stores one entry of an example's
 gradient, and reads it for the norm and for the sum."""
-CANCELLATION = 2.0**-21
-"""Allowance for the rounding of each term of a Gram form: eight times that of one float32."""
+ROUNDING = 2.0**-24
+"""Relative error of one operation in float32."""
+FEW_POSITIONS = 8
+"""Number of positions up to which the factors are made orthogonal. Pairs of similar inputs and
+finite differences have so few, and their terms nearly cancel each other."""
+
+
+class Norms(NamedTuple):
+    """The bounds of a squared norm that rounding leaves open."""
+
+    least: Tree
+    most: Tree
 
 
 @jax.tree_util.register_dataclass
@@ -70,6 +82,23 @@ class Product:
         by_group = _exact_einsum("tgi,tgo->gio", *self.matrices())
         return by_group.reshape([self.shape[axis] for axis in order]).transpose(np.argsort(order))
 
+    def orthogonal(self) -> "Product":
+        """Returns the same gradient with orthogonal left factors, by Gram and Schmidt's method. Its
+        positions then cannot cancel each other."""
+        _, own_axes, _ = self.axes()
+        inner = partial(jnp.sum, axis=[axis + 1 for axis in own_axes], keepdims=True)
+        positions = jnp.arange(len(self.left)).reshape(-1, *[1] * len(self.shape))
+
+        def without_direction(position: jax.Array, product: Product) -> Product:
+            direction = product.left[position][None]
+            length = jnp.maximum(inner(direction**2), jnp.finfo(jnp.float32).tiny)
+            shares = jnp.where(positions > position, inner(product.left * direction) / length, 0)
+            right = product.right.at[position].add(jnp.sum(shares * product.right, axis=0))
+            return Product(product.left - shares * direction, right)
+
+        wide = jax.tree.map(lambda factor: factor.astype(jnp.float32), self)
+        return jax.lax.fori_loop(0, len(self.left) - 1, without_direction, wide)
+
     def is_cheaper(self) -> bool:
         """Returns whether the two Gram matrices take less time than the stored gradient."""
         _, of_left, of_right = self.axes()
@@ -110,21 +139,34 @@ class Factored:
     product: Product | None = None
     lookup: Lookup | None = None
 
-    def squared_norm(self) -> jax.Array:
-        """Returns an upper bound of the squared norm, which is tight unless the positions nearly
-        cancel each other. Rounding could then hide most of the norm."""
+    def conditioned(self) -> "Factored":
+        """Returns the same gradient, in a form whose norm has less error if that costs little."""
+        if self.product is None or not 1 < len(self.product.left) <= FEW_POSITIONS:
+            return self
+        return replace(self, product=self.product.orthogonal())
+
+    def squared_norm(self) -> Norms:
+        """Returns the bounds of the squared norm. They are close unless the positions nearly cancel
+        each other, since a Gram form then subtracts large numbers."""
         terms = []  # each is [groups, positions, positions]
+        features = 0
         if self.product is not None:
             x, delta = self.product.matrices()
             terms.append(_gram(x) * _gram(delta))
+            features += x.shape[-1] + delta.shape[-1]
         if self.lookup is not None:
             rows = self.lookup.rows
             values = self.lookup.values.reshape(len(rows), 1, -1)
             terms.append(jnp.where(rows[:, None] == rows, _gram(values), 0))
+            features += values.shape[-1]
         if self.product is not None and self.lookup is not None:
             terms.append(2 * x[:, 0, rows] * _exact_einsum("sgo,tgo->gst", delta, values))
-        total = jnp.stack([jnp.sum(each + CANCELLATION * jnp.abs(each)) for each in terms]).sum()
-        return jnp.maximum(total, 0)
+        total = jnp.stack([each.sum() for each in terms]).sum()
+        size = jnp.stack([jnp.abs(each).sum() for each in terms]).sum()
+        # If all features are equal, each addition rounds in the same direction, by a quarter of
+        # `ROUNDING` on average. Only the part of the terms that cancels can multiply that error.
+        error = ROUNDING * (8 + features / 4) * (size - jnp.abs(total))
+        return Norms(jnp.maximum(total - error, 0), jnp.abs(total) + error)
 
     def weighted_sum(self, factors: jax.Array) -> jax.Array:
         """Returns Σ_i c_i·g_i in float32, if all arrays have a first axis of examples. An example
@@ -144,16 +186,20 @@ Gradient = Factored | jax.Array
 """The gradient of one weight for one example."""
 
 
-def with_norms(gradients: Tree) -> Tree:
-    """Returns one example's `gradients`, with its norm in the place of each factored one."""
+def is_factored(node: object) -> bool:
+    """Returns whether a node of a tree of gradients has factors in the place of an array."""
+    return isinstance(node, Factored)
 
-    def is_factored(node: object) -> bool:
-        return isinstance(node, Factored)
 
-    def norm_or_array(gradient: Gradient) -> jax.Array:
-        return jnp.sqrt(gradient.squared_norm()) if isinstance(gradient, Factored) else gradient
-
-    return jax.tree.map(norm_or_array, gradients, is_leaf=is_factored)
+def squared_norms(gradients: Tree, groups: Groups) -> Norms:
+    """Returns the bounds of the squared norms [groups] of one example's `gradients`."""
+    leaves, structure = jax.tree.flatten(gradients, is_leaf=is_factored)
+    least = [*leaves]
+    most = [*leaves]
+    for position, gradient in enumerate(leaves):
+        if isinstance(gradient, Factored):  # its norm stands for its array
+            least[position], most[position] = map(jnp.sqrt, gradient.squared_norm())
+    return Norms(*(groups.squared_norms(structure.unflatten(each)) for each in (least, most)))
 
 
 def weighted_sum(gradients: Gradient, factors: jax.Array) -> jax.Array:

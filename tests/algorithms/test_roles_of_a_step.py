@@ -59,6 +59,11 @@ def with_sum_of_squares(s, x):
     return {"w": 0.99 * s["w"] - gradient / jnp.sqrt(squares), "other": squares}
 
 
+def with_interpolated_momentum(s, x):
+    momentum = s["other"] + 0.1 * (research.grad(loss)(s["w"], x) + 0.01 * s["w"] - s["other"])
+    return {"w": s["w"] - 0.5 * momentum, "other": momentum}
+
+
 def factorized(s, x):
     product, backward = jax.vjp(jnp.matmul, s["w"], s["other"])
     first, second = backward(research.grad(loss)(product, x))
@@ -76,6 +81,7 @@ def two_arrays():
         (pruned, {"w"}),
         (looking_ahead, {"w"}),
         (with_sum_of_squares, {"w"}),
+        (with_interpolated_momentum, {"w"}),
         (with_slow_weights, {"w", "other"}),
         (factorized, {"w", "other"}),
     ],
@@ -93,7 +99,15 @@ def from_the_start(s, x):
     return s | {"w": s["w"] + (s["other"] - research.grad(loss)(s["w"], x) - s["w"])}
 
 
-@pytest.mark.parametrize("function", [binarized, from_the_start])
+def toward_the_start(s, x):
+    return s | {"w": s["w"] + 0.1 * (s["other"] - research.grad(loss)(s["w"], x) - s["w"])}
+
+
+def dual_averaging(s, x):
+    return s | {"w": 0.9 * s["w"] + 0.1 * (s["other"] - research.grad(loss)(s["w"], x))}
+
+
+@pytest.mark.parametrize("function", [binarized, from_the_start, toward_the_start, dual_averaging])
 def test_an_update_that_would_undo_an_exchange_is_refused(function):
     with pytest.raises(UserError, match="next `w` of argument 0 from `other` of argument 0"):
         started(function, two_arrays)
@@ -117,19 +131,44 @@ def descend(w, x):
     return w - 0.1 * research.grad(loss)(w, x)
 
 
+def test_any_formula_of_the_outputs_is_that_of_the_whole_batch():
+    def function(w, x):
+        outputs = x @ w
+        first = outputs[:, 0]
+        explained = 1 - ((first - x[:, 1]) ** 2).sum() / ((x[:, 1] - x[:, 1].mean()) ** 2).sum()
+        precision = ((first > 0) & (x[:, 1] > 0)).sum() / (first > 0).sum()
+        statistics = explained, precision, outputs.var(), jnp.exp(loss(w, x)), jnp.median(first)
+        rows = first[0], jnp.sort(first), outputs.T.ravel(), jnp.concatenate([first, first])
+        return descend(w, x), statistics, rows, jnp.zeros_like(outputs)
+
+    step, state = started(function, lambda: W)
+    assert_close(step(state, X)[1:], function(W, X)[1:])
+
+
 def test_a_result_that_the_replicas_cannot_combine_is_refused():
     def function(w, x):
-        return descend(w, x), {"spread": (x @ w).std()}
+        return descend(w, x), {"spread": jax.jit(lambda w, x: (x @ w).std())(w, x)}
 
     with pytest.raises(UserError, match=r"step.py:\d+: the step's result `1.spread` is no sum"):
         started(function, lambda: W)
 
-    def with_its_rows(w, x):
-        outputs = x @ w
-        return descend(w, x), outputs.std(), outputs
 
-    step, state = started(with_its_rows, lambda: W)
-    assert_close(step(state, X)[1], (X @ W).std())
+def test_clients_refuse_an_integer_that_may_be_a_count():
+    def function(w, x):
+        return descend(w, x.reshape(32, 8)), (x @ w > 0).sum()
+
+    with pytest.raises(UserError, match="result `1` may be a count"):
+        started(function, lambda: W, algorithm=FedAvg(clients_per_round=1))
+
+
+def test_a_guard_against_nan_makes_no_statistic_a_part_of_the_optimizer():
+    def function(s, x):
+        new = {"w": descend(s["w"], x), "other": 0.5 * (s["other"] + x.mean())}
+        is_finite = jnp.isfinite(new["w"]).all() & ~jnp.isnan(new["other"]).any()
+        return jax.tree.map(lambda a, b: jnp.where(is_finite, a, b), new, s)
+
+    step, state = started(function, two_arrays, algorithm=FedAvg(clients_per_round=1))
+    assert_close(step.unreplicate(step(state, {0: X})), function(two_arrays(), X))
 
 
 def test_a_second_batch_is_split_but_a_frozen_matrix_is_not():
@@ -151,6 +190,7 @@ def test_a_second_batch_is_split_but_a_frozen_matrix_is_not():
 COMPARISONS = {
     "contrastive": lambda h: jax.nn.logsumexp(h @ h.T, axis=1).mean(),
     "batch norm": lambda h: jnp.abs(h - h.mean(0)).mean(),
+    "negatives": lambda h: jnp.abs(h - h[::-1]).mean(),
     "survival": lambda h: jax.lax.cumlogsumexp(h[:, 0]).mean(),
 }
 

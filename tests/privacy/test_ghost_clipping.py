@@ -5,9 +5,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.privacy import ghost_clipping
+import research
+from research.algorithms import DPSGD
+from research.errors import RunError
+from research.privacy import Groups, ghost_clipping
 from research.privacy.factoring import with_factors
-from research.privacy.ghost_clipping import Factored, weighted_sum, with_norms
+from research.privacy.ghost_clipping import Factored, squared_norms, weighted_sum
 
 RANDOM = np.random.default_rng(0)
 TOKENS = RANDOM.integers(-2, 9, (3, 5))  # a table of 7 rows lacks some of these
@@ -62,11 +65,15 @@ STORED = {
 }
 
 
+def largest_norm(gradient):
+    return jnp.sqrt(squared_norms(gradient, Groups(numbers=0, size=1)).most[0])
+
+
 @jax.jit(static_argnums=0)
 def both_ways(loss, weight, *examples):
     def factored(*example):
         gradient, _ = with_factors(lambda: (jax.grad(loss)(weight, *example), ()), always=True)
-        return gradient, jnp.linalg.norm(jnp.ravel(with_norms(gradient)))
+        return gradient, largest_norm(gradient)
 
     gradients, norms = jax.vmap(factored)(*examples)
     plain = jax.vmap(lambda *example: jax.grad(loss)(weight, *example))(*examples)
@@ -75,7 +82,7 @@ def both_ways(loss, weight, *examples):
 
 @pytest.mark.parametrize("name", FACTORED | STORED)
 def test_the_factors_give_the_norms_and_the_sum_of_the_gradients(name, monkeypatch):
-    monkeypatch.setattr(ghost_clipping, "CANCELLATION", 0)  # the test of rounding has it
+    monkeypatch.setattr(ghost_clipping, "ROUNDING", 0)  # the test of rounding has it
     size, outputs = (FACTORED | STORED)[name]
     weight = np.random.default_rng(1).normal(0, 0.5, size).astype("f4")
     gradients, norms, total, plain = both_ways(
@@ -97,21 +104,58 @@ def test_an_example_with_the_factor_0_adds_nothing_even_if_it_is_nan():
     np.testing.assert_allclose(total, 0.5 * plain[0] + 2 * plain[2], rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize(("dtype", "gap"), [("float32", 1e-4), ("bfloat16", 2e-2), ("bfloat16", 1)])
-def test_rounding_lets_no_example_exceed_its_bound(dtype, gap):
-    """Two positions nearly cancel each other, if the `gap` between their inputs is small."""
-    x = RANDOM.normal(size=(200, 1, 16)) + gap * RANDOM.normal(size=(200, 2, 16))
-    delta = RANDOM.normal(size=(200, 1, 16)) * [[1], [-1]]
+def clipped_norms(x, delta):
+    """Returns the norm of each example's share of a sum that is clipped to 1."""
 
     def clipped_norm(x, delta):
         gradient = jax.grad(lambda w: jnp.sum((x @ w) * delta, dtype="float32"))
-        factors, _ = with_factors(lambda: (gradient(jnp.zeros((16, 16), dtype)), ()), always=True)
+        weight = jnp.zeros((x.shape[1], delta.shape[1]), x.dtype)
+        factors, _ = with_factors(lambda: (gradient(weight), ()), always=True)
         alone = jax.tree.map(lambda factor: factor[None], factors)
-        return jnp.linalg.norm(weighted_sum(alone, 1 / with_norms(factors)[None]))
+        return weighted_sum(alone, 1 / largest_norm(factors)[None])
 
-    norms = jax.jit(jax.vmap(clipped_norm))(jnp.asarray(x, dtype), jnp.asarray(delta, dtype))
-    assert norms.max() <= 1 + 1e-5  # the rounding of the norm that this test computes
-    assert gap < 1 or norms.min() > 1 - 1e-4
+    shares = np.array(jax.jit(jax.vmap(clipped_norm))(x, delta), float)
+    return np.linalg.norm(shares, axis=(1, 2))
+
+
+@pytest.mark.parametrize("positions", [2, 16])
+@pytest.mark.parametrize(("dtype", "gap"), [("float32", 1e-4), ("bfloat16", 2e-2), ("bfloat16", 1)])
+def test_rounding_lets_no_example_exceed_its_bound(dtype, gap, positions):
+    """The positions nearly cancel each other, if the `gap` between their inputs is small."""
+    x = RANDOM.normal(size=(200, 1, 16)) + gap * RANDOM.normal(size=(200, positions, 16))
+    delta = RANDOM.normal(size=(200, 1, 16)) * (-1) ** np.arange(positions)[:, None]
+    norms = clipped_norms(jnp.asarray(x, dtype), jnp.asarray(delta, dtype))
+    assert norms.max() <= 1 + 1e-5  # as for a stored gradient, whose norm is a sum in float32
+    assert (gap < 1 and positions > 2) or norms.min() > 1 - 1e-4
+
+
+@pytest.mark.parametrize("positions", [2, 16])
+@pytest.mark.parametrize("width", [3072, 20_000])
+def test_the_bound_holds_for_wide_inputs_whose_sums_round_one_way(width, positions):
+    levels = RANDOM.uniform(100, 255, (40, 1, 1))
+    gaps = np.geomspace(0.01, 30, 40)[:, None, None] * (np.arange(positions) % 2)[:, None]
+    delta = np.ones((40, 1, 4)) * (-1) ** np.arange(positions)[:, None]
+    norms = clipped_norms(np.float32((levels + gaps) * np.ones(width)), np.float32(delta))
+    assert norms.max() <= 1 + width * 2**-26  # the same error as in the norm of a stored gradient
+
+
+def test_examples_whose_norms_are_lost_end_the_training_with_a_fix_that_works():
+    def function(w, x):
+        gaps = lambda w: (x[:, 0] @ w - x[:, 1] @ w).sum((1, 2)).mean()  # noqa: E731
+        return w - research.grad(gaps)(w)
+
+    x = 100 * RANDOM.normal(size=(64, 1, 8, 64)) + 0.05 * RANDOM.normal(size=(64, 2, 8, 64))
+
+    def train(**settings):
+        step = research.jit(function, algorithm=DPSGD(noise_multiplier=9.0, **settings), mesh={})
+        state = step.init(lambda: jnp.zeros((64, 64)), x)
+        for batch in step.batches(state, x, steps=2):
+            state = step(state, batch)
+        return step.metrics(state)["examples_dropped"]
+
+    with pytest.raises(RunError, match="if their terms nearly cancel, use norm_method per_example"):
+        train()
+    assert train(norm_method="per_example") == 0
 
 
 @pytest.mark.parametrize(("positions", "is_factored"), [(8, True), (512, False)])

@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 import psutil
 
+from research.base.file_status import exists
+
 MEMBERSHIP = Path("/proc/self/cgroup")
 GROUPS = Path("/sys/fs/cgroup")
 
@@ -39,7 +41,7 @@ def available_bytes() -> int:
 
 
 def _rooms_in_groups() -> Iterator[int]:
-    if not MEMBERSHIP.exists():  # as on macOS
+    if not exists(MEMBERSHIP):  # as on macOS
         return
     for line in MEMBERSHIP.read_text().splitlines():
         _, controller, path = line.split(":", 2)

@@ -115,7 +115,7 @@ class Dataflow:
         self.sources = _walk(self.program, self._inputs, self._of_equation)
         """The sources of each output."""
         self.direct_sources = _walk(self.program, self._inputs, self._outside_of_losses)
-        """The sources that reach each output by another way than the value of a loss."""
+        """The sources that reach each output, other than by a loss or by a test for NaN."""
 
         origins = follow_origins(self.program, [Origin(0, n) for n in range(count)], {})
         self.origins = [origin and origin.leaf for origin in origins]
@@ -188,7 +188,11 @@ class Dataflow:
         return operands
 
     def _outside_of_losses(self, equation: JaxprEqn, operands: Sources) -> Sources:
-        if equation.primitive.name != "name":
+        name = equation.primitive.name
+        is_nan_test = name == "ne" and equation.invars[0] is equation.invars[1]
+        if name == "is_finite" or is_nan_test:  # a guard against NaN reads the whole state
+            return 0
+        if name != "name":
             return operands
         self._marked[equation.params["name"]].append(operands)
         return {LOSS: 0, _GRADIENT: self.gradient}.get(equation.params["name"], operands)

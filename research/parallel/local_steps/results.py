@@ -5,26 +5,29 @@
     losses.mean()                       is averaged
     (losses * mask).sum() / mask.sum()  is averaged, with each replica's count as its weight
     abs(logits).max()                   is the largest
-    exp(loss)                           is computed again, from other results and from the batch
+    hits.sum() / predicted.sum()        is computed again, from *ingredients* that combine
 
 A result that follows the weights or their gradient, such as a norm, describes one replica. It is
 averaged. A step with any other result is refused.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Jaxpr, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.errors import UserError
-from research.parallel.dimensions.execution import run
+from research.hosts.group.log import warn_of_cost
+from research.parallel.compiling.excess_traffic import SMALL_STEP
+from research.parallel.dimensions.execution import keeps_its_mesh, run
 from research.parallel.dimensions.proof import as_steps
 from research.parallel.dimensions.rules import Atom
-from research.parallel.dimensions.steps import Part, variables
+from research.parallel.dimensions.steps import Part, Program, variables
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.rewriting import needed_for, place_of, shape_of
+from research.parallel.jaxprs.rewriting import is_float, needed_for, place_of, shape_of
 from research.parallel.library.losses.trees import names_of
 from research.parallel.local_steps.dataflow import Dataflow, as_sources
 from research.parallel.local_steps.statistics import Kind, Statistic, Statistics
@@ -32,6 +35,9 @@ from research.parallel.microbatches.mixing import row_axes
 from research.parallel.spmd.layout import path_text
 
 MEAN = Statistic(Kind.SUM, power=0)
+UNKNOWN = Statistic(Kind.UNKNOWN)
+ON_THE_MESH = Part(size=1, count=1, rows=None, keeps_own_mesh=False)
+"""Runs equations under the current mesh, although they were traced for one device."""
 
 
 class Twins(NamedTuple):
@@ -40,7 +46,16 @@ class Twins(NamedTuple):
     flow: Dataflow
     twin: Dataflow
     growth: float
-    """The number of the twin's examples for each one of the `flow`."""
+    """The number of the twin's examples for each one of the `flow`. Below 1, it is a replica's."""
+
+
+class _Value(NamedTuple):
+    """A value of the whole batch. Unless its kind is UNKNOWN, the replicas' values give it."""
+
+    atom: Atom
+    statistic: Statistic
+    axis: int | None = None
+    """The axis along which its rows are joined."""
 
 
 class Results:
@@ -59,118 +74,177 @@ class Results:
         known: Sequence[int],
     ):
         self._whole = whole
-        self._outputs = outputs
+        self._twins = twins
+        self._numbers = outputs
         self._axes = axes
         self._known = {whole.program.invars[number]: number for number in known}
-        self._atoms = [whole.program.outvars[output] for output in outputs]
-
-        self.losses: list[Statistic] = []
-        """The statistics of the step's losses, as far as they are known."""
-        found = [Statistic(Kind.UNKNOWN)] * len(whole.sources)
-        self._row_axes: list[tuple[int, ...]] = [()] * len(outputs)
+        self._of_inputs = _computable(whole.program, self._known)
+        self._found: Statistics | None = None
         if twins is not None:
             programs = twins.flow.program, twins.twin.program
-            counts = _computable(whole.program, [*self._known])
-            statistics = Statistics(*programs, twins.growth, counts)
-            self.losses = statistics.losses
-            found = statistics.outputs
-            self._row_axes = [row_axes(*(each.outvars[n] for each in programs)) for n in outputs]
-        self._statistics = [self._settled(output, found[output]) for output in outputs]
+            self._found = Statistics(*programs, twins.growth, counts=self._of_inputs)
+        self.losses: list[Statistic] = self._found.losses if self._found else []
+        """The statistics of the step's losses, as far as they are known."""
+        self._outputs = [*map(self._output, outputs)]
 
-    def _settled(self, output: int, statistic: Statistic) -> Statistic:
-        """Returns the kind SHARED for a result of which one copy will do, such as a key."""
+    def _output(self, number: int) -> _Value:
         flow = self._whole
+        atom = flow.program.outvars[number]
         batch = as_sources(self._axes)
-        reads_batch = flow.sources[output] & batch
-        reads_gradient = flow.sources[output] & flow.gradient
-        if statistic.kind in (Kind.ROWS, Kind.MAX, Kind.MIN):
-            return statistic
-        if reads_gradient and not reads_batch:
-            return MEAN
-        if statistic.kind is Kind.SUM or (statistic.kind is Kind.SHARED and statistic.power):
-            return statistic._replace(kind=Kind.SUM)
-        if reads_batch:
-            # Without statistics, a result that follows only from losses counts as a loss.
-            is_loss = not self.losses and not flow.direct_sources[output] & batch
-            return MEAN if reads_gradient or is_loss else Statistic(Kind.UNKNOWN)
-        dtype = shape_of(flow.program.outvars[output]).dtype
-        return MEAN if jnp.issubdtype(dtype, jnp.inexact) else Statistic(Kind.SHARED)
+        reads_batch = flow.sources[number] & batch
+        reads_gradient = flow.sources[number] & flow.gradient
+        value = _Value(atom, UNKNOWN)
+        if self._twins is not None and self._found is not None:
+            first, second, _ = self._twins
+            axes = row_axes(first.program.outvars[number], second.program.outvars[number])
+            if len(axes) == 1 and (reads_gradient or not reads_batch):
+                return _Value(atom, Statistic(Kind.ROWS), axes[0])
+            value = self._value(atom, self._found.outputs[number], axes)
+
+        if reads_gradient and (not reads_batch or value.statistic.kind is Kind.UNKNOWN):
+            return _Value(atom, MEAN)
+        if value.statistic.kind is not Kind.UNKNOWN:
+            return value
+        if not reads_batch:
+            return self._value(atom, Statistic(Kind.SHARED), ())
+        # Without statistics, a result that follows only from losses counts as a loss.
+        is_loss = not self.losses and not flow.direct_sources[number] & batch
+        return _Value(atom, MEAN) if is_loss else value
+
+    def _value(self, atom: Atom, statistic: Statistic, axes: tuple[int, ...]) -> _Value:
+        """Returns the kind SHARED for a value of which one copy will do, such as a key."""
+        # A replica's BatchNorm is a part of its model, but `outputs.var()` needs the whole mean.
+        if statistic.mixed_at.difference(*(loss.mixed_at for loss in self.losses)):
+            return _Value(atom, UNKNOWN)
+        if axes:
+            if len(axes) > 1 or statistic.power or statistic.is_reordered:
+                return _Value(atom, UNKNOWN)
+            return _Value(atom, Statistic(Kind.ROWS), axes[0])
+        if statistic.kind in (Kind.ZERO, Kind.SHARED):
+            kind = Kind.SUM if statistic.power or is_float(atom) else Kind.SHARED
+            return _Value(atom, Statistic(kind, statistic.power))
+        return _Value(atom, UNKNOWN if statistic.kind is Kind.ROWS else statistic)
+
+    # For clients --------------------------------------------------------------------------------
 
     def is_metric(self, position: int) -> bool:
         """Returns whether the output at this `position` differs by batch. A counter does not."""
-        is_key = jnp.issubdtype(shape_of(self._atoms[position]).dtype, jax.dtypes.prng_key)
-        return not is_key and self._statistics[position].kind is not Kind.SHARED
+        atom, statistic, _ = self._outputs[position]
+        is_key = jnp.issubdtype(shape_of(atom).dtype, jax.dtypes.prng_key)
+        return not is_key and statistic.kind is not Kind.SHARED
 
     def is_total(self, position: int) -> bool:
         """Returns whether the output at this `position` is a sum or a count over the examples."""
-        statistic = self._statistics[position]
+        statistic = self._outputs[position].statistic
         return statistic.kind is Kind.SUM and statistic.power == 1
+
+    def check_counts(self) -> None:
+        """Raises UserError for an integer that may be a count, if the batch has a fixed size."""
+        for position, (atom, statistic, _) in enumerate(self._outputs):
+            is_integer = jnp.issubdtype(shape_of(atom).dtype, jnp.integer)
+            is_scalar = not shape_of(atom).shape
+            if self._twins is None and statistic.kind is Kind.UNKNOWN and is_integer and is_scalar:
+                raise self._refusal(
+                    position,
+                    "may be a count, which only a trace for another batch size shows: take the "
+                    "number of examples from the shape of the batch, or return a mean",
+                )
 
     # For replicas -------------------------------------------------------------------------------
 
-    def _combines(self, position: int) -> bool:
-        """Returns whether an output of the whole batch follows from that of each replica."""
-        statistic = self._statistics[position]
-        if statistic.kind is Kind.ROWS:
-            return len(self._row_axes[position]) == 1
-        return statistic.kind is not Kind.UNKNOWN
-
-    def _combined_variables(self) -> dict[Var, int]:
-        """Returns the positions of the outputs that combine. A loss has two variables."""
-        marked = {
-            equation.outvars[0]: equation.invars[0]
-            for equation in self._whole.program.eqns
-            if equation.primitive.name == "name"
-        }
-        positions: dict[Var, int] = {}
-        for position in filter(self._combines, range(len(self._atoms))):
-            for variable in variables([self._atoms[position]]):
-                positions |= dict.fromkeys(variables([marked.get(variable, variable)]), position)
-                positions[variable] = position
-        return positions
-
     def check_whole(self) -> None:
         """Raises UserError for a result of the whole batch that the replicas' ones do not give."""
+        steps = self._program_of_ingredients.steps if self._ingredients else []
+        if sum(work_of(step.equation) for step in steps) >= SMALL_STEP:
+            warn_of_cost(
+                "a result of the step is no sum or mean, so each replica may run its network once "
+                "more: also return the sums or the rows that it is made of"
+            )
+
+    @cached_property
+    def _returned(self) -> dict[Var, int]:
+        """The positions of the outputs that combine. A loss has a second variable in its mark."""
+        equations = self._whole.program.eqns
+        marked = {x.outvars[0]: x.invars[0] for x in equations if x.primitive.name == "name"}
+        positions: dict[Var, int] = {}
+        for position, (atom, statistic, _) in enumerate(self._outputs):
+            if isinstance(atom, Var) and statistic.kind is not Kind.UNKNOWN:
+                positions |= dict.fromkeys(variables([atom, marked.get(atom, atom)]), position)
+        return positions
+
+    @cached_property
+    def _ingredients(self) -> dict[Var, _Value]:
+        """The last values that combine on the way to the other outputs, if nothing gives them."""
         program = self._whole.program
-        computable = _computable(program, [*self._known, *self._combined_variables()])
-        paths = [path for path, _ in jax.tree.leaves_with_path(self._whole.results)]
-        for position, atom in enumerate(self._atoms):
-            if self._combines(position) or atom in computable:
-                continue
-            name = path_text(names_of(paths[self._outputs[position]][1:]))
-            source = next((each for each in program.eqns if atom in each.outvars), None)
-            raise UserError(
-                f"the step's result `{name}` is no sum, mean or extreme over the examples, so the "
-                "replicas cannot compute it for the whole batch: return the sums or the rows that "
-                "it is made of, and compute it after the step"
-            ).at(place_of(source) if source else None)
+        sources = {result: each for each in program.eqns for result in each.outvars}
+        is_of_replica = self._twins is not None and self._twins.growth < 1
+        paired = self._found.variables if self._found and is_of_replica else {}
+        seen = _computable(program, [*self._known, *self._returned])
+        ingredients = {}
+        for position, output in enumerate(self._outputs):
+            waiting = variables([output.atom]) if output.statistic.kind is Kind.UNKNOWN else []
+            for variable in waiting:  # the list grows
+                if variable in seen:
+                    continue
+                seen.add(variable)
+                value = _Value(variable, UNKNOWN)
+                if variable in paired:
+                    statistic, twin = paired[variable]
+                    value = self._value(variable, statistic, row_axes(variable, twin))
+                if value.statistic.kind is not Kind.UNKNOWN:
+                    ingredients[variable] = value
+                elif variable in sources and _is_cheap(sources[variable]):
+                    waiting += variables(sources[variable].invars)
+                else:
+                    raise self._not_of_whole_batch(position)
+        return ingredients
+
+    @cached_property
+    def _program_of_ingredients(self) -> Program:
+        assert self._twins is not None and self._found is not None
+        twins = [self._found.variables[variable].twin for variable in self._ingredients]
+        of_replica = self._twins.twin.program
+        program = _program_for(of_replica, of_replica.invars, twins)
+        if keeps_its_mesh(program):
+            kinds = [output.statistic.kind for output in self._outputs]
+            raise self._not_of_whole_batch(kinds.index(Kind.UNKNOWN))
+        return program
+
+    def ingredients(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
+        """Returns the further outputs of a replica whose call has these `arrays`."""
+        if not self._ingredients:
+            return []
+        return [*map(jnp.asarray, run(self._program_of_ingredients, arrays, ON_THE_MESH))]
 
     def of_whole_batch(
         self, of_replicas: Sequence[jax.Array], inputs: Sequence[jax.Array], alive: jax.Array
     ) -> list[jax.Array]:
-        """Returns the outputs for the whole batch, given those of each replica, [replicas, ...].
+        """Returns the outputs for the whole batch.
 
-        `inputs` are all arrays of the step's call. Only replicas that are `alive` count.
+        `of_replicas` are the outputs and then the `ingredients`, each [replicas, ...]. `inputs` are
+        all arrays of the step's call. Only replicas that are `alive` count.
         """
         given = {variable: inputs[number] for variable, number in self._known.items()}
-        outputs = {
-            position: self._combined(position, of_replicas[position], given, alive)
-            for position in filter(self._combines, range(len(self._atoms)))
+        values = [*self._outputs, *self._ingredients.values()]
+        combined = {
+            position: self._combined(value, of_replicas[position], given, alive)
+            for position, value in enumerate(values)
+            if value.statistic.kind is not Kind.UNKNOWN
         }
-        given |= {variable: outputs[n] for variable, n in self._combined_variables().items()}
+        positions = {each: n for n, each in enumerate(self._ingredients, len(self._outputs))}
+        given |= {each: combined[n] for each, n in (self._returned | positions).items()}
         return [
-            outputs[position] if position in outputs else self._computed(atom, given)
-            for position, atom in enumerate(self._atoms)
+            combined[position] if position in combined else self._computed(output.atom, given)
+            for position, output in enumerate(self._outputs)
         ]
 
     def _combined(
-        self, position: int, rows: jax.Array, given: Mapping[Var, jax.Array], alive: jax.Array
+        self, value: _Value, rows: jax.Array, given: Mapping[Var, jax.Array], alive: jax.Array
     ) -> jax.Array:
-        statistic = self._statistics[position]
-        if statistic.kind is Kind.ROWS:
-            [axis] = self._row_axes[position]
+        _, statistic, axis = value
+        if axis is not None:
             return jax.lax.collapse(jnp.moveaxis(rows, 0, axis), axis, axis + 2)
-        if not self.is_metric(position):
+        if statistic.kind is Kind.SHARED or jnp.issubdtype(rows.dtype, jax.dtypes.prng_key):
             return rows[0]
         is_counted = alive.reshape(-1, *[1] * (rows.ndim - 1))
         if statistic.kind in (Kind.MAX, Kind.MIN):
@@ -211,22 +285,43 @@ class Results:
 
     def _computed(self, atom: Atom, given: Mapping[Var, jax.Array]) -> jax.Array:
         """Returns a value of the whole batch that follows from the `given` ones."""
-        program = self._whole.program
-        others = [each for each in program.eqns if not given.keys() >= {*each.outvars}]
-        equations = needed_for(others, [atom])
-        part = program.replace(invars=[*given], outvars=[atom], eqns=equations, effects=frozenset())
-        steps = as_steps(part)
-        assert steps is not None
-        # The trace is for one device, and this runs on the mesh.
-        [value] = run(steps, [*given.values()], Part(1, 1, rows=None, keeps_own_mesh=False))
+        program = _program_for(self._whole.program, [*given], [atom])
+        [value] = run(program, [*given.values()], ON_THE_MESH)
         return value
 
+    def _not_of_whole_batch(self, position: int) -> UserError:
+        return self._refusal(
+            position,
+            "is no sum, mean or extreme over the examples, so the replicas cannot compute it for "
+            "the whole batch: return the sums or the rows that it is made of, and compute it after "
+            "the step",
+        )
 
-def _computable(program: Jaxpr, given: Sequence[Var]) -> set[Var]:
+    def _refusal(self, position: int, problem: str) -> UserError:
+        path, _ = jax.tree.leaves_with_path(self._whole.results)[self._numbers[position]]
+        atom = self._outputs[position].atom
+        places = (place_of(each) for each in self._whole.program.eqns if atom in each.outvars)
+        name = path_text(names_of(path[1:]))
+        return UserError(f"the step's result `{name}` {problem}").at(next(places, None))
+
+
+def _is_cheap(equation: JaxprEqn) -> bool:
+    return not equation.effects and work_of(equation) == 0
+
+
+def _computable(program: Jaxpr, given: Iterable[Var]) -> set[Var]:
     """Returns the variables that follow from the `given` ones without a matmul."""
     computable = {*given, *program.constvars}
     for equation in program.eqns:
-        is_cheap = not equation.effects and work_of(equation) == 0
-        if is_cheap and computable.issuperset(variables(equation.invars)):
+        if computable.issuperset(variables(equation.invars)) and _is_cheap(equation):
             computable.update(equation.outvars)
     return computable
+
+
+def _program_for(program: Jaxpr, inputs: Sequence[Var], outputs: Sequence[Atom]) -> Program:
+    """Returns the part of a `program` that computes some `outputs` from other variables."""
+    given = {*inputs}
+    equations = needed_for([x for x in program.eqns if not given.issuperset(x.outvars)], outputs)
+    steps = as_steps(program.replace(invars=[*inputs], outvars=[*outputs], eqns=equations))
+    assert steps is not None
+    return steps

@@ -21,7 +21,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.parallel.dimensions.rules import CUMULATIVE, Atom, shape
 from research.parallel.jaxprs.bodies import Body, bodies_of
-from research.parallel.jaxprs.primitives import RESHAPES
+from research.parallel.jaxprs.primitives import ELEMENTWISE, RESHAPES
 from research.parallel.jaxprs.rewriting import is_float, shape_of
 from research.parallel.local_steps.dataflow import LOSS
 from research.parallel.local_steps.terms import CASTS
@@ -59,8 +59,17 @@ class Statistic(NamedTuple):
     power: int = 0
     divisor: Var | None = None
     """The count by which a masked mean has divided its sum."""
-    mixed_at: JaxprEqn | None = None
-    """An equation on the way to this value in which examples have read each other."""
+    mixed_at: frozenset[JaxprEqn] = frozenset()
+    """The equations on the way to this value in which examples have read each other."""
+    is_reordered: bool = False
+    """Whether its rows have just left the order of the examples, as by a sort."""
+
+
+class Paired(NamedTuple):
+    """The statistic of a variable, and the same variable of the twin."""
+
+    statistic: Statistic
+    twin: Var
 
 
 class Statistics:
@@ -75,22 +84,24 @@ class Statistics:
         self.losses: list[Statistic] = []
         pairs = zip(program.invars, twin.invars, strict=True)
         inputs = [Statistic(Kind.ROWS if row_axes(*pair) else Kind.SHARED) for pair in pairs]
+        self.variables: dict[Var, Paired] = {}
         self.outputs = self._walk(program, twin, inputs)
 
     def _walk(self, program: Jaxpr, twin: Jaxpr, inputs: Sequence[Statistic]) -> list[Statistic]:
-        known = dict(zip(program.invars, inputs, strict=True))
         if _primitives(program) != _primitives(twin):  # such as a Python loop over the examples
             return [Statistic(Kind.UNKNOWN)] * len(program.outvars)
+        known = dict(zip(program.invars, map(Paired, inputs, twin.invars), strict=True))
 
         def of_atom(atom: Atom, counterpart: Atom) -> Statistic:
             if isinstance(atom, Var) and atom in known:
-                return known[atom]
+                return known[atom].statistic
             return self._of_constant(atom, counterpart)
 
         for equation, other in zip(program.eqns, twin.eqns, strict=True):
             operands = [*map(of_atom, equation.invars, other.invars)]
             results = self._results(equation, other, operands)
-            known.update(zip(equation.outvars, results, strict=True))
+            known.update(zip(equation.outvars, map(Paired, results, other.outvars), strict=True))
+        self.variables |= known
         return [*map(of_atom, program.outvars, twin.outvars)]
 
     def _of_constant(self, atom: Atom, counterpart: Atom) -> Statistic:
@@ -115,7 +126,11 @@ class Statistics:
             return [*map(_one_of, zip(*branches, strict=True))]
 
         result = self._of_primitive(equation, twin, operands)
-        result = result._replace(mixed_at=_mixing(equation, twin, operands))
+        mixed_at = _mixed_at(operands)
+        if _mixes(equation, twin, operands):
+            mixed_at |= {equation}
+        is_reordered = _reorders(equation, twin, operands)
+        result = result._replace(mixed_at=mixed_at, is_reordered=is_reordered)
         if equation.primitive.name == "name" and equation.params["name"] == LOSS:
             self.losses.append(result)
             if result.kind is not Kind.SUM:  # each replica minimizes its own, and these add up
@@ -189,8 +204,9 @@ class Statistics:
         return quotient._replace(kind=Kind.UNKNOWN)
 
 
-def _primitives(program: Jaxpr) -> list[str]:
-    return [equation.primitive.name for equation in program.eqns]
+def _primitives(program: Jaxpr) -> list[tuple[str, object]]:
+    """The order of an einsum's matmuls can depend on the size of the batch."""
+    return [(each.primitive.name, each.params.get("dimension_numbers")) for each in program.eqns]
 
 
 def _product(*factors: Statistic) -> Statistic:
@@ -212,30 +228,50 @@ def _one_of(values: Sequence[Statistic]) -> Statistic:
     present = [value for value in values if value.kind is not Kind.ZERO] or [values[0]]
     varying = [value for value in present if value.kind is not Kind.SHARED] or present
     power = max(value.power for value in present)
-    mixed_at = next((value.mixed_at for value in values if value.mixed_at), None)
+    mixed_at = _mixed_at(values)
     kinds = {value.kind for value in varying}
     divisors = {value.divisor for value in varying}
     if Kind.ROWS in kinds:
-        return Statistic(Kind.ROWS, power, divisors.pop() if len(divisors) == 1 else None, mixed_at)
+        divisor = divisors.pop() if len(divisors) == 1 else None
+        return Statistic(Kind.ROWS, power, divisor, mixed_at, any(x.is_reordered for x in values))
     if len(kinds) > 1 or len(divisors) > 1 or any(value.power != power for value in present):
         return Statistic(Kind.UNKNOWN, power, mixed_at=mixed_at)
     return varying[0]._replace(mixed_at=mixed_at)
 
 
-def _mixing(equation: JaxprEqn, twin: JaxprEqn, operands: Sequence[Statistic]) -> JaxprEqn | None:
-    """Returns the first equation in which examples certainly read each other's numbers.
+def _mixed_at(values: Sequence[Statistic]) -> frozenset[JaxprEqn]:
+    return frozenset().union(*(value.mixed_at for value in values))
+
+
+def _mixes(equation: JaxprEqn, twin: JaxprEqn, operands: Sequence[Statistic]) -> bool:
+    """Returns whether the examples certainly read each other's numbers in an equation.
 
     Integers may be the counts of a sort by expert, an extreme the scale of a quantization, and a
     sum of power 1 the count of a masked mean. All these are also defined for a single example.
     """
-    if earlier := next((operand.mixed_at for operand in operands if operand.mixed_at), None):
-        return earlier
     if not equation.outvars or not is_float(equation.outvars[0]):
-        return None
+        return False
+    name = equation.primitive.name
     axes = row_axes(equation.outvars[0], twin.outvars[0])
-    is_cumulative = equation.primitive.name in CUMULATIVE and equation.params["axis"] in axes
+    if name in CUMULATIVE:
+        return equation.params["axis"] in axes
+    if name == "rev":
+        return not {*axes}.isdisjoint(equation.params["dimensions"])
     reads_mean = any(
         is_float(atom) and operand.kind in (Kind.SUM, Kind.UNKNOWN) and operand.power == 0
         for atom, operand in zip(equation.invars, operands, strict=True)
     )
-    return equation if len(axes) > 1 or is_cumulative or (axes and reads_mean) else None
+    return len(axes) > 1 or (bool(axes) and reads_mean)
+
+
+def _reorders(equation: JaxprEqn, twin: JaxprEqn, operands: Sequence[Statistic]) -> bool:
+    """Returns whether the rows of two halves of the batch would not follow each other."""
+    name = equation.primitive.name
+    axes = row_axes(equation.outvars[0], twin.outvars[0]) if equation.outvars else ()
+    if name in ("concatenate", "sort"):
+        return equation.params["dimension"] in axes
+    if name == "reshape" and axes and (before := row_axes(equation.invars[0], twin.invars[0])):
+        # [time, examples] has become [time · examples].
+        leading = math.prod(shape(equation.invars[0])[: before[0]])
+        return math.prod(shape(equation.outvars[0])[: axes[0]]) < leading
+    return name in ELEMENTWISE and any(operand.is_reordered for operand in operands)

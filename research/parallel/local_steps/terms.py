@@ -25,17 +25,22 @@ CASTS = (
     *("sharding_constraint", "stop_gradient"),
 )
 """Primitives whose results are their operands, up to rounding."""
+FLATTENING = "reshape", "squeeze", "concatenate", "slice", "split"
 
 
 class Term(NamedTuple):
     """The way in which the entries of one input reach the same entries of a value."""
 
     axes: tuple[int, ...] | None
-    """The input's axis for each axis of the value (None: it comes in several orders)."""
+    """The input's axis for each axis of the value (None: its entries have moved otherwise)."""
     added: int = 0
     """The number of times that the input is added as it is, less those that it is subtracted."""
     is_linear: bool = False
     """Whether it has a path of sums and of products with scalars."""
+    is_scaled: bool = False
+    """Whether such a product takes it, as in `m + 0.1 * (g - m)`, other than in a pull."""
+    is_pulled: bool = False
+    """Whether such a product takes its distance to another input, as in `0.5 * (fast - slow)`."""
 
 
 Terms = Mapping[int, Term]
@@ -88,6 +93,9 @@ class TermsOfStep:
             return [Value(operands[0].terms)]
         if name == "transpose":
             return [_transposed(operands[0], equation.params["permutation"])]
+        if name in FLATTENING:  # as for an optimizer that takes one vector of all weights
+            moved = [_changed(operand, _without_axes) for operand in operands]
+            return [Value(_merged(moved, sum))] * len(equation.outvars)
         if name == "broadcast_in_dim":
             return [Value(is_uniform=operands[0].is_uniform)]
         if name in ELEMENTWISE:
@@ -114,8 +122,8 @@ def _elementwise(equation: JaxprEqn, operands: list[Value]) -> Value:
         addends = [_changed(first, _negated)]
     elif name in ("mul", "div"):
         addends = [
-            _changed(first, _scaled if last.is_uniform else _not_linear),
-            _changed(last, _scaled if first.is_uniform and name == "mul" else _not_linear),
+            _scaled(first) if last.is_uniform else _changed(first, _not_linear),
+            _scaled(last) if first.is_uniform and name == "mul" else _changed(last, _not_linear),
         ]
     else:
         addends = [_changed(value, _not_linear) for value in values]
@@ -140,6 +148,8 @@ def _merged(all_terms: Sequence[Terms], count: Callable[[Iterable[int]], int]) -
             axes=orders.pop() if len(orders) == 1 else None,
             added=count([*(term.added for term in terms), *missing]),
             is_linear=any(term.is_linear for term in terms),
+            is_scaled=any(term.is_scaled for term in terms),
+            is_pulled=any(term.is_pulled for term in terms),
         )
     return merged
 
@@ -152,8 +162,21 @@ def _negated(term: Term) -> Term:
     return term._replace(added=-term.added)
 
 
-def _scaled(term: Term) -> Term:
-    return term._replace(added=0)
+def _scaled(value: Value) -> Terms:
+    is_distance = sum(term.added for term in value.terms.values()) == 0
+
+    def scaled(term: Term) -> Term:
+        if not term.added:
+            return term
+        if is_distance:
+            return term._replace(added=0, is_pulled=True)
+        return term._replace(added=0, is_scaled=True)
+
+    return _changed(value, scaled)
+
+
+def _without_axes(term: Term) -> Term:
+    return term._replace(axes=None)
 
 
 def _not_linear(term: Term) -> Term:

@@ -14,6 +14,7 @@ must also change all copies, or the next update would undo its work.
 """
 
 from collections.abc import Container, Mapping
+from itertools import filterfalse
 from typing import NamedTuple
 
 import jax.numpy as jnp
@@ -162,20 +163,26 @@ class Weights:
         momentum decays, and a sum of squares is no linear term."""
         terms = self._update_of(weight)
         linear = {n for n, term in terms.items() if term.is_linear and self._is_trainable(n)}
-        sums = {*filter(self._adds_itself, linear - {weight})}
+        sums = {n for n in linear - {weight} if self._adds_itself(n) and not self._decays(n)}
         return {number for number in linear - {weight} if sums & self._update_of(number).keys()}
 
     def _adds_itself(self, number: int) -> bool:
         term = self._update_of(number).get(number)
         return term is not None and term.added == 1
 
+    def _decays(self, number: int) -> bool:
+        return self._update_of(number)[number].is_scaled
+
     def _check_start(self, weight: int, copies: Container[int]) -> None:
-        if self._adds_itself(weight):
-            return
         roles = self._roles
         terms = self._update_of(weight)
-        others = [n for n in sorted(terms.keys() & {*roles.state} - {weight}) if n not in copies]
-        starts = [number for number in others if terms[number].added == 1]
+        others = sorted(terms.keys() & {*roles.state} - self._differentiated - {weight})
+        others = [number for number in others if number not in copies]
+        starts = [number for number in others if terms[number].is_pulled]
+        if not self._adds_itself(weight):
+            starts += [number for number in others if terms[number].added == 1]
+            linear = (number for number in others if terms[number].is_linear)
+            starts += filterfalse(self._is_trainable, linear)  # such as MADGRAD's anchor
         if weight not in terms:  # such as the sign of a latent weight
             starts += filter(self._adds_itself, filter(self._is_trainable, others))
         reads_itself = self._flow.direct_sources[roles.successors[weight]] >> weight & 1

@@ -152,7 +152,7 @@ class ExamplePrivacy(FederatedAlgorithm):
         batches = LocalBatches(client.batches.examples, sampled.reshape(-1, MICROBATCH))
         dropout = jax.random.wrap_key_data(subkey(key, 0, DROPOUT)[:2], impl="threefry2x32")
         gradient = gradient_of_objective(model.objective, model.fixed)
-        clip = per_example(gradient, Groups.of(parameters, False), grid)
+        clip = per_example(gradient, Groups.of(parameters, False), grid, "per_example")
         parameters = model.gathered(parameters)
 
         def clipped(i: jax.Array) -> ClippedSum:
@@ -263,7 +263,7 @@ class PrivateClientFunctions(FederatedFunctions):
         def on_device(model: tuple[Tree, Tree], batch: Batch, bounds: jax.Array) -> Tree:
             parameters, buffers = model
             gradient = gradient_of_objective(learner.objective, learner.fixed)
-            clip = per_example(gradient, Groups.of(parameters, False))
+            clip = per_example(gradient, Groups.of(parameters, False), None, "per_example")
             clipped = clip((learner.gathered(parameters), buffers), batch, bounds)
             return jax.lax.psum(clipped.gradients, DEVICE)
 

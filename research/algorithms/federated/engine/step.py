@@ -85,6 +85,7 @@ class FederatedStep(AlgorithmStep):
         algorithm = self._algorithm
         cohort = algorithm.clients_per_round
         check_divides(cohort, local.mesh, "clients", "clients_per_round =")
+        local.results.check_counts()
         model = _ModelOfStep(local)
         aggregation = Aggregation(algorithm.stages([], self._num_clients))
         if not aggregation.is_mean:

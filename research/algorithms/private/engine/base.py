@@ -152,7 +152,10 @@ class PrivateGradient:
     def why_failed(self, dropped: float, steps: float) -> str | None:
         """Returns a sentence if so many `steps` have dropped too many of their examples."""
         mechanism = self.mechanism
-        return why_failed(dropped, steps, mechanism.expected, mechanism.event.sampling_probability)
+        reason = why_failed(
+            dropped, steps, mechanism.expected, mechanism.event.sampling_probability
+        )
+        return reason and f"{reason}; if their terms nearly cancel, use norm_method per_example"
 
     def _stated_bounds(self) -> np.ndarray:
         return self.groups.bounds(self.mechanism.clip_norm)

@@ -38,7 +38,10 @@ from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy import ClipFactors, Groups, clip_factors
 from research.privacy.exact_noise import Grid
 from research.privacy.factoring import with_factors
-from research.privacy.ghost_clipping import weighted_sum, with_norms
+from research.privacy.ghost_clipping import Norms, squared_norms, weighted_sum
+
+LEAST_ACCURACY = 0.95
+"""Share of its right factor that ghost clipping must be sure to give an example."""
 
 
 class ClippedSum(NamedTuple):
@@ -198,6 +201,14 @@ def gradient_of_objective(
     return gradient
 
 
+def _safe_factors(norms: Norms, bounds: jax.Array) -> ClipFactors:
+    """Returns the factors for the largest possible `norms`. An example that they may shorten much
+    too far counts as dropped, so that a training with many such examples ends."""
+    safe = clip_factors(norms.most, bounds).factors
+    is_vague = safe < LEAST_ACCURACY * clip_factors(norms.least, bounds).factors
+    return clip_factors(jnp.where(is_vague, jnp.inf, norms.most), bounds)
+
+
 def per_example(
     gradient: GradientOfRow,
     groups: Groups,
@@ -210,17 +221,17 @@ def per_example(
     stores_gradients = norm_method == "per_example" or grid is not None  # a grid rounds each one
 
     def clip(model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array) -> ClippedSum:
-        def of_row(row: Batch) -> tuple[Tree, jax.Array, Sums]:
+        def of_row(row: Batch) -> tuple[Tree, Norms, Sums]:
             alone = partial(gradient, model, jax.tree.map(lambda x: x[None], row))
             if stores_gradients:
                 gradients, metrics = alone()
             else:
                 gradients, metrics = with_factors(alone, always=norm_method == "ghost")
-            return gradients, groups.squared_norms(with_norms(gradients)), metrics
+            return gradients, squared_norms(gradients, groups), metrics
 
         gradients, norms, metrics = without_manual_axes(partial(side_by_side(of_row), rows))
         weights = weights_of_examples(rows)
-        clipping = clip_factors(norms, bounds)
+        clipping = _safe_factors(norms, bounds)
         factors = clipping.factors * (weights > 0)[:, None]
         bound = jnp.sqrt(jnp.sum(bounds**2))
 

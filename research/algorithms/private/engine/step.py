@@ -435,12 +435,12 @@ def _prove_privacy(local: LocalStep) -> None:
 def _check_examples_are_apart(local: LocalStep) -> None:
     """Raises UserError for a loss that compares examples. Each one alone has another gradient."""
     for loss in local.results.losses:
-        if loss.mixed_at is not None:
+        if loss.mixed_at:
             raise UserError(
                 "DP-SGD computes each example alone, but here the loss compares the examples of "
                 "its batch, as a contrastive loss and BatchNorm do: use a loss of single examples "
                 "and GroupNorm, or accept that with independent_examples=True"
-            ).at(place_of(loss.mixed_at))
+            ).at(min(filter(None, map(place_of, loss.mixed_at)), default=None))
 
 
 class _ReachedLoss(BaseException):

@@ -50,7 +50,7 @@ from research.learner.stack import (
 from research.parallel.layer_stacks.find import outer_layers
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.library.losses.trees import names_of
-from research.parallel.local_steps.local_step import LocalStep
+from research.parallel.local_steps.local_step import LocalStep, OnGradients
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.steps.jit import Jit
 
@@ -136,7 +136,7 @@ class ReplicatedStep(AlgorithmStep):
             arrays, *_ = replica
             if rule.on_gradients is not unchanged:  # the step itself communicates
                 return part
-            return local(arrays, local.inputs_with(shared, part, number))
+            return self._of_replica(local, arrays, local.inputs_with(shared, part, number))
 
         (arrays, rule_state, dropped, outputs), _ = step_on_devices(
             replicas,
@@ -155,6 +155,15 @@ class ReplicatedStep(AlgorithmStep):
             whole = [*state.arrays, *(inputs.batch.get(n, x) for n, x in enumerate(inputs.shared))]
             outputs = local.results.of_whole_batch(outputs, whole, alive=dropped == own.dropped)
         return State(arrays, Exchanged(own.step + 1, rule_state, dropped)), outputs
+
+    def _of_replica(
+        self, local: LocalStep, arrays: Tree, inputs: Tree, on_gradients: OnGradients | None = None
+    ) -> tuple[list[jax.Array], list[jax.Array]]:
+        """Returns a replica's new state, and all that the results of the whole batch need."""
+        after, outputs = local(arrays, inputs, on_gradients)
+        if self._count > 1:
+            outputs += local.results.ingredients([*arrays, *inputs])
+        return after, outputs
 
     def _may_skip_padding(self, local: LocalStep) -> bool:
         rule, replicas = self._rule(local)
@@ -192,7 +201,8 @@ class ReplicatedStep(AlgorithmStep):
             after, outputs = result
             exchanges.screen(local.weights.of(after))
         else:
-            after, outputs = local(arrays, local.inputs_with(shared, result, number), on_gradients)
+            inputs = local.inputs_with(shared, result, number)
+            after, outputs = self._of_replica(local, arrays, inputs, on_gradients)
 
         parts = local.weights, local.buffers, local.optimizer
         weights, buffers, optimizer = (part.of(arrays) for part in parts)
