@@ -199,7 +199,8 @@ def squared_norms(gradients: Tree, groups: Groups) -> Norms:
     for position, gradient in enumerate(leaves):
         if isinstance(gradient, Factored):  # its norm stands for its array
             least[position], most[position] = map(jnp.sqrt, gradient.squared_norm())
-    return Norms(*(groups.squared_norms(structure.unflatten(each)) for each in (least, most)))
+    trees = (jax.tree.unflatten(structure, norms) for norms in (least, most))
+    return Norms(*map(groups.squared_norms, trees))
 
 
 def weighted_sum(gradients: Gradient, factors: jax.Array) -> jax.Array:

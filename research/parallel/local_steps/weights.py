@@ -173,11 +173,17 @@ class Weights:
     def _decays(self, number: int) -> bool:
         return self._update_of(number)[number].is_scaled
 
+    def _is_filled_from(self, weight: int, number: int) -> bool:
+        if number not in self._roles.successors or self._is_trainable(number):
+            return False
+        return weight in self._update_of(number)
+
     def _check_start(self, weight: int, copies: Container[int]) -> None:
         roles = self._roles
         terms = self._update_of(weight)
         others = sorted(terms.keys() & {*roles.state} - self._differentiated - {weight})
-        others = [number for number in others if number not in copies]
+        # Mechanic fills its anchor from the weights, so that one follows an exchange by itself.
+        others = [n for n in others if n not in copies and not self._is_filled_from(weight, n)]
         starts = [number for number in others if terms[number].is_pulled]
         if not self._adds_itself(weight):
             starts += [number for number in others if terms[number].added == 1]
