@@ -127,6 +127,10 @@ class Algorithm:
         0."""
         return 0
 
+    def trains_members_alike(self) -> bool:
+        """Returns whether several members differ only by their seeds and their order of data."""
+        return False
+
     def num_models(self) -> int | None:
         """Returns the number of replicas, workers or clients of a round, which `--mesh.replica`
         must divide. None: it follows from the mesh."""

@@ -209,6 +209,10 @@ class DeepEnsemble(SideBySideEnsemble):
                     f"{count} members: give one value for each member, or none"
                 )
 
+    def trains_members_alike(self) -> bool:
+        has_own_updates = self.learning_rates or self.weight_decays
+        return self.members != 1 and self.member_data == "all" and not has_own_updates
+
     def disjoint_members(self) -> int:
         return (self.members or 0) if self.member_data == "disjoint" else 0
 

@@ -6,7 +6,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms import DeepEnsemble
 from research.algorithms.own_batches import check_short_batches
 from research.base.plain_text import listed
 from research.base.risks import refuse_unless_accepted
@@ -108,12 +107,9 @@ def check_held_out_copies(setup: RunSetup) -> None:
 
 def check_members_differ(setup: RunSetup) -> None:
     """Raises UserError if all members of an ensemble would train alike. All processes call it."""
-    algorithm, training = setup.experiment.algorithm, setup.training
-    if not isinstance(algorithm, DeepEnsemble) or algorithm.members == 1:
-        return
-    has_same_batches = setup.experiment.data.batch >= len(setup.data.train)
-    has_own_updates = algorithm.learning_rates or algorithm.weight_decays
-    if algorithm.member_data != "all" or has_own_updates or not has_same_batches:
+    algorithm = setup.experiment.algorithm
+    training = setup.training
+    if not algorithm.trains_members_alike() or setup.experiment.data.batch < len(setup.data.train):
         return
     # Only their first weights or random numbers can tell them apart, and one step shows both.
     with jax.set_mesh(setup.mesh), closing(training.feed(0)) as feed:  # type: ignore[type-var]
@@ -122,7 +118,7 @@ def check_members_differ(setup: RunSetup) -> None:
         has_same_weights = all(jnp.allclose(x.min(0), x.max(0), atol=1e-6) for x in arrays)
     if has_same_weights and np.isclose(metrics["loss_lowest"], metrics["loss_highest"]):
         raise UserError(
-            f"all {algorithm.members} members start from the same weights, and each batch has all "
+            f"all {len(arrays[0])} members start from the same weights, and each batch has all "
             "examples, so they would stay equal: use --algorithm.member-data bagging, a smaller "
             "--data.batch, or weights that are drawn from the key that your function gets"
         )
