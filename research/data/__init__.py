@@ -21,6 +21,7 @@ from research.data.federated.feature_partition import Feature, ImageShift
 from research.data.federated.federation import PARTITIONS, FederatedDataset, federate
 from research.data.federated.partition import (
     IID,
+    Automatic,
     Dirichlet,
     DirichletByLabel,
     Natural,
@@ -58,6 +59,7 @@ __all__ = [
     "PARTITIONS",
     "PATE",
     "ArraysConfig",
+    "Automatic",
     "Batches",
     "ByteTokenizer",
     "CSVConfig",

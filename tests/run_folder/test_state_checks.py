@@ -194,7 +194,7 @@ def test_replicas_on_gpus_may_differ_only_by_rounding(tmp_path, monkeypatch):
 
 @pytest.fixture(params=["NumPy", "the program for accelerators"])
 def each_reader(request, monkeypatch):
-    monkeypatch.setattr(state_checks, "_is_in_host_memory", lambda _: request.param == "NumPy")
+    monkeypatch.setattr(state_checks, "is_in_host_memory", lambda _: request.param == "NumPy")
 
 
 def test_the_worst_value_of_each_kind_of_array_is_found(each_reader):
