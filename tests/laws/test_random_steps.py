@@ -27,6 +27,7 @@ GIVEN = {
         method="fedavg", optimizer="schedule-free", habits=("short batch",), results=(*RESULTS,)
     ),
     "transposed weights of clients": step(method="fedprox", view="transposed"),
+    "masked weights in two losses": step(method="fedprox", view="masked", habits=("two losses",)),
     "masked weights with privacy": step(
         "tied", method="dp-sgd", view="masked", fires="ghost clipping"
     ),
