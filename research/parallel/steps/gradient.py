@@ -114,7 +114,9 @@ def value_and_grad(
     @wraps(fun)
     def differentiated(*arguments: Tree, **named: Tree) -> Tree:
         with located():
-            differentiate = _by_library if OUTERMOST.value.is_reference else _with_modules
+            # An algorithm changes the gradient of the reference too.
+            is_plain = OUTERMOST.value.is_reference and DIFFERENTIATE.value is None
+            differentiate = _by_library if is_plain else _with_modules
             (loss, aux), gradients = differentiate(request, (arguments, named))
         return ((loss, aux) if has_aux else loss), gradients
 
