@@ -192,7 +192,33 @@ COMPARISONS = {
     "batch norm": lambda h: jnp.abs(h - h.mean(0)).mean(),
     "negatives": lambda h: jnp.abs(h - h[::-1]).mean(),
     "survival": lambda h: jax.lax.cumlogsumexp(h[:, 0]).mean(),
+    "covariance": lambda h: jnp.sum((h.T @ h / len(h) - jnp.eye(h.shape[1])) ** 2),
+    "root": lambda h: jnp.sqrt(jnp.mean(h**2)),
+    "stated partners": lambda h: jnp.abs(h - h[(h[:, 0] > 0).astype(int)]).mean(),
 }
+APART = {
+    "label": lambda h: h[jnp.arange(len(h)), h.argmax(1)].mean(),
+    "sort by expert": lambda h: h[jnp.argsort(h.argmax(1))].mean(),
+    "masked mean": lambda h: jnp.sum(h * (h > 0)) * (1 / (jnp.sum(h > 0) + 1e-8)),
+}
+
+
+@pytest.mark.parametrize("name", APART)
+def test_a_private_loss_may_index_its_own_rows(name):
+    def function(w, x):
+        return w - research.grad(lambda w: APART[name](x @ w))(w)
+
+    step, _ = started(function, lambda: W, algorithm=DPSGD())
+    assert f"trains {W.size} weights" in str(step)
+
+
+def test_a_private_loss_must_not_mix_shuffled_examples():
+    def mixup(w, x, key):
+        mixed = 0.7 * x + 0.3 * x[jax.random.permutation(key, len(x))]
+        return w - research.grad(lambda w: jnp.mean((mixed @ w) ** 2))(w)
+
+    with pytest.raises(UserError, match="the loss compares the examples"):
+        started(mixup, lambda: W, X, jax.random.key(0), algorithm=DPSGD())
 
 
 @pytest.mark.parametrize("name", COMPARISONS)

@@ -45,6 +45,7 @@ MOVES = *RESHAPES, *CASTS, "name", "slice", "concatenate", "stack"
 """Primitives that only copy entries."""
 ADDITIONS = "add", "add_any", "sub", "neg", "reduce_sum"
 PRODUCTS = "mul", "dot_general"
+NONLINEAR = "abs", "exp", "integer_pow", "log", "log1p", "pow", "rsqrt", "sqrt", "square", "tanh"
 SUMS_OF_ROWS = "reduce_sum", "dot_general", "scatter-add"
 EXTREMES = {
     **dict.fromkeys(("max", "or", "reduce_max", "reduce_or"), Kind.MAX),
@@ -63,6 +64,8 @@ class Statistic(NamedTuple):
     """The equations on the way to this value in which examples have read each other."""
     is_reordered: bool = False
     """Whether its rows have just left the order of the examples, as by a sort."""
+    is_numbered: bool = False
+    """Whether it follows from the numbers of the rows, as an index that keeps them apart does."""
 
 
 class Paired(NamedTuple):
@@ -106,7 +109,7 @@ class Statistics:
 
     def _of_constant(self, atom: Atom, counterpart: Atom) -> Statistic:
         if row_axes(atom, counterpart):
-            return Statistic(Kind.ROWS)
+            return Statistic(Kind.ROWS, is_numbered=True)  # such as `np.arange(len(batch))`
         if not (isinstance(atom, Literal) and isinstance(counterpart, Literal)) or shape(atom):
             return Statistic(Kind.SHARED)
         if np.asarray(atom.val).tobytes() == np.asarray(counterpart.val).tobytes():
@@ -127,10 +130,13 @@ class Statistics:
 
         result = self._of_primitive(equation, twin, operands)
         mixed_at = _mixed_at(operands)
-        if _mixes(equation, twin, operands):
+        if _mixes(equation, twin, operands) or _picks_rows(equation, twin, operands):
             mixed_at |= {equation}
         is_reordered = _reorders(equation, twin, operands)
-        result = result._replace(mixed_at=mixed_at, is_reordered=is_reordered)
+        is_numbered = equation.primitive.name == "iota" or _any_numbered(operands)
+        result = result._replace(
+            mixed_at=mixed_at, is_reordered=is_reordered, is_numbered=is_numbered
+        )
         if equation.primitive.name == "name" and equation.params["name"] == LOSS:
             self.losses.append(result)
             if result.kind is not Kind.SUM:  # each replica minimizes its own, and these add up
@@ -233,7 +239,8 @@ def _one_of(values: Sequence[Statistic]) -> Statistic:
     divisors = {value.divisor for value in varying}
     if Kind.ROWS in kinds:
         divisor = divisors.pop() if len(divisors) == 1 else None
-        return Statistic(Kind.ROWS, power, divisor, mixed_at, any(x.is_reordered for x in values))
+        is_reordered = any(value.is_reordered for value in values)
+        return Statistic(Kind.ROWS, power, divisor, mixed_at, is_reordered, _any_numbered(values))
     if len(kinds) > 1 or len(divisors) > 1 or any(value.power != power for value in present):
         return Statistic(Kind.UNKNOWN, power, mixed_at=mixed_at)
     return varying[0]._replace(mixed_at=mixed_at)
@@ -241,6 +248,27 @@ def _one_of(values: Sequence[Statistic]) -> Statistic:
 
 def _mixed_at(values: Sequence[Statistic]) -> frozenset[JaxprEqn]:
     return frozenset().union(*(value.mixed_at for value in values))
+
+
+def _any_numbered(values: Sequence[Statistic]) -> bool:
+    return any(value.is_numbered for value in values)
+
+
+def _picks_rows(equation: JaxprEqn, twin: JaxprEqn, operands: Sequence[Statistic]) -> bool:
+    """Returns whether an equation chooses a partner for each example, as `x[order]` does in mixup.
+
+    The order is a shuffle, or an array of the batch. A sort by expert numbers the rows instead.
+    """
+    name = equation.primitive.name
+    if name not in ("sort", "gather"):
+        return False
+    first = equation.invars[0]
+    axes = row_axes(first, twin.invars[0])
+    if name == "sort":  # `jax.random.permutation` sorts by random bits
+        return equation.params["dimension"] in axes and shape_of(first).dtype == jnp.uint32
+    indexed = equation.params["dimension_numbers"].start_index_map
+    indexes = operands[1]
+    return bool(axes) and indexed == axes and indexes.kind is Kind.ROWS and not indexes.is_numbered
 
 
 def _mixes(equation: JaxprEqn, twin: JaxprEqn, operands: Sequence[Statistic]) -> bool:
@@ -257,6 +285,9 @@ def _mixes(equation: JaxprEqn, twin: JaxprEqn, operands: Sequence[Statistic]) ->
         return equation.params["axis"] in axes
     if name == "rev":
         return not {*axes}.isdisjoint(equation.params["dimensions"])
+    sums = [operand.kind is Kind.SUM for operand in operands]
+    if (name in PRODUCTS and all(sums)) or (name in NONLINEAR and sums[0]):
+        return True  # such as the square of a covariance, or the root of a mean
     reads_mean = any(
         is_float(atom) and operand.kind in (Kind.SUM, Kind.UNKNOWN) and operand.power == 0
         for atom, operand in zip(equation.invars, operands, strict=True)
