@@ -116,8 +116,8 @@ class Algorithm:
     def around(self, step: Jit) -> Callable[..., Tree]:
         """Returns a user's `step` with this algorithm, for `research.jit(algorithm=...)`."""
         raise UserError(
-            f"{type(self).__name__} cannot run around a step, as replicas, clients and DP-SGD can: "
-            "give your loss to `research.Experiment.from_loss`"
+            f"{type(self).__name__} cannot run around a step: give your loss to "
+            "`research.Experiment.from_loss`"
         )
 
     # For launchers, autotuning and distillation ---------------------------------------------------

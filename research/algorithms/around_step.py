@@ -35,6 +35,7 @@ from research.base.step_calls import (
 )
 from research.errors import UserError, located
 from research.hosts.group.log import log
+from research.learner.stack import stack_copies
 from research.optimizers import SGD
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
 from research.parallel.library.checking.comparison import Call
@@ -52,7 +53,7 @@ from research.parallel.local_steps.local_step import (
 from research.parallel.local_steps.roles import is_returned, state_first
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.mesh import MeshConfig, describe
-from research.parallel.steps.initial_state import creation_of
+from research.parallel.steps.initial_state import Creation, creation_of
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import hide_settings, merge_modules, split_modules
 from research.parallel.steps.survey import forward_program
@@ -87,6 +88,8 @@ class Inputs(NamedTuple):
     """The user's arrays after the state, with None for those of the batch."""
     batch: Tree
     """The examples, and whatever else the family adds."""
+    event: Tree = ()
+    """What the host tells a step beside its examples, such as whose turn it is."""
 
 
 class CheckedBatches(NamedTuple):
@@ -94,6 +97,28 @@ class CheckedBatches(NamedTuple):
 
     arrays: list[Tree]
     batches: dict[int, jax.Array]  # [batches, rows, ...], by their numbers among the inputs
+
+
+class StepCounter:
+    """Counts a state's steps on the host, since reading its counter waits for the devices."""
+
+    def __init__(self) -> None:
+        self._array: jax.Array | None = None
+        self._value = 0
+
+    def read(self, counter: jax.Array | jax.ShapeDtypeStruct) -> int:
+        """Returns the value of a state's `counter`. A shape stands for the first step."""
+        if isinstance(counter, jax.ShapeDtypeStruct):
+            return 0
+        if counter is not self._array:
+            self._value = int(counter)
+            self._array = counter
+        return self._value
+
+    def advance(self, counter: jax.Array) -> None:
+        """Notes the `counter` that a step has returned for the one that was read last."""
+        self._array = counter
+        self._value += 1
 
 
 class AlgorithmStep:
@@ -146,6 +171,12 @@ class AlgorithmStep:
         """Returns the state before the first step, given the arrays of the user's `create`."""
         raise NotImplementedError
 
+    def _first_state(
+        self, local: LocalStep, creation: Creation, arrays_of: Callable[[Creation], list[jax.Array]]
+    ) -> State:
+        """Returns the values of the state whose shapes `_start` gives."""
+        return self._start(local, arrays_of(creation))
+
     def _shardings(self, local: LocalStep, shapes: State) -> State:
         """Returns the shardings of a state with these `shapes`."""
         raise NotImplementedError
@@ -158,21 +189,25 @@ class AlgorithmStep:
         shared = [None if n in local.batch_axes else array for n, array in enumerate(arrays)]
         return local, Inputs(shared, {number: arrays[number] for number in local.batch_axes})
 
+    def _for_state(self, local: LocalStep, state: State, inputs: Inputs) -> Inputs:
+        """Returns the `inputs` with the `event` for this `state`, if the family has events."""
+        return inputs
+
     def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
         """Returns the next state and the outputs of the user's step."""
         raise NotImplementedError
 
     def _may_skip_padding(self, local: LocalStep) -> bool:
-        """Returns whether local steps run outside of any `vmap`, and `_first_local` is defined."""
+        """Returns whether local steps run outside of any `vmap`."""
         return False
 
     def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:
         """Returns the arrays of one model, and a local batch whose examples come first."""
-        raise NotImplementedError
+        return state.arrays, local.rows_first(inputs.batch)
 
     def _checked_batches(self, local: LocalStep, state: State, inputs: Inputs) -> CheckedBatches:
         """Returns the batches of a call, which must pass the guards of the model."""
-        raise NotImplementedError
+        return CheckedBatches(state.arrays, stack_copies(local.rows_first(inputs.batch), 1))
 
     def _one_model(self, arrays: dict[int, jax.Array]) -> dict[int, jax.Array]:
         """Returns some `arrays` of the state, by their numbers, as the user's step has them."""
@@ -214,7 +249,7 @@ class AlgorithmStep:
                 algorithm.
         """
         prepare_own_loop()
-        creation = creation_of(with_user_flags(create), as_mesh({}, jax.local_devices()[:1]))
+        creation = traced_creation(create)
         shapes = creation.shapes
         self._init_call = (create, *arguments), named
         marked = [position for position, argument in enumerate(arguments) if argument is ...]
@@ -248,14 +283,14 @@ class AlgorithmStep:
         self._steps = steps
         log(self._summary())
 
-        def arrays() -> list[jax.Array]:
+        def arrays_of(creation: Creation) -> list[jax.Array]:
             created = steps.pure.flat(as_arguments(creation.function()), {}).leaves
             return [*map(as_array, created, (shape.dtype for shape in local.state_shapes))]
 
         def start() -> State:
-            return _named(local, self._start(local, arrays()))
+            return _named(local, self._first_state(local, creation, arrays_of))
 
-        self._create = arrays
+        self._create = partial(arrays_of, creation)
         created = create_on(
             local.mesh, creation.names, start, (), hide_settings, lambda _: self._placed
         )
@@ -318,6 +353,9 @@ class AlgorithmStep:
         Args:
             state: one argument of the step's state, or a tuple of several.
         """
+        return self._as_user_tree(state, self._one_model)
+
+    def _as_user_tree(self, state: Tree, one_model: Callable[[Tree], Tree]) -> Tree:
         local = self._checked_parts(state)
         self._check_last_step()
 
@@ -325,7 +363,7 @@ class AlgorithmStep:
             if not isinstance(part, StepState):
                 return part
             numbers = jax.tree.leaves(local.arguments.numbers[str(part.argument)])
-            arrays = self._one_model(dict(zip(numbers, jax.tree.leaves(part.arrays), strict=True)))
+            arrays = one_model(dict(zip(numbers, jax.tree.leaves(part.arrays), strict=True)))
             return local.user_tree(part.argument, [*map(arrays.get, local.roles.state)])
 
         return merge_modules(jax.tree.map(of_argument, state, is_leaf=_is_part))
@@ -437,7 +475,7 @@ class AlgorithmStep:
                 "with these static arguments, the step trains other weights than with those of "
                 "`init`: let it train all of them, and select by a traced flag"
             )
-        return local, state, inputs
+        return local, state, self._for_state(local, state, inputs)
 
     @lifting_flags
     def _as_written(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> AsWritten:
@@ -653,6 +691,11 @@ def _as_shape(leaf: Tree) -> Tree:
     return shapes_of(leaf) if isinstance(leaf, ARRAYS) else leaf
 
 
+def traced_creation(create: Callable[[], Tree]) -> Creation:
+    """Returns the user's `create` after its one run, from which the plan is yet to follow."""
+    return creation_of(with_user_flags(create), as_mesh({}, jax.local_devices()[:1]))
+
+
 def key_of_step(step: jax.Array) -> jax.Array:
     """Returns the key with which a run of seed 0 draws in a `step`, as for a random rounding."""
     return jax.random.fold_in(jax.random.fold_in(jax.random.key(0), 1), step)
@@ -664,6 +707,12 @@ def arrays_in(local: LocalStep, is_wanted: Callable[[Tree], bool]) -> list[int]:
     arguments = sorted({local.roles.arrays[number].argument for number in numbers})
     state = merge_modules([local.user_tree(argument, numbers) for argument in arguments])
     return jax.tree.leaves([*filter(is_wanted, jax.tree.leaves(state, is_leaf=is_wanted))])
+
+
+def with_schedules_at(local: LocalStep, arrays: Sequence[Tree], step: jax.Array) -> list[Tree]:
+    """Returns the `arrays` of a state in which all Optax schedules have counted up to `step`."""
+    counters = arrays_in(local, is_schedule)
+    return [jnp.full_like(x, step) if n in counters else x for n, x in enumerate(arrays)]
 
 
 def is_schedule(node: Tree) -> bool:

@@ -214,6 +214,10 @@ class Functions:
     def check_predicts(self) -> None:
         """Raises UserError if the algorithm trains no model that can predict for any record."""
 
+    def undefined_metrics(self, metrics: dict[str, float]) -> list[str]:
+        """Returns the names of a step's `metrics` that are NaN since it had no examples."""
+        return []
+
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
         """Returns the reason why the run cannot continue after a step with these metrics, or
         None."""

@@ -42,7 +42,7 @@ from research.learner.module_loss import ModuleLoss, check_remat, has_full_remat
 from research.learner.objectives import Turns, evaluation_keys, totals_of
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
 from research.learner.rewrites import most_logits, notes_of, rewritten
-from research.learner.state import Batch, StepMetrics, Sums, TrainState
+from research.learner.state import NO_HOOKS, Batch, Hooks, StepMetrics, Sums, TrainState
 from research.learner.traits import Traits
 from research.losses import CrossEntropy, Loss, Objective, Totals
 from research.losses.loss import divisor, mean_loss
@@ -221,12 +221,20 @@ class Learner(PlacedModel):
 
     # A step ---------------------------------------------------------------------------------------
 
-    def update(self, state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
+    def update(
+        self, state: TrainState, batch: Batch, hooks: Hooks = NO_HOOKS
+    ) -> tuple[TrainState, StepMetrics]:
         """Returns the state after one update with the gradient of `batch`, and its metrics."""
         key = self.key(state.step)
-        gradients, sums, buffers = self.gradients(state.parameters, state.buffers, batch, key)
-        loss = mean_loss(sums.totals)
-        after, norms = self.apply_update(state._replace(buffers=buffers), gradients, key, loss)
+        parameters = state.parameters if hooks.stale is None else hooks.stale
+        gradients, sums, buffers = self.gradients(parameters, state.buffers, batch, key)
+        after, norms = self.apply_update(
+            state._replace(buffers=buffers),
+            hooks.on_gradients(gradients),
+            key,
+            mean_loss(sums.totals),
+            change=hooks.on_updates,
+        )
         return after, self.metrics(state.step, sums, *norms)
 
     def gradients(

@@ -1,7 +1,7 @@
 """The state of one model, its batches, and the sums over a batch."""
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -31,6 +31,28 @@ class TrainState(NamedTuple):
     parameters: Tree  # nested dict of float32
     buffers: Tree  # nested dict of arrays without gradients: BatchNorm's statistics, constants
     optimizer: Tree  # state of the optax optimizer
+
+
+def as_it_is(tree: Tree) -> Tree:
+    """Is the default of the `Hooks` that change a tree."""
+    return tree
+
+
+class Hooks(NamedTuple):
+    """What an algorithm changes within one update of a model. All trees are like its parameters."""
+
+    stale: Tree = None
+    """The parameters at which the gradient is taken (None: those that it updates)."""
+    on_gradients: Callable[[Tree], Tree] = as_it_is
+    """Returns the gradients that the optimizer gets."""
+    on_updates: Callable[[Tree], Tree] = as_it_is
+    """Returns the change of the parameters that takes the place of the optimizer's."""
+
+
+NO_HOOKS = Hooks()
+
+LocalUpdate = Callable[[TrainState, Hooks], tuple[TrainState, Tree]]
+"""One update of one model on a batch, with its results: `Learner.update`, or a user's step."""
 
 
 class Sums(NamedTuple):

@@ -421,6 +421,14 @@ class Account:
                 "the privacy guarantee: keep --data.batch and --algorithm as they were"
             )
         kinds = [event for event, _ in spent(self._ledger_of(state))]
+        # The ledger adds up the steps of one event, but two stretches can begin two passes.
+        if self.event.groups and self.event in kinds[:-1]:
+            raise UserError(
+                f"this run had the noise {self.event.noise_multiplier:.4g} before its present one, "
+                "and a return to it could hide a pass over the data from ε: use "
+                f"{setting('algorithm.noise_multiplier')} {kinds[-1].noise_multiplier:.9g}, or a "
+                "new value"
+            )
         if len(kinds) == KINDS and self.event not in kinds:
             raise UserError(
                 f"this run already has {KINDS} different combinations of noise and batch size, the "

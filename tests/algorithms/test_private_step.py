@@ -10,9 +10,9 @@ import optax
 import pytest
 
 import research
-from research.algorithms import DPSGD
+from research.algorithms import DPFTRL, DPSGD
 from research.errors import BudgetReached, UserError
-from research.privacy import Event, rdp_epsilon
+from research.privacy import Account, Event, accounting, rdp_epsilon
 from research.run_folder.storage.private_runs import content_for_bucket
 from tests.algorithms.own_steps import (
     BATCHES,
@@ -57,6 +57,64 @@ def test_the_gradient_is_the_mean_of_clipped_ones_with_the_stated_noise():
     assert_close(value, loss(WEIGHTS, DATA))
     # The deviation of 512 normal numbers has a standard error of 3 %.
     assert np.std(gradients[1] - gradients[0]) == pytest.approx(bound / len(DATA), rel=0.12)
+
+
+def test_dp_ftrl_trains_as_a_run_does_and_keeps_its_cycle():
+    algorithm = DPFTRL(noise_multiplier=4.0, bands=3, seed=0)
+    step, state = started(algorithm, 8, {"data": 1})
+    for batch in step.batches(state, DATA, steps=5, accept="simulated-privacy"):
+        state, _ = step(state, batch)
+
+    optimizer = research.SGD(learning_rate=1.0, momentum=0.0, schedule="constant", clip=None)
+    experiment = research.Experiment.from_loss(
+        loss,
+        WEIGHTS,
+        DATA,
+        validation=BATCHES[1],
+        batch=8,
+        algorithm=algorithm,
+        optimizer=optimizer,
+    )
+    run = research.RunConfig(accept=("simulated-privacy",))
+    stepper = research.Stepper(experiment.replace(mesh=research.MeshConfig(data=1), run=run))
+    for _ in range(5):
+        stepper.step()
+    assert_close(step.unreplicate(state)[0], stepper.trees().parameters)
+    # Five steps over four groups begin two passes, each of which is one Gaussian release.
+    two_passes = accounting.epsilon_of([(Event(4.0, 1.0), 2)], 1e-5, accounting.COARSE)
+    assert step.metrics(state)["epsilon"] == pytest.approx(two_passes)
+
+    step.batches(state, DATA.copy(), steps=6, accept="simulated-privacy")
+    with pytest.raises(UserError, match="in the same order"):
+        step.batches(state, DATA[::-1], steps=6, accept="simulated-privacy")
+
+
+def test_a_run_logs_no_loss_for_an_empty_sample():
+    experiment = research.Experiment.from_loss(
+        loss, WEIGHTS, DATA, validation=BATCHES[1], batch=1, algorithm=DPSGD(seed=0)
+    )
+    run = research.RunConfig(steps=12, log_every=1, accept=("simulated-privacy",))
+    experiment = experiment.replace(mesh=research.MeshConfig(data=1), run=run)
+    metrics = research.load(research.train(experiment)).metrics
+    is_empty = metrics["examples_drawn"] == 0
+    assert is_empty.any()
+    np.testing.assert_array_equal(np.isnan(metrics["loss"]), is_empty)
+
+
+def test_a_cycle_cannot_return_to_an_earlier_noise():
+    """Steps 1 and 5 have the same examples, but the ledger would count them as one pass."""
+    little, much = Event(2.0, 0.25, groups=4), Event(9.0, 0.25, groups=4)
+    ledger = accounting.empty()
+    for event in (little, much, much, much):
+        ledger = accounting.add_event(ledger, event)
+
+    def last_step(event):
+        account = Account(DPSGD().budget, event, lambda own: own, lambda _, new: new)
+        return account.last_step(ledger, 4, 5)
+
+    assert last_step(much) == 5
+    with pytest.raises(UserError, match="could hide a pass"):
+        last_step(little)
 
 
 def test_a_run_spends_its_budget_across_a_resume(tmp_path):

@@ -355,8 +355,7 @@ def test_init_refuses_a_step_without_clear_roles(function, arguments, message):
 @pytest.mark.parametrize(
     ("algorithm", "message"),
     [
-        (algorithms.AsyncSGD(), "AsyncSGD cannot run around a step.*from_loss"),
-        (algorithms.DPFTRL(), "from_loss"),
+        (algorithms.BatchEnsemble(), "BatchEnsemble cannot run around a step.*from_loss"),
         (DiLoCo, "is no algorithm"),
         (DiLoCo(period=0), "period must be 1 or more"),
         (DiLoCo(replicas=2, partition=research.data.IID()), "cannot apply a partition"),

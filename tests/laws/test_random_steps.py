@@ -28,6 +28,9 @@ GIVEN = {
     ),
     "transposed weights of clients": step(method="fedprox", view="transposed"),
     "masked weights in two losses": step(method="fedprox", view="masked", habits=("two losses",)),
+    "stale master weights": step(
+        method="stale gradients", view="transposed", habits=("masters", "dropout", "short batch")
+    ),
     "masked weights with privacy": step(
         "tied", method="dp-sgd", view="masked", fires="ghost clipping"
     ),

@@ -29,7 +29,7 @@ the activation function has f(0) = 0.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from typing import Annotated, Any, NamedTuple
 
@@ -46,6 +46,7 @@ from research.algorithms.ensembles.engine import (
     Member,
     SideBySideEnsemble,
 )
+from research.algorithms.ensembles.step import EnsembleStep
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
@@ -65,6 +66,7 @@ from research.models.wrapping.own_collectives import without_manual_axes
 from research.optimizers import Optax, Optimizer, OwnScheduledOptimizer, with_learning_rate
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.spmd.mesh import MeshConfig
+from research.parallel.steps.jit import Jit
 from research.parallel.weight_rules.optimizer_sharding import placed_state
 
 Values = dict[str, Any]
@@ -215,6 +217,17 @@ class DeepEnsemble(SideBySideEnsemble):
 
     def disjoint_members(self) -> int:
         return (self.members or 0) if self.member_data == "disjoint" else 0
+
+    def around(self, step: Jit) -> EnsembleStep:
+        for setting in fields(self):
+            is_of_steps = setting.name in ("members", "schedule")
+            if not is_of_steps and getattr(self, setting.name) != setting.default:
+                raise UserError(
+                    "your own loop has the data, the optimizer and the predictions, so a step "
+                    f"cannot apply `{setting.name}`: leave it out, or give your loss to "
+                    "`research.Experiment.from_loss`"
+                )
+        return EnsembleStep(step, self, self.current_schedule)
 
     def build(self, setup: Setup) -> Training:
         count = self.num_members(setup.mesh)

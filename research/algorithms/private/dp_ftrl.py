@@ -34,8 +34,8 @@ noise of earlier steps takes b - 1 times the memory of the parameters.
 from dataclasses import dataclass, field
 from typing import ClassVar
 
-from research.algorithms.private.engine.base import Mechanism, PrivateAlgorithm
-from research.algorithms.setup import Setup
+from research.algorithms.private.engine.base import PrivateAlgorithm
+from research.algorithms.private.engine.step import PrivateStep
 from research.base.configuration import PositiveInt
 from research.base.meanings import STATE, declare
 from research.data import CyclicBatches, Dataset, PoissonBatches, Source
@@ -43,7 +43,8 @@ from research.data.privacy_units import POSITIONS
 from research.errors import UserError
 from research.optimizers import Optimizer
 from research.parallel.spmd.mesh import MeshConfig
-from research.privacy import Event, Plan, StepKeys
+from research.parallel.steps.jit import Jit
+from research.privacy import Budget, Event, Plan, StepKeys
 
 
 @dataclass(frozen=True)
@@ -74,8 +75,11 @@ class DPFTRL(PrivateAlgorithm):
         has_moving_groups = data.units is not None and not self.private_preparation
         return (*super().violations(data), *([POSITIONS.reason] if has_moving_groups else []))
 
-    def mechanism(self, plan: Plan, keys: StepKeys) -> Mechanism:
-        return super().mechanism(plan, keys)._replace(bands=self.bands)
+    def num_bands(self) -> int:
+        return self.bands
+
+    def around(self, step: Jit) -> PrivateStep:
+        return PrivateStep(step, self)
 
     def check(self, mesh: MeshConfig, optimizer: Optimizer, batch_size: int) -> None:
         super().check(mesh, optimizer, batch_size)
@@ -86,13 +90,13 @@ class DPFTRL(PrivateAlgorithm):
                 "--algorithm dp-sgd"
             )
 
-    def plan(self, setup: Setup) -> Plan:
-        plan, examples = super().plan(setup), len(setup.data.train)
+    def plan_for(self, budget: Budget, examples: int, batch: int, steps: int) -> Plan:
+        plan = super().plan_for(budget, examples, batch, steps)
         if plan.event.groups < self.bands:
             raise UserError(
                 f"--algorithm.bands {self.bands} must not exceed the number of steps until an "
                 f"example returns, which is {plan.event.groups} with {examples:,} examples in "
-                f"batches of {setup.batch_size:,}: use --algorithm.bands {plan.event.groups}, or "
+                f"batches of {batch:,}: use --algorithm.bands {plan.event.groups}, or "
                 f"--data.batch {examples // self.bands}"
             )
         return plan

@@ -20,7 +20,7 @@ import numpy as np
 from safetensors.numpy import load, save
 
 from research.algorithms.asynchronous.engine.base import ParameterServerAlgorithm
-from research.algorithms.asynchronous.engine.parameter_server import ServerFunctions
+from research.algorithms.asynchronous.engine.functions import ServerFunctions
 from research.base import Tree
 from research.deployment.actors.server import Answer, Lease, Push
 from research.deployment.actors.server_run import SentOpening, ServerRun
@@ -186,7 +186,7 @@ class WorkerProcess:
 
         model = functions.single.abstract_state
         # Simulates slow workers, if the config asks for them.
-        extra_time = algorithm.durations.slowdown(number, functions.workers) - 1
+        extra_time = algorithm.durations.slowdown(number, functions.timeline.workers) - 1
         with jax.set_mesh(run.mesh):
             worker = Worker(functions, batch)
             worker.compile()

@@ -34,7 +34,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.algorithms.asynchronous.engine.parameter_server import ServerFunctions
+from research.algorithms.asynchronous.engine.functions import ServerFunctions
 from research.algorithms.asynchronous.engine.virtual_time import MergePolicy, staleness_metrics
 from research.base import Tree
 
@@ -93,14 +93,14 @@ class ServerModel:
     def __init__(self, functions: ServerFunctions, state: Any):
         """`state` is the initial state of the algorithm, or that of a checkpoint."""
         self._functions = functions
-        self._server = functions.server_of(state)
+        self._server = state.server
         self.buffers = state.buffers
         stacked = functions.workers_of(state)
         self._workers: list[Tree] = [
             jax.tree.map(lambda leaf, n=number: leaf[n], stacked)
-            for number in range(functions.workers)
+            for number in range(functions.timeline.workers)
         ]
-        shardings = functions.server_of(functions.shardings)
+        shardings = functions.shardings.server
         self._receive = functions.jit(
             functions.receive,
             out_shardings=(shardings, functions.single.shardings.parameters, None),

@@ -18,7 +18,7 @@ from typing import Any
 
 import jax
 
-from research.algorithms.asynchronous.engine.parameter_server import ServerFunctions
+from research.algorithms.asynchronous.engine.functions import ServerFunctions
 from research.base.masking import masked_command
 from research.base.paths import with_absolute_paths
 from research.deployment.actors.server import (
@@ -120,7 +120,7 @@ class _ServerLoop(ActiveRun):
             "step": self.step,
             "version": 0,
             "pending": 0,
-            "sequences": [0] * functions.workers,
+            "sequences": [0] * functions.timeline.workers,
             "counts": {},
             "staleness": [],
             "queue": {"first": self.step},
@@ -132,12 +132,12 @@ class _ServerLoop(ActiveRun):
         write_atomically(path / "server/starts", str(starts))
         self.server = ParameterServer(
             ServerModel(functions, self.state),
-            SequentialStepQueue(self.end, functions.period, **saved["queue"]),
+            SequentialStepQueue(self.end, functions.timeline.period, **saved["queue"]),
             self.end,
-            functions.workers,
-            functions.policy,
+            functions.timeline.workers,
+            functions.timeline.policy,
             starts,
-            functions.maximum_staleness,
+            functions.timeline.maximum_staleness,
             on_applied=on_applied,
         )
         self.server.restore(saved)
@@ -147,7 +147,7 @@ class _ServerLoop(ActiveRun):
         self._pushes = JsonLines(path / "pushes.jsonl")
         self.resources.callback(self._pushes.close)
         self.on_metrics.append(self._add_counts)
-        print_summary(workers=f"{functions.workers} and a server, each in its own process")
+        print_summary(workers=f"{functions.timeline.workers} and a server, each in its own process")
 
     def compile(self) -> None:
         """Traces a step, to refuse what the workers would. On a mesh, step.json needs its text."""

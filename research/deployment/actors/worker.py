@@ -6,7 +6,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from research.algorithms.asynchronous.engine.parameter_server import ServerFunctions, WorkerStep
+from research.algorithms.asynchronous.engine.functions import ServerFunctions, WorkerStep
 from research.deployment.actors.server import Lease, Push
 from research.learner import Batch
 from research.optimizers.optimizer import SKIPPED_IN_STEP

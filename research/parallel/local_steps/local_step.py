@@ -400,6 +400,10 @@ class LocalStep:
             inputs[number] = jnp.moveaxis(batch[number], 0, axis)
         return inputs
 
+    def rows_first(self, batch: Mapping[int, jax.Array]) -> dict[int, jax.Array]:
+        """Returns the arrays of the user's `batch` with their examples on the first axis."""
+        return {n: jnp.moveaxis(batch[n], axis, 0) for n, axis in self.batch_axes.items()}
+
     def reads_batch(self, output: int) -> bool:
         """Returns whether a result depends on the batch in any other way than by a gradient."""
         return bool(self.roles.flow.sources[output] & self._batch)

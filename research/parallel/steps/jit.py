@@ -81,9 +81,9 @@ def jit(
 
     Args:
         fun: the training step. Leave it out to get a decorator, as in `@research.jit(mesh=...)`.
-        algorithm: a training algorithm from `research.algorithms` that runs around the step: one
-            for replicas such as `DiLoCo`, a federated one such as `FedAvg`, or `DPSGD`. The state
-            must then come from the step's `init`, and `unreplicate` returns your own pytree.
+        algorithm: a training algorithm from `research.algorithms` that runs around the step, such
+            as `DiLoCo`, `AsyncSGD`, `DeepEnsemble`, `FedAvg` or `DPSGD`. The state must then come
+            from the step's `init`, and `unreplicate` returns your own pytree.
         **options: any option of the function that it replaces, such as `static_argnums`,
             `donate_argnums` or Equinox's `donate`, and any option of `research.shard`, such as
             `mesh`, `microbatches`, `remat` or `dtype`. If you leave out `mesh`, Reigen chooses one.

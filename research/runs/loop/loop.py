@@ -100,6 +100,8 @@ class Steps(Recorder):
     def _check_algorithm(self, step: int, values: dict[str, float]) -> None:
         """Raises RunError if the algorithm cannot continue, and names the mishaps of a step."""
         functions = self.training.functions
+        for name in functions.undefined_metrics(values):
+            del values[name]
         if (reason := functions.stop_reason(values | {"step": step})) is not None:
             raise RunError(f"step {step}: {reason}; {self._what_is_kept()}")
         for name in COUNTED:
@@ -373,7 +375,8 @@ class SkippedBatches:
         """
         of_steps = of_steps or [step - 1]
         last = step - len(of_steps)
-        is_whole = not (math.isfinite(metrics["loss"]) and math.isfinite(metrics["gradient_norm"]))
+        loss = metrics.get("loss", 0.0)  # an empty sample has none
+        is_whole = not (math.isfinite(loss) and math.isfinite(metrics["gradient_norm"]))
         count = round(metrics.pop(SKIPPED_IN_STEP, is_whole))
         earlier = range(last, last - MAX_IN_A_ROW * len(of_steps), -len(of_steps))
         is_hopeless = is_whole and self._whole_steps.issuperset(earlier)

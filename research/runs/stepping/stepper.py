@@ -234,6 +234,8 @@ class Stepper:
 
         if is_recorded(self.experiment.run, run.step):
             run.records.append(self._last)
+        if self._last.get("examples_drawn") == 0:  # the caller's loop reads a loss in each step
+            return self._last | {"loss": math.nan}
         return dict(self._last)
 
     @functools.cached_property

@@ -196,7 +196,7 @@ def test_noise_depends_on_all_bits_of_the_seed() -> None:
 
 def test_a_step_with_an_empty_batch_adds_only_noise() -> None:
     state, metrics = step(private(noise=1.0), batch_for(TABLE, drawn=0))
-    assert metrics["loss"] == 0 and metrics["examples_drawn"] == 0
+    assert np.isnan(metrics["loss"]) and metrics["examples_drawn"] == 0
     assert np.isfinite(state.parameters["output"]["kernel"]).all()
     assert np.std(state.parameters["output"]["kernel"]) > 0
     assert state.ledger.counts[0] == 1

@@ -10,7 +10,7 @@ import pytest
 
 from research.algorithms import Setup
 from research.algorithms.asynchronous.engine.base import ParameterServerAlgorithm
-from research.algorithms.asynchronous.engine.parameter_server import ServerFunctions
+from research.algorithms.asynchronous.engine.functions import ServerFunctions
 from research.data import shapes_only
 from research.deployment.actors.server import (
     Lease,
@@ -98,11 +98,11 @@ class Bench:
         functions = self.functions(algorithm)
         return ParameterServer(
             ServerModel(functions, state or functions.init()),
-            queue or SequentialStepQueue(STEPS, functions.period),
+            queue or SequentialStepQueue(STEPS, functions.timeline.period),
             STEPS,
-            functions.workers,
-            functions.policy,
-            maximum_staleness=functions.maximum_staleness,
+            functions.timeline.workers,
+            functions.timeline.policy,
+            maximum_staleness=functions.timeline.maximum_staleness,
             **settings,
         )
 

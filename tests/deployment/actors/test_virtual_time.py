@@ -57,7 +57,7 @@ def events_of(functions: Any, steps: int) -> list[tuple[int, float, bool]]:
     """Returns worker and time (seconds) of every gradient, and whether a push follows it."""
     if hasattr(functions, "timeline"):
         return [(e.worker, e.seconds, e.accepted) for e in functions.timeline.before(steps)]
-    arrivals = functions.arrivals.before(steps)
+    arrivals = functions.simulation.arrivals.before(steps)
     workers, seconds = arrivals.worker.tolist(), arrivals.seconds.tolist()
     return [(w, s, True) for w, s in zip(workers, seconds, strict=True)]
 
@@ -70,11 +70,15 @@ def test_real_pushes_equal_the_simulation_bit_for_bit(
     functions = bench.functions(algorithm)
     expected, metrics = simulated(bench, functions)
     events = events_of(functions, len(expected))
-    queue = known_queue([worker for worker, *_ in events], functions.period, functions.workers)
-    workers = [bench.worker(algorithm) for _ in range(functions.workers)]
+    queue = known_queue(
+        [worker for worker, *_ in events], functions.timeline.period, functions.timeline.workers
+    )
+    workers = [bench.worker(algorithm) for _ in range(functions.timeline.workers)]
     with jax.set_mesh(bench.mesh):
-        server = bench.server(algorithm, queue, bytes_per_update=functions.bytes_per_update)
-        for worker in range(functions.workers):
+        server = bench.server(
+            algorithm, queue, bytes_per_update=functions.simulation.bytes_per_update
+        )
+        for worker in range(functions.timeline.workers):
             server.pull(worker, 0.0)
         for step, (worker, now, pushes) in enumerate(events):
             server.tick(now)

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 
 PERIOD, MU, BOUND, LOCAL_ROWS = 2, 0.5, 0.05, 8
+WORKERS, ALPHA = 4, 0.3
 
 
 def plain_gradients(problem):
@@ -78,6 +79,50 @@ def diloco(problem, batches):
 
 def gradient_averaging(problem, batches):
     return _replicas(problem, batches, lambda gradients, _: jax.lax.pmean(gradients, "replicas"))
+
+
+def stale_gradients(problem, batches):
+    """In these few calls, each worker sends its first gradient, at the initial weights."""
+    first = problem.create()
+    masks = first.get("mask", first["weights"])
+    stale = jax.tree.map(problem.view.of_weight, first["weights"], masks)
+    [gradient] = plain_gradients(problem)
+    step = jax.jit(problem.step([lambda _, batch, key: gradient(stale, batch, key)]))
+    state = first
+    metrics = []
+    for staleness, batch in enumerate(batches):
+        after, results = step(state, batch)
+        update = optax.tree.sub(model_of(after), model_of(state))
+        model = optax.tree.add_scale(model_of(state), 1 / max(staleness, 1), update)
+        state = with_model(after, model)
+        metrics.append(results)
+    return state, metrics
+
+
+def elastic_workers(problem, batches):
+    """Two workers take turns, and each is pulled to the center after its step."""
+    step = jax.jit(problem.step(plain_gradients(problem)))
+    server = problem.create()
+    workers = [server] * 2
+    metrics = []
+    for number, batch in enumerate(batches):
+        own = workers[number % 2]
+        moments = _with_counters_of(server["moments"], own["moments"])
+        state = with_model(server | {"moments": moments}, model_of(own))
+        state, results = step(state, batch)
+        force = optax.tree.scale(ALPHA, optax.tree.sub(model_of(state), model_of(server)))
+        workers[number % 2] = with_model(state, optax.tree.sub(model_of(state), force))
+        center = optax.tree.add(model_of(server), force)
+        moments = _with_counters_of(state["moments"], server["moments"])
+        server = with_model(state | {"moments": moments}, center)
+        metrics.append(results)
+    return server, metrics
+
+
+def _with_counters_of(source, moments):
+    """No update reads these counters, so they are the server's, like all else outside the model."""
+    counters = {name: optax.tree.get(source, name) for name in ("gradient_step", "step_count")}
+    return optax.tree.set(moments, **{name: n for name, n in counters.items() if n is not None})
 
 
 def fedavg(problem, rounds, mu=0.0):

@@ -153,6 +153,16 @@ BOTH_SIDES = {
         partial(by_hand.fedavg, mu=by_hand.MU),
     ),
     "dp-sgd": with_privacy,
+    "stale gradients": partial(
+        with_replicas,
+        algorithms.StalenessAwareSGD(workers=by_hand.WORKERS),
+        by_hand.stale_gradients,
+    ),
+    "elastic workers": partial(
+        with_replicas,
+        algorithms.AsyncEASGD(workers=2, period=1, alpha=by_hand.ALPHA),
+        by_hand.elastic_workers,
+    ),
 }
 
 

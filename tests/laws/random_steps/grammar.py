@@ -201,6 +201,8 @@ METHODS = {
     "fedavg": OF_MANY_MODELS,
     "fedprox": OF_MANY_MODELS,
     "dp-sgd": OF_SINGLE_EXAMPLES,
+    "stale gradients": OF_MANY_MODELS,
+    "elastic workers": OF_MANY_MODELS,
 }
 HABITS = (
     *("scan", "two losses", "MultiSteps", "clipping", "average", "masters", "dropout"),
@@ -243,6 +245,9 @@ def draw(seed):
     subject = choose.choice([*METHODS, "padding", "sparse rows", *["wrappers"] * 3])
     if subject == "dp-sgd":  # it pays for one gradient, and its dropout is secret
         case = without(case, "scan", "two losses", "dropout")._replace(fires="ghost clipping")
+    if subject == "stale gradients":  # a worker sends one gradient, whose whole step is scaled
+        optimizer = "sgd" if case.optimizer == "schedule-free" else case.optimizer
+        case = without(case, "scan", "two losses")._replace(optimizer=optimizer)
     if subject in METHODS:
         return case._replace(method=subject, layout=choose.choice(METHODS[subject]))
     if subject == "padding":  # the probe for padding does not look into a loop

@@ -8,13 +8,20 @@
 An algorithm is a subclass of the first, or of one of the last two.
 """
 
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 
 import optax
 
 from research.algorithms.algorithm import Algorithm
 from research.algorithms.asynchronous.engine.functions import GradientFunctions, LocalStepFunctions
 from research.algorithms.asynchronous.engine.parameter_server import GradientRule, UpdateRule
+from research.algorithms.asynchronous.engine.simulation import (
+    GradientWorkers,
+    LocalStepWorkers,
+    Simulation,
+)
+from research.algorithms.asynchronous.engine.step import ServerStep
 from research.algorithms.asynchronous.engine.virtual_time import (
     Arrivals,
     ConstantDurations,
@@ -26,6 +33,7 @@ from research.algorithms.functions import Functions
 from research.algorithms.sent_part import SentPart
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training, on_shared_batches
+from research.base import Tree
 from research.base.configuration import (
     NonNegativeFloat,
     NonNegativeInt,
@@ -35,6 +43,7 @@ from research.base.configuration import (
 from research.base.meanings import STATE, declare
 from research.learner.stack import check_divides
 from research.optimizers import with_learning_rate
+from research.parallel.steps.jit import Jit
 
 
 @dataclass(frozen=True)
@@ -88,6 +97,13 @@ class ParameterServerAlgorithm(AsynchronousAlgorithm):
     def workers_in_turn(self) -> int:
         return self.workers
 
+    def simulation(self, size: int, seed: int = 0) -> Simulation:
+        """Returns the workers in virtual time, for a model of which they send `size` bytes."""
+        raise NotImplementedError
+
+    def around(self, step: Jit) -> Callable[..., Tree]:
+        return ServerStep(step, self, self.simulation)
+
 
 @dataclass(frozen=True)
 class GradientAlgorithm(ParameterServerAlgorithm):
@@ -97,17 +113,17 @@ class GradientAlgorithm(ParameterServerAlgorithm):
         """Returns how the server applies a gradient."""
         raise NotImplementedError
 
+    def simulation(self, size: int, seed: int = 0) -> GradientWorkers:
+        rule = self.rule()
+        sent = rule.bytes_sent(size)
+        round_trip = self.round_trip_seconds(sent)
+        arrivals = Arrivals(self.durations, self.workers, seed, round_trip, self.maximum_staleness)
+        return GradientWorkers(rule, arrivals, sent)
+
     def functions(self, setup: Setup) -> GradientFunctions:
-        single, rule = setup.learner(), self.rule()
-        sent = SentPart.of(single)
-        arrivals = Arrivals(
-            self.durations,
-            self.workers,
-            setup.seed,
-            self.round_trip_seconds(rule.bytes_sent(sent.size(single.shards))),
-            self.maximum_staleness,
-        )
-        return GradientFunctions(single, rule, arrivals)
+        single = setup.learner()
+        simulation = self.simulation(SentPart.of(single).size(single.shards), setup.seed)
+        return GradientFunctions(single, replace(simulation, skips=single.skips))
 
 
 @dataclass(frozen=True)
@@ -125,18 +141,21 @@ class LocalStepAlgorithm(ParameterServerAlgorithm):
         """Returns when updates change the server's parameters."""
         raise NotImplementedError
 
+    def simulation(self, size: int, seed: int = 0) -> LocalStepWorkers:
+        timeline = LocalStepTimeline(
+            self.durations,
+            self.workers,
+            seed,
+            self.period,
+            self.merge_policy(),
+            self.round_trip_seconds(2 * size),
+            self.maximum_staleness,
+        )
+        return LocalStepWorkers(self.rule(), timeline, 2 * size)
+
     def functions(self, setup: Setup) -> LocalStepFunctions:
         # The learning rate depends on the step of the run, but a worker only counts its own steps.
         rate = with_learning_rate(setup.optimizer).learning_rate_schedule(setup.steps)
         single = setup.learner(rate=optax.constant_schedule(1.0))
-        sent = SentPart.of(single)
-        timeline = LocalStepTimeline(
-            self.durations,
-            self.workers,
-            setup.seed,
-            self.period,
-            self.merge_policy(),
-            self.round_trip_seconds(2 * sent.size(single.shards)),
-            self.maximum_staleness,
-        )
-        return LocalStepFunctions(single, self.rule(), timeline, rate)
+        simulation = self.simulation(SentPart.of(single).size(single.shards), setup.seed)
+        return LocalStepFunctions(single, simulation, rate)

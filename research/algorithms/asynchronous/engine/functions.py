@@ -1,31 +1,9 @@
-"""Compiled functions that simulate workers and a parameter server, in virtual time.
+"""The compiled functions of a run with a parameter server.
 
-**Workers that send gradients.** A step of the training loop is one update of the server with the
-gradient of one worker k:
-
-    g     = ∇ℓ(w^k; batch t)            at the parameters w^k that worker k fetched τ updates ago
-    w_t+1 = apply_gradient(w_t, g, w^k, τ)    with a `GradientRule` and any optimizer
-    w^k   = w_t+1                       worker k fetches
-
-`Arrivals` determine the worker and its staleness τ. The batch depends on the step, not on the
-worker. So a seed determines a run bit for bit, and different rules can be compared on the same
-events.
-
-The fetched parameters are [workers,...], sharded over the mesh axis `replica`. All devices compute
-each gradient together: its batch is sharded over `replica` as well as `data`. The server has the
-buffers (BatchNorm statistics). The simulation sends w^k in an all-reduce over `replica`.
-
-**Workers that take local steps.** A step of the training loop t is one local step of the next
-worker k in `LocalStepTimeline`:
-
-    w_k ← w_k + η_t·update(∇ℓ(w_k; batch t))      by the optimizer of the worker
-
-After every H-th local step of a worker, the server receives its update, and applies an
-`UpdateRule`.
-
-The batch, the learning rate η_t and random numbers depend on the step t, not on the worker. The
-states of workers are [workers,...], sharded over the mesh axis `replica`. All devices compute each
-gradient together. The server has the buffers (BatchNorm statistics).
+In virtual time, the training loop calls `step`, which is one event of a `Simulation`.
+`research launch --engine ray` runs the server and its workers as processes instead. A worker then
+fetches parameters, calls `worker_step` `period` times, and sends the result. The server calls
+`receive` for each update, and `merge` when its policy requires it.
 """
 
 from functools import partial
@@ -38,109 +16,147 @@ import optax
 
 from research.algorithms.asynchronous.engine.parameter_server import (
     DelayedGradient,
-    GradientRule,
     GradientServer,
-    ServerFunctions,
     Update,
-    UpdateRule,
     UpdateServer,
-    WorkerStep,
     apply_gradient,
 )
-from research.algorithms.asynchronous.engine.virtual_time import (
-    Arrivals,
-    LocalStepTimeline,
-    staleness_metrics,
+from research.algorithms.asynchronous.engine.simulation import (
+    KEY_OF_RULE,
+    GradientServerState,
+    GradientWorkers,
+    LocalStepState,
+    LocalStepWorkers,
+    Simulation,
+    Worker,
 )
-from research.algorithms.functions import model_at, with_model_at
+from research.algorithms.functions import Functions, State
+from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.communication.message import Expected, expected_sum
 from research.learner import Batch, Learner, StepMetrics, TrainState
-from research.learner.stack import stack_copies, stacked_sharding
-from research.losses.loss import mean_loss
+from research.learner.state import NO_HOOKS, Hooks
 from research.losses.objective import at_step
 from research.optimizers import unless_skipped
 from research.parallel.spmd.layout import bytes_per_device
 
-KEY_OF_RULE = 2**32 - 1
-"""Separates the random key of the rule from those of the rows of a batch, which are fewer."""
+
+class WorkerStep(NamedTuple):
+    """The result of one step of a worker."""
+
+    update: Tree  # a gradient, or the worker's new parameters
+    buffers: Tree
+    optimizer: Tree  # state of the worker's optimizer; () if only the server has one
+    metrics: StepMetrics
 
 
-class GradientServerState(NamedTuple):
-    """The training state."""
+class ServerFunctions(Functions):
+    """Compiled functions of a parameter server and its workers, on one mesh. Evaluation, sampling
+    and export use the server's parameters."""
 
-    step: jax.Array  # [] int32: number of previous updates
-    parameters: Tree  # of the server
-    buffers: Tree  # of the server
-    optimizer: Tree  # state of the server's optimizer
-    rule: Tree  # state of the server's rule
-    fetched: Tree  # [workers, ...]: parameters that each worker fetched last
+    workers_fetch: bool = True
+    """Whether a worker fetches the server's parameters after an update. Otherwise it continues with
+    its own."""
+
+    def __init__(self, single: Learner, simulation: Simulation):
+        """Real workers take their settings from the `timeline` of the `simulation`."""
+        super().__init__(single)
+        self.simulation = simulation
+        self.timeline = simulation.timeline
+        self.sent = SentPart.of(single)
+        """The parameters that workers and server send."""
+        shapes = jax.eval_shape(self._initial)
+        self.define(shapes, simulation.shardings(shapes, single.shardings))
+
+    # In virtual time ------------------------------------------------------------------------------
+
+    def _initial(self, weights: Tree = None) -> State:
+        return self.simulation.initial(self.single.init(weights))
+
+    def _step(self, state: State, batch: Batch) -> tuple[State, StepMetrics]:
+        examples = dict(batch)
+        event = {name: examples.pop(name) for name in self.simulation.event(0)}
+        update = partial(self._update, examples)
+        key = self.single.key(state.step)
+        state, metrics = self.simulation.advance(state, event, update, key, self.single.shardings)
+        return state, metrics | {
+            "parameter_norm": optax.tree.norm(state.parameters),
+            "staleness": event["staleness"].astype(jnp.float32),
+        }
+
+    def _update(
+        self, batch: Batch, before: TrainState, hooks: Hooks
+    ) -> tuple[TrainState, StepMetrics]:
+        with at_step(before.step):
+            return self.single.update(before, batch, hooks)
+
+    def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
+        return self.simulation.event(step)
+
+    def extra_metrics(self, step: int, state: State) -> dict[str, float]:
+        return self.simulation.metrics(step)
+
+    def local_models(self, state: State, batch: Batch) -> tuple[jax.Array, Tree]:
+        return jnp.arange(self.timeline.workers), self.workers_of(state)
+
+    # For real workers and servers -----------------------------------------------------------------
+
+    def worker_optimizer(self, parameters: Tree = None) -> Tree:
+        """Returns the state of a worker's optimizer, which starts at `parameters` (None: at random
+        ones)."""
+        return ()
+
+    def worker_step(
+        self, parameters: Tree, buffers: Tree, optimizer: Tree, batch: Batch, step: jax.Array
+    ) -> WorkerStep:
+        """Computes the gradient of step `step`. If workers take local steps, also applies it."""
+        raise NotImplementedError
+
+    def whole_update(self, part: Tree, parameters: Tree) -> Tree:
+        """Returns the update of which a worker has `sent` a part to a server with `parameters`."""
+        return self.sent.fill(part, parameters)
+
+    def workers_of(self, state: State) -> Tree:
+        """Returns the workers' parameters from a state (or from its shardings), [workers, ...]."""
+        raise NotImplementedError
+
+    def receive(
+        self, server: Any, update: Tree, fetched: Tree, staleness: jax.Array, step: jax.Array
+    ) -> tuple[Any, Tree, StepMetrics]:
+        """Returns the `server` of a state after an update, the new parameters of the worker, and
+        metrics.
+
+        The worker fetched the parameters `fetched` and computed `update` from them. `step` is the
+        first step of this computation.
+        """
+        raise NotImplementedError
+
+    def merge(self, server: Any, count: jax.Array) -> Any:
+        """Returns the server after merging the `count` collected updates."""
+        return server
+
+    def state_of(self, step: int, server: Any, buffers: Tree, workers: Tree) -> State:
+        """Returns the state after `step` steps from its `server` and its `workers_of`.
+
+        Real workers do not send their optimizer states, so the state has initial ones.
+        """
+        raise NotImplementedError
 
 
 class GradientFunctions(ServerFunctions):
-    """Compiled functions for a server that applies gradients, on one mesh.
+    """Compiled functions for a server that applies gradients."""
 
-    `single` has the functions of one model, and `arrivals` the order of the updates. Evaluation,
-    sampling and export use the server's parameters.
-    """
-
-    def __init__(self, single: Learner, rule: GradientRule, arrivals: Arrivals):
-        super().__init__(single, arrivals.timeline)
-        self.rule, self.arrivals = rule, arrivals
-
-        shapes = jax.eval_shape(self._initial)
-        placed = single.shardings
-        shardings = GradientServerState(
-            step=placed.step,
-            parameters=placed.parameters,
-            buffers=placed.buffers,
-            optimizer=placed.optimizer,
-            rule=placed.parameters if jax.tree.leaves(shapes.rule) else (),
-            fetched=jax.tree.map(stacked_sharding, placed.parameters),
-        )
-        self.define(shapes, shardings)
-
-    # The common interface ------------------------------------------------------------------------
-
-    def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
-        """Returns the worker whose gradient is applied, and the staleness of this gradient."""
-        events = self.arrivals.before(step + 1)
-        return {"worker": events.worker[step], "staleness": events.staleness[step]}
-
-    def extra_metrics(self, step: int, state: GradientServerState) -> dict[str, Any]:
-        """Returns the virtual time, the communication, and statistics of the staleness of all
-        updates so far (see `staleness_metrics`). `pushes_refused` counts gradients that were too
-        stale."""
-        events = self.arrivals.before(step)
-        refused = int(events.refused[-1])
-        return {
-            "virtual_seconds": float(events.seconds[-1]),
-            "pushes_refused": refused,
-            "bytes_sent": self.bytes_per_update,
-            "bytes_sent_total": (step + refused) * self.bytes_per_update,
-            **staleness_metrics(events.staleness, self.workers),
-        }
+    simulation: GradientWorkers
 
     def expected_messages(self) -> list[Expected]:
         size = bytes_per_device(self.single.abstract_state.parameters)
         mesh, purpose = self.mesh.shape, "parameters that a worker fetched"
         return [expected_sum(mesh, ("replica",), purpose, "2 P (n-1)/n", size)]
 
-    # Worker and server ---------------------------------------------------------------------------
-
-    @property
-    def bytes_per_update(self) -> int:
-        return self.rule.bytes_sent(self.sent.size(self.single.shards))
-
     def worker_step(
         self, parameters: Tree, buffers: Tree, optimizer: Tree, batch: Batch, step: jax.Array
     ) -> WorkerStep:
         self.single.after_step.refuse()  # a real server has no module
-        return self._gradient(parameters, buffers, batch, step)
-
-    def _gradient(
-        self, parameters: Tree, buffers: Tree, batch: Batch, step: jax.Array
-    ) -> WorkerStep:
         key = self.single.key(step)
         with at_step(step):
             gradients, sums, buffers = self.single.gradients(parameters, buffers, batch, key)
@@ -152,9 +168,6 @@ class GradientFunctions(ServerFunctions):
 
     def whole_update(self, part: Tree, parameters: Tree) -> Tree:
         return self.sent.zeroed(super().whole_update(part, parameters))
-
-    def server_of(self, state: GradientServerState) -> GradientServer:
-        return GradientServer(state.parameters, state.optimizer, state.rule)
 
     def workers_of(self, state: GradientServerState) -> Tree:
         return state.fetched
@@ -170,7 +183,8 @@ class GradientFunctions(ServerFunctions):
         key = jax.random.fold_in(self.single.key(step), KEY_OF_RULE)
         delayed = DelayedGradient(update, fetched, staleness, key)
         of_rule = server.rule
-        server, gradient = apply_gradient(self.rule, self.single.optimizer, server, delayed)
+        rule = self.simulation.rule
+        server, gradient = apply_gradient(rule, self.single.optimizer, server, delayed)
         if self.single.skips:
             server = server._replace(rule=unless_skipped(update, 0.0, server.rule, of_rule))
         server = server._replace(parameters=jax.lax.optimization_barrier(server.parameters))
@@ -187,141 +201,41 @@ class GradientFunctions(ServerFunctions):
             jnp.int32(step), server.parameters, buffers, server.optimizer, server.rule, workers
         )
 
-    # A step in virtual time -----------------------------------------------------------------------
-
-    def _initial(self, weights: Tree = None) -> GradientServerState:
-        initial = self.single.init(weights)
-        rule = self.rule.init(initial.parameters)
-        fetched = stack_copies(initial.parameters, self.workers)
-        return GradientServerState(
-            initial.step, initial.parameters, initial.buffers, initial.optimizer, rule, fetched
-        )
-
-    def _step(
-        self, state: GradientServerState, batch: Batch
-    ) -> tuple[GradientServerState, StepMetrics]:
-        batch = dict(batch)
-        worker, staleness = batch.pop("worker"), batch.pop("staleness")
-        fetched = model_at(state.fetched, worker, self.shardings.parameters)
-        result = self._gradient(fetched, state.buffers, batch, state.step)
-        server, _, norms = self.receive(
-            self.server_of(state), result.update, fetched, staleness, state.step
-        )
-        key = self.single.key(state.step)
-        parameters, buffers = self.single.after_step(key, server.parameters, result.buffers)
-        fetched = with_model_at(state.fetched, worker, parameters)
-        next_state = GradientServerState(
-            state.step + 1, parameters, buffers, server.optimizer, server.rule, fetched
-        )
-        return next_state, result.metrics | norms | {"staleness": staleness.astype(jnp.float32)}
-
-
-class Worker(NamedTuple):
-    """The state of a worker. In `LocalStepState`, every array is [workers, ...]."""
-
-    parameters: Tree
-    fetched: Tree  # parameters before its local steps; () if updates are not collected
-    optimizer: Tree
-
-
-class LocalStepState(NamedTuple):
-    """The training state."""
-
-    step: jax.Array  # [] int32: number of previous gradients
-    parameters: Tree  # of the server
-    buffers: Tree  # of the server
-    velocity: Tree  # see `UpdateServer`
-    total: Tree  # see `UpdateServer`
-    workers: Worker
-
-    @property
-    def optimizer(self) -> Tree:
-        """Optimizer states of all workers, [workers, ...]."""
-        return self.workers.optimizer
-
 
 class LocalStepFunctions(ServerFunctions):
-    """Compiled functions for a server that receives updates, on one mesh.
+    """Compiled functions for a server that receives updates.
 
     `single` has the functions of one model with a learning rate of 1. `rate` is the learning rate
-    of each step. Evaluation, sampling and export use the server's parameters.
+    of each step.
     """
 
+    simulation: LocalStepWorkers
     evaluates_average = False  # only workers have an optimizer
 
-    def __init__(
-        self, single: Learner, rule: UpdateRule, timeline: LocalStepTimeline, rate: optax.Schedule
-    ):
-        super().__init__(single, timeline)
-        self.rule, self.timeline, self.rate = rule, timeline, rate
-        self.workers_fetch = rule.collects
-
-        shapes = jax.eval_shape(self._initial)
-        placed = single.shardings
-        collected = placed.parameters if rule.collects else ()
-        self._of_worker = Worker(placed.parameters, collected, placed.optimizer)
-        shardings = LocalStepState(
-            step=placed.step,
-            parameters=placed.parameters,
-            buffers=placed.buffers,
-            velocity=placed.parameters if jax.tree.leaves(shapes.velocity) else (),
-            total=collected,
-            workers=jax.tree.map(stacked_sharding, self._of_worker),
-        )
-        self.define(shapes, shardings)
+    def __init__(self, single: Learner, simulation: LocalStepWorkers, rate: optax.Schedule):
+        super().__init__(single, simulation)
+        self._rate = rate
+        self.workers_fetch = simulation.rule.collects
         self._initial_optimizers = jax.jit(
-            jax.vmap(single.optimizer.init), out_shardings=shardings.workers.optimizer
+            jax.vmap(single.optimizer.init), out_shardings=self.shardings.workers.optimizer
         )
 
-    # The common interface ------------------------------------------------------------------------
+    def _update(
+        self, batch: Batch, before: TrainState, hooks: Hooks
+    ) -> tuple[TrainState, StepMetrics]:
+        rate = jnp.asarray(self._rate(before.step), jnp.float32)
+        scaled = partial(jax.tree.map, lambda u: rate.astype(u.dtype) * u)
+        return super()._update(batch, before, hooks._replace(on_updates=scaled))
 
     def _evaluated(self, state: LocalStepState) -> tuple[Tree, Tree]:
         return state.parameters, state.buffers
 
-    def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
-        """Returns the worker that takes the step, and the consequences of the step (see
-        `Event`)."""
-        event = self.timeline.before(step + 1)[step]
-        fetching = np.zeros(self.workers, bool)
-        fetching[list(event.fetching)] = True
-        return {
-            "worker": np.array(event.worker, np.int32),
-            "accepted": np.array(event.accepted),
-            "staleness": np.array(event.staleness, np.int32),
-            "merged": np.array(event.merged, np.int32),
-            "fetching": fetching,
-        }
-
-    def extra_metrics(self, step: int, state: LocalStepState) -> dict[str, Any]:
-        """Returns the virtual time, the number of merges (for rules that merge), the communication,
-        and statistics of the staleness of all updates so far (see `staleness_metrics`).
-        `pushes_refused` counts updates that were too stale."""
-        events = self.timeline.before(step)
-        staleness = np.array([event.staleness for event in events if event.accepted], np.int32)
-        refused = sum(event.refused for event in events)
-        merges = {"merges": sum(event.merged > 0 for event in events)}
-        return {
-            "virtual_seconds": events[-1].seconds,
-            **({} if self.policy.kind == "each" else merges),
-            "pushes_refused": refused,
-            "bytes_sent": self.bytes_per_update * (events[-1].accepted or events[-1].refused),
-            "bytes_sent_total": self.bytes_per_update * (len(staleness) + refused),
-            "messages_sent_total": 2 * (len(staleness) + refused),  # update and answer
-            **staleness_metrics(staleness, self.workers),
-        }
-
     def expected_messages(self) -> list[Expected]:
         model = self.single.abstract_state
-        size = bytes_per_device(model.parameters) * (2 if self.rule.collects else 1)
+        size = bytes_per_device(model.parameters) * (2 if self.workers_fetch else 1)
         size += bytes_per_device(model.optimizer)
         formula = "2 W (n-1)/n, with its optimizer"
         return [expected_sum(self.mesh.shape, ("replica",), "state of a worker", formula, size)]
-
-    # Worker and server ---------------------------------------------------------------------------
-
-    @property
-    def bytes_per_update(self) -> int:
-        return 2 * self.sent.size(self.single.shards)
 
     def worker_optimizer(self, parameters: Tree = None) -> Tree:
         return self.single.init(parameters).optimizer
@@ -329,23 +243,9 @@ class LocalStepFunctions(ServerFunctions):
     def worker_step(
         self, parameters: Tree, buffers: Tree, optimizer: Tree, batch: Batch, step: jax.Array
     ) -> WorkerStep:
-        key = self.single.key(step)
-        with at_step(step):
-            gradients, sums, buffers = self.single.gradients(parameters, buffers, batch, key)
-        rate = jnp.asarray(self.rate(step), jnp.float32)
-        with at_step(step):
-            (_, parameters, buffers, optimizer), (norm, _) = self.single.apply_update(
-                TrainState(step, parameters, buffers, optimizer),
-                gradients,
-                key,
-                mean_loss(sums.totals),
-                change=partial(jax.tree.map, lambda u: rate.astype(u.dtype) * u),
-            )
-        metrics = self.single.metrics(step, sums, norm, jnp.float32(0))  # the server adds its norm
-        return WorkerStep(parameters, buffers, optimizer, metrics)
-
-    def server_of(self, state: LocalStepState) -> UpdateServer:
-        return UpdateServer(state.parameters, state.velocity, state.total)
+        before = TrainState(step, parameters, buffers, optimizer)
+        after, metrics = self._update(batch, before, NO_HOOKS)
+        return WorkerStep(after.parameters, after.buffers, after.optimizer, metrics)
 
     def workers_of(self, state: LocalStepState) -> Tree:
         return state.workers.parameters
@@ -358,16 +258,16 @@ class LocalStepFunctions(ServerFunctions):
         staleness: jax.Array,
         step: jax.Array,
     ) -> tuple[UpdateServer, Tree, StepMetrics]:
-        server, worker = self.rule.receive(server, Update(update, fetched, staleness))
+        server, worker = self.simulation.rule.receive(server, Update(update, fetched, staleness))
         return server, worker, {"parameter_norm": optax.tree.norm(server.parameters)}
 
     def merge(self, server: UpdateServer, count: jax.Array) -> UpdateServer:
-        return self.rule.merge(server, count)
+        return self.simulation.rule.merge(server, count)
 
     def state_of(
         self, step: int, server: UpdateServer, buffers: Tree, workers: Tree
     ) -> LocalStepState:
-        fetched = workers if self.rule.collects else ()
+        fetched = workers if self.workers_fetch else ()
         worker_states = Worker(workers, fetched, self._initial_optimizers(workers))
         return LocalStepState(
             jnp.int32(step),
@@ -377,66 +277,3 @@ class LocalStepFunctions(ServerFunctions):
             server.total,
             worker_states,
         )
-
-    # A step in virtual time -----------------------------------------------------------------------
-
-    def _initial(self, weights: Tree = None) -> LocalStepState:
-        initial = self.single.init(weights)
-        server = self.rule.init(initial.parameters)
-        fetched = initial.parameters if self.rule.collects else ()
-        workers = stack_copies(Worker(initial.parameters, fetched, initial.optimizer), self.workers)
-        return LocalStepState(
-            initial.step,
-            initial.parameters,
-            initial.buffers,
-            server.velocity,
-            server.total,
-            workers,
-        )
-
-    def _step(self, state: LocalStepState, batch: Batch) -> tuple[LocalStepState, StepMetrics]:
-        batch = dict(batch)
-        names = ("worker", "accepted", "staleness", "merged", "fetching")
-        number, accepted, staleness, merged, fetching = (batch.pop(name) for name in names)
-        worker = model_at(state.workers, number, self._of_worker)
-        result = self.worker_step(
-            worker.parameters, state.buffers, worker.optimizer, batch, state.step
-        )
-        server, parameters = jax.lax.cond(
-            accepted,
-            self.rule.receive,
-            lambda server, update: (server, update.parameters),
-            self.server_of(state),
-            Update(result.update, worker.fetched, staleness),
-        )
-        server = jax.lax.cond(merged > 0, self.rule.merge, lambda s, count: s, server, merged)
-        center = jax.lax.optimization_barrier(server.parameters)
-        workers = state.workers._replace(
-            parameters=with_model_at(state.workers.parameters, number, parameters),
-            optimizer=with_model_at(state.workers.optimizer, number, result.optimizer),
-        )
-        workers = jax.lax.cond(
-            jnp.any(fetching), _fetch, lambda w, *_: w, workers, center, fetching
-        )
-        next_state = LocalStepState(
-            state.step + 1, center, result.buffers, server.velocity, server.total, workers
-        )
-        metrics = result.metrics | {
-            "parameter_norm": optax.tree.norm(center),
-            "staleness": staleness.astype(jnp.float32),
-        }
-        return next_state, metrics
-
-
-def _fetch(workers: Worker, parameters: Tree, fetching: jax.Array) -> Worker:
-    """Returns `workers` after some of them have fetched `parameters`. `fetching` is bool
-    [workers]."""
-
-    def replace(leaf: jax.Array, new: jax.Array) -> jax.Array:
-        mask = fetching.reshape(-1, *[1] * new.ndim)
-        return jnp.where(mask, new, leaf)
-
-    fetched = workers.fetched and jax.tree.map(replace, workers.fetched, parameters)
-    return workers._replace(
-        parameters=jax.tree.map(replace, workers.parameters, parameters), fetched=fetched
-    )

@@ -1,4 +1,4 @@
-"""A parameter server: its rules for gradients and updates, and its interface to workers.
+"""A parameter server: its rules for gradients and for updates.
 
 Rules are pure functions, which do not depend on workers or time. The simulation in virtual time and
 real server processes use the same rules.
@@ -17,26 +17,19 @@ led to w̃. A rule either applies the update immediately, or collects updates to
 `MergePolicy` defines when to merge.
 
 With B bytes of parameters, a worker sends B bytes per update, and the server sends B bytes back.
-
-**`ServerFunctions`** is the interface of workers and servers. A worker fetches parameters, calls
-`worker_step` `period` times, and sends the result. The server calls `receive` for each update, and
-`merge` when its policy requires it. In virtual time, the training loop calls `step`, which does all
-of this. `research launch --engine ray` runs the server and its workers as processes.
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from research.algorithms.asynchronous.engine.virtual_time import LocalStepTimeline
-from research.algorithms.functions import Functions, State
 from research.algorithms.replicated.diloco import outer_step
-from research.algorithms.sent_part import SentPart
 from research.base import Tree
-from research.learner import Batch, Learner, StepMetrics, apply_gradients
+from research.learner import apply_gradients
+from research.learner.state import Hooks
 
 
 class DelayedGradient(NamedTuple):
@@ -60,6 +53,10 @@ def _unchanged(delayed: DelayedGradient, parameters: Tree, state: Tree) -> tuple
     return delayed.gradient, state
 
 
+def _whole_update(updates: Tree, delayed: DelayedGradient) -> Tree:
+    return updates
+
+
 class GradientRule(NamedTuple):
     """How the server uses stale gradients. The default applies them without changes."""
 
@@ -68,15 +65,50 @@ class GradientRule(NamedTuple):
     on_gradient: Callable[[DelayedGradient, Tree, Tree], tuple[Tree, Tree]] = _unchanged
     """`on_gradient(delayed, parameters, state)`: the gradient for the optimizer, and the new state
     of the rule."""
-    on_update: Callable[[Tree, DelayedGradient], Tree] = lambda updates, delayed: updates
+    on_update: Callable[[Tree, DelayedGradient], Tree] = _whole_update
     """`on_update(updates, delayed)`: the change that is added to the parameters."""
     share_sent: float = 1.0
     """Share of a gradient's entries that a worker sends."""
+
+    @property
+    def changes_gradients(self) -> bool:
+        """Whether it has an `on_gradient`."""
+        return self.on_gradient is not _unchanged
+
+    @property
+    def changes_updates(self) -> bool:
+        """Whether it has an `on_update`."""
+        return self.on_update is not _whole_update
 
     def bytes_sent(self, size: int) -> int:
         """Returns the bytes to send a gradient to the server and the parameters back. `size` is the
         size of the parameters (bytes)."""
         return round((1 + self.share_sent) * size)
+
+
+class Delivery:
+    """Calls a rule around one update of a `server`, with a gradient that is yet to be computed."""
+
+    def __init__(self, rule: GradientRule, server: GradientServer, delayed: DelayedGradient):
+        self._rule = rule
+        self._parameters = server.parameters
+        self.delayed = delayed
+        """Has the worker's gradient once the update has begun."""
+        self.state = server.rule
+        """The state of the rule, which the update changes."""
+        self.hooks = Hooks(stale=delayed.fetched)
+        if rule.changes_gradients or rule.changes_updates:
+            self.hooks = self.hooks._replace(on_gradients=self._on_gradients)
+        if rule.changes_updates:
+            self.hooks = self.hooks._replace(on_updates=self._on_updates)
+
+    def _on_gradients(self, gradient: Tree) -> Tree:
+        self.delayed = self.delayed._replace(gradient=gradient)
+        gradient, self.state = self._rule.on_gradient(self.delayed, self._parameters, self.state)
+        return gradient
+
+    def _on_updates(self, updates: Tree) -> Tree:
+        return self._rule.on_update(updates, self.delayed)
 
 
 def apply_gradient(
@@ -86,15 +118,12 @@ def apply_gradient(
     delayed: DelayedGradient,
 ) -> tuple[GradientServer, Tree]:
     """Returns the server after one gradient, and the gradient that the optimizer received."""
-    gradient, rule_state = rule.on_gradient(delayed, server.parameters, server.rule)
+    delivery = Delivery(rule, server, delayed)
+    gradient = delivery.hooks.on_gradients(delayed.gradient)
     parameters, optimizer_state = apply_gradients(
-        optimizer,
-        gradient,
-        server.parameters,
-        server.optimizer,
-        change=lambda updates: rule.on_update(updates, delayed),
+        optimizer, gradient, server.parameters, server.optimizer, change=delivery.hooks.on_updates
     )
-    return GradientServer(parameters, optimizer_state, rule_state), gradient
+    return GradientServer(parameters, optimizer_state, delivery.state), gradient
 
 
 class Update(NamedTuple):
@@ -161,83 +190,3 @@ def average_updates(
         return UpdateServer(parameters, velocity, jax.tree.map(jnp.zeros_like, server.total))
 
     return UpdateRule(init, receive, merge)
-
-
-class WorkerStep(NamedTuple):
-    """The result of one step of a worker."""
-
-    update: Tree  # a gradient, or the worker's new parameters
-    buffers: Tree
-    optimizer: Tree  # state of the worker's optimizer; () if only the server has one
-    metrics: StepMetrics
-
-
-class ServerFunctions(Functions):
-    """Compiled functions of a parameter server and its workers."""
-
-    workers_fetch: bool = True
-    """Whether a worker fetches the server's parameters after an update. Otherwise it continues with
-    its own."""
-
-    def __init__(self, single: Learner, timeline: LocalStepTimeline):
-        """Real workers take their settings from the `timeline` of the simulation."""
-        super().__init__(single)
-        self.workers = timeline.workers
-        self.period = timeline.period
-        self.policy = timeline.policy
-        self.maximum_staleness = timeline.maximum_staleness
-        self.sent = SentPart.of(single)
-        """The parameters that workers and server send."""
-
-    @property
-    def bytes_per_update(self) -> int:
-        """Bytes to send an update to the server and the parameters back."""
-        raise NotImplementedError
-
-    def worker_optimizer(self, parameters: Tree = None) -> Tree:
-        """Returns the state of a worker's optimizer, which starts at `parameters` (None: at random
-        ones)."""
-        return ()
-
-    def worker_step(
-        self, parameters: Tree, buffers: Tree, optimizer: Tree, batch: Batch, step: jax.Array
-    ) -> WorkerStep:
-        """Computes the gradient of step `step`. If workers take local steps, also applies it."""
-        raise NotImplementedError
-
-    def whole_update(self, part: Tree, parameters: Tree) -> Tree:
-        """Returns the update of which a worker has `sent` a part to a server with `parameters`."""
-        return self.sent.fill(part, parameters)
-
-    def server_of(self, state: State) -> Any:
-        """Returns the server's part of a state (or of its shardings), which has `parameters`."""
-        raise NotImplementedError
-
-    def workers_of(self, state: State) -> Tree:
-        """Returns the workers' parameters from a state (or from its shardings), [workers, ...]."""
-        raise NotImplementedError
-
-    def local_models(self, state: State, batch: Batch) -> tuple[Any, Tree]:
-        return jnp.arange(self.workers), self.workers_of(state)
-
-    def receive(
-        self, server: Any, update: Tree, fetched: Tree, staleness: jax.Array, step: jax.Array
-    ) -> tuple[Any, Tree, StepMetrics]:
-        """Returns the server after an update, the new parameters of the worker, and metrics.
-
-        The worker fetched the parameters `fetched` and computed `update` from them. `step` is the
-        first step of this computation.
-        """
-        raise NotImplementedError
-
-    def merge(self, server: Any, count: jax.Array) -> Any:
-        """Returns the server after merging the `count` collected updates."""
-        return server
-
-    def state_of(self, step: int, server: Any, buffers: Tree, workers: Tree) -> State:
-        """Returns the state after `step` steps from its parts. Inverts `server_of` and
-        `workers_of`.
-
-        Real workers do not send their optimizer states, so the state has initial ones.
-        """
-        raise NotImplementedError

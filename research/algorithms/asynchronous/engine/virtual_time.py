@@ -202,8 +202,16 @@ class LocalStepTimeline:
 
     def before(self, step: int) -> list[Event]:
         """Returns the first `step` gradients."""
-        self._events += itertools.islice(self._future, max(step - len(self._events), 0))
+        self._simulate(step)
         return self._events[:step]
+
+    def at(self, step: int) -> Event:
+        """Returns the gradient of `step` (from 0)."""
+        self._simulate(step + 1)
+        return self._events[step]
+
+    def _simulate(self, steps: int) -> None:
+        self._events += itertools.islice(self._future, max(steps - len(self._events), 0))
 
     def __iter__(self) -> Iterator[Event]:
         next_durations = [

@@ -86,6 +86,9 @@ from research.privacy.exact_noise import EXACT_NOISE, CountNoise, Grid
 from research.privacy.keys import DROPOUT, NOISE, derive
 from research.privacy.noise import COUNTS, KEY, KEY_WORDS, key_words
 
+OF_THE_UPDATE = {"gradient_norm", "parameter_norm", "learning_rate"}
+"""The metrics of `Learner` that are no means over examples."""
+
 
 class Mechanism(NamedTuple):
     """The clipping and the noise of a step."""
@@ -250,6 +253,11 @@ class PrivateFunctions(PrivateGradient, Functions):
             return state
         return state._replace(bounds=jax.device_put(self._stated_bounds(), self.replicated))
 
+    def undefined_metrics(self, metrics: dict[str, float]) -> list[str]:
+        if metrics["examples_drawn"]:
+            return []
+        return [name for name in metrics.keys() - OF_THE_UPDATE if np.isnan(metrics[name])]
+
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
         return self.why_failed(metrics["examples_dropped"], metrics["step"])
 
@@ -296,6 +304,8 @@ class PrivateFunctions(PrivateGradient, Functions):
     ) -> StepMetrics:
         """Returns the metrics of `Learner`, and those of clipping."""
         metrics = self.single.metrics(step, summed.metrics, *norms)
+        for name in metrics.keys() - OF_THE_UPDATE:  # an empty sample has no mean
+            metrics[name] = jnp.where(summed.examples > 0, metrics[name], jnp.nan)
         return metrics | {
             "clip_norm": bound,
             "examples_drawn": summed.examples,
@@ -498,6 +508,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
             self.clip_norm,
             keys,
             self.clip_by_layer,
+            bands=self.num_bands(),
             exact_summands=plan.most if self.exact_noise else None,
         )
 
@@ -509,9 +520,15 @@ class PrivateAlgorithm(AuditableAlgorithm):
         is_restored = isinstance(setup.data, ShapesOnly)
         if (is_drawn or is_restored) and batch <= examples + 4 * examples**0.5:
             batch = min(batch, examples)  # such a split has its share of the examples on average
-        return self.budget_for(setup.data).plan(
-            examples, batch, setup.steps, self.noise_multiplier, self.uses_cycle
-        )
+        return self.plan_for(self.budget_for(setup.data), examples, batch, setup.steps)
+
+    def plan_for(self, budget: Budget, examples: int, batch: int, steps: int) -> Plan:
+        """Is `plan` for so many `examples`, of which a step has `batch` on average."""
+        return budget.plan(examples, batch, steps, self.noise_multiplier, self.uses_cycle)
+
+    def num_bands(self) -> int:
+        """Returns the number of steps over which the noise is correlated."""
+        return 1
 
     @property
     def budget(self) -> Budget:

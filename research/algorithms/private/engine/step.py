@@ -24,7 +24,8 @@ import numpy as np
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.around_step import AlgorithmStep, Inputs, State
+from research.algorithms.around_step import AlgorithmStep, Inputs, State, StepCounter
+from research.algorithms.functions import with_leading_axis
 from research.algorithms.private.engine.base import PrivateAlgorithm, PrivateGradient
 from research.algorithms.private.engine.clipping import (
     padded_batch,
@@ -32,12 +33,15 @@ from research.algorithms.private.engine.clipping import (
     sum_over_microbatches,
 )
 from research.algorithms.private.engine.samples import (
+    DIGEST_WORDS,
     IndexedExamples,
     RowsOf,
     Samples,
     Transform,
+    digest_of_examples,
     is_source,
 )
+from research.algorithms.step_update import check_one_gradient
 from research.base import Tree
 from research.base.risks import accepting, refuse_unless_accepted
 from research.base.spelling import spelled_as_arguments
@@ -62,7 +66,7 @@ from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.as_written import in_stated_dtype
 from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
 from research.parallel.steps.jit import Jit
-from research.privacy import Account, Event, Groups, Ledger, StepKeys, accounting
+from research.privacy import Account, Event, Groups, Ledger, StepKeys, accounting, initial_past
 from research.privacy.brought_arrays import Program, origins_in_programs
 from research.privacy.origins import unknown_reason
 from research.privacy.secret_file import load_secret, write_secret
@@ -79,6 +83,8 @@ class Spending(NamedTuple):
     bounds: jax.Array  # [groups] float32: the clipping norms
     dropped: jax.Array  # [] int32: number of examples so far whose gradient was not finite
     ledger: Ledger
+    past_noise: Tree  # of the last steps: [bands - 1, ...] like the weights; () with one band
+    examples: Tree  # uint32 [8]: a digest of the data, if their positions decide their batches
 
 
 @dataclass(eq=False)
@@ -115,14 +121,13 @@ class PrivateStep(AlgorithmStep):
         """The clipping and the noise of the latest `batches`."""
         self._data: tuple[Source, int] | None = None
         """Their examples, and their number of steps."""
+        self._digest: Tree = np.zeros(DIGEST_WORDS, np.uint32) if algorithm.uses_cycle else ()
         self._violations: tuple[str, ...] = ()
         """The reasons why their ε does not hold, which the user has accepted."""
         self._has_stored_key = False
         self._is_checked = False
         """Whether the latest batch is one after which the host waits for the dropped examples."""
-        self._counter: jax.Array | None = None
-        self._steps_taken = 0
-        """The counter of steps that the last call has returned, and its value."""
+        self._counter = StepCounter()
 
     def _start(self, local: LocalStep, arrays: list[jax.Array]) -> State:
         algorithm = self._algorithm
@@ -134,11 +139,17 @@ class PrivateStep(AlgorithmStep):
         groups = Groups.of(local.weights.numbers, algorithm.clip_by_layer)
         bounds = jnp.asarray(groups.bounds(algorithm.clip_norm))
         zero = jnp.zeros((), jnp.int32)
-        return State(arrays, Spending(zero, bounds, zero, accounting.empty()))
+        past_noise = initial_past(local.weights.of(arrays), algorithm.num_bands())
+        examples = jnp.zeros(DIGEST_WORDS, jnp.uint32) if algorithm.uses_cycle else ()
+        return State(arrays, Spending(zero, bounds, zero, accounting.empty(), past_noise, examples))
 
     def _shardings(self, local: LocalStep, shapes: State) -> State:
         whole = NamedSharding(local.mesh, P())
-        return State(local.state_shardings, jax.tree.map(lambda _: whole, shapes.algorithm))
+        own: Spending = jax.tree.map(lambda _: whole, shapes.algorithm)
+        if own.past_noise:
+            of_weights = local.weights.of(local.state_shardings)
+            own = own._replace(past_noise=jax.tree.map(with_leading_axis, of_weights))
+        return State(local.state_shardings, own)
 
     def batches(
         self,
@@ -149,7 +160,8 @@ class PrivateStep(AlgorithmStep):
         public_weights: bool = False,
         accept: str | Sequence[str] = (),
     ) -> Iterator[Tree]:
-        """Returns an iterator over Poisson samples of your data, for the steps that remain.
+        """Returns an iterator over Poisson samples of your data, for the steps that remain. With
+        DP-FTRL, they are fixed groups in a cycle.
 
         On average, a sample has as many examples as the batch of `init`. Unless you have stated the
         noise, it is the least with which all `steps` keep the budget.
@@ -187,6 +199,8 @@ class PrivateStep(AlgorithmStep):
                 refuse_unless_accepted("simulated-privacy", cause, fix)
         self._violations = tuple(fixes)
         source = self._source_of(data, transform)
+        if algorithm.uses_cycle:
+            self._keep_positions(own, self._source_of(data, transform=None))
         self._data = source, steps
         sampler, gradient = self._plan(source, steps)
 
@@ -246,11 +260,22 @@ class PrivateStep(AlgorithmStep):
         rows = RowsOf(structure, [arrays[str(number)] for number in sorted(local.batch_axes)])
         return IndexedExamples(rows, transform, stacked)
 
+    def _keep_positions(self, own: Spending, source: Source) -> None:
+        """Raises UserError unless the earlier steps had these examples, in the same order."""
+        digest = digest_of_examples(source)
+        if int(own.step) and not np.array_equal(digest, jax.device_get(own.examples)):
+            raise UserError(
+                f"with {self._method}, the position of an example decides its steps, so with other "
+                "data it could return too early for ε: pass the examples of the earlier steps in "
+                "the same order, and leave random changes to `transform`"
+            )
+        self._digest = digest
+
     def _plan(self, source: Source, steps: int) -> tuple[PoissonBatches, PrivateGradient]:
         """Chooses the sampling and the noise of the next batches."""
         algorithm = self._algorithm
         local = self._first
-        plan = algorithm.budget.plan(len(source), local.rows, steps, algorithm.noise_multiplier)
+        plan = algorithm.plan_for(algorithm.budget, len(source), local.rows, steps)
         keys = StepKeys.of(None, algorithm.seed)
         rows, microbatches = padded_batch(plan.most, algorithm.microbatch, local.mesh)
         mechanism = algorithm.mechanism(plan, keys)
@@ -308,21 +333,17 @@ class PrivateStep(AlgorithmStep):
                 "ε holds only for batches that the step has drawn, each used once: write "
                 "`for batch in step.batches(state, data, steps=...)`"
             )
-        return local, _DrawnInputs(shared, batch._draw())
+        return local, _DrawnInputs(shared, batch._draw(), self._digest)
 
     def _used(self, arguments: tuple[Tree, ...], state: State, inputs: Inputs) -> Inputs:
         batch = next(argument for argument in arguments if isinstance(argument, DrawnBatch))
-        # Reading the counter waits for the devices, so the host counts its own calls.
-        counter = state.algorithm.step
-        steps_taken = self._steps_taken if counter is self._counter else int(counter)
+        steps_taken = self._counter.read(state.algorithm.step)
         if batch.number != steps_taken:
             raise UserError(
                 f"this batch was drawn for step {batch.number + 1}, but the state is at step "
                 f"{steps_taken + 1}, and ε needs a new sample in each step: call `step.batches` "
                 "with the state that you train, after `restore_or`, and skip none of them"
             )
-        self._counter = None
-        self._steps_taken = steps_taken + 1
         batch._draw = None  # two steps with one noise reveal their difference
         # The two sums of `check` differ by rounding, and must get the same noise.
         inputs.batch["is_repeatable"] = np.uint32(self._has_stored_key)
@@ -350,7 +371,7 @@ class PrivateStep(AlgorithmStep):
             (summed.gradients, summed.within, bounds)
         )
         secrets = secrets._replace(noise=secrets.noise ^ checksum)
-        noisy, bounds, _ = gradient.release(summed, bounds, (), secrets)
+        noisy, bounds, past_noise = gradient.release(summed, bounds, own.past_noise, secrets)
 
         def with_noisy_gradient(objective: Objective, weights: Tree, usual: Differentiate) -> Tree:
             with DIFFERENTIATE(None):
@@ -367,11 +388,12 @@ class PrivateStep(AlgorithmStep):
         arrays, outputs = plain.run(state.arrays, inputs_of_step, with_noisy_gradient)
         dropped = own.dropped + summed.dropped.astype(jnp.int32)
         ledger = accounting.add_event(own.ledger, gradient.mechanism.event)
-        return State(arrays, Spending(own.step + 1, bounds, dropped, ledger)), outputs
+        after = Spending(own.step + 1, bounds, dropped, ledger, past_noise, inputs.event)
+        return State(arrays, after), outputs
 
     def _check_step(self, state: State, inputs: Inputs, outputs: list[Tree]) -> None:
         own: Spending = state.algorithm
-        self._counter = own.step
+        self._counter.advance(own.step)
         gradient = self._gradient if self._is_checked else None
         if gradient and (reason := gradient.why_failed(int(own.dropped), int(own.step))):
             raise RunError(reason)
@@ -417,19 +439,14 @@ def _with_ledger(own: Spending, ledger: Ledger) -> Spending:
 
 def _prove_privacy(local: LocalStep) -> None:
     """Raises UserError unless the batch reaches the state only through one gradient."""
-    cut, *others = local.cuts
-    if others or not cut.runs_once:
-        raise UserError(
-            "DP-SGD pays for one gradient in a step, but this step has several, or one in a loop, "
-            "a branch or a `jit`: call `research.value_and_grad` once, in the step itself"
-        ).at(local.cuts[-1].place)
+    check_one_gradient(local, "DP-SGD pays for one gradient in a step")
     for number in local.roles.changed:
         if local.reads_batch(local.roles.successors[number]):
             raise UserError(
                 f"the batch reaches {local.roles.arrays[number].name} without noise, as a stored "
                 "loss or BatchNorm's statistics do: change the state only by the gradient, and "
                 "return metrics beside it"
-            ).at(cut.place)
+            ).at(local.cuts[0].place)
 
 
 def _check_examples_are_apart(local: LocalStep) -> None:

@@ -35,6 +35,7 @@ from research.algorithms.replicated.engine.functions import (
 )
 from research.algorithms.replicated.engine.rule import Rule, unchanged, with_dtypes_of
 from research.algorithms.setup import Setup
+from research.algorithms.step_update import model_in, with_model, with_other_updates
 from research.base import Tree
 from research.communication import Replicas, StepContext
 from research.communication.collective import DEVICE, leaves_by_name
@@ -66,6 +67,9 @@ class Exchanged(NamedTuple):
 class ReplicatedStep(AlgorithmStep):
     """A step of `research.jit` that trains several replicas."""
 
+    _copies_name = "replicas"
+    """The algorithm's setting for their number."""
+
     def __init__(
         self,
         step: Jit,
@@ -86,7 +90,7 @@ class ReplicatedStep(AlgorithmStep):
         return self._count
 
     def _new_rule(self, local: LocalStep) -> tuple[Rule, Replicas]:
-        check_divides(self._count, local.mesh, "replicas", "replicas =")
+        check_divides(self._count, local.mesh, self._copies_name, f"{self._copies_name} =")
         devices = local.mesh.shape[DEVICE]
         if self._count > 1:
             local.results.check_whole()
@@ -129,7 +133,7 @@ class ReplicatedStep(AlgorithmStep):
     def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
         rule, replicas = self._rule(local)
         own: Exchanged = state.algorithm
-        batch = {n: jnp.moveaxis(inputs.batch[n], axis, 0) for n, axis in local.batch_axes.items()}
+        batch = local.rows_first(inputs.batch)
 
         def train(common: Tree, number: jax.Array, replica: Tree, part: Tree) -> Tree:
             _, shared = common
@@ -171,14 +175,13 @@ class ReplicatedStep(AlgorithmStep):
         return replicas.per_device == 1 or not is_mapped
 
     def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:
-        batch = {n: jnp.moveaxis(inputs.batch[n], axis, 0) for n, axis in local.batch_axes.items()}
+        batch = local.rows_first(inputs.batch)
         # Each replica gives some rows, since the batch may be sorted.
         return replica_at(state.arrays, 0), {n: rows[:: self._count] for n, rows in batch.items()}
 
     def _checked_batches(self, local: LocalStep, state: State, inputs: Inputs) -> CheckedBatches:
         batches = {}
-        for number, axis in local.batch_axes.items():
-            rows = jnp.moveaxis(inputs.batch[number], axis, 0)
+        for number, rows in local.rows_first(inputs.batch).items():
             batches[number] = rows.reshape(self._count, -1, *rows.shape[1:])
         return CheckedBatches(replica_at(state.arrays, 0), batches)
 
@@ -204,18 +207,15 @@ class ReplicatedStep(AlgorithmStep):
             inputs = local.inputs_with(shared, result, number)
             after, outputs = self._of_replica(local, arrays, inputs, on_gradients)
 
-        parts = local.weights, local.buffers, local.optimizer
-        weights, buffers, optimizer = (part.of(arrays) for part in parts)
-        before = Replica(weights, buffers, optimizer, rule_state, dropped)
-        stepped = TrainState(step, *(part.of(after) for part in parts))
+        model = model_in(local, step, arrays)
+        before = Replica(model.parameters, model.buffers, model.optimizer, rule_state, dropped)
+        stepped = model_in(local, step, after)
         if rule.on_updates is not unchanged:
-            updates = jax.tree.map(jnp.subtract, stepped.parameters, before.parameters)
-            weights = optax.apply_updates(before.parameters, exchanges.on_updates(updates))
-            stepped = stepped._replace(parameters=weights)
+            stepped = with_other_updates(model, stepped, exchanges.on_updates)
         new = exchanges.finish(before, stepped)
 
-        for part, tree in zip(parts, (new.parameters, new.buffers, new.optimizer), strict=True):
-            after = part.put(with_dtypes_of(part.of(arrays), tree), after)
+        exchanged = TrainState(step, new.parameters, new.buffers, new.optimizer)
+        after = with_model(local, with_dtypes_of(model, exchanged), after)
         return (after, with_dtypes_of(rule_state, new.exchange), new.dropped, outputs), ()
 
     # Results ------------------------------------------------------------------------------------
