@@ -122,6 +122,7 @@ from research.optimizers import (
 )
 from research.optimizers.any_optax import FinishedOptimizer
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.rewrites.order import OFFLOADING, RewriteSettings
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
 from research.pytorch.hub.configs import (
@@ -533,10 +534,7 @@ class Experiment:
         self._check_objective()
         self.algorithm.check(self.mesh, self.optimizer, self.data.batch)
         if self.sharding.offloaded and not isinstance(self.algorithm, Synchronous):
-            raise UserError(
-                f"--sharding.offload {self.sharding.offload} is for synchronous training, but "
-                f"--algorithm is {option_name(self.algorithm)}: use --sharding.offload none"
-            )
+            OFFLOADING.check_option(RewriteSettings(has_algorithm=True))
         _ = self.batch_sizes, self._steps()
         lacks_remat = self.compute.memory_gb and not shares_settings(self.model)
         computes = self.compute.runs_blocks or self.compute.dtype or lacks_remat

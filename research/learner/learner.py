@@ -138,7 +138,8 @@ class Learner(PlacedModel):
         self._learning_rate = learning_rate
         self._outside = outside
         self.compiler.tells_step = self.has_own_objective or after_step is not None
-        self.compiler.has_own_module |= type(self.loss) is not CrossEntropy
+        if type(self.loss) is not CrossEntropy:
+            self.compiler.passes = self.compiler.passes._replace(needs_guards=True)
         self.after_step = AfterStep(self, after_step)
         """`after_step(key, parameters, buffers)`: both after the user's function, if any."""
 

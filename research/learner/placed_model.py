@@ -20,7 +20,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_of_cost
-from research.hosts.system.device_memory import fetched
+from research.hosts.system.device_memory import PINNED_HOST, fetched
 from research.learner.state import TrainState, with_weights
 from research.losses.objective import at_step
 from research.models.frozen import FrozenWeights
@@ -47,15 +47,13 @@ from research.models.wrapping.pipeline_stages import (
 from research.optimizers.mup.running import NO_MUP, RunningMuP
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation
 from research.parallel.compiling.program_inputs import ProgramInputs
-from research.parallel.gradients.step import as_whole_step, partitionable
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order_for
 from research.parallel.layer_stacks.stacks import is_below
 from research.parallel.layer_stacks.stored_parameters import Parameter
-from research.parallel.rewrites.offload import Offload, offloaded
-from research.parallel.rewrites.operations.cpu_convolutions import with_fast_convolutions
-from research.parallel.rewrites.operations.cpu_matmuls import FEWEST_WEIGHTS, with_fast_matmuls
-from research.parallel.rewrites.precision import with_wide_sums
+from research.parallel.rewrites.offload import Offload, offloaded, stored_on_host
+from research.parallel.rewrites.operations.cpu_matmuls import FEWEST_WEIGHTS
+from research.parallel.rewrites.order import RewriteSettings, call_with_passes
 from research.parallel.spmd.fsdp import placed_like, whole_on_stages, without_fsdp
 from research.parallel.spmd.layout import (
     abstract,
@@ -73,18 +71,8 @@ class Compiler(Compilation):
 
     tells_step: bool = False
     """Whether a program whose first argument is a state tells its step to a user's functions."""
-    has_own_module: bool = False
-    """Whether the model or its loss is a user's, rather than one of this package."""
-    splits_convolutions: bool = False
-    """Whether the model has convolutions on several devices. A `vmap` gives them groups."""
-    has_slow_matmuls: bool = False
-    """Whether the model is on CPUs, and large enough to gain from `fast_weight_gradients`."""
-    has_slow_convolutions: bool = True
-    """Whether a program may have convolutions on CPUs. Their rewrite costs a further trace."""
-    may_map: bool = True
-    """Whether a program may call the model in a `shard_map`."""
-    widens_sums: bool = False
-    """Whether sums of bfloat16 are computed in float32, whatever the model has written."""
+    passes = RewriteSettings(has_convolutions=True, is_finished=True)
+    """The facts about the model that decide which passes its programs get."""
     renames_axes: bool = False
     """Whether the model may run on a mesh with its own names for our axes."""
     skips_padding: bool = False
@@ -96,13 +84,6 @@ class Compiler(Compilation):
 
     def jit(self, function: Callable[..., Any], **options: Any) -> "ModelProgram":
         """Returns `jax.jit(function, **options)`, for a function that may call the model."""
-        if self.has_own_module or self.splits_convolutions:
-            function = partitionable(function, self.may_map)
-        else:  # `partitionable` includes these rewrites
-            function = with_fast_matmuls(function) if self.has_slow_matmuls else function
-            function = with_fast_convolutions(function) if self.has_slow_convolutions else function
-        function = with_wide_sums(function) if self.widens_sums else function
-        function = with_our_axes(function) if self.renames_axes else function
         return ModelProgram(self, _telling_step(function) if self.tells_step else function, options)
 
 
@@ -133,7 +114,19 @@ class ModelProgram(CheckedProgram):
             donated = donated if isinstance(donated, Sequence) else (donated,)
             options = options | {"donate_argnums": [number + 1 for number in donated]}
         step = with_weights if self._has_weights else function
-        super().__init__(compiler, as_whole_step(step, options.get("out_shardings")), options)
+        settings = compiler.passes
+        out_shardings = options.get("out_shardings")
+
+        def with_stored_results(*arguments: Tree) -> Tree:
+            results = step(*arguments)
+            return jax.tree.map(_stored, out_shardings, results, is_leaf=lambda node: node is None)
+
+        @wraps(step)
+        def with_passes(*arguments: Tree) -> Tree:
+            return call_with_passes(settings, with_stored_results, *arguments)
+
+        program = with_our_axes(with_passes) if compiler.renames_axes else with_passes
+        super().__init__(compiler, program, options)
 
     def __call__(self, *arguments: Any) -> Any:
         weights = (self._frozen.values,) if self._has_weights else ()
@@ -149,6 +142,12 @@ class ModelProgram(CheckedProgram):
         weights = (self._frozen.abstract,) if self._has_weights else ()
         with self.tracing():  # a call then reuses this trace
             return self._plain.eval_shape(*weights, *arguments)
+
+
+def _stored(sharding: NamedSharding | None, result: Tree) -> Tree:
+    if sharding is None or sharding.memory_kind != PINNED_HOST:
+        return result
+    return stored_on_host(result, sharding)
 
 
 class _WithWeights:
@@ -259,18 +258,20 @@ class PlacedModel:
     def _new_compiler(self, outside: Sequence[str]) -> Compiler:
         compiler = Compiler(self.frozen)
         compiler.shard_over_context = self.shard_over_context
-        compiler.has_own_module = not self.structure.is_model
         has_convolution = any(isinstance(node, nnx.Conv) for _, node in nnx.iter_graph(self.shapes))
-        compiler.splits_convolutions = has_convolution and self.mesh.size > 1
         largest = max((x.size for x in jax.tree.leaves(self.structure.parameters)), default=0)
-        is_cpu = self.mesh.devices.flat[0].platform == "cpu"
         takes_rewrites = getattr(self.shapes, "takes_rewrites", False)
-        compiler.has_slow_matmuls = is_cpu and takes_rewrites and largest >= FEWEST_WEIGHTS
         # A user's subclass of `Model` may convolve without `nnx.Conv`.
         is_built_in = type(self.shapes).__module__.startswith("research.")
-        compiler.has_slow_convolutions = is_cpu and (has_convolution or not is_built_in)
-        compiler.may_map = self.mesh.size > 1 or bool(outside)
-        compiler.widens_sums = self.compute.dtype is not None
+        compiler.passes = RewriteSettings(
+            # A `vmap` gives convolutions groups, which XLA may split wrongly.
+            needs_guards=not self.structure.is_model or (has_convolution and self.mesh.size > 1),
+            has_large_matmuls=takes_rewrites and largest >= FEWEST_WEIGHTS,
+            has_convolutions=has_convolution or not is_built_in,
+            may_map=self.mesh.size > 1 or bool(outside),
+            is_mixed=self.compute.dtype is not None,
+            is_finished=True,
+        )
         compiler.renames_axes = bool({"shard_map", "get_abstract_mesh"} & words_in(self.shapes))
         return compiler
 

@@ -11,9 +11,9 @@ from research.learner.placed_model import PlacedModel
 from research.learner.state import Batch, TrainState
 from research.losses import Objective
 from research.models.wrapping.any_module import Structure
+from research.models.wrapping.compute import rewrites_of
 from research.parallel.jaxprs.rewriting import Note, with_rewrites
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
-from research.parallel.layer_stacks.remat import REPEATS_SCORES, all_among
 from research.parallel.rewrites.logits import MAX_ON_CPUS
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.spmd.layout import is_split
@@ -22,16 +22,7 @@ from research.parallel.spmd.mesh import platform
 
 def rewrite_settings(structure: Structure, batch: Batch | None = None) -> RewriteSettings:
     """Returns the rewrites that `--compute` asks for, and that may apply to `batch`."""
-    compute = structure.compute
-    settings = RewriteSettings(
-        bfloat16=bool(compute.dtype and compute.own_matmuls),
-        float8=compute.dtype == "float8",
-        attention=compute.fused_attention,
-        experts=compute.local_experts,
-        max_logits=compute.max_logits,
-        has_remat=all_among(compute.remat, REPEATS_SCORES),
-        bfloat16_attention=compute.bfloat16_attention,
-    )
+    settings = rewrites_of(structure.compute)
     if batch is not None and _is_too_small(structure, batch):
         return settings._replace(attention=False, experts=False, max_logits=None)
     return settings

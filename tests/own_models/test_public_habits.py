@@ -14,7 +14,6 @@ from safetensors.numpy import load_file
 import research
 from research.errors import UserError
 from research.models.wrapping.any_module import forward
-from research.parallel.gradients.step import partitionable
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from tests.own_models.axes import (
@@ -28,6 +27,7 @@ from tests.own_models.axes import (
     step_of,
     token_batch,
 )
+from tests.parallel.with_passes import with_guards
 
 
 def exported(run, folder):
@@ -224,7 +224,7 @@ def test_a_lookup_inside_a_scan_gets_a_whole_table_on_stages():
     )
     learner = learner_of(model, mesh, blocks="layers", rules={"kernel": (None, "tensor")})
     with jax.set_mesh(learner.mesh):
-        update = partitionable(learner.update)
+        update = with_guards(learner.update)
         program = jax.make_jaxpr(update)(learner.abstract_state, token_batch()).jaxpr
     equations = list(equations_of(program))
     whole = {id(e.outvars[0]) for e in equations if e.primitive.name == "sharding_constraint"}

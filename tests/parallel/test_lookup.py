@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from research.parallel.gradients.step import partitionable
 from research.parallel.kernels.embedding_lookup import take_rows
 from research.parallel.spmd.layout import constrain
 from research.parallel.spmd.mesh import MeshConfig
+from tests.parallel.with_passes import with_guards
 
 MESHES = [
     MeshConfig(data=8),
@@ -87,5 +87,5 @@ def test_a_loss_of_single_examples_takes_its_targets_from_split_logits():
         on_stage, in_specs=P(), out_specs=P(), axis_names={"stage", "data"}, check_vma=False
     )
     with jax.set_mesh(MeshConfig(stage=2, data=1, fsdp=2, tensor=2).build(jax.devices("cpu"))):
-        found = jax.jit(partitionable(mapped))(logits, targets)
+        found = jax.jit(with_guards(mapped))(logits, targets)
     np.testing.assert_array_equal(found, np.take_along_axis(logits, targets, -1))

@@ -209,7 +209,9 @@ def test_an_axis_that_splits_little_or_nothing_gets_a_warning(capsys):
         assert f'use mesh["{helps}"] in its place' in warning
     with pytest.raises(UserError, match="kernels=False switches off"):
         research.shard(plain, BLOCKS, X, mesh={"context": 2}, kernels=False)
-    with pytest.raises(UserError, match="bfloat16_attention=True rounds for a kernel"):
+    with pytest.raises(
+        UserError, match="`bfloat16_attention` needs kernels, which `kernels=False`"
+    ):
         research.shard(plain, BLOCKS, X, mesh={"data": 2}, kernels=False, bfloat16_attention=True)
 
 

@@ -125,7 +125,7 @@ def test_a_run_offloads_only_if_it_must_and_keeps_its_choice(monkeypatch, capsys
 
 def test_other_algorithms_are_refused():
     settings = {"sharding.offload": "all", "algorithm": research.algorithms.DiLoCo(replicas=2)}
-    with pytest.raises(UserError, match="is for synchronous training, but --algorithm is diloco"):
+    with pytest.raises(UserError, match="`--sharding.offload` needs synchronous .* `--algorithm`"):
         EXPERIMENT.replace(settings).check()
 
 

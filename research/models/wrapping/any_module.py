@@ -28,7 +28,7 @@ from research.models.frozen import FrozenWeights, is_frozen
 from research.models.model import Extras, Model, Rows, add_extras, collect_extras
 from research.models.specification import by_position
 from research.models.wrapping.batch_invariance import aware_of_rows, drops_by_example
-from research.models.wrapping.compute import compute_of, in_precision
+from research.models.wrapping.compute import compute_of, in_precision, rewrites_of
 from research.models.wrapping.modes import (
     call_arguments,
     further_parameters,
@@ -47,7 +47,7 @@ from research.models.wrapping.sharding_annotations import (
 from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.pipelines.pipeline import OVERWRITTEN
-from research.parallel.rewrites.order import RewriteSettings, rewrites_for
+from research.parallel.rewrites.order import rewrites_for
 from research.parallel.spmd.layout import path_text
 from research.parallel.spmd.mesh import platform
 
@@ -178,15 +178,13 @@ def predicted(call: Callable[[Any], Any], module: nnx.Module, is_exported: bool 
     that works only on these devices, or with this version of JAX.
     """
     compute, parts = compute_of(module), nnx.split(module)
-    settings = RewriteSettings(
-        bfloat16=bool(compute.dtype and compute.own_matmuls),
+    settings = rewrites_of(compute)._replace(
         float8=False,
         attention=compute.fused_attention and not (is_exported and platform() == "gpu"),
         experts=compute.local_experts and not is_exported,
         max_logits=None,
         is_portable=is_exported,
         has_remat=True,  # a prediction saves nothing either
-        bfloat16_attention=compute.bfloat16_attention,
     )
     rewrites = rewrites_for(settings, notes=[])
     # A call sets the module's generators, which a caller's loop may do only in a copy.

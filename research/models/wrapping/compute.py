@@ -30,8 +30,9 @@ from research.models.stacks.blocks import Path, change_settings, find_blocks
 from research.models.wrapping.batch_invariance import intercepting
 from research.models.wrapping.effects import layers_of, place_of_rounded_positions
 from research.parallel.jaxprs.rewriting import equations_of
-from research.parallel.layer_stacks.remat import Level, LevelByLayer
+from research.parallel.layer_stacks.remat import REPEATS_SCORES, Level, LevelByLayer, all_among
 from research.parallel.rewrites.logits import MAX_LOGITS
+from research.parallel.rewrites.order import PassOptions, RewriteSettings
 from research.parallel.rewrites.precision import pinned, widened
 from research.parallel.spmd.layout import path_text
 
@@ -108,6 +109,19 @@ class ComputeConfig:
     def runs_blocks(self) -> bool:
         """Whether these settings need the repeated blocks."""
         return self.scan or self.remat is not None
+
+
+def rewrites_of(compute: ComputeConfig) -> RewriteSettings:
+    """Returns the rewrites that these settings ask for."""
+    return RewriteSettings(
+        bfloat16=bool(compute.dtype and compute.own_matmuls),
+        float8=compute.dtype == "float8",
+        attention=compute.fused_attention,
+        experts=compute.local_experts,
+        max_logits=compute.max_logits,
+        options=PassOptions.of(compute),
+        has_remat=all_among(compute.remat, REPEATS_SCORES),
+    )
 
 
 def shares_settings(model: object) -> bool:

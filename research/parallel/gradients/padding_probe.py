@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import jax
 from jax.ad_checkpoint import checkpoint_name
-from jax.sharding import Mesh
+from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
@@ -20,6 +20,7 @@ from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost, Padding
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.microbatches.tracing import Traced, opened
 from research.parallel.padding.examples import LENGTHS
+from research.parallel.rewrites.order import PADDING, RewriteSettings
 
 LEAST_WORK = 10**9
 """Number of multiplications in a loss below which further programs take longer than they save."""
@@ -40,11 +41,9 @@ class Saving(NamedTuple):
 def is_worth_probing(work: int, batch: Tree, mesh: Mesh, dtype: str | None) -> bool:
     """Returns whether a loss with so many multiplications is large, and could skip padding."""
     has_tokens = any(size in LENGTHS for x in jax.tree.leaves(batch) for size in x.shape[1:])
-    # Stages and `context` need equal shapes, and the scales of float8 follow from all tokens.
-    needs_all_tokens = mesh.shape["stage"] > 1 or mesh.shape["context"] > 1 or dtype == "float8"
-    # Replicas take different branches, so a collective in one of them could wait for ever.
-    has_sharded_replicas = 1 < mesh.shape["replica"] < mesh.size
-    return has_tokens and work >= LEAST_WORK and not (needs_all_tokens or has_sharded_replicas)
+    with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
+        can_skip = PADDING.applies(RewriteSettings(float8=dtype == "float8"))
+    return has_tokens and work >= LEAST_WORK and can_skip
 
 
 def mark_saved_shares(shares: jax.Array) -> None:

@@ -27,17 +27,14 @@ The parameters are nested dicts with their layers in stacks. See `layer_stacks/`
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial, wraps
+from functools import partial
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr
-from jax.sharding import NamedSharding
 
 from research.base import Tree
-from research.hosts.system.device_memory import PINNED_HOST, fetched, is_on_host
-from research.parallel.dimensions.safe_splits import safely_split
 from research.parallel.gradients.accumulation import (
     Gradient,
     GradientFunction,
@@ -47,9 +44,7 @@ from research.parallel.gradients.accumulation import (
     scattered_gradient,
     scattered_once,
 )
-from research.parallel.jaxprs.rewriting import Note, Rewrite, call_rewritten, with_rewrites
-from research.parallel.jaxprs.side_effects import manual_callbacks
-from research.parallel.kernels.embedding_lookup import whole_tables
+from research.parallel.jaxprs.rewriting import Note, with_rewrites
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.layer_stacks.stacks import join_at, split_at
@@ -59,21 +54,11 @@ from research.parallel.pipelines.piece_stages import Uncut, in_pieces
 from research.parallel.pipelines.pipeline import Batch, on_current_mesh, sums_and_rows, with_rows
 from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.pipelines.stages import Stages
-from research.parallel.rewrites import sparse_update
-from research.parallel.rewrites.attention.user_cudnn import local_attention
 from research.parallel.rewrites.locality.local_examples import (
     with_local_examples,
     with_local_lookups,
 )
-from research.parallel.rewrites.locality.matrix_owners import with_owners
-from research.parallel.rewrites.offload import stored_on_host, with_streaming
-from research.parallel.rewrites.operations.cpu_convolutions import fast_convolutions
-from research.parallel.rewrites.operations.cpu_matmuls import fast_weight_gradients
-from research.parallel.rewrites.operations.grouped_convolutions import (
-    aligned_groups,
-    aligned_when_lowered,
-)
-from research.parallel.rewrites.order import RewriteSettings, rewrites_for, rewrites_of_share
+from research.parallel.rewrites.order import RewriteSettings, Stage, rewrites_for
 from research.parallel.spmd.fsdp import (
     are_whole,
     gather_once,
@@ -82,7 +67,6 @@ from research.parallel.spmd.fsdp import (
     whole_parameters,
 )
 from research.parallel.spmd.layout import from_microbatches, into_microbatches, is_split
-from research.parallel.spmd.mesh import platform
 
 
 class Weights(NamedTuple):
@@ -352,7 +336,8 @@ class SummedFunction:
     def _in_chunks(self, call: Callable[[], Tree], shared: Tree) -> Tree:
         notes: list[Note] = []
         weights = shared, self.frozen, self.closed_over
-        result = with_rewrites(call, weights, rewrites_of_share(self.rewrites, notes), notes)()
+        rewrites = rewrites_for(self.rewrites, notes, Stage.SHARE)
+        result = with_rewrites(call, weights, rewrites, notes)()
         add_notes(self.notes, notes)
         return result
 
@@ -397,68 +382,3 @@ def summed_forward(
 def add_notes(kept: list[Note], notes: list[Note]) -> None:
     """Adds the `notes` that are not `kept` yet. A step is traced several times."""
     kept.extend([note for note in dict.fromkeys(notes) if note not in kept])
-
-
-def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callable[..., Tree]:
-    """Returns `function` with the same results, in a form that XLA can partition."""
-
-    @wraps(function)
-    def guarded(*arguments: Tree) -> Tree:
-        return call_rewritten(partial(function, *arguments), *guards(may_map))
-
-    return guarded
-
-
-def with_passes_of_step(program: Jaxpr, shards: Sequence[jax.ShapeDtypeStruct] = ()) -> Jaxpr:
-    """Returns a whole step after the passes that follow the optimizer too. No derivative may come
-    after them. The `shards` of the weights tell it which device can own a matrix."""
-    return with_streaming(with_owners(shards, sparse_update.with_sparse_updates(program)))
-
-
-def as_whole_step(function: Callable[..., Tree], out_shardings: Tree) -> Callable[..., Tree]:
-    """Returns `function` with these passes. Its arguments and results may lie on the host."""
-
-    def stored(sharding: NamedSharding | None, result: Tree) -> Tree:
-        if sharding is None or sharding.memory_kind != PINNED_HOST:
-            return result
-        return stored_on_host(result, sharding)
-
-    def call(arguments: Tree) -> Tree:
-        result = function(*jax.tree.map(fetched, arguments))
-        return jax.tree.map(stored, out_shardings, result, is_leaf=lambda node: node is None)
-
-    @wraps(function)
-    def step(*arguments: Tree) -> Tree:
-        arrays = jax.tree.leaves(arguments)
-        if not any(is_on_host(x) or x.size >= sparse_update.FEWEST_ENTRIES for x in arrays):
-            return function(*arguments)  # this saves a trace
-        return call_rewritten(partial(call, arguments), finish=with_passes_of_step)
-
-    return step
-
-
-def guards(may_map: bool, is_finished: bool = True) -> list[Rewrite]:
-    """Returns the rewrites without which XLA may fail on the current mesh, or be wrong.
-
-    It fails at some callbacks, windows, slices, lookups in tables, grouped convolutions and calls
-    of cuDNN. These rewrites repair that, so they have no switch for the user and leave no note.
-    Neither do those that avoid XLA's slow matmuls and convolutions on CPUs.
-    `may_map` allows a `shard_map` around callbacks, which a single device does not need.
-    A program `is_finished` if no `vmap` and no derivative can follow.
-    """
-    devices = jax.sharding.get_abstract_mesh().size
-    rewrites: list[Rewrite] = []
-    if may_map:
-        rewrites.append(manual_callbacks)
-    if devices > 1:
-        rewrites.append(safely_split)
-        rewrites.append(aligned_groups if is_finished else aligned_when_lowered)
-    # XLA fails at a lookup in a split table beside one manual and two automatic axes.
-    if devices >= 2**3:
-        rewrites.append(whole_tables)
-    if platform() == "gpu":
-        rewrites.append(local_attention)
-    if platform() == "cpu":
-        rewrites.append(fast_weight_gradients)
-        rewrites.append(fast_convolutions)
-    return rewrites

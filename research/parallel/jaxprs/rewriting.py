@@ -13,7 +13,7 @@ new equations from a Python function. The other functions answer questions about
 import operator
 import os
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
-from functools import partial, wraps
+from functools import partial
 from itertools import compress
 from typing import NamedTuple, cast
 
@@ -98,16 +98,6 @@ def call_rewritten(
     if finish is not None:
         program = finish(program)
     return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(program)())
-
-
-def rewritten_when_called(step: Callable[..., Tree], rewrite: Rewrite) -> Callable[..., Tree]:
-    """Returns a `step` that runs through `call_rewritten` at each call."""
-
-    @wraps(step)
-    def rewritten(*arguments: Tree) -> Tree:
-        return call_rewritten(partial(step, *arguments), rewrite)
-
-    return rewritten
 
 
 def with_rewrites(

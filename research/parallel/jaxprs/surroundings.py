@@ -52,7 +52,7 @@ class Outermost(NamedTuple):
     """The decisions of the outermost `jit`. The defaults hold for a user's `jax.jit`."""
 
     is_guarded: bool = False
-    """Whether it makes its finished program `partitionable`, after any `vmap` inside of it."""
+    """Whether it gives the guards to its finished program, after any `vmap` inside of it."""
     pipeline: object = None
     """The `Stages` that may skip idle passes, because the compiled program will be checked."""
     budget: Budget | None = None

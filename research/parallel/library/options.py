@@ -27,6 +27,7 @@ from research.parallel.library.sharded import Sharded
 from research.parallel.pipelines.orders import Order
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.offload import OFFLOADED, Offload
+from research.parallel.rewrites.order import PassOptions
 from research.parallel.spmd.layout import Axes, zero_stage
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
 
@@ -65,7 +66,7 @@ class Example(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Options:
+class Options(PassOptions):
     """The options of `research.shard`, which documents them, as the user has written them."""
 
     mesh: Mapping[str, int] | Mesh | None
@@ -78,7 +79,6 @@ class Options:
     dtype: Literal["bfloat16", "float8"] | type | None
     kernels: bool
     max_logits: int | None
-    bfloat16_attention: bool
     deterministic: bool
     schedule: str | Order
     rounds: int
@@ -123,7 +123,7 @@ class Options:
             dtype="bfloat16" if self.dtype is jnp.bfloat16 else self.dtype,  # type: ignore[arg-type]
             kernels=self.kernels,
             max_logits=self.max_logits,
-            bfloat16_attention=self.bfloat16_attention,
+            of_passes=PassOptions.of(self),
             deterministic=self.deterministic,
             pipeline=PipelineConfig(
                 schedule, self.rounds, self.blocks, self.recompute, self.skip_idle

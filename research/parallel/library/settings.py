@@ -19,7 +19,7 @@ from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.logits import MAX_LOGITS
 from research.parallel.rewrites.offload import Offload
-from research.parallel.rewrites.order import RewriteSettings
+from research.parallel.rewrites.order import PassOptions, RewriteSettings, check_options
 from research.parallel.spmd.layout import Axes
 
 Rules = Sequence[tuple[str, Axes]]
@@ -37,7 +37,7 @@ class Settings:
     remat: str | None
     dtype: Literal["bfloat16", "float8"] | None
     kernels: bool
-    bfloat16_attention: bool
+    of_passes: PassOptions
     pipeline: PipelineConfig
     independent_examples: bool | None
     memory_gb: float | None = None
@@ -85,11 +85,7 @@ class Settings:
                 "`context` splits attention by our kernel, which kernels=False switches off: "
                 "leave out one of them"
             )
-        if self.bfloat16_attention and not self.kernels:
-            raise UserError(
-                "bfloat16_attention=True rounds for a kernel, which kernels=False switches off: "
-                "leave out one of them"
-            )
+        check_options(self.rewrites)
 
     @property
     def stages(self) -> int:
@@ -111,7 +107,7 @@ class Settings:
             experts=self.kernels,
             max_logits=self.max_logits if self.kernels else None,
             has_remat=all_among(self.remat, REPEATS_SCORES),
-            bfloat16_attention=self.bfloat16_attention,
+            options=self.of_passes,
             is_chosen=self.is_chosen,
         )
 

@@ -20,9 +20,9 @@ from research.parallel.compiling.excess_traffic import Needs
 from research.parallel.compiling.memory_budget import Limit
 from research.parallel.dimensions.work import work_of
 from research.parallel.gradients.padding_probe import is_worth_probing
-from research.parallel.gradients.step import Division, guards
+from research.parallel.gradients.step import Division
 from research.parallel.gradients.ways import Mixing
-from research.parallel.jaxprs.rewriting import Note, call_rewritten
+from research.parallel.jaxprs.rewriting import Note
 from research.parallel.jaxprs.strict_flags import has_lifted_flags, lifting_flags, with_user_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt
 from research.parallel.layer_stacks.find import Repeated, in_words
@@ -77,8 +77,12 @@ from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages, check_enough_layers
 from research.parallel.pipelines.work import Estimate, PieceShare
 from research.parallel.rewrites.offload import OFFLOADED
-from research.parallel.rewrites.order import agree_on_kernels, types_of_weights
-from research.parallel.rewrites.precision import with_wide_sums
+from research.parallel.rewrites.order import (
+    RewriteSettings,
+    agree_on_kernels,
+    call_with_passes,
+    types_of_weights,
+)
 from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import (
     LAYOUT,
@@ -417,17 +421,18 @@ class Sharded:
             return outcome._replace(gradients=placed_like(outcome.gradients, self._trees.shards))
 
     def _computed(self, passes: Callable[..., Outcome], *arguments: Tree) -> Outcome:
-        compute = partial(self._guarded, passes)
-        run = compute if self._settings.dtype is None else with_wide_sums(compute)
         with self._compilation.tracing():
-            return run(*entering_loss(arguments))
+            compute = partial(passes, *entering_loss(arguments))
+            return self._guarded(compute, is_mixed=self._settings.dtype is not None)
 
-    def _guarded(self, function: Callable[..., Outcome], *arguments: Tree) -> Outcome:
-        """Returns the result of `function`, with guards unless our `jit` adds them to the step."""
-        if OUTERMOST.value.is_guarded:
-            return function(*arguments)
-        rewrites = guards(may_map=self.mesh.size > 1, is_finished=False)
-        return call_rewritten(partial(function, *arguments), *rewrites)
+    def _guarded(self, compute: Callable[[], Outcome], is_mixed: bool = False) -> Outcome:
+        """Returns `compute()`, with guards unless our `jit` adds them to the step."""
+        settings = RewriteSettings(
+            needs_guards=not OUTERMOST.value.is_guarded,
+            may_map=self.mesh.size > 1,
+            is_mixed=is_mixed,
+        )
+        return call_with_passes(settings, compute)
 
     def _is_single_example(self, batch: Tree) -> bool:
         """Returns whether `batch` is one example, as under a `jax.vmap`, and cannot be split."""
@@ -449,7 +454,7 @@ class Sharded:
             weights, batch, others = arguments
             batch = jax.tree.map(split_when_mapped, batch)
             others = self._trees.with_frozen_sharded(others)
-            return self._guarded(partial(self._as_written, backward), weights, batch, others)
+            return self._guarded(partial(self._as_written, backward, weights, batch, others))
 
         def rewritten(arguments: Arguments) -> Outcome:
             with spelled_as_arguments(), located():

@@ -16,7 +16,7 @@ GPT-2. Rounding then biases the loss. So a large head is centered, with the same
 
 `in_float8` follows it, and takes the matmuls with large weights except the model's last one.
 
-JAX differentiates a broadcast or a lookup into a sum of the same type. So `with_wide_sums` gives
+JAX differentiates a broadcast or a lookup into a sum of the same type. So `wide_sums` gives
 these sums 32 bits in the finished program.
 """
 
@@ -37,7 +37,6 @@ from research.parallel.jaxprs.rewriting import (
     Note,
     Rewrite,
     as_call,
-    call_rewritten,
     inlined,
     place_of,
     shape_of,
@@ -202,17 +201,8 @@ def widened(leaf: Tree) -> Tree:
     return leaf.astype(jnp.float32) if is_narrow else leaf
 
 
-def with_wide_sums(function: Callable[..., Tree]) -> Callable[..., Tree]:
-    """Returns `function`, whose sums of bfloat16 are computed in float32 and rounded once."""
-
-    @wraps(function)
-    def rewritten(*arguments: Tree) -> Tree:
-        return call_rewritten(partial(function, *arguments), _wide_sum)
-
-    return rewritten
-
-
-def _wide_sum(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+def wide_sums(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+    """Returns a sum of bfloat16 that is computed in float32, and rounded once."""
     name = equation.primitive.name
     is_sum = name in ("reduce_sum", "reduce_window_sum", "cumsum", "scatter-add")
     if not is_sum or shape_of(equation.outvars[0]).dtype != jnp.bfloat16:

@@ -19,8 +19,7 @@ from research.parallel.layer_stacks.paths import Path
 from research.parallel.library.losses.trees import EVERYWHERE, hide_static, names_of, restore_static
 from research.parallel.library.settings import Settings
 from research.parallel.library.whole_steps.mesh_step import Flat
-from research.parallel.rewrites.order import RewriteSettings, rewrites_for
-from research.parallel.rewrites.precision import with_wide_sums
+from research.parallel.rewrites.order import RewriteSettings, call_with_passes, rewrites_for
 from research.parallel.spmd.layout import Annotated, array_shardings
 from research.parallel.steps.examples import Examples, find_examples
 from research.parallel.steps.gradient import Objective, by_jax
@@ -32,13 +31,7 @@ def in_stated_dtype(settings: Settings, objective: Objective, weights: Tree) -> 
     """Is `by_jax`, with the matmuls in the dtype of the `settings`."""
     if settings.dtype is None:
         return by_jax(objective, weights)
-    precision = RewriteSettings(
-        bfloat16=True,
-        float8=settings.dtype == "float8",
-        attention=False,
-        experts=False,
-        max_logits=None,
-    )
+    precision = RewriteSettings(bfloat16=True, float8=settings.dtype == "float8", is_mixed=True)
 
     def without_static_results(weights: Tree) -> Tree:
         loss, aux = objective(weights)
@@ -48,7 +41,7 @@ def in_stated_dtype(settings: Settings, objective: Objective, weights: Tree) -> 
         loss = partial(without_static_results, weights)
         return with_rewrites(loss, weights, rewrites_for(precision, []), [])()
 
-    return restore_static(with_wide_sums(partial(by_jax, rewritten))(weights))
+    return restore_static(call_with_passes(precision, partial(by_jax, rewritten, weights)))
 
 
 def backward_equations(step: Jaxpr) -> Iterator[JaxprEqn]:

@@ -14,6 +14,7 @@ from jax.sharding import Mesh
 from jax.stages import Lowered, Traced
 
 from research.base import Tree
+from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import AsWritten, after_traced_step, before_traced_step, live_steps
 from research.errors import UserError, located, place_of_caller, place_of_error
 from research.hosts.group.log import warn_of_cost
@@ -30,6 +31,7 @@ from research.parallel.library.options import Options
 from research.parallel.library.shard import options_of
 from research.parallel.library.whole_steps.around_loss import static_positions
 from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, StepPlan
+from research.parallel.rewrites.order import OFFLOADING, RewriteSettings
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.mesh import AXES, describe
 from research.parallel.steps import replaced_jits
@@ -125,7 +127,8 @@ def jit(
         )
     if algorithm is not None:
         if of_shard.offload:
-            raise UserError("an algorithm keeps its state on the devices: leave out `offload`")
+            with spelled_as_arguments():
+                OFFLOADING.check_option(RewriteSettings(has_algorithm=True))
         of_shard = replace(of_shard, offload=False)
     if fun is None:
         return partial(jit, algorithm=algorithm, **options)  # type: ignore[return-value]

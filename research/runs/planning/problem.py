@@ -40,6 +40,7 @@ from research.parallel.library.choice.plans import OFFLOADS, REMATS, Open, Plan
 from research.parallel.library.losses.user_loss import UserLoss
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings
+from research.parallel.rewrites.order import PassOptions
 from research.parallel.spmd.mesh import AXES
 from research.runs.preparation.derived_settings import computing_model
 from research.runs.preparation.setup import objective_of
@@ -90,7 +91,7 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
         remat=None,
         dtype=experiment.compute.dtype,
         kernels=experiment.compute.fused_attention and not refuses_kernel,
-        bfloat16_attention=experiment.compute.bfloat16_attention,
+        of_passes=PassOptions.of(experiment.compute),
         pipeline=experiment.pipeline,
         independent_examples=experiment.independent_examples,
         memory_gb=experiment.compute.memory_gb,

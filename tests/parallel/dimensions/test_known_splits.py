@@ -14,9 +14,9 @@ from flax import linen, nnx
 import research
 from research.hosts.group.log import forget_printed
 from research.hosts.system.hardware import GPUS
-from research.parallel.gradients import step
 from research.parallel.library.choice.choosing import Choice
 from research.parallel.library.choice.machine import Machine
+from research.parallel.rewrites import order
 from research.tools.doctor import partitioning
 from research.tools.doctor.partitioning import Case, compare_operation, drawn
 from research.tools.doctor.random_operations import (
@@ -71,7 +71,7 @@ FAULTS = {
 @pytest.fixture(autouse=True)
 def forms_of_xla(monkeypatch):
     """Our convolutions and pooling for CPUs would hide the faults that an accelerator has."""
-    monkeypatch.setattr(step, "fast_convolutions", lambda *_: None)
+    monkeypatch.setattr(order, "PASSES", [r for r in order.PASSES if r.name != "convolutions"])
 
 
 @pytest.fixture(autouse=True)

@@ -18,9 +18,9 @@ from research.parallel.rewrites.operations import cpu_convolutions
 from research.parallel.rewrites.operations.cpu_convolutions import (
     Axis,
     patches_along,
-    with_fast_convolutions,
 )
 from research.runs.preparation.setup import RunSetup
+from tests.parallel.with_passes import with_fast_convolutions
 
 LAYOUTS = {3: ("NWC", "WIO", "NWC"), 4: ("NHWC", "HWIO", "NHWC"), 5: ("NDHWC", "DHWIO", "NDHWC")}
 IMAGES, KERNEL = (6, 9, 10, 4), (3, 3, 4, 6)

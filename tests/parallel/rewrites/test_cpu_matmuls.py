@@ -11,8 +11,8 @@ import research
 from research.data import shapes_only
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.rewrites.operations import cpu_matmuls
-from research.parallel.rewrites.operations.cpu_matmuls import with_fast_matmuls
 from research.runs.preparation.setup import RunSetup
+from tests.parallel.with_passes import with_fast_matmuls
 
 
 def barriers(program):

@@ -6,10 +6,10 @@ import pytest
 
 import research
 from research.checks import Trial
-from research.parallel.gradients.step import partitionable
 from research.parallel.rewrites.operations import cpu_convolutions
 from research.tools.checks.trial import first_steps
 from research.tools.cli.options import override
+from tests.parallel.with_passes import with_guards
 
 
 @pytest.fixture(autouse=True)
@@ -73,7 +73,7 @@ def test_stated_shardings_split_no_batch_group(groups, operands, result):
 
     arrays = normal(16, 4, 4), normal(8, 4, 4)
     with jax.set_mesh(research.MeshConfig(data=4).build(jax.devices()[:4])):
-        program = jax.jit(partitionable(convolve), in_shardings=operands, out_shardings=result)
+        program = jax.jit(with_guards(convolve), in_shardings=operands, out_shardings=result)
         found = program(*arrays)
     assert_close(found, convolve(*arrays))
 
@@ -86,7 +86,7 @@ def test_devices_with_the_same_examples_count_once_in_a_grouped_gradient(groups)
 
     arrays = normal(8, 8 // groups, 3), normal(8, 8, 5)
     with jax.set_mesh(research.MeshConfig(data=2, tensor=2).build(jax.devices()[:4])):
-        program = jax.jit(partitionable(jax.grad(loss)), in_shardings=(jax.P(), jax.P("data")))
+        program = jax.jit(with_guards(jax.grad(loss)), in_shardings=(jax.P(), jax.P("data")))
         found = program(*arrays)
     assert_close(found, jax.jit(jax.grad(loss))(*arrays))
 

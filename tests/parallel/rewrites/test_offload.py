@@ -217,7 +217,7 @@ def test_a_model_that_fits_nowhere_is_told_its_needs(options, needs):
 
 
 def test_an_unknown_value_and_an_algorithm_are_refused():
-    with pytest.raises(UserError, match="leave out `offload`"):
+    with pytest.raises(UserError, match="`offload` needs synchronous training, which `algorithm`"):
         step_of(ADAMW, offload="all", algorithm=research.algorithms.DiLoCo(replicas=2))
     with pytest.raises(UserError, match=r"offload='cpu' is unknown: use one of .*'optimizer'"):
         step_of(ADAMW, offload="cpu")

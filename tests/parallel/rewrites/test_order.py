@@ -22,7 +22,7 @@ SETTINGS = order.RewriteSettings(False, False, attention=True, experts=False, ma
 
 @pytest.mark.parametrize(("has_kernels", "expected"), [(False, 0.0), (True, 1.0)])
 def test_a_rewrite_applies_unless_kernels_are_off(has_kernels, expected, monkeypatch):
-    monkeypatch.setattr(order, "REWRITES", (*order.REWRITES, order.pattern("a sine", find_sine)))
+    monkeypatch.setattr(order, "PASSES", (*order.PASSES, order.pattern("a sine", find_sine)))
     settings = SETTINGS._replace(attention=has_kernels)
     x = jnp.zeros(())
     rewrites = order.rewrites_for(settings, [])
@@ -38,6 +38,6 @@ def test_a_pattern_gets_only_real_constants(factor, expected):
             numbers.append(constant(graph, equation.invars[1]))
 
     x = jnp.ones(3, jnp.result_type(factor))
-    rewrite = order.pattern("a product", find)(SETTINGS, [])
+    rewrite = order.pattern("a product", find).rewrite(SETTINGS, [])
     with_rewrites(lambda: jax.lax.mul(x, factor), x, [rewrite], [])
     assert numbers == [expected]

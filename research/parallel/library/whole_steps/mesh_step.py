@@ -26,7 +26,7 @@ from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import StepCall, announce_step, paddings_of_runs
 from research.errors import RunError, UserError
 from research.hosts.group.log import inform, warn_of_cost
-from research.hosts.system.device_memory import PINNED_HOST, fetched, is_on_host
+from research.hosts.system.device_memory import PINNED_HOST, is_on_host
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import (
     CheckedProgram,
@@ -41,8 +41,7 @@ from research.parallel.compiling.phases import phase, report_start
 from research.parallel.dimensions.work import work_of
 from research.parallel.gradients.padding_probe import Saving, probed_saving
 from research.parallel.gradients.planned import ALONE
-from research.parallel.gradients.step import guards, with_passes_of_step
-from research.parallel.jaxprs.rewriting import Note, call_rewritten, equations_of
+from research.parallel.jaxprs.rewriting import Note, equations_of
 from research.parallel.jaxprs.side_effects import CALLBACKS
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost, Padding
@@ -77,8 +76,8 @@ from research.parallel.library.whole_steps.around_loss import (
 )
 from research.parallel.library.whole_steps.model_checks import ModelChecks
 from research.parallel.library.whole_steps.shortcuts import Shortcuts
-from research.parallel.rewrites.locality.matrix_owners import with_owners
 from research.parallel.rewrites.offload import stored_on_host
+from research.parallel.rewrites.order import RewriteSettings, call_with_passes
 from research.parallel.spmd.mesh import describe
 
 SLOW_CALLS = 4
@@ -448,30 +447,27 @@ class MeshStep:
         shards = [shard for loss in shardings.losses for shard in loss.shards]
 
         def constrained(call: Call) -> Tree:
-            result = plan.trace(self.as_written, jax.tree.map(fetched, call))
+            result = plan.trace(self.as_written, call)
             self._has_static_results |= has_static(result)
             leaves, structure = jax.tree.flatten(result)
             return jax.tree.unflatten(
                 structure, map(_constrained, leaves, shardings.targets(result))
             )
 
-        def finished(program: Jaxpr) -> Jaxpr:
+        def inspected(program: Jaxpr) -> Jaxpr:
             names = {equation.primitive.name for equation in equations_of(program)}
             self._calls_python |= not names.isdisjoint(CALLBACKS)
             constants = [_without_other_mesh(array, plan.mesh) for array in program.consts]
-            program = program.with_consts(constants)
-            if not OUTERMOST.value.is_guarded:  # a derivative may follow, which reads all rows
-                return with_owners(shards, program)
-            return with_passes_of_step(program, shards)
+            return program.with_consts(constants)
 
         @wraps(self._function)
         def traced(*arguments: Tree, **named: Tree) -> Tree:
             call = arguments, named
-            # Replicas and clients run in a `shard_map`, even on one device.
-            rewrites = guards(may_map=True, is_finished=OUTERMOST.value.is_guarded)
+            is_finished = OUTERMOST.value.is_guarded
+            settings = RewriteSettings(needs_guards=True, is_finished=is_finished, shards=shards)
             causes: list[str] = []
             with phase("tracing"), _FINDINGS.changed(slow_batches=causes):
-                result = call_rewritten(partial(constrained, call), *rewrites, finish=finished)
+                result = call_with_passes(settings, constrained, call, after_guards=inspected)
             if causes:
                 self._slow_batches[Flat.of(call).signature.forms] = causes[0]
             return result

@@ -39,7 +39,7 @@ from jax.extend.core import JaxprEqn, primitives
 from jax.interpreters import mlir
 
 from research.base import Tree
-from research.parallel.jaxprs.rewriting import Nesting, rewritten_program, rewritten_when_called
+from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, rewritten_program
 from research.parallel.jaxprs.stand_ins import StandIn
 from research.parallel.jaxprs.strict_flags import no_strict_flags
 
@@ -74,11 +74,6 @@ class Axis(NamedTuple):
     dilation: int = 1
     padding: tuple[int, int] = (0, 0)
     input_dilation: int = 1
-
-
-def with_fast_convolutions(step: Callable[..., Tree]) -> Callable[..., Tree]:
-    """Returns `step` after `fast_convolutions`."""
-    return rewritten_when_called(step, fast_convolutions)
 
 
 def fast_convolutions(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
@@ -209,7 +204,9 @@ def _form_by_group(convolution: _Convolution, may_loop: bool) -> _Form | None:
         return partial(_map_groups, convolution, partial(_matmul_of_patches, axes=axes), groups)
     if convolution.has_wide_groups and may_loop:
         # A single group may have a faster form again, as with one channel and strides.
-        of_group = with_fast_convolutions(partial(_channels_last, axes=axes))
+        def of_group(*operands: jax.Array) -> jax.Array:
+            return call_rewritten(partial(_channels_last, *operands, axes=axes), fast_convolutions)
+
         return partial(_map_groups, convolution, of_group, 1)
     return None
 

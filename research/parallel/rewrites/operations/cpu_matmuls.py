@@ -13,16 +13,14 @@ no axes, so devices keep their shards.
 """
 
 import math
-from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
-from research.base import Tree
 from research.hosts.system import jax_internals
-from research.parallel.jaxprs.rewriting import Nesting, inlined, rewritten_when_called, shape_of
+from research.parallel.jaxprs.rewriting import Nesting, inlined, shape_of
 
 FEWEST_ROWS = 256
 """Number of summed rows from which the transposition costs less than it saves."""
@@ -59,11 +57,6 @@ class _Factor(NamedTuple):
             return False
         has_models_first = max(self.batch, default=-1) < min(self.summed)
         return has_models_first and max(self.summed) < min(self.free)
-
-
-def with_fast_matmuls(step: Callable[..., Tree]) -> Callable[..., Tree]:
-    """Returns a finished `step` after `fast_weight_gradients`."""
-    return rewritten_when_called(step, fast_weight_gradients)
 
 
 def fast_weight_gradients(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
