@@ -16,6 +16,7 @@ from research.algorithms import DPSGD, DiLoCo, FedAvg, padded_data
 from research.data import IID
 from research.losses import CrossEntropy
 from research.models.classifiers import BertConfig
+from research.models.kernels import elementwise
 from research.parallel.gradients import padding_probe, shortened
 from research.parallel.gradients.padding_probe import Saving
 from research.parallel.jaxprs.surroundings import Padding
@@ -297,7 +298,15 @@ def test_a_run_skips_padding(monkeypatch, capsys, tmp_path, name):
     assert "a step skips about" in with_and_without_skipping(monkeypatch, capsys, train)
 
 
-def test_the_proof_follows_our_decoder_on_a_mesh():
+@pytest.mark.exhaustive
+def test_a_run_skips_padding_through_named_operations(monkeypatch, capsys, tmp_path):
+    """Long sequences recompute their norms and activations, as all do on an accelerator."""
+    monkeypatch.setattr(elementwise, "LONGEST_WHOLE", 0)
+    test_a_run_skips_padding(monkeypatch, capsys, tmp_path, "decoder")
+
+
+def test_the_proof_follows_our_decoder_on_a_mesh(monkeypatch):
+    monkeypatch.setattr(elementwise, "LONGEST_WHOLE", 0)  # which gives it named operations
     settings = {"mesh": {"data": 2, "fsdp": 2}, "model.dtype": "bfloat16", "model.remat": "full"}
     run = research.prepare(padded_run("decoder", **settings))
     assert run.training.saving.padding is Padding.AT_END

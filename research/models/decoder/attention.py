@@ -28,7 +28,6 @@ from research.models.decoder.matmuls import dot_general_of
 from research.models.kernels.elementwise import apply_layer
 from research.models.kernels.plain_attention import is_plain_and_causal, plain_attention
 from research.models.model import positions_in
-from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.kernels.attention_choice import (
     NAMES,
     Obstacle,
@@ -230,9 +229,6 @@ class Attention(nnx.Module):
             earliest = self._earliest(batch, length, layer, documents)
             with jax.named_scope(AS_WRITTEN):
                 return ring_attention(query, key, value, parts, earliest)
-        # A run on CPUs does not even search a small model for its attention.
-        if config.attention in NAMES and platform() == "cpu" and not OUTERMOST.value.is_counted:
-            raise refusal(config.attention, Obstacle("does not run on a CPU"))
 
         def attend(window: int | None, has_no_window: jax.Array | None = None) -> jax.Array:
             arrays = query, key, value, has_no_window, documents, mask

@@ -23,8 +23,8 @@ import jax
 import jax.numpy as jnp
 
 from research.models.frozen import is_frozen
-from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
+from research.parallel.kernels.named_operations import named_operation
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.mesh import platform
 
@@ -67,7 +67,7 @@ def compute_again_in_backward(function: Function, length: int = 0) -> Function:
     On a CPU, it does so if the `length` of the sequences is above `LONGEST_WHOLE`.
     `jax.checkpoint` would not do: the policy of a checkpoint around the layer can override it.
     """
-    if OUTERMOST.value.skips_padding or (platform() == "cpu" and length <= LONGEST_WHOLE):
+    if platform() == "cpu" and length <= LONGEST_WHOLE:
         return function
 
     def backward(arguments: tuple[Any, ...], gradient: jax.Array) -> Any:
@@ -75,9 +75,7 @@ def compute_again_in_backward(function: Function, length: int = 0) -> Function:
         arguments, gradient = jax.lax.optimization_barrier((arguments, gradient))
         return jax.vjp(function, *arguments)[1](gradient)
 
-    computed_again = jax.custom_vjp(lambda *arguments: function(*arguments))
-    computed_again.defvjp(lambda *arguments: (function(*arguments), arguments), backward)
-    return computed_again
+    return named_operation(function, backward)
 
 
 Axes = tuple[str | None, ...]

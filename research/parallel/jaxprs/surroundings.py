@@ -67,8 +67,8 @@ class Outermost(NamedTuple):
 
     @property
     def skips_padding(self) -> bool:
-        """Whether its losses may skip padding. No proof follows the tokens through a `custom_vjp`
-        or a `shard_map`, so layers leave those out where they can."""
+        """Whether its losses may skip padding. No proof follows the tokens through a `shard_map`,
+        so a lookup leaves that out where it can."""
         return self.padding is not Padding.COMPUTED
 
 

@@ -23,12 +23,14 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import (
     SOFTMAX,
     Nesting,
+    as_call,
     inlined,
     is_from,
     rewritten_program,
     shape_of,
 )
 from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.kernels.named_operations import is_named_operation
 from research.parallel.microbatches.phases import Plan
 from research.parallel.padding.axes import Flow, Input, NoWindow, Place, flow_of
 from research.parallel.padding.liveness import margins_of
@@ -71,7 +73,7 @@ class Example:
 
         rows = jax.ShapeDtypeStruct((1,), jnp.result_type(int))
         shapes = [*map(shape_in_example, parts.inputs)], [*map(shape_of, traced)], rows
-        program = rewritten_program(make_jaxpr(of_example)(*shapes), _opened_softmax)
+        program = rewritten_program(make_jaxpr(of_example)(*shapes), _opened_kernel)
         pairs = zip(program.invars, parts.inputs, strict=False)
         batch = [variable for variable, value in pairs if isinstance(value.form, Split)]
         tokens = find_tokens(program, batch)
@@ -120,8 +122,11 @@ class Example:
         return run_in_window(self.flow, _all_inputs(parts, inputs, rows), cut, start)
 
 
-def _opened_softmax(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
-    """Replaces JAX's softmax by its formula, since no bounds pass through a custom derivative."""
+def _opened_kernel(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+    """Replaces a named operation or JAX's softmax by its formula, since no bounds pass through a
+    custom derivative."""
+    if is_named_operation(equation):
+        return [as_call(equation, jaxpr_as_fun(equation.params["call_jaxpr"]))]
     if equation.primitive.name != "custom_jvp_call" or not is_from(body_of(equation), SOFTMAX):
         return None
     formula = jaxpr_as_fun(rewritten_program(equation.params["call_jaxpr"], _constant_maximum))

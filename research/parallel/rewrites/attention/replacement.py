@@ -40,6 +40,7 @@ from research.errors import UserError
 from research.hosts.system.jax_internals import scopes_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.rewriting import JAX, equations_of, shape_of
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.attention_choice import (
     NAMES,
@@ -130,6 +131,9 @@ def asking_for(kernel: Wanted, attend: Callable[..., jax.Array]) -> Callable[...
 
     The rewrite raises UserError if a fused kernel that is named does not apply.
     """
+    # A run on CPUs does not even search a small model for its attention.
+    if kernel in NAMES and platform() == "cpu" and not OUTERMOST.value.is_counted:
+        raise refusal(kernel, Obstacle("does not run on a CPU"))
     return jax.named_call(attend, name=f"wants_{kernel}")
 
 
