@@ -46,7 +46,7 @@ from research.models.wrapping.pipeline_stages import (
 )
 from research.optimizers.mup.running import NO_MUP, RunningMuP
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation
-from research.parallel.compiling.program_inputs import ProgramInputs
+from research.parallel.compiling.program_inputs import Bound, ProgramInputs
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order_for
 from research.parallel.layer_stacks.stacks import is_below
@@ -135,7 +135,8 @@ class ModelProgram(CheckedProgram):
     def lower(self, *arguments: Any) -> Any:
         if not self._has_weights:
             return super().lower(*arguments)
-        return _WithWeights(super().lower(self._frozen.abstract, *arguments), self._frozen)
+        lowered = super().lower(self._frozen.abstract, *arguments)
+        return Bound(lowered, lambda *given: (self._frozen.values, *given))
 
     def eval_shape(self, *arguments: Any) -> Any:
         """Returns the shapes of the result."""
@@ -148,24 +149,6 @@ def _stored(sharding: NamedSharding | None, result: Tree) -> Tree:
     if sharding is None or sharding.memory_kind != PINNED_HOST:
         return result
     return stored_on_host(result, sharding)
-
-
-class _WithWeights:
-    """A lowered or compiled function that gets frozen weights before its arguments."""
-
-    def __init__(self, function: Any, weights: FrozenWeights):
-        self._function = function
-        self._weights = weights
-
-    def __call__(self, *arguments: Any) -> Any:
-        return self._function(self._weights.values, *arguments)
-
-    def compile(self, options: Any = None) -> "_WithWeights":
-        """Returns the lowered function, compiled."""
-        return _WithWeights(self._function.compile(options), self._weights)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._function, name)
 
 
 class ModelConfig(Protocol):

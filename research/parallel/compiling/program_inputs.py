@@ -136,21 +136,23 @@ class ProgramInputs:
         bits = np.resize(np.array([number.bits for number in self._slots], np.uint32), SLOTS)
         place = partial(jax.make_array_from_callback, (SLOTS,), replicated, bits.__getitem__)
         # Only a call places the array, because a program may be lowered for absent devices.
-        return _Bound(lowered, cache(place))
+        placed = cache(place)
+        return Bound(lowered, lambda *given: (*given, placed()))
 
 
-class _Bound:
-    """A lowered or compiled function with its last argument."""
+class Bound:
+    """A lowered or compiled function with arguments that its callers do not see."""
 
-    def __init__(self, function: Any, last: Callable[[], jax.Array]):
+    def __init__(self, function: Any, completed: Callable[..., tuple[Tree, ...]]):
+        """`completed(*given)` returns all arguments of a call."""
         self._function = function
-        self._last = last
+        self._completed = completed
 
     def __call__(self, *arguments: Tree) -> Tree:
-        return self._function(*arguments, self._last())
+        return self._function(*self._completed(*arguments))
 
-    def compile(self, options: dict[str, Any] | None = None) -> "_Bound":
-        return _Bound(self._function.compile(options), self._last)
+    def compile(self, options: dict[str, Any] | None = None) -> "Bound":
+        return Bound(self._function.compile(options), self._completed)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._function, name)

@@ -57,9 +57,7 @@ def probed_saving(step: Callable[[Tree], Tree], call: Tree, is_of_replica: bool)
 
     def saved_shares(call: Tree) -> list[jax.Array]:
         program = make_jaxpr(lambda: step(call))()
-        constants = dict(zip(program.constvars, program.consts, strict=True))
-        traced = Traced([], [], [], program.eqns, [], constants, result=None)
-        traced = opened(traced, PLAIN_CALLS)
+        traced = opened(Traced.of(program), PLAIN_CALLS)
         marks = [
             equation.outvars[0]
             for equation in traced.equations

@@ -170,42 +170,36 @@ def rewritten_program(program: Jaxpr, rewrite: Rewrite) -> Jaxpr:
 
     It returns the same object if the rewrite replaces nothing.
     """
-    return cast(Jaxpr, _rewritten(program, rewrite, ()))
+    return _rewritten(program, rewrite, ())
 
 
-def _rewritten(value: object, rewrite: Rewrite, outer: Nesting) -> object:
-    """Returns a program, or any parameter of an equation, with the programs in it rewritten.
-
-    It returns the same object if nothing changes.
-    """
-    if type(value) is tuple:  # the branches of a condition
-        branches = tuple(_rewritten(branch, rewrite, outer) for branch in value)
-        return branches if any(map(operator.is_not, branches, value)) else value
-    if not isinstance(value, Jaxpr):
-        return value
-
+def _rewritten(program: Jaxpr, rewrite: Rewrite, outer: Nesting) -> Jaxpr:
     equations: list[JaxprEqn] = []
     is_changed = False
-    for equation in value.eqns:
-        nesting = (*outer, (value, equation))
-        updated = _with_rewritten_bodies(equation, rewrite, nesting)
+    for equation in program.eqns:
+        nesting = (*outer, (program, equation))
+        updated = with_bodies(equation, partial(_rewritten, rewrite=rewrite, outer=nesting))
         replacement = rewrite(updated, nesting)
         equations += [updated] if replacement is None else replacement
         if updated is not equation or replacement is not None:
             is_changed = True
-    return value.replace(eqns=equations) if is_changed else value
+    return program.replace(eqns=equations) if is_changed else program
 
 
-def _with_rewritten_bodies(equation: JaxprEqn, rewrite: Rewrite, nesting: Nesting) -> JaxprEqn:
-    """Returns a loop or a call with its bodies rewritten, or the same object if none changes."""
+def with_bodies(equation: JaxprEqn, change: Callable[[Jaxpr], Jaxpr]) -> JaxprEqn:
+    """Returns a loop, a call or a condition with `change(body)` for each of its bodies.
+
+    It returns the same object if no body changes.
+    """
     changed = {}
     for name, value in equation.params.items():
-        first = value[0] if type(value) is tuple and value else value
-        if not isinstance(first, Jaxpr):  # most parameters are sizes or axes
+        has_branches = type(value) is tuple
+        bodies = value if has_branches else (value,)
+        if not (bodies and isinstance(bodies[0], Jaxpr)):  # most parameters are sizes or axes
             continue
-        rewritten = _rewritten(value, rewrite, nesting)
-        if rewritten is not value:
-            changed[name] = rewritten
+        new = tuple(map(change, bodies))
+        if any(map(operator.is_not, new, bodies)):
+            changed[name] = new if has_branches else new[0]
     return equation.replace(params={**equation.params, **changed}) if changed else equation
 
 

@@ -16,7 +16,6 @@ JAX fails to compile a callback where some axes of the mesh are manual, and othe
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import cast
 
 import jax
 import jax.numpy as jnp
@@ -26,7 +25,13 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.primitives import CUSTOM
-from research.parallel.jaxprs.rewriting import Nesting, as_call, place_of, without_closures
+from research.parallel.jaxprs.rewriting import (
+    Nesting,
+    as_call,
+    place_of,
+    with_bodies,
+    without_closures,
+)
 from research.parallel.jaxprs.tracing import make_jaxpr
 
 PRINTS = ("debug_print", "debug_callback")
@@ -56,21 +61,14 @@ def pure_program(
     return program, shapes
 
 
-def without_refs[Parameter](program: Parameter) -> Parameter:
-    """Returns a program, or the branches of a condition, with values in the place of own refs.
+def without_refs(program: Jaxpr) -> Jaxpr:
+    """Returns a program with values in the place of its own refs.
 
-        r = new_ref a
-        r[...] += b      ->    c = add a b
-        c = r[...]
-
-    Any other parameter of an equation is returned as it is.
+    r = new_ref a
+    r[...] += b      ->    c = add a b
+    c = r[...]
     """
-    if type(program) is tuple:
-        branches = cast(tuple[object, ...], program)
-        return cast(Parameter, tuple(map(without_refs, branches)))
-    if isinstance(program, Jaxpr) and _creates_refs(program):
-        return cast(Parameter, _discharged(program, program.consts))
-    return program
+    return _discharged(program, program.consts) if _creates_refs(program) else program
 
 
 def checkpoint_without_refs(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
@@ -95,9 +93,8 @@ def _without_inner_refs(equation: JaxprEqn) -> JaxprEqn:
     has_bodies = bool([*jaxprs_in_params(equation.params)])
     if _gets_ref(equation) or not has_bodies:
         return equation
-    params = {name: without_refs(value) for name, value in equation.params.items()}
     effects = {*equation.effects} - {jax_internals.effect_of_new_refs()}
-    return equation.replace(params=params, effects=effects)
+    return with_bodies(equation, without_refs).replace(effects=effects)
 
 
 def _creates_refs(program: Jaxpr) -> bool:

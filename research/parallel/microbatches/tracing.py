@@ -31,6 +31,12 @@ class Traced:
     result: Tree
     """The shapes of the function's result, whose leaves are the `outputs`."""
 
+    @classmethod
+    def of(cls, program: Jaxpr) -> "Traced":
+        """Returns any program, with all its inputs among the `others`."""
+        constants = dict(zip(program.constvars, program.consts, strict=False))
+        return cls([], [], program.invars, program.eqns, program.outvars, constants, result=None)
+
     @property
     def inputs(self) -> list[Var]:
         return [*self.weights, *self.batch, *self.others]
@@ -48,13 +54,11 @@ def traced_of(program: Jaxpr, result: Tree, weights: Tree, batch: Tree) -> Trace
     inputs = program.invars
     first = len(jax.tree.leaves(weights))
     second = first + len(jax.tree.leaves(batch))
-    as_traced = Traced(
+    as_traced = replace(
+        Traced.of(program),
         weights=inputs[:first],
         batch=inputs[first:second],
         others=inputs[second:],
-        equations=program.eqns,
-        outputs=program.outvars,
-        constants=dict(zip(program.constvars, program.consts, strict=True)),
         result=result,
     )
     return opened(as_traced, PLAIN_CALLS)

@@ -134,9 +134,7 @@ def flow_of(
     calls: Sequence[str] = PLAIN_CALLS,
 ) -> Flow:
     """Returns the flow of a program whose `calls` are opened. Raises NoWindow."""
-    constants = dict(zip(program.constvars, program.consts, strict=True))
-    traced = Traced([], [], program.invars, program.eqns, program.outvars, constants, result=None)
-    traced = opened(traced, calls, keeps_functions_of_jax=False)
+    traced = opened(Traced.of(program), calls, keeps_functions_of_jax=False)
     flow = Flow(traced, shortest, dict(zip(program.invars, inputs, strict=True)))
     for equation in traced.equations:
         operands = [*map(flow.fact, equation.invars)]

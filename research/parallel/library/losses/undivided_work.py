@@ -31,7 +31,7 @@ STATE_A_SHARDING = "sharding_constraint", "shard_map"
 
 def warning_of_undivided_work(loss: Jaxpr, num_weights: int, rows: int) -> str | None:
     """Returns the warning for a `loss` that takes its weights first, and a batch of `rows`."""
-    flat = opened(Traced([], [], [], loss.eqns, loss.outvars, constants={}, result=None), CALLS)
+    flat = opened(Traced.of(loss), CALLS)
     equations = needed_for(flat.equations, flat.outputs)
     # A further argument may have a row for each example too, as the carry of an RNN does.
     of_batch = {array for array in loss.invars[num_weights:] if shape(array)[:1] == (rows,)}

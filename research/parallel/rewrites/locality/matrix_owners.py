@@ -31,7 +31,7 @@ from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import Part, Program, Value, variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import CONTROL_FLOW, PLAIN_CALLS
-from research.parallel.jaxprs.rewriting import Atom, equations_of, inlined
+from research.parallel.jaxprs.rewriting import Atom, equations_of, inlined, with_bodies
 from research.parallel.pipelines.kinds import Form, form_of
 from research.parallel.spmd.layout import axes_of_spec, sharding_of_array
 from research.parallel.weight_rules.optimizer_sharding import moves_to_owners
@@ -117,15 +117,7 @@ def _in_bodies(specs: Specs, equation: JaxprEqn) -> JaxprEqn:
     """Returns a loop, a call or a condition with owners, as for `MultiSteps` or a scan of steps."""
     if equation.primitive.name not in (*PLAIN_CALLS, *CONTROL_FLOW):
         return equation
-    params = dict(equation.params)
-    for name, value in equation.params.items():
-        bodies = value if name == "branches" else (value,)
-        if isinstance(bodies[0], Jaxpr):
-            changed = tuple(_in_program(specs, body) for body in bodies)
-            if changed != tuple(bodies):
-                params[name] = changed if name == "branches" else changed[0]
-    is_same = all(params[name] is value for name, value in equation.params.items())
-    return equation if is_same else equation.replace(params=params)
+    return with_bodies(equation, partial(_in_program, specs))
 
 
 def _as_job(specs: Specs, equation: JaxprEqn) -> _Job | None:
