@@ -29,11 +29,13 @@ from research.parallel.dimensions.safe_splits import safely_split
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import (
     Atom,
+    Nesting,
     equations_of,
     inlined,
     pruned,
     rewritten_program,
     shape_of,
+    with_bodies,
 )
 from research.parallel.rewrites.patterns import opened_call
 
@@ -69,7 +71,23 @@ class _Fact(NamedTuple):
 
 def with_sparse_updates(program: Jaxpr) -> Jaxpr:
     """Returns a finished step that leaves unread rows alone, or the same object if it cannot."""
+    return _in_program(rewritten_program(program, _in_local_steps))
+
+
+def _in_local_steps(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
+    """Returns the `shard_map` of replicas or clients, or a loop in it, with sparse updates."""
+    maps = [outer for _, outer in nesting if outer.primitive.name == "shard_map"]
+    # With `check_vma`, the new equations would have to say which axes they vary over.
+    if not maps or any(each.params["check_vma"] for each in maps):
+        return None
+    updated = with_bodies(equation, _in_program)
+    return None if updated is equation else [updated]
+
+
+def _in_program(program: Jaxpr) -> Jaxpr:
     inputs = [*program.constvars, *program.invars]
+    # A device with one replica takes its table out of a stack [1, rows, width].
+    inputs += [each.outvars[0] for each in program.eqns if each.primitive.name == "squeeze"]
     large = [array for array in inputs if math.prod(shape(array)) >= FEWEST_ENTRIES]
     tables = [*filter(_is_real, large)]  # the proof is about floats, whose unread rows may be NaN
     if not tables:
@@ -213,7 +231,9 @@ def _scatters_rows(equation: JaxprEqn) -> bool:
     mesh = jax_internals.mesh_of(equation)
     # The number of rows marks a spare place, so it must fit the type of the ids, and int32.
     has_spare_id = table.shape[0] < min(jnp.iinfo(ids.dtype).max, 2**31)
-    return has_spare_id and not (mesh.explicit_axes or mesh.manual_axes) and _are_few([equation])
+    is_whole_model = mesh.manual_axes == ("replica",) and mesh.shape["replica"] == mesh.size
+    is_plain = not mesh.explicit_axes and (is_whole_model or not mesh.manual_axes)
+    return has_spare_id and is_plain and _are_few([equation])
 
 
 def _are_few(scatters: list[JaxprEqn]) -> bool:
@@ -316,8 +336,19 @@ def _unique_ids(scatters: list[JaxprEqn], *looked_up: jax.Array) -> jax.Array:
 def _summed_rows(scatter: JaxprEqn, ids: jax.Array, read: jax.Array, terms: jax.Array) -> jax.Array:
     num_rows, *row = shape(scatter.invars[0])
     read = _valid_ids(scatter, read)
-    places = jnp.where(read < num_rows, jnp.searchsorted(ids, read), len(ids))
+    places = jnp.where(read < num_rows, _places_in(ids, read), len(ids))
     return jax.ops.segment_sum(terms.reshape(-1, *row), places, len(ids), mode="drop")
+
+
+def _places_in(ids: jax.Array, read: jax.Array) -> jax.Array:
+    """Is `jnp.searchsorted`, which JAX cannot lower in a loop that was traced without it."""
+
+    def halved(turn: jax.Array, places: jax.Array) -> jax.Array:
+        further = places + (1 << (bits - 1 - turn)).astype(places.dtype)
+        return jnp.where(ids.at[further - 1].get(mode="clip") < read, further, places)
+
+    bits = len(ids).bit_length()
+    return jax.lax.fori_loop(0, bits, halved, jnp.zeros_like(read))
 
 
 def _read_rows(table: jax.Array, ids: jax.Array) -> jax.Array:

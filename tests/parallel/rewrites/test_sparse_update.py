@@ -1,6 +1,7 @@
 """A step updates only the rows of a table that it has read, and has the results of plain JAX."""
 
 from functools import partial
+from unittest.mock import patch
 
 import jax
 import jax.numpy as jnp
@@ -10,6 +11,7 @@ import pytest
 from flax import nnx
 
 import research
+from research.algorithms import DiLoCo, FedAvg
 from research.optimizers import Adagrad
 from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
 from research.parallel.rewrites import sparse_update
@@ -216,6 +218,36 @@ def test_a_sharded_table_is_updated_by_rows(plan):
     optimizer = optax.chain(CLIPPING["norm"], OPTIMIZERS["adagrad"])
     step = research.jit(step_of(["index", "take"], optimizer, research.grad), **plan)
     assert compare(step, jax.jit(step_of(["index", "take"], optimizer)), optimizer)
+
+
+@pytest.mark.parametrize(
+    ("method", "replicas"), [("diloco", 2), ("diloco", 1), ("fedavg", 2)], ids=str
+)
+def test_replicas_and_clients_update_only_the_read_rows(method, replicas, monkeypatch):
+    optimizer = optax.chain(CLIPPING["norm"], OPTIMIZERS["adagrad"])
+    update = step_of(["index", "take"], optimizer, research.grad)
+    some = [*batches()][:3]  # with repeated ids, and ids outside of the table
+    rows = jax.tree.map(lambda *parts: np.concatenate(parts), *some)
+    algorithm, example, data = {
+        "diloco": (DiLoCo(replicas=2, period=2), rows, rows),
+        "fedavg": (FedAvg(clients_per_round=2), some[0], {0: rows, 1: some[1]}),
+    }[method]
+
+    def train():
+        step = research.jit(
+            lambda state, batch: update(*state, *batch)[:2],
+            algorithm=algorithm,
+            mesh={"replica": replicas},
+        )
+        state = step.init(lambda: (new_weights(), optimizer.init(new_weights())), example)
+        with patch.object(sparse_update, "_with_rows", wraps=sparse_update._with_rows) as by_rows:
+            return step.unreplicate(step(step(state, data), data)), by_rows.called
+
+    found, has_fired = train()
+    monkeypatch.setattr(sparse_update, "FEWEST_ENTRIES", 2**30)
+    expected, has_fired_for_small_table = train()
+    assert has_fired and not has_fired_for_small_table
+    jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-6), found, expected)
 
 
 class Tagger(nnx.Module):
