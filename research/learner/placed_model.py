@@ -205,7 +205,7 @@ class PlacedModel:
         self.stack = stack_of(module)
         self.structure = Structure(module)
         self.frozen = self.structure.weights
-        self.compiler = self._new_compiler(outside)
+        self.compiler = self._new_compiler()
         self.jit = self.compiler.jit
 
         if self.is_uneven or self.has_pieces:  # `stage` splits no layers, and still is not unused
@@ -238,7 +238,7 @@ class PlacedModel:
         is_cut = self.compute.runs_blocks and (self.stack.members or find_scanned(self.shapes))
         return bool(is_cut) and self.mesh.shape["stage"] == 1
 
-    def _new_compiler(self, outside: Sequence[str]) -> Compiler:
+    def _new_compiler(self) -> Compiler:
         compiler = Compiler(self.frozen)
         compiler.shard_over_context = self.shard_over_context
         has_convolution = any(isinstance(node, nnx.Conv) for _, node in nnx.iter_graph(self.shapes))
@@ -251,7 +251,6 @@ class PlacedModel:
             needs_guards=not self.structure.is_model or (has_convolution and self.mesh.size > 1),
             has_large_matmuls=takes_rewrites and largest >= FEWEST_WEIGHTS,
             has_convolutions=has_convolution or not is_built_in,
-            may_map=self.mesh.size > 1 or bool(outside),
             is_mixed=self.compute.dtype is not None,
             is_finished=True,
         )

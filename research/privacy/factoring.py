@@ -25,7 +25,7 @@ from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.steps import variables
-from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.bodies import bodies_of, follow
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import pruned, shape_of
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -71,22 +71,20 @@ class _Interpreter:
     def run(self, program: Jaxpr, inputs: Sequence[_Value], wanted: Sequence[Atom]) -> list[_Value]:
         """Returns the outputs of a program, with the factors of the `wanted` ones."""
         known = dict(zip(program.constvars, map(_Value, program.consts), strict=True))
-        known |= zip(program.invars, inputs, strict=True)
         may_be_gradients = _moved_into(program, wanted)
         mesh = jax.sharding.get_abstract_mesh()
 
-        def read(atom: Atom) -> _Value:
+        def constant(atom: Atom) -> _Value:
             if isinstance(atom, Literal):
                 return _Value(atom.val, is_zero=not shape(atom) and not atom.val)
             return known[atom]
 
-        for equation in program.eqns:
-            operands = [*map(read, equation.invars)]
+        def rule(equation: JaxprEqn, operands: list[_Value]) -> list[_Value]:
             are_wanted = [result in may_be_gradients for result in equation.outvars]
             with jax_internals.traced_like(equation, mesh):
-                results = self._results(equation, operands, are_wanted)
-            known.update(zip(equation.outvars, results, strict=True))
-        return [*map(read, program.outvars)]
+                return self._results(equation, operands, are_wanted)
+
+        return follow(program, inputs, rule, constant)
 
     def _results(
         self, equation: JaxprEqn, operands: list[_Value], are_wanted: list[bool]

@@ -15,31 +15,13 @@ from research.base import Tree
 from research.errors import UserError
 from research.optimizers.groups import name_of
 from research.optimizers.weight_average import is_schedule_free
-from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.bodies import bodies_of, follow
 from research.parallel.jaxprs.primitives import MATMULS, OTHER_CALLS, WITH_BODIES
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import Path
 
 ALL_CALLS = (*WITH_BODIES, *OTHER_CALLS, "shard_map")
 REDUCTIONS = "reduce_sum", "reduce_max", "reduce_min", "sort", "top_k"
-
-
-def follow[Facts](
-    jaxpr: Jaxpr,
-    arguments: Sequence[Facts],
-    rule: Callable[[JaxprEqn, list[Facts]], list[Facts]],
-    of_constant: Callable[[Var | Literal], Facts],
-) -> list[Facts]:
-    """Returns the facts about the results of a program. `rule` gives those of one equation."""
-    known = dict(zip(jaxpr.invars, arguments, strict=True))
-
-    def read(atom: Var | Literal) -> Facts:
-        return known[atom] if isinstance(atom, Var) and atom in known else of_constant(atom)
-
-    for equation in jaxpr.eqns:
-        results = rule(equation, [read(atom) for atom in equation.invars])
-        known.update(zip(equation.outvars, results, strict=True))
-    return [read(atom) for atom in jaxpr.outvars]
 
 
 Sources = frozenset[Hashable]

@@ -20,9 +20,8 @@ import numpy as np
 from jax.extend import core
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
-from research.optimizers.mup.dependencies import follow
 from research.optimizers.mup.products import COPIES, is_kernel, terms_of
-from research.parallel.jaxprs.bodies import bodies_of, condition_of
+from research.parallel.jaxprs.bodies import bodies_of, condition_of, follow
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM, MATMULS, OTHER_CALLS
 from research.parallel.jaxprs.rewriting import equations_of, place_of
 

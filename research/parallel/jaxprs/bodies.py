@@ -10,7 +10,7 @@
 A body gets the operands after the bar, and one row of each stack. Its output n is result n.
 """
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
@@ -94,6 +94,24 @@ def scan_inputs[Entry](scan: JaxprEqn, inputs: Sequence[Entry]) -> BodyInputs[En
     """Returns the `inputs` of a scan in three parts: constants, the first carry, and stacks."""
     [body] = bodies_of(scan)
     return body.split(inputs)
+
+
+def follow[Facts](
+    jaxpr: Jaxpr,
+    arguments: Sequence[Facts],
+    rule: Callable[[JaxprEqn, list[Facts]], list[Facts]],
+    of_constant: Callable[[Var | Literal], Facts],
+) -> list[Facts]:
+    """Returns the facts about the results of a program. `rule` gives those of one equation."""
+    known = dict(zip(jaxpr.invars, arguments, strict=True))
+
+    def read(atom: Var | Literal) -> Facts:
+        return known[atom] if isinstance(atom, Var) and atom in known else of_constant(atom)
+
+    for equation in jaxpr.eqns:
+        results = rule(equation, [read(atom) for atom in equation.invars])
+        known.update(zip(equation.outvars, results, strict=True))
+    return [read(atom) for atom in jaxpr.outvars]
 
 
 def _count_stacks(outside: Sequence[Var | Literal], inside: Sequence[Var | Literal]) -> int:

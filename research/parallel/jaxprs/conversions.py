@@ -4,10 +4,10 @@ from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Jaxpr, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from research.base import Tree
-from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.bodies import bodies_of, follow
 from research.parallel.jaxprs.primitives import CALLS, RESHAPES, SLICES
 from research.parallel.jaxprs.rewriting import pruned
 
@@ -52,29 +52,22 @@ def _add_use(dtype: jnp.dtype | None, values: Sequence[set[int]], uses: Uses) ->
 def _follow(jaxpr: Jaxpr, arguments: list[set[int]], uses: Uses) -> list[set[int]]:
     """Returns the numbers of the parameters whose values each result has, given those of the first
     `arguments`. Adds each parameter's conversions to its `uses`, and None for any other use."""
-    known = dict(zip(jaxpr.invars, arguments, strict=False))
 
-    def read(variables: Sequence[Var | Literal]) -> list[set[int]]:
-        return [set() if isinstance(v, Literal) else known.get(v, set()) for v in variables]
-
-    for equation in jaxpr.eqns:
+    def rule(equation: JaxprEqn, operands: list[set[int]]) -> list[set[int]]:
         name = equation.primitive.name
-        options = equation.params
-        operands = read(equation.invars)
         numbers: set[int] = set().union(*operands)
         if name == "optimization_barrier":  # such as that of a layer's weights and its input
-            known.update(zip(equation.outvars, operands, strict=True))
-        elif name in MOVES:
-            known.update(dict.fromkeys(equation.outvars, numbers))
-        elif numbers and (bodies := bodies_of(equation, FOLLOWED)):
-            for body in bodies:
-                results = _follow(body.jaxpr, body.inputs(operands), uses)
-                for variable, result in zip(equation.outvars, results, strict=True):
-                    known[variable] = known.get(variable, set()) | result
-                if name == "scan":
-                    _add_use(None, results, uses)  # the next iteration may use them in any way
-        elif name == "convert_element_type":
-            _add_use(options["new_dtype"], operands, uses)
-        else:
-            _add_use(None, operands, uses)
-    return read(jaxpr.outvars)
+            return operands
+        if name in MOVES:
+            return [numbers] * len(equation.outvars)
+        if numbers and (bodies := bodies_of(equation, FOLLOWED)):
+            branches = [_follow(body.jaxpr, body.inputs(operands), uses) for body in bodies]
+            if name == "scan":
+                _add_use(None, branches[0], uses)  # the next iteration may use them in any way
+            return [set().union(*results) for results in zip(*branches, strict=True)]
+        is_conversion = name == "convert_element_type"
+        _add_use(equation.params["new_dtype"] if is_conversion else None, operands, uses)
+        return [set()] * len(equation.outvars)
+
+    others = [set[int]()] * (len(jaxpr.invars) - len(arguments))
+    return follow(jaxpr, arguments + others, rule, lambda _: set())

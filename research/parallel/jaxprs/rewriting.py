@@ -453,15 +453,31 @@ def pruned(
         return dce_jaxpr(jaxpr, needed, **options)
 
 
-def needed_for(equations: Sequence[JaxprEqn], outputs: Sequence[Atom]) -> list[JaxprEqn]:
-    """Returns the `equations` on which the `outputs` depend. Unlike `pruned`, it drops effects."""
+def needed_for(
+    equations: Sequence[JaxprEqn],
+    outputs: Iterable[Atom],
+    must_run: Callable[[JaxprEqn], bool] = lambda _: False,
+) -> list[JaxprEqn]:
+    """Returns the `equations` on which the `outputs` depend. Unlike `pruned`, it drops effects,
+    except for equations that `must_run`."""
     needed = {output for output in outputs if isinstance(output, Var)}
     kept = []
     for equation in reversed(equations):
-        if not needed.isdisjoint(equation.outvars):
+        if not needed.isdisjoint(equation.outvars) or must_run(equation):
             needed.update(operand for operand in equation.invars if isinstance(operand, Var))
             kept.append(equation)
     return kept[::-1]
+
+
+def depending_on(equations: Iterable[JaxprEqn], sources: Iterable[Var]) -> list[JaxprEqn]:
+    """Returns the `equations` that depend on the `sources`."""
+    reached = {*sources}
+    dependent = []
+    for equation in equations:
+        if any(_are_among(equation.invars, reached)):
+            reached.update(equation.outvars)
+            dependent.append(equation)
+    return dependent
 
 
 def connected(

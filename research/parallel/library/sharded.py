@@ -427,11 +427,7 @@ class Sharded:
 
     def _guarded(self, compute: Callable[[], Outcome], is_mixed: bool = False) -> Outcome:
         """Returns `compute()`, with guards unless our `jit` adds them to the step."""
-        settings = RewriteSettings(
-            needs_guards=not OUTERMOST.value.is_guarded,
-            may_map=self.mesh.size > 1,
-            is_mixed=is_mixed,
-        )
+        settings = RewriteSettings(needs_guards=not OUTERMOST.value.is_guarded, is_mixed=is_mixed)
         return call_with_passes(settings, compute)
 
     def _is_single_example(self, batch: Tree) -> bool:

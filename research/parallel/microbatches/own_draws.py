@@ -5,17 +5,18 @@ All microbatches get the same key, so they would otherwise all draw the same num
 
 from collections.abc import Iterable, Sequence
 from functools import partial
+from itertools import islice
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import Arrays, bind
 from research.parallel.dimensions.proof import body_of
 from research.parallel.dimensions.row_keys import drawn_rows
 from research.parallel.dimensions.rules import Shape, counts_its_entries, shape
-from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.bodies import follow, scan_inputs
 from research.parallel.jaxprs.primitives import BY_POSITION, CALLS
 
 
@@ -84,19 +85,15 @@ def _drawn(
 def _drawn_in_body(
     program: Jaxpr, shapes: Sequence[Shape], rows: jax.Array, *inputs: jax.Array
 ) -> Arrays:
-    values = (*program.consts, *inputs)
-    known = dict(zip((*program.constvars, *program.invars), values, strict=True))
+    remaining = iter(shapes)
 
-    def read(atoms: Sequence[Var | Literal]) -> Arrays:
-        return [atom.val if isinstance(atom, Literal) else known[atom] for atom in atoms]
-
-    for equation in program.eqns:
-        count = len(draws_in([equation]))
+    def rule(equation: JaxprEqn, operands: Arrays) -> Arrays:
+        own_shapes = [*islice(remaining, len(draws_in([equation])))]
         with jax_internals.traced_like(equation, jax.sharding.get_abstract_mesh()):
-            results = _drawn(equation, read(equation.invars), shapes[:count], rows)
-        known.update(zip(equation.outvars, results, strict=True))
-        shapes = shapes[count:]
-    return read(program.outvars)
+            return _drawn(equation, operands, own_shapes, rows)
+
+    constants = dict(zip(program.constvars, program.consts, strict=True))
+    return follow(program, inputs, rule, lambda x: constants[x] if isinstance(x, Var) else x.val)
 
 
 def _rows_of_draw(equation: JaxprEqn, whole: Shape, keys: jax.Array, rows: jax.Array) -> jax.Array:

@@ -25,7 +25,7 @@ from research.parallel.dimensions.rules import Atom
 from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import PLAIN_CALLS
-from research.parallel.jaxprs.rewriting import has_custom_gradient, shape_of
+from research.parallel.jaxprs.rewriting import has_custom_gradient, needed_for, shape_of
 from research.parallel.jaxprs.side_effects import with_effects
 from research.parallel.microbatches.tracing import Traced, opened
 from research.parallel.pipelines.graph import evaluate
@@ -138,15 +138,9 @@ def flattened(
 ) -> Traced:
     """Returns what the outputs and the effects of a program need, without `calls` and literals."""
     values = dict(zip(jaxpr.constvars, constants, strict=False))
-    traced = Traced([], [], [], jaxpr.eqns, jaxpr.outvars, values, result=None)
-    flat = opened(traced, calls, keeps_functions_of_jax)
-    needed = {*variables(flat.outputs)}
-    kept = []
-    for equation in reversed(flat.equations):
-        if not needed.isdisjoint(equation.outvars) or any(with_effects([equation])):
-            needed.update(variables(equation.invars))
-            kept.append(equation)
-    return _without_literals(replace(flat, equations=kept[::-1]))
+    flat = opened(replace(Traced.of(jaxpr), constants=values), calls, keeps_functions_of_jax)
+    kept = needed_for(flat.equations, flat.outputs, lambda each: any(with_effects([each])))
+    return _without_literals(replace(flat, equations=kept))
 
 
 def _without_literals(traced: Traced) -> Traced:

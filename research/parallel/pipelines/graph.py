@@ -25,7 +25,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import AbstractValue, ShapedArray
-from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 from jax.sharding import AbstractMesh
 from jax.typing import ArrayLike
 
@@ -34,7 +34,7 @@ from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.primitives import CALLS
-from research.parallel.jaxprs.rewriting import is_float, shape_of
+from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of
 from research.parallel.jaxprs.side_effects import pure_program, with_effects
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
@@ -325,11 +325,7 @@ def evaluate(
 ) -> list[jax.Array]:
     """Returns the `outputs` of some `equations` without literals, from the program `source`."""
     inputs = inputs_of([Operation(equation, None) for equation in equations], outputs)
-    effects = frozenset(effect for equation in equations for effect in equation.effects)
-    jaxpr = source.replace(
-        constvars=[], invars=inputs, outvars=list(outputs), eqns=equations, effects=effects
-    )
-    run = jaxpr_as_fun(jaxpr)
+    run = as_function(source, equations, inputs, outputs, constants={})
     if any(OWN_MODULE in jax_internals.scopes_of(equation) for equation in source.eqns):
         run = jax.named_scope(OWN_MODULE)(run)  # the body of an opened scan lacks this scope
     values = [known[variable] for variable in inputs]

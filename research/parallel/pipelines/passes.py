@@ -32,7 +32,7 @@ from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.primitives import CALLS, MATMULS
-from research.parallel.jaxprs.rewriting import as_function, needed_for
+from research.parallel.jaxprs.rewriting import as_function, depending_on, needed_for
 from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.spmd.mesh import AXES, platform
 
@@ -69,7 +69,9 @@ class TwoPasses:
         results = program.outvars[: self._num_results]
         residuals = program.outvars[self._num_results :]
 
-        changing, constant_equations = _follow_inputs(program, inputs)
+        dependent = depending_on(program.eqns, inputs)
+        changing = {*inputs}.union(*(equation.outvars for equation in dependent))
+        constant_equations = [each for each in program.eqns if changing.isdisjoint(each.outvars)]
         saved = list(dict.fromkeys(compress(residuals, _among(changing, residuals))))
         self.shapes = [cast(ShapedArray, variable.aval) for variable in saved]
         """The shapes of the residuals."""
@@ -92,18 +94,6 @@ class TwoPasses:
             self._backward_structure, self._all_residuals(*residuals, *given)
         )
         return backward(gradient)
-
-
-def _follow_inputs(jaxpr: Jaxpr, inputs: Sequence[Var]) -> tuple[set[Var], list[JaxprEqn]]:
-    """Returns the variables that depend on some `inputs`, and the equations that do not."""
-    dependent = set(inputs)
-    independent = []
-    for equation in jaxpr.eqns:
-        if any(_among(dependent, equation.invars)):
-            dependent.update(equation.outvars)
-        else:
-            independent.append(equation)
-    return dependent, independent
 
 
 def delay_weights(

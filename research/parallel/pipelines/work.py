@@ -30,6 +30,7 @@ from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
     connected,
+    depending_on,
     needed_for,
     place_of,
     shape_of,
@@ -144,7 +145,7 @@ class Work:
         self._jaxpr = jaxpr
         self._flat = flattened(jaxpr, CALLS)
         inputs = jaxpr.invars[len(paths) :]
-        self._equations = _downstream(self._flat.equations, inputs)
+        self._equations = depending_on(self._flat.equations, inputs)
         """The equations that depend on the batch."""
         self._data = {*inputs, *_results(self._equations)}
         self._varying = connected(self._flat.equations, self._weights[:num_trained])
@@ -420,7 +421,7 @@ class Work:
 
     def _parts(self, layers: Repeated) -> _Parts:
         layer_of = self._layers_of_weights(layers)
-        dependent = _downstream(self._equations, layer_of)
+        dependent = depending_on(self._equations, layer_of)
         weights = set(map(id, layer_of))
         uses = [each for each in dependent if not weights.isdisjoint(map(id, each.invars))]
         inside = needed_for(dependent, _results(uses))
@@ -429,7 +430,7 @@ class Work:
 
         # Only the first layer's input arrives in a message. A stage computes the others itself.
         later_weights = (weight for weight, layer in layer_of.items() if layer > 0)
-        read_later = _operands(_downstream(inside, later_weights))
+        read_later = _operands(depending_on(inside, later_weights))
         for equation in uses:
             if layers.is_stacked and equation.primitive.name == "scan":
                 inputs = scan_inputs(equation, equation.invars)
@@ -452,7 +453,7 @@ class Work:
         later = {*map(forms.get, read_later)}
         read_first = {v for v in _operands(inside) if v in forms and forms[v] not in later}
         # What follows from the input without a matmul, such as a norm, belongs to the layer.
-        in_layer = _downstream((each for each in free if not work_of(each)), read_first)
+        in_layer = depending_on((each for each in free if not work_of(each)), read_first)
         return [*read_first.difference(_results(in_layer))]
 
     def _layers_of_weights(self, layers: Repeated) -> dict[Var, int]:
@@ -462,7 +463,7 @@ class Work:
             for column in layers.columns
             for layer, number in enumerate(column)
         }
-        for equation in _downstream(self._of_weights, layer_of):
+        for equation in depending_on(self._of_weights, layer_of):
             known = [layer_of[operand] for operand in _operands([equation]) if operand in layer_of]
             if not known or not shape(equation.outvars[0]):  # such as a term of weight decay
                 continue
@@ -502,17 +503,6 @@ def _repeated(
 def _chunk_share(layers: Repeated, schedule: Schedule) -> float:
     """Returns the share of the `layers` in one chunk, with its padding."""
     return math.ceil(layers.length / schedule.chunks.size) / layers.length
-
-
-def _downstream(equations: Iterable[JaxprEqn], sources: Iterable[Var]) -> list[JaxprEqn]:
-    """Returns the `equations` that depend on the `sources`."""
-    reached = {*sources}
-    dependent = []
-    for equation in equations:
-        if not reached.isdisjoint(equation.invars):
-            reached.update(equation.outvars)
-            dependent.append(equation)
-    return dependent
 
 
 def _without(equations: Iterable[JaxprEqn], others: Iterable[JaxprEqn]) -> list[JaxprEqn]:

@@ -83,8 +83,6 @@ class RewriteSettings(NamedTuple):
     """Whether the program may have any operation. Most of our own models save the further trace."""
     has_large_matmuls: bool = False
     has_convolutions: bool = False
-    may_map: bool = True
-    """Whether the model may run in a `shard_map`, as replicas do even on one device."""
     is_mixed: bool = False
     """Whether the user has asked for mixed precision, for all matmuls or only for layers."""
     is_finished: bool = False
@@ -236,9 +234,9 @@ PASSES: tuple[Pass, ...] = (
         "a stage's LM head in chunks",
         Stage.SHARE,
         [LOGITS],
-        lambda s, notes: replacing("the LM head", partial(find_head, s.max_logits), notes),
+        lambda s, notes: replacing("the LM head", partial(find_head, s.max_logits or 0), notes),
     ),
-    _guard("callbacks", manual_callbacks, GUARDED, Need("a `shard_map`", lambda s: s.may_map)),
+    _guard("callbacks", manual_callbacks, GUARDED),
     _guard("windows and slices", safely_split, GUARDED, DEVICES),
     Pass(
         "grouped convolutions",

@@ -22,7 +22,7 @@ from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.tokens import find_tokens
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.rewriting import is_float
+from research.parallel.jaxprs.rewriting import depending_on, is_float
 from research.parallel.library.losses.undivided_work import LITTLE_WORK
 
 NEARLY_ALL = 0.9
@@ -163,12 +163,7 @@ class _Reach(NamedTuple):
 
 
 def _reach(program: Jaxpr, arrays: Sequence[Var]) -> _Reach:
-    dependent = {*arrays}
-    equations = []
-    for equation in program.eqns:
-        if not dependent.isdisjoint(variables(equation.invars)):
-            dependent.update(equation.outvars)
-            equations.append(equation)
+    equations = depending_on(program.eqns, arrays)
     return _Reach(sum(map(_work, equations)), len(equations))
 
 

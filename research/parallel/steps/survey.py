@@ -14,7 +14,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
-from jax.extend.core import Jaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
 from research.base import Tree
@@ -24,7 +24,7 @@ from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.bodies import bodies_of, follow
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import needed_for, shape_of
 from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
@@ -228,23 +228,20 @@ def follow_origins(
     program: Jaxpr, inputs: Sequence[Origin | None], marks: dict[str, list[Origin]]
 ) -> list[Origin | None]:
     """Returns the origins of a program's outputs. It adds those of all marked arrays to `marks`."""
-    origins = dict(zip(program.invars, inputs, strict=True))
 
-    def origins_of(atoms: Sequence[object]) -> list[Origin | None]:
-        return [origins.get(atom) if isinstance(atom, Var) else None for atom in atoms]
-
-    for equation in program.eqns:
-        operands = origins_of(equation.invars)
+    def rule(equation: JaxprEqn, operands: list[Origin | None]) -> list[Origin | None]:
+        results: list[Origin | None] = [None] * len(equation.outvars)
         if not any(operands):
-            continue
+            return results
         for body in bodies_of(equation):
             results = follow_origins(body.jaxpr, body.inputs(operands), marks)
-            origins |= zip(equation.outvars, results, strict=True)
         if equation.primitive.name in ELEMENTWISE:
-            origins[equation.outvars[0]] = _first_of_same_shape(equation, operands)
+            results[0] = _first_of_same_shape(equation, operands)
         if equation.primitive.name == "name" and operands[0]:
             marks.setdefault(equation.params["name"], []).append(operands[0])
-    return origins_of(program.outvars)
+        return results
+
+    return follow(program, inputs, rule, lambda _: None)
 
 
 def _first_of_same_shape(equation: JaxprEqn, origins: Sequence[Origin | None]) -> Origin | None:

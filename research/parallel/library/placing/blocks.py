@@ -11,9 +11,9 @@ a frozen encoder whose result the first layer reads.
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from jax.extend.core import Jaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn
 
-from research.parallel.jaxprs.bodies import bodies_of, scan_inputs
+from research.parallel.jaxprs.bodies import bodies_of, follow, scan_inputs
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.layer_stacks.find import (
     BlocksName,
@@ -195,43 +195,31 @@ class _OutOfOrder(Exception):
 
 def _in_order(jaxpr: Jaxpr, layers: Repeated, joining: set[int]) -> bool:
     """Returns whether no layer needs a later one, so that stages can run them in their order."""
-    origins: dict[Var, _Origin] = {}
+    origins: list[_Origin | None] = [None] * len(jaxpr.invars)
     for column in layers.columns:
         for layer, number in enumerate(column):
             if layers.is_stacked:
                 origin = _Origin(layers.length - 1, is_stack=True, is_joining=number in joining)
             else:
                 origin = _Origin(layer, is_weight=True)
-            origins[jaxpr.invars[number]] = origin
+            origins[number] = origin
     try:
-        _follow(jaxpr, origins)
+        follow(jaxpr, origins, _results, lambda _: None)
     except _OutOfOrder:
         return False
     return True
 
 
-def _follow(jaxpr: Jaxpr, origins: dict[Var, _Origin]) -> list[_Origin | None]:
-    """Returns the origins of the outputs of a program, given the `origins` of its inputs."""
-
-    def of(atoms: Sequence[object]) -> list[_Origin | None]:
-        return [origins.get(atom) if isinstance(atom, Var) else None for atom in atoms]
-
-    def note(variables: Sequence[Var], found: Sequence[_Origin | None]) -> dict[Var, _Origin]:
-        return {v: origin for v, origin in zip(variables, found, strict=True) if origin is not None}
-
-    for equation in jaxpr.eqns:
-        operands = of(equation.invars)
-        if not any(operands):
-            continue
-        if equation.primitive.name in CALLS:
-            [body] = bodies_of(equation)
-            results = _follow(body.jaxpr, note(body.jaxpr.invars, body.inputs(operands)))
-        elif any(origin and origin.is_stack for origin in operands):
-            results = [*_results_of_stacks(equation, operands)]
-        else:
-            results = [_result(equation, operands)] * len(equation.outvars)
-        origins |= note(equation.outvars, results)
-    return of(jaxpr.outvars)
+def _results(equation: JaxprEqn, operands: list[_Origin | None]) -> list[_Origin | None]:
+    """Returns the origins of the results of an equation, given those of its operands."""
+    if not any(operands):
+        return [None] * len(equation.outvars)
+    if equation.primitive.name in CALLS:
+        [body] = bodies_of(equation)
+        return follow(body.jaxpr, body.inputs(operands), _results, lambda _: None)
+    if any(origin and origin.is_stack for origin in operands):
+        return [*_results_of_stacks(equation, operands)]
+    return [_result(equation, operands)] * len(equation.outvars)
 
 
 def _result(equation: JaxprEqn, operands: list[_Origin | None]) -> _Origin:

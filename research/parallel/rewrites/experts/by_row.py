@@ -19,6 +19,7 @@ from research.base import Tree
 from research.hosts.system.jax_internals import context_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Forms, Split, divide, parameters_of_part
+from research.parallel.jaxprs.bodies import follow
 from research.parallel.jaxprs.rewriting import JAX, as_function, is_from, shape_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 
@@ -73,22 +74,16 @@ def call_by_row(
 
     `is_used` [length] is false for rows of padding.
     """
-    values = dict(zip(program.invars, arguments, strict=True))
 
-    def read(atom: Var | Literal) -> Tree:
-        if isinstance(atom, Var):
-            return values[atom]
-        return np.array(atom.val, shape_of(atom).dtype)  # NumPy's array forgets the mesh
+    def constant(literal: Tree) -> Tree:
+        return np.array(literal.val, shape_of(literal).dtype)  # NumPy's array forgets the mesh
 
-    for equation in program.eqns:
-        operands = [*map(read, equation.invars)]
-        result = override(equation, operands)
-        if result is None:
-            results = _evaluate(count, length, equation, operands, is_used)
-        else:
-            results = [result]
-        values.update(zip(equation.outvars, results, strict=True))
-    return [*map(read, program.outvars)]
+    def rule(equation: JaxprEqn, operands: Arrays) -> Arrays:
+        if (result := override(equation, operands)) is not None:
+            return [result]
+        return _evaluate(count, length, equation, operands, is_used)
+
+    return follow(program, arguments, rule, constant)
 
 
 def _evaluate(

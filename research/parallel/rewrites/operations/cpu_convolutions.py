@@ -204,8 +204,8 @@ def _form_by_group(convolution: _Convolution, may_loop: bool) -> _Form | None:
         return partial(_map_groups, convolution, partial(_matmul_of_patches, axes=axes), groups)
     if convolution.has_wide_groups and may_loop:
         # A single group may have a faster form again, as with one channel and strides.
-        def of_group(*operands: jax.Array) -> jax.Array:
-            return call_rewritten(partial(_channels_last, *operands, axes=axes), fast_convolutions)
+        def of_group(x: jax.Array, kernel: jax.Array) -> jax.Array:
+            return call_rewritten(partial(_channels_last, x, kernel, axes), fast_convolutions)
 
         return partial(_map_groups, convolution, of_group, 1)
     return None
