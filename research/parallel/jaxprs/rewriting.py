@@ -13,7 +13,7 @@ new equations from a Python function. The other functions answer questions about
 import operator
 import os
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
-from functools import partial, wraps
+from functools import partial
 from itertools import compress
 from typing import NamedTuple, cast
 
@@ -100,16 +100,6 @@ def call_rewritten(
     return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(program)())
 
 
-def rewritten_when_called(step: Callable[..., Tree], rewrite: Rewrite) -> Callable[..., Tree]:
-    """Returns a `step` that runs through `call_rewritten` at each call."""
-
-    @wraps(step)
-    def rewritten(*arguments: Tree) -> Tree:
-        return call_rewritten(partial(step, *arguments), rewrite)
-
-    return rewritten
-
-
 def with_rewrites(
     function: Callable[[], Tree],
     parameters: Tree,
@@ -180,42 +170,36 @@ def rewritten_program(program: Jaxpr, rewrite: Rewrite) -> Jaxpr:
 
     It returns the same object if the rewrite replaces nothing.
     """
-    return cast(Jaxpr, _rewritten(program, rewrite, ()))
+    return _rewritten(program, rewrite, ())
 
 
-def _rewritten(value: object, rewrite: Rewrite, outer: Nesting) -> object:
-    """Returns a program, or any parameter of an equation, with the programs in it rewritten.
-
-    It returns the same object if nothing changes.
-    """
-    if type(value) is tuple:  # the branches of a condition
-        branches = tuple(_rewritten(branch, rewrite, outer) for branch in value)
-        return branches if any(map(operator.is_not, branches, value)) else value
-    if not isinstance(value, Jaxpr):
-        return value
-
+def _rewritten(program: Jaxpr, rewrite: Rewrite, outer: Nesting) -> Jaxpr:
     equations: list[JaxprEqn] = []
     is_changed = False
-    for equation in value.eqns:
-        nesting = (*outer, (value, equation))
-        updated = _with_rewritten_bodies(equation, rewrite, nesting)
+    for equation in program.eqns:
+        nesting = (*outer, (program, equation))
+        updated = with_bodies(equation, partial(_rewritten, rewrite=rewrite, outer=nesting))
         replacement = rewrite(updated, nesting)
         equations += [updated] if replacement is None else replacement
         if updated is not equation or replacement is not None:
             is_changed = True
-    return value.replace(eqns=equations) if is_changed else value
+    return program.replace(eqns=equations) if is_changed else program
 
 
-def _with_rewritten_bodies(equation: JaxprEqn, rewrite: Rewrite, nesting: Nesting) -> JaxprEqn:
-    """Returns a loop or a call with its bodies rewritten, or the same object if none changes."""
+def with_bodies(equation: JaxprEqn, change: Callable[[Jaxpr], Jaxpr]) -> JaxprEqn:
+    """Returns a loop, a call or a condition with `change(body)` for each of its bodies.
+
+    It returns the same object if no body changes.
+    """
     changed = {}
     for name, value in equation.params.items():
-        first = value[0] if type(value) is tuple and value else value
-        if not isinstance(first, Jaxpr):  # most parameters are sizes or axes
+        has_branches = type(value) is tuple
+        bodies = value if has_branches else (value,)
+        if not (bodies and isinstance(bodies[0], Jaxpr)):  # most parameters are sizes or axes
             continue
-        rewritten = _rewritten(value, rewrite, nesting)
-        if rewritten is not value:
-            changed[name] = rewritten
+        new = tuple(map(change, bodies))
+        if any(map(operator.is_not, new, bodies)):
+            changed[name] = new if has_branches else new[0]
     return equation.replace(params={**equation.params, **changed}) if changed else equation
 
 
@@ -469,15 +453,31 @@ def pruned(
         return dce_jaxpr(jaxpr, needed, **options)
 
 
-def needed_for(equations: Sequence[JaxprEqn], outputs: Sequence[Atom]) -> list[JaxprEqn]:
-    """Returns the `equations` on which the `outputs` depend. Unlike `pruned`, it drops effects."""
+def needed_for(
+    equations: Sequence[JaxprEqn],
+    outputs: Iterable[Atom],
+    must_run: Callable[[JaxprEqn], bool] = lambda _: False,
+) -> list[JaxprEqn]:
+    """Returns the `equations` on which the `outputs` depend. Unlike `pruned`, it drops effects,
+    except for equations that `must_run`."""
     needed = {output for output in outputs if isinstance(output, Var)}
     kept = []
     for equation in reversed(equations):
-        if not needed.isdisjoint(equation.outvars):
+        if not needed.isdisjoint(equation.outvars) or must_run(equation):
             needed.update(operand for operand in equation.invars if isinstance(operand, Var))
             kept.append(equation)
     return kept[::-1]
+
+
+def depending_on(equations: Iterable[JaxprEqn], sources: Iterable[Var]) -> list[JaxprEqn]:
+    """Returns the `equations` that depend on the `sources`."""
+    reached = {*sources}
+    dependent = []
+    for equation in equations:
+        if any(_are_among(equation.invars, reached)):
+            reached.update(equation.outvars)
+            dependent.append(equation)
+    return dependent
 
 
 def connected(
