@@ -184,7 +184,6 @@ SPLIT = Coupling("one more record changes the split into training and held-out e
 OTHER_ESTIMATES = Coupling("the estimates in the schema were made for another unit of privacy")
 SEVERAL_CLIENTS = Coupling("a person has records at several clients, or persons share a name")
 SHUFFLED_CLIENTS = Coupling("the partition spreads each named client over several simulated ones")
-POSITIONS = Coupling("one more record moves the later ones into other groups of DP-FTRL")
 MEMBERS = Coupling("one more record moves others to other members of the teacher")
 OTHER_SPLIT = Coupling("the examples that get votes are not the teacher's validation examples")
 SHARED_EXAMPLES = Coupling("the examples that get votes are training examples")

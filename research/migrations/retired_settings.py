@@ -65,6 +65,12 @@ def may_change_layout(retired: Collection[Retired], array: str) -> bool:
     return any(setting.changes == state for setting in retired)
 
 
+def was_unprepared(retired: Collection[Retired]) -> bool:
+    """Returns whether a private run, or a teacher of PATE, has had data in which one unit may have
+    changed the examples of others. Today's data of that run cannot show this."""
+    return any(setting.name == "private_preparation" for setting in retired)
+
+
 def _records(config: Json) -> Iterator[Json]:
     """Yields an experiment and the records in it. The config of a user's own loop has none."""
 
@@ -100,6 +106,8 @@ _is_optimizer = _has("microbatches")
 _is_replicated = _has("replicas", "not_finite")
 _is_asynchronous = _has("workers", "latency")
 _is_data = _has("batch")
+_is_private = _has("epsilon", "noise_multiplier")
+_is_deep_ensemble = _has("member_data", "dropouts")
 _is_text_or_chat = _has("source", "files_are_clients", "validation_fraction")
 
 
@@ -150,6 +158,11 @@ def _freezes(config: Json, record: Json) -> bool:
     return 0 in config["optimizer"].get("rate_factors", {}).values()
 
 
+def _is_prepared_today(config: Json, record: Json) -> bool:
+    is_built_in = config["data"]["type"] in ("ImagesConfig", "TableConfig", "SyntheticConfig")
+    return not is_built_in and (_is_private(record) or record["member_data"] == "disjoint")
+
+
 def _reads_files(config: Json, data: Json) -> bool:
     kinds = ("CSV", "Parquet", "LabeledText", "ImageFolder", "Text", "Chat", "Tokens")
     published = ("python_stdlib", "python_stdlib_clean", "tiny_shakespeare", "shakespeare_by_role")
@@ -183,6 +196,15 @@ RETIRED = (
         matters=lambda config, record: _has_own_model(config) and _may_use_matrices(record),
         today="matrices are found by their use, not by their names",
         changes="optimizer",
+    ),
+    Retired(
+        "private_preparation",
+        old_value=False,
+        first_format=5,
+        is_in=lambda record: _is_private(record) or _is_deep_ensemble(record),
+        matters=_is_prepared_today,
+        today="private data are prepared so that no unit changes another one",
+        changes="examples",
     ),
     Retired(
         "legacy_files",

@@ -501,6 +501,7 @@ CROSSED_DEVICES = "an earlier version let a collective of the model mix units ac
 UNPROVEN_GHOST = (
     "an earlier version used ghost clipping, and nothing shows that it clipped single examples"
 )
+UNPREPARED = "nothing shows that an earlier version prepared each unit without the others"
 UNBOUNDED_INFLUENCE = "the model mixes examples, so that clipping does not bound their influence"
 
 OF_STEPS = (BEST_STEP, STOPPED_EARLY, MAYBE_STOPPED_EARLY)

@@ -106,8 +106,6 @@ from research.runs.preparation.privacy_guarantee import check_guarantee, violati
 from research.runs.preparation.privacy_releases import with_noise_for_rest
 from research.runs.preparation.private_schema import (
     check_no_rare_classes,
-    has_private_preparation,
-    without_private_preparation,
 )
 from research.runs.preparation.refused_changes import (
     check_changed_types,
@@ -234,8 +232,6 @@ class Opening:
         step = self.step or max(complete_steps(folder.checkpoints), default=0)
         changed = with_budget(with_lost_data(with_data(changed, data), folder), saved, folder, step)
         changed = without_lost_callback(changed, step)
-        if not has_private_preparation(saved):
-            changed = without_private_preparation(changed)
         # A branch with other data or another algorithm is free to have other examples.
         is_unchecked = parent is not None and (
             is_other_data or saved.algorithm != changed.algorithm

@@ -34,6 +34,7 @@ from research.data.texts.chat import ChatConfig
 from research.data.tokenizers.tokenizer import write_tokenizer
 from research.experiment import Experiment, LinearConfig, RunConfig
 from research.runs.preparation.prepare import prepare
+from tests.releases.stored import without_preparation
 
 C = 1e-3  # below the norm of every gradient
 ROUNDING = 1 + 1e-3  # of float32 sums of 100 clipped gradients, relative to one of them
@@ -263,16 +264,13 @@ def test_the_law_catches_records_of_a_person_that_are_clipped_alone(tmp_path, mo
 
 
 def test_the_law_catches_scales_of_the_private_arrays(tmp_path):
-    algorithm = replace(PRIVATE, private_preparation=False)
-    with pytest.raises(AssertionError, match="a shape has changed"):
-        movements("arrays", tmp_path, algorithm)
+    with without_preparation(), pytest.raises(AssertionError, match="a shape has changed"):
+        movements("arrays", tmp_path)
 
 
-@pytest.mark.parametrize("is_private", [True, False])
-def test_one_row_moves_no_other_into_another_group_of_dp_ftrl(is_private, tmp_path):
-    """Without private preparation, as in version 0.4, the run has to say so."""
+def test_one_row_moves_no_other_into_another_group_of_dp_ftrl(tmp_path):
     first = prepared("rows", tmp_path / "first", range(COUNT), PRIVATE)
-    algorithm = DPFTRL(noise_multiplier=9.0, bands=2, private_preparation=is_private)
+    algorithm = DPFTRL(noise_multiplier=9.0, bands=2)
     groups = []
     for name, numbers in {"usual": range(COUNT), "more": [ODD[1], *range(COUNT)]}.items():
         run = prepared("rows", tmp_path / name, numbers, algorithm, first)
@@ -281,5 +279,5 @@ def test_one_row_moves_no_other_into_another_group_of_dp_ftrl(is_private, tmp_pa
         batches = algorithm.batches_of(run.data, event, COUNT, 1, run.keys)
         rows = [read_rows(run.data.train, batches.indexes(step))["inputs"] for step in range(4)]
         groups.append({(step, row.tobytes()) for step in range(4) for row in rows[step]})
-    assert (len(groups[0] ^ groups[1]) == 1) == is_private
-    assert bool(run.training.account.violations) != is_private
+    assert len(groups[0] ^ groups[1]) == 1
+    assert not run.training.account.violations

@@ -3,8 +3,8 @@
 Where no sound default exists, the warning has a fix that works.
 """
 
-import json
 from collections import Counter
+from contextlib import nullcontext
 from dataclasses import replace
 
 import jax
@@ -26,13 +26,15 @@ from research.data import (
 from research.data.distillation import PATE
 from research.data.schema.stated import stated_schema
 from research.data.tables.labeled_texts import LabeledTextConfig
+from research.errors import UserError
 from research.experiment import Experiment, LinearConfig, RunConfig
-from research.privacy.accounting import epsilon_of
+from research.privacy.accounting import UNPREPARED, epsilon_of
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
-from research.runs.preparation.privacy_guarantee import STATE_SCHEMA, fix_for
+from research.runs.preparation.privacy_guarantee import STATE_SCHEMA, fix_for, violations_of_new_run
 from research.runs.preparation.saved_experiment import saved_experiment
-from research.runs.train import resume, train
+from research.runs.results.evaluate import evaluate
+from research.runs.train import train
 from tests.laws.test_sensitivity_from_files import (
     KINDS,
     ODD,
@@ -42,6 +44,7 @@ from tests.laws.test_sensitivity_from_files import (
     texts_of,
     tokenizer,
 )
+from tests.releases.stored import edit, without_preparation
 
 PRIVACY = ClientPrivacy(epsilon=30.0, delta=1e-4, noise_multiplier=2.0, seed=1)
 CLIENTS = FedAvg(Natural(), 2, "poisson", "uniform", privacy=PRIVACY)
@@ -169,17 +172,15 @@ def test_each_fix_makes_epsilon_hold(tmp_path):
     assert fix(replace(stated, class_weights="balanced"), drawn).endswith("weights as numbers")
 
 
-def test_a_run_of_an_earlier_release_keeps_its_clients_and_says_so(tmp_path, capsys):
-    algorithm = replace(CLIENTS, privacy=replace(PRIVACY, private_preparation=False))
-    path = train(experiment_of(*table(tmp_path, range(5)), algorithm, tmp_path / "run"))
-    config = json.loads((path / "config.json").read_text())
-    del config["algorithm"]["privacy"]["private_preparation"]
-    (path / "config.json").write_text(json.dumps(config))
-    capsys.readouterr()
-    resume(path, lambda experiment: replace(experiment, algorithm=CLIENTS))
-    printed = capsys.readouterr().err
-    assert f"ε does not hold, because {privacy_units.SCALING.reason}" in printed
-    assert "in a new run, use --algorithm.privacy.private-preparation True" in printed
+def test_a_run_with_unprepared_clients_never_gets_a_verdict_from_todays_data(tmp_path):
+    with without_preparation():
+        path = train(experiment_of(*table(tmp_path, range(5)), CLIENTS, tmp_path / "run"))
+    edit(path / "format.json", lambda content: content.update(format=4))
+    (path / "guarantee.json").unlink()
+    with pytest.raises(UserError, match="no unit changes another one.*accept changed-examples"):
+        evaluate(path)
+    verdict = evaluate(path, {"run.accept": ("changed-examples",)})["guarantee"]
+    assert not verdict["holds"] and UNPREPARED in verdict["violations"]
 
 
 # PATE ---------------------------------------------------------------------------------------------
@@ -214,8 +215,8 @@ def test_a_record_changes_one_member_of_a_teacher(kind, tmp_path):
 @pytest.mark.parametrize("is_prepared", [True, False])
 def test_a_student_says_whether_the_epsilon_of_its_labels_holds(is_prepared, tmp_path, capsys):
     data, model = table(tmp_path, range(100))
-    algorithm = replace(TEACHER, private_preparation=is_prepared)
-    path = train(experiment_of(data, model, algorithm, tmp_path / "teacher"))
+    with nullcontext() if is_prepared else without_preparation():
+        path = train(experiment_of(data, model, TEACHER, tmp_path / "teacher"))
     votes = PATE(str(path), noise=1.0)
 
     def warnings(data):
@@ -230,5 +231,6 @@ def test_a_student_says_whether_the_epsilon_of_its_labels_holds(is_prepared, tmp
         assert "not hold" not in warnings(data)
         assert privacy_units.OTHER_SPLIT.reason in warnings(replace(data, validation=0.3))
     else:
-        fix = "for a new teacher and its student, use --algorithm.private-preparation True"
-        assert f"{privacy_units.MEMBERS.reason}: {fix}" in warnings(data)
+        edit(path / "format.json", lambda content: content.update(format=4))
+        student = prepare(experiment_of(data, model, Experiment().algorithm, distillation=votes))
+        assert privacy_units.MEMBERS.reason in violations_of_new_run(student, [])

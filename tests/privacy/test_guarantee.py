@@ -53,6 +53,7 @@ from research.runs.results.figures import plot_runs
 from research.runs.storage.guarantee import judge
 from research.runs.storage.table import StoredRun
 from research.runs.train import resume, train
+from tests.releases.stored import without_preparation
 
 X = np.random.default_rng(0).uniform(0, 100, (61, 2)).astype(np.float32)
 Y = np.arange(61) % 2
@@ -188,8 +189,9 @@ def private_run(data, folder, **settings):
     return train(Experiment(model=LinearConfig(), data=data, algorithm=algorithm, run=run))
 
 
+@without_preparation()  # so that the classes come from the records
 def test_the_warning_accompanies_epsilon_everywhere(tmp_path, capsys):
-    path = private_run(arrays(tmp_path, 1, classes=None), tmp_path, private_preparation=False)
+    path = private_run(arrays(tmp_path, 1, classes=None), tmp_path)
     warning = f"ε does not hold, because {CLASSES.reason}"
     out, err = capsys.readouterr()
     assert err.count(warning) == 2 and out.count("does not hold") == 2  # at the start and the end

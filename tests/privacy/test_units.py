@@ -2,7 +2,6 @@
 
 import json
 from collections import Counter
-from dataclasses import replace
 from itertools import pairwise
 
 import jax
@@ -18,8 +17,6 @@ from research.data import ArraysConfig, CSVConfig, LabeledArrays, TextConfig, lo
 from research.data.corpus.token_files import Tokens, find_units
 from research.data.privacy_units import (
     OTHER_ESTIMATES,
-    OVERLAP,
-    POSITIONS,
     UnitExamples,
     hashes_of_persons,
 )
@@ -203,30 +200,12 @@ def test_a_document_in_two_files_of_tokens_is_one_unit(tmp_path):
     assert hashes([1, 0, 2], [], [3], [4, 0, 5, 0]) == [[a, b], [b], [b, c]]
 
 
-@pytest.mark.exhaustive  # CI resumes a stored run of that version
-@pytest.mark.parametrize("kind", ["text", "dp-ftrl"])
-def test_a_run_of_version_0_4_keeps_its_examples_and_says_that_epsilon_does_not_hold(
-    kind, tmp_path, capsys
-):
-    settings = {"noise_multiplier": 5.0, "private_preparation": False}
-    if kind == "text":
-        (tmp_path / "t.txt").write_text("some words\n" * 50)
-        parts = bigrams, TextConfig(str(tmp_path / "t.txt"), "character", context=4, batch=4)
-        algorithm, coupling = DPSGD(**settings), OVERLAP
-    else:
-        data = table(visits(50), tmp_path / "t.csv", person="", classes=("no", "yes"))
-        parts = LinearConfig(), privately(data)
-        algorithm, coupling = DPFTRL(bands=2, **settings), POSITIONS
+def test_dp_ftrl_cannot_continue_with_other_groups_than_an_earlier_version_drew(tmp_path):
+    data = privately(table(visits(50), tmp_path / "t.csv", person="", classes=("no", "yes")))
+    algorithm = DPFTRL(bands=2, noise_multiplier=5.0)
     run = RunConfig(steps=0, directory=str(tmp_path / "run"), tensorboard=False)
-    path = research.train(Experiment(model=parts[0], data=parts[1], algorithm=algorithm, run=run))
-    edit(path / "config.json", lambda config: config["algorithm"].pop("private_preparation"))
-    edit(path / "guarantee.json", lambda verdict: verdict.update(holds=True, violations=[]))
-    capsys.readouterr()
-
-    def change(experiment):  # a new record of the algorithm has the defaults of today
-        return with_run(steps=1)(replace(experiment, algorithm=replace(algorithm, **today)))
-
-    today = {"private_preparation": True}
-    research.resume(path, change)
-    assert f"ε does not hold, because {coupling.reason}" in capsys.readouterr().err
-    assert research.load(path).experiment.data == parts[1]
+    path = research.train(Experiment(model=LinearConfig(), data=data, algorithm=algorithm, run=run))
+    edit(path / "config.json", lambda config: config["algorithm"].update(private_preparation=False))
+    with pytest.raises(UserError, match="its noise protects only its earlier examples"):
+        research.resume(path, with_run(steps=1, accept=("changed-examples",)))
+    assert research.load(path).experiment.data == data

@@ -2,10 +2,14 @@
 
 import json
 import tarfile
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from research.run_folder.storage.folder import RunFolder
+from research.runs.preparation import prepare
 from research.runs.storage.trust import approve_code
 
 
@@ -33,6 +37,14 @@ def edit(path, change):
     content = json.loads(path.read_text())
     change(content)
     path.write_text(json.dumps(content))
+
+
+@contextmanager
+def without_preparation():
+    """Lets private runs read their data as other runs do, as versions up to 0.4 did."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(prepare, "with_private_schema", lambda experiment, secret: experiment)
+        yield
 
 
 def contents(folder):

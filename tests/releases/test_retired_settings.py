@@ -15,11 +15,13 @@ from research.data import Dirichlet, read_rows
 from research.errors import UserError
 from research.hosts.group.log import forget_printed
 from research.migrations.retired_settings import may_change_layout, retired_in, without_retired
+from research.privacy.accounting import UNPREPARED
 from research.run_folder.storage.arrays.translation import by_path
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.metrics import read
 from research.runs.preparation.pretrained import orbax_weights
 from research.runs.preparation.restore import LoadedRun
+from research.runs.storage.guarantee import judge
 from tests.releases.stored import contents, edit, unpack, use_one_device
 
 LINE = "now has today's behavior"
@@ -230,6 +232,30 @@ def test_short_files_that_a_run_left_out_need_the_users_acceptance(tmp_path):
     with pytest.raises(UserError, match="files of tokens are joined.*accept changed-examples"):
         research.resume(run, steps=3)
     assert len(research.resume(run, steps=3, **ACCEPT).metrics["loss"]) == 3
+
+
+def test_a_private_text_of_version_0_4_continues_without_a_verdict(tmp_path):
+    expected = unpack("2c258d5", tmp_path)["private-text"]
+    run = tmp_path / "runs/private-text"
+    with pytest.raises(UserError, match="no unit changes another one.*accept changed-examples"):
+        research.resume(run, steps=3)
+    metrics = research.resume(run, steps=3, **ACCEPT).metrics
+    assert metrics["loss"][:2] == pytest.approx(expected["losses"][:2], **CLOSE)
+    assert metrics["epsilon"][2] > expected["evaluation"]["epsilon"]
+    assert UNPREPARED in judge(RunFolder(run), found=())
+    assert len(research.resume(run, steps=4).metrics["loss"]) == 4
+
+
+def test_a_setting_that_is_retired_after_a_resume_joins_the_earlier_ones(tmp_path):
+    config = research.Experiment(data=research.TextConfig(), algorithm=DPSGD()).to_json()
+    config["algorithm"]["private_preparation"] = False
+    folder = RunFolder(tmp_path)
+    folder.write("config", config)
+    folder.write("retired", {"last_step": 2, "settings": [["norms", 7]]})
+    assert [each.name for each in folder.retired_at(4)] == ["private_preparation"]
+    folder.end_retired(4)
+    assert {each.name for each in folder.retired_at(2)} == {"norms", "private_preparation"}
+    assert not folder.retired_at(5) and not folder.retired_in_config()
 
 
 def test_copies_of_images_that_a_run_has_parted_need_the_users_acceptance(tmp_path, monkeypatch):

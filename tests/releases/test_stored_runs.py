@@ -65,7 +65,8 @@ RUNS = [
     *(("ad0cfcf8", name) for name in (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6)),
     # test_retired_settings.py has the short files of this release, which are now joined.
     *(("df62713a", name) for name in (*SINCE_0_4, "hogwild", "split-files")),
-    *(("2c258d5", name) for name in SINCE_0_4),
+    # It also has the private text of this one, which is now prepared.
+    *(("2c258d5", name) for name in ("average", "chat")),
     *((release, name) for release in ("df62713a", "2c258d5", "30fb2d6") for name in EVERY),
     *(("3891d6e", name) for name in EVERY),
     ("3275e07", "text"),
@@ -131,7 +132,7 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
         assert "now has today's behavior" not in said
     assert losses[:same] == pytest.approx(expected["losses"][:same], **CLOSE)
     if name == "private-text":
-        assert ("ε does not hold, because text examples overlap" in said) == (release == "2c258d5")
+        assert "ε does not hold, because text examples overlap" not in said
     if is_private:
         assert records[2]["epsilon"] > evaluation["epsilon"]
     assert saved_experiment(RunFolder.existing(run)).run.steps == 5

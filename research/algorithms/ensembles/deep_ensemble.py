@@ -177,14 +177,11 @@ class DeepEnsemble(SideBySideEnsemble):
     widths: tuple[PositiveInt, ...] = field(default=(), metadata=declare(STATE))
     """Width of the hidden layers of each member. Only for MLPs (empty: that of the model)."""
 
-    private_preparation: bool = field(default=True, kw_only=True, metadata=declare(STATE))
-    """Whether disjoint members get your files in a way that keeps the ε of PATE: each record
-    decides its own split and member, and the schema comes from the validation examples."""
-
     @property
     def may_vote(self) -> bool:
-        """Whether its data are prepared for PATE."""
-        return self.member_data == "disjoint" and self.private_preparation
+        """Whether its data are prepared for PATE: each record decides its own split and member,
+        and the schema comes from the validation examples."""
+        return self.member_data == "disjoint"
 
     def privacy_needs(self) -> PrivacyNeeds:
         return "votes" if self.may_vote else "none"

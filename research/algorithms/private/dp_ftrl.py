@@ -39,7 +39,6 @@ from research.algorithms.setup import Setup
 from research.base.configuration import PositiveInt
 from research.base.meanings import STATE, declare
 from research.data import CyclicBatches, Dataset, PoissonBatches, Source
-from research.data.privacy_units import POSITIONS
 from research.errors import UserError
 from research.optimizers import Optimizer
 from research.parallel.spmd.mesh import MeshConfig
@@ -65,14 +64,10 @@ class DPFTRL(PrivateAlgorithm):
     def batches_of(
         self, data: Dataset, event: Event, rows: int, microbatches: int, keys: StepKeys
     ) -> PoissonBatches:
-        if data.units is None or not self.private_preparation:
+        if data.units is None:
             return super().batches_of(data, event, rows, microbatches, keys)
         hashes = data.units.hashes
         return CyclicBatches(data.train, event.groups, rows, microbatches, keys.sampling, hashes)
-
-    def violations(self, data: Dataset) -> tuple[str, ...]:
-        has_moving_groups = data.units is not None and not self.private_preparation
-        return (*super().violations(data), *([POSITIONS.reason] if has_moving_groups else []))
 
     def mechanism(self, plan: Plan, keys: StepKeys) -> Mechanism:
         return super().mechanism(plan, keys)._replace(bands=self.bands)

@@ -131,7 +131,7 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
     if isinstance(data, TableFile):
         _check_table(data)
     is_shared = isinstance(data, TableFile) and data.scaling == "all"
-    if getattr(privacy if privacy and is_shared else algorithm, "private_preparation", False):
+    if (privacy and is_shared) or algorithm.privacy_needs() == "units of clients":
         data = with_split_by_record(data)
     settings: dict[str, Any] = {"schedule": "scan", "width": None}
     if hasattr(algorithm, "client_storage"):
@@ -148,7 +148,7 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
 def _texts_of_sites(data: Texts, algorithm: FederatedAlgorithm) -> Texts:
     """Returns the settings of texts without any file of the coordinator."""
     data = replace(data, source=OF_SITES, files_are_clients=False)
-    needs_unit = getattr(algorithm, "private_preparation", False)
+    needs_unit = algorithm.privacy_needs() == "units of clients"
     if isinstance(data, ChatConfig):
         if data.context is None:
             raise UserError(

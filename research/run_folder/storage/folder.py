@@ -560,24 +560,26 @@ class RunFolder:
         return formats.RUN.migrate(content, number) if name == "config" else content
 
     def retired_in_config(self) -> list[Retired]:
-        """Returns the old behaviors of a run that this version has not continued yet."""
-        if exists(self.path / "retired.json"):
-            return []
-        return retired_in(self._read_with_retired("config", missing_ok=True), self.format)
+        """Returns the old behaviors of a run that no resume has ended yet."""
+        ended = self._ended_behaviors(step=0)
+        found = retired_in(self._read_with_retired("config", missing_ok=True), self.format)
+        return [setting for setting in found if setting not in ended]
 
     def retired_at(self, step: int) -> list[Retired]:
         """Returns the old behaviors with which the checkpoint of `step` was trained."""
-        if not (record := self.read("retired", missing_ok=True)):
-            return self.retired_in_config()
-        if step > record["last_step"]:
+        return self._ended_behaviors(step) + self.retired_in_config()
+
+    def _ended_behaviors(self, step: int) -> list[Retired]:
+        record = self.read("retired", missing_ok=True)
+        if not record or step > record["last_step"]:
             return []
         return [each for each in RETIRED if [each.name, each.first_format] in record["settings"]]
 
     def end_retired(self, step: int) -> None:
         """Records that the steps after `step` have today's behavior. Call it before the config
         changes, because its checkpoints may still need their migration."""
-        if retired := self.retired_at(step):
-            settings = [[each.name, each.first_format] for each in retired]
+        if self.retired_at(step):
+            settings = [[each.name, each.first_format] for each in self.retired_at(0)]
             self.write("retired", {"last_step": step, "settings": settings})
 
     def read_as_stored(self, name: str) -> Json:

@@ -24,6 +24,7 @@ from research.data.tokenizers.tokenizer import first_token
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.processes import on_process_0
+from research.migrations.retired_settings import was_unprepared
 from research.run_folder.storage.folder import RunFolder
 from research.runs.migrations.data_digest import read_with_digest
 from research.runs.origins.inheritance import origins_of_unit
@@ -53,7 +54,9 @@ def why_other_examples(folder: RunFolder, saved: Experiment, setup: RunSetup) ->
     retired = folder.retired_in_config()
     differences = [setting.today for setting in retired if setting.changes == "examples"]
     names = {setting.name for setting in retired}
-    if has_other_digest:
+    if was_unprepared(retired):  # units also choose the groups of DP-FTRL, and a teacher's members
+        is_due_to_readers = data.units is not None or not _passes_check(folder, data)
+    elif has_other_digest:
         upgrades = _upgrades_of_data(folder, stored, setup)
         may_differ = bool(upgrades or (differences and _may_read_anew(stored, setup, names)))
         is_due_to_readers = may_differ and has_same_data(saved, changed)

@@ -35,6 +35,7 @@ from research.privacy.accounting import (
     UNBOUNDED_INFLUENCE,
     UNKNOWN_UNIT,
     UNKNOWN_WEIGHTS,
+    UNPREPARED,
     UNPROVEN_GHOST,
     Account,
     Budget,
@@ -51,7 +52,6 @@ from research.run_folder.storage.logs.metrics import Curves, read
 from research.run_folder.storage.outcomes import state_at_end
 from research.runs.pages.run_page import write_run_page
 from research.runs.preparation.privacy_releases import lost_releases
-from research.runs.preparation.private_schema import has_private_preparation
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import SCHEMA, saved_experiment, stored_schema
 from research.runs.preparation.setup import RunSetup
@@ -316,6 +316,7 @@ FIXES_OF_SETTINGS = {
     PRIVATE_TEACHER: "use a public teacher (or add up both ε, if the data overlap)",
     CROSSED_DEVICES: "train with this version from the first step",
     UNPROVEN_GHOST: "train with this version from the first step",
+    UNPREPARED: "train with this version from the first step",
     UNBOUNDED_INFLUENCE: "let the model compute each example alone",
 }
 
@@ -338,9 +339,6 @@ def _fix_of_data(violations: Sequence[str], experiment: Experiment) -> str:
     is_natural = has_clients and isinstance(algorithm.partition, Natural)
     if isinstance(data, TableConfig):
         return "give your own table with --data csv, because the built-in ones are for trials"
-    if not has_private_preparation(experiment):
-        option = "--algorithm.privacy" if has_clients else "--algorithm"
-        return f"use {option}.private-preparation True"
     if getattr(data, "scaling", "") == "client" and not is_natural:
         return "leave out --data.scaling client"
     fixes = [fix for each, fix in FIXES.items() if each.reason in violations]

@@ -34,7 +34,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import inform
 from research.privacy.keys import RunSecret, derive
 from research.run_folder.storage.json_files import read_json
-from research.runs.preparation.privacy_releases import privacy_of, with_privacy
+from research.runs.storage.guarantee import is_prepared_for_votes
 
 SHARE_OF_EPSILON = 0.3
 """Share of ε that the estimates would cost alone. Composed with the steps of training, they raise
@@ -51,8 +51,6 @@ def with_private_schema(experiment: Experiment, secret: RunSecret) -> Experiment
     data or each client, or if it is a teacher or a student of PATE."""
     algorithm: Any = experiment.algorithm
     data: Any = experiment.data
-    if not has_private_preparation(experiment):
-        return experiment
     needs = experiment.algorithm.privacy_needs()
     if isinstance(experiment.distillation, PATE):
         data = _for_student(data, experiment.distillation.teacher)
@@ -118,7 +116,7 @@ def _for_clients(experiment: Experiment, secret: RunSecret) -> Any:
 def _for_student(data: Any, teacher: str) -> Any:
     """Returns `data` with the schema and the split of a teacher that was prepared for PATE."""
     config = read_json(Path(teacher, "config.json"))  # a teacher is checked when it votes
-    if not takes_schema(data) or not config.get("algorithm", {}).get("private_preparation"):
+    if not takes_schema(data) or not is_prepared_for_votes(config):
         return data
     text = config["data"].get("schema_text")
     is_same_kind = config["data"]["type"] == type_name(type(data))
@@ -201,18 +199,6 @@ def report_choices(given: Any, experiment: Experiment) -> None:
             f"ε covers one {chosen.unit}, because there are too few documents for a batch: give a "
             "document for each person, or choose with --data.unit"
         )
-
-
-def has_private_preparation(experiment: Experiment) -> bool:
-    """Returns whether `experiment` lets a private run prepare its data."""
-    return bool(getattr(privacy_of(experiment), "private_preparation", True))
-
-
-def without_private_preparation(experiment: Experiment) -> Experiment:
-    """Returns `experiment`, whose data are prepared only as their own settings say."""
-    if not hasattr(privacy_of(experiment), "private_preparation"):
-        return experiment
-    return with_privacy(experiment, private_preparation=False)
 
 
 def _local(config: Any) -> Any:

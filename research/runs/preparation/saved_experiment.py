@@ -66,7 +66,6 @@ from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.metrics import keep_name_as_id
 from research.run_folder.storage.remote_runs import working_folder
 from research.runs.migrations.data_digest import read_with_digest
-from research.runs.preparation.private_schema import without_private_preparation
 from research.runs.storage.parent import Parent
 from research.runs.storage.provenance import Identity, record_identity
 from research.runs.storage.setting_changes import with_past_settings
@@ -97,11 +96,7 @@ def saved_experiment(
         if callbacks and named:
             experiment = replace(experiment, callbacks=_found_callbacks(named, folder))
     standing = tuple(name for name in experiment.run.accept if name not in EVENTS)
-    experiment = replace(experiment, run=replace(experiment.run, accept=standing))
-    algorithm = content.get("algorithm", {})
-    if "private_preparation" not in (algorithm.get("privacy") or algorithm):  # versions up to 0.4
-        experiment = without_private_preparation(experiment)
-    return experiment
+    return replace(experiment, run=replace(experiment.run, accept=standing))
 
 
 def _from_json(content: dict[str, Any], folder: Path) -> Experiment:

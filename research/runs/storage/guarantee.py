@@ -23,6 +23,7 @@ from research.base.formats import has_unchecked_groups
 from research.data.privacy_units import MEMBERS, OTHER_SPLIT
 from research.data.schema import Schema
 from research.errors import UserError
+from research.migrations.retired_settings import was_unprepared
 from research.privacy.accounting import (
     BEST_STEP,
     CANARIES,
@@ -31,6 +32,7 @@ from research.privacy.accounting import (
     PUBLIC_SEED,
     TRUE_LABELS,
     UNKNOWN_TEACHER,
+    UNPREPARED,
     Budget,
     does_not_hold,
     pld_epsilon,
@@ -80,6 +82,8 @@ def judge(
         reasons.append(NEVER_CHECKED)
     elif found is None and recorded is None and not config.get("algorithm", {}).get("privacy"):
         reasons.append(ONLY_SITES_KNOW)  # the server of sites that add their own noise
+    if was_unprepared(folder.retired_at(0)):
+        reasons.append(UNPREPARED)
     if is_best:
         reasons.append(BEST_STEP)
     if step is not None and (reason := chosen_steps(folder).get(str(step))):
@@ -113,11 +117,17 @@ def _voting_teachers(folder: RunFolder) -> list[RunFolder]:
     return teachers
 
 
+def is_prepared_for_votes(config: Mapping[str, Any]) -> bool:
+    """Returns whether the teacher with this config.json is a `DeepEnsemble` of disjoint members."""
+    algorithm = config.get("algorithm", {})
+    return "dropouts" in algorithm and algorithm.get("member_data") == "disjoint"
+
+
 def violations_of_teacher(config: Any, data: Any, name: str, labels: int) -> list[str]:
     """Returns why ε fails for a teacher with this config.json and data.json, whose student has so
     many `labels` for the data `name`."""
     reasons, settings = [*data.get("couplings", ())], config.get("data", {})
-    if "schema_text" in settings and not config["algorithm"].get("private_preparation"):
+    if "schema_text" in settings and not is_prepared_for_votes(config):
         reasons.append(MEMBERS.reason)
     if settings.get("transform") is not None or settings.get("augmentation", "none") != "none":
         reasons.append("one more record changes the augmentation of other members' examples")
@@ -149,6 +159,8 @@ def judge_student(folder: RunFolder, continued: Any = None) -> dict[str, Any]:
             continue
         settings, seen = teacher.read("config"), teacher.read("data")
         found += violations_of_teacher(settings, seen, data["name"], labels)
+        if was_unprepared(teacher.retired_at(0)):
+            found.append(MEMBERS.reason)
         if exists(schema := teacher.path / "schema.json"):
             found += [c.reason for c in Schema.read(schema).couplings_of_estimates("vote")]
         found += violations_of(origins_of(folder), private_data_of([teacher]))  # it may be new

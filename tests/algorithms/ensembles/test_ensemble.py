@@ -21,7 +21,6 @@ def test_each_ensemble_only_has_settings_that_it_uses() -> None:
         "weight_decays",
         "dropouts",
         "widths",
-        "private_preparation",
     }
 
 

@@ -23,7 +23,7 @@ The code is in `research.privacy.release`.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal, Self
 
 import jax
@@ -58,7 +58,6 @@ from research.base.configuration import (
     divisors,
     option_name,
 )
-from research.base.meanings import STATE, declare
 from research.data import Dataset, check_cohort, federate
 from research.data.federated.cohorts import LocalWork, Sampling
 from research.data.sampling.poisson import padded_batch_size
@@ -166,10 +165,6 @@ class ClientPrivacy:
     seed: SimulationSeed | None = None
     """Makes noise and sampling repeatable, for simulations. The run then protects nobody, because
     config.json has the seed (None: secret random keys)."""
-
-    private_preparation: bool = field(default=True, kw_only=True, metadata=declare(STATE))
-    """Whether files become examples in a way that keeps ε. False prepares them as without privacy,
-    and the run says if its ε then does not hold."""
 
     @property
     def budget(self) -> Budget:

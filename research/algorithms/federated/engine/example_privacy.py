@@ -42,7 +42,6 @@ from research.algorithms.setup import Setup
 from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, PositiveInt, PositiveShare
-from research.base.meanings import STATE, declare
 from research.communication.collective import DEVICE
 from research.data import IID, Dataset, FederatedDataset, Natural, Quantity
 from research.data.dataset import by_unit
@@ -93,10 +92,6 @@ class ExamplePrivacy(FederatedAlgorithm):
     examples_per_unit: PositiveInt | None = field(default=None, kw_only=True)
     """k: number of examples of a sampled person or document that are clipped together. A larger
     unit gives another sample in each step (None: 8, or 1 for sequences of tokens)."""
-
-    private_preparation: bool = field(default=True, kw_only=True, metadata=declare(STATE))
-    """Whether files become examples in a way that keeps ε. False prepares them as without privacy,
-    and the run says if its ε then does not hold."""
 
     protects_examples: ClassVar[bool] = True
 

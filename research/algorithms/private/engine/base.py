@@ -471,10 +471,6 @@ class PrivateAlgorithm(AuditableAlgorithm):
     """k: number of examples of a sampled person or document that are clipped together. A larger
     unit gives another sample in each step (None: 8, or 1 for sequences of tokens)."""
 
-    private_preparation: bool = field(default=True, kw_only=True, metadata=declare(STATE))
-    """Whether files become examples in a way that keeps ε. False prepares them as without privacy,
-    and the run says if its ε then does not hold."""
-
     uses_replicas: ClassVar[bool] = False
     allows_turns: ClassVar[bool] = False
     allows_streams: ClassVar[bool] = False
