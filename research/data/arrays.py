@@ -28,7 +28,6 @@ from research.data.own_dataset import PERSONS, GivenExamples, own_dataset, with_
 from research.data.schema import Schema
 from research.data.schema.private import Noise
 from research.data.schema.stated import stated_schema
-from research.data.source import current
 from research.data.streams import NO_SIZE, is_stream, settled
 from research.data.user_examples import Preparation, collect, is_sequence
 from research.errors import UserError
@@ -391,5 +390,5 @@ def usual_size_of(config: object) -> float:
 def refuse_stream(config: Any) -> None:
     """Raises UserError if the settings show that the examples are a stream. Reads no example."""
     may_be_stream = isinstance(config, ArraysConfig) and not getattr(config.train, "size", None)
-    if may_be_stream and not current().stored_size and is_stream(value_of(config.train)):
+    if may_be_stream and is_stream(value_of(config.train)):
         raise UserError(NO_SIZE)

@@ -315,6 +315,10 @@ class Dataset:
             return files
         return {"tokenizer": json.loads(self.tokenizer.to_json()), **files}
 
+    def has_digest(self, recorded: str) -> bool:
+        """Returns whether a run that has `recorded` this digest has had these data."""
+        return recorded in (self.digest, self.earlier_digest or self.digest)
+
     def check_unchanged(self, read: Callable[[str], dict[str, Any]], folder: str) -> None:
         """Raises UserError if the run in `folder` was trained on different data.
 
@@ -327,7 +331,7 @@ class Dataset:
                 f"the examples of {folder} are at the sites of a federation: evaluation.json in "
                 "that folder has their results"
             )
-        if recorded not in (self.digest, self.earlier_digest or self.digest):
+        if not self.has_digest(recorded):
             raise UserError(
                 f"the data {self.name} changed since {folder} was started (its digest was "
                 f"{recorded[:12]}, and is now {self.digest[:12]}): restore the original data, or "

@@ -273,8 +273,6 @@ class Reading(NamedTuple):
     seed: int | None = None
     """Seed of the augmentation (None: the examples are not read for training)."""
     epoch: int = 0
-    stored_size: int = 0
-    """Number of examples of a stream that are read into memory, as by a run of version 0.5."""
 
     def generator(self, index: int) -> np.random.Generator:
         """Returns the generator of an example. Outside of training, it depends only on `index`."""

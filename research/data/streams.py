@@ -46,7 +46,6 @@ from research.data.sampling.batches import PREFETCHED_STEPS, read_ahead
 from research.data.source import (
     Bytes,
     Example,
-    current,
     failure,
     map_arrays,
     read_each,
@@ -139,14 +138,8 @@ def is_stream(value: Any) -> bool:
 
 def settled(value: Any, where: str) -> Any:
     """Returns a plain iterable as a list if it is short, or else as a stream. Other values stay."""
-    limits: tuple[float, float] = MAX_EXAMPLES, MAX_BYTES
-    if not is_sequence(value) or not isinstance(value, Iterable):
-        return value
-    if where == "train" and (size := current().stored_size):
-        if isinstance(value, Sized) and not is_stream(value):
-            return value
-        limits = max(size + 1, MAX_EXAMPLES), np.inf
-    elif isinstance(value, Sized) or is_stream(value):
+    is_plain = is_sequence(value) and isinstance(value, Iterable) and not is_stream(value)
+    if not is_plain or isinstance(value, Sized):
         return value
     first: list[Any] = []
     with _explained(lambda: f"{where}: example {len(first)}"):
@@ -154,8 +147,8 @@ def settled(value: Any, where: str) -> Any:
         for example in value:
             first.append(example)
             size += bytes_of(example)
-            if len(first) >= limits[0] or size >= limits[1]:
-                return value if is_stream(value) else _Long(value, first)
+            if len(first) >= MAX_EXAMPLES or size >= MAX_BYTES:
+                return _Long(value, first)
     return first
 
 

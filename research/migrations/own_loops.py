@@ -14,3 +14,11 @@ def read_beside_arrays(text: str | None) -> Json:
         if isinstance(cursor["next_batch"], int):  # a checksum of format 12, unlike today's marks
             cursor["next_batch"] = None
     return content
+
+
+def claims_of_training(claims: Json) -> Json:
+    """Returns what a checkpoint's `claims` say about its training, or {} if they have nothing."""
+    training = claims.get("training", {})
+    if "sources" in training:  # format 13 had only these floats of the loop's inputs
+        return {"inputs": {"numbers": training["sources"]}} | training
+    return training

@@ -65,6 +65,7 @@ from research.hosts.launcher.supervision import (
 )
 from research.parallel.jaxprs.strict_flags import no_strict_flags
 from research.parallel.layer_stacks.rows import LayerOrder
+from research.run_folder.migrations.first_ledger import promises_of
 from research.run_folder.pages.live_report import LiveReport
 from research.run_folder.pages.run_page import LivePage
 from research.run_folder.progress import ProgressReport
@@ -93,7 +94,6 @@ from research.run_folder.storage.remote_runs import address_in, share, steps_at_
 from research.run_folder.storage.risk_records import record_risks
 from research.run_folder.storage.saving.checkpoint_writer import Attachments
 from research.run_folder.storage.saving.checkpoints import Checkpoints
-from research.run_folder.storage.saving.first_ledger import promises_of
 from research.run_folder.storage.saving.remote_checkpoints import copied
 from research.run_folder.timing.goodput import Goodput
 

@@ -52,6 +52,7 @@ from research.run_folder.storage.saving.checkpoints import Checkpoints
 from research.run_folder.storage.saving.remote_checkpoints import gather_checkpoints
 from research.run_folder.timing.goodput import GOODPUT
 from research.runs.migrations.data_digest import read_with_digest
+from research.runs.migrations.earlier_behavior import take_over
 from research.runs.origins.gathering import origins_of_branch
 from research.runs.origins.inheritance import origins_of_unit
 from research.runs.preparation.consumed import Consumed
@@ -65,7 +66,7 @@ from research.runs.preparation.privacy_releases import (
     with_releases_of,
 )
 from research.runs.preparation.restore import LoadedRun, loaded_beside, stored_modules
-from research.runs.preparation.saved_experiment import save_experiment, take_over
+from research.runs.preparation.saved_experiment import save_experiment
 from research.runs.preparation.setup import RunSetup, check_trainable
 from research.runs.storage.origin_list import ORIGINS, has_records, origins_of, write_origins
 from research.runs.storage.parent import Parent
@@ -291,8 +292,8 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     parent = Parent.read(folder.path)
     step, data = parent.step or 0, run_setup.data
     print_summary(branch=f"of {shown_path(str(parent.run))} at step {step}")
-    known = (data.loaded_digest, data.digest, data.earlier_digest)
-    is_new_data = _digest_of_data(folder) not in known
+    digest = _digest_of_data(folder)
+    is_new_data = digest != data.loaded_digest and not data.has_digest(digest)
     if parent.skip_batches and not hasattr(training.batches, "shift"):
         raise UserError(NO_FIXED_ORDER)
     consumed = Consumed.read(folder, saved).continued(run_setup, saved, step, is_new_data)
@@ -307,7 +308,7 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     barrier("consumed")  # all have read the files
     on_process_0(lambda: consumed.skipping(step, parent.skip_batches).write(folder))
     stored_digest = read_with_digest(folder, "data")["digest"]
-    if state is None and has_same_clients and stored_digest in known[1:]:
+    if state is None and has_same_clients and data.has_digest(stored_digest):
         return saved
 
     def remove() -> None:

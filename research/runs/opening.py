@@ -81,16 +81,17 @@ from research.runs.branches import (
     with_parents_encoding,
     with_privacy_of_branch,
 )
-from research.runs.origins.gathering import gather_origins
-from research.runs.pages.run_page import changed_options
-from research.runs.planning.inspect import check_measurements
-from research.runs.preparation.autotune import autotune
-from research.runs.preparation.changed_examples import (
+from research.runs.migrations.changed_examples import (
     accept_other_examples,
     record_other_unit,
     why_other_examples,
     with_stored_encoding,
 )
+from research.runs.migrations.earlier_behavior import check_server_state, report_retired, take_over
+from research.runs.origins.gathering import gather_origins
+from research.runs.pages.run_page import changed_options
+from research.runs.planning.inspect import check_measurements
+from research.runs.preparation.autotune import autotune
 from research.runs.preparation.chosen_plan import as_new_run, changed_by
 from research.runs.preparation.consumed import Consumed, with_budget
 from research.runs.preparation.evaluated import (
@@ -118,16 +119,13 @@ from research.runs.preparation.refused_changes import (
 )
 from research.runs.preparation.saved_experiment import (
     check_data,
-    check_server_state,
     own_source,
     reads_private_data,
     remember_config,
     report_changes,
-    report_retired,
     save_changes,
     save_experiment,
     saved_experiment,
-    take_over,
     with_data,
     with_lost_callback,
     with_lost_data,
@@ -466,7 +464,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
 def _check_repeated_data(run_setup: RunSetup, repeated: RunFolder) -> None:
     recorded = repeated.read("data", missing_ok=True)
     digest, data = recorded.get("loaded_digest", recorded.get("digest")), run_setup.data
-    if digest not in (None, data.digest, data.loaded_digest, data.earlier_digest):
+    if digest not in (None, data.loaded_digest) and not data.has_digest(digest):
         inform(f"the data {data.name} are not those of {repeated.path}, so the losses will differ")
 
 

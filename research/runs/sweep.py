@@ -45,7 +45,7 @@ from research.base.configuration import check_storable
 from research.base.file_status import exists
 from research.base.masking import masked_command
 from research.base.meanings import KERNEL
-from research.base.paths import expand_home, is_address, with_absolute_paths
+from research.base.paths import expand_home, is_address
 from research.errors import (
     INTERRUPTED,
     STOP_STATUSES,
@@ -71,13 +71,12 @@ from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.logged_run import is_run
 from research.run_folder.storage.outcomes import OUTCOME, Outcome
 from research.run_folder.storage.private_runs import close
-from research.runs.preparation.prepare import without_small_files
+from research.runs.migrations.sweeps import compared_without_identity, with_new_settings
 from research.runs.preparation.saved_experiment import (
     identity_of_experiment,
     lost_fields,
     needs_trust,
     reads_private_data,
-    with_new_settings,
 )
 from research.runs.results.compare_runs import RunGroups, compare_runs
 from research.runs.storage.provenance import identity_of_run
@@ -261,20 +260,12 @@ def check_same(
         return
     digests, data = {} if digests is None else digests, json.dumps(experiment.to_json()["data"])
     stored = identity_of_run(path, as_given=True)
-    is_old = not exists(path / "identity.json")
-    planned = identity_of_experiment(experiment, reads_data=not is_old and data not in digests)
-    if not is_old:
+    if exists(path / "identity.json"):
+        planned = identity_of_experiment(experiment, reads_data=data not in digests)
         planned = replace(planned, data=digests.setdefault(data, planned.data))
-    old, new, names = stored.settings, planned.settings, planned.differences(stored)
-    if is_old:  # versions up to 0.5 kept only the values that replace None and `auto`
-        names = [name for name in names if name in ("code", "history")]
-        if not is_recorded:
-            given = with_absolute_paths(experiment)
-            new = settings_of(replace(given, data=without_small_files(given.data)).to_json())
-            old = settings_of(with_new_settings(RunFolder(path).read("config")))
-            compared = (name for name in new if meaning_of(name) is not KERNEL)
-            shared = [name for name in compared if old.get(name, "") != ""]
-            names += [name for name in shared if new[name] not in (None, "auto", "", old[name])]
+        old, new, names = stored.settings, planned.settings, planned.differences(stored)
+    else:
+        old, new, names = compared_without_identity(experiment, path, is_recorded)
     for name in names[:1]:
         change = f"settings ({name} was {old.get(name)!r}, and is now {new.get(name)!r})"
         change = f"earlier steps ({stored.history})" if name == "history" else change

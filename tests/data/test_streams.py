@@ -14,7 +14,6 @@ import research
 from research.algorithms import DPSGD, DeepEnsemble, FedAvg
 from research.base.risks import accepting
 from research.data import load_data, own_dataset, streams
-from research.data.source import reading
 from research.data.streams import StreamBatches
 from research.errors import RunError, UserError
 from research.run_folder.storage.memory import snapshot_files
@@ -290,11 +289,6 @@ def test_a_share_of_a_long_iterator_is_held_out(monkeypatch):
     monkeypatch.setattr(streams, "MAX_EXAMPLES", 80)
     data = own_dataset(hundred(), validation=0.1)
     assert len(inputs_of(StreamBatches(data.train, 8, 5, 1000))) == 88
-
-
-def test_a_stored_run_without_a_stream_keeps_its_examples():
-    with reading(stored_size=100):
-        assert own_dataset(of_grain()).digest == own_dataset(list(of_grain())).digest
 
 
 @pytest.mark.long

@@ -21,6 +21,7 @@ from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.metrics import read
 from research.runs.preparation.pretrained import orbax_weights
 from research.runs.preparation.restore import LoadedRun
+from research.runs.preparation.saved_experiment import stored_schema
 from research.runs.storage.guarantee import judge
 from tests.releases.stored import contents, edit, unpack, use_one_device
 
@@ -234,14 +235,20 @@ def test_short_files_that_a_run_left_out_need_the_users_acceptance(tmp_path):
     assert len(research.resume(run, steps=3, **ACCEPT).metrics["loss"]) == 3
 
 
-def test_a_private_text_of_version_0_4_continues_without_a_verdict(tmp_path):
-    expected = unpack("2c258d5", tmp_path)["private-text"]
-    run = tmp_path / "runs/private-text"
+@pytest.mark.parametrize(("release", "name"), [("3891d6e", "dp-sgd"), ("2c258d5", "private-text")])
+def test_an_unprepared_private_run_keeps_its_model_and_its_ledger(release, name, tmp_path):
+    expected, run = unpack(release, tmp_path)[name], tmp_path / "runs" / name
+    encoding = stored_schema(RunFolder(run)).to_json()["inputs"]
     with pytest.raises(UserError, match="no unit changes another one.*accept changed-examples"):
         research.resume(run, steps=3)
     metrics = research.resume(run, steps=3, **ACCEPT).metrics
     assert metrics["loss"][:2] == pytest.approx(expected["losses"][:2], **CLOSE)
     assert metrics["epsilon"][2] > expected["evaluation"]["epsilon"]
+    if name == "dp-sgd":
+        columns = stored_schema(RunFolder(run)).to_json()["inputs"]["columns"]
+        assert [each | {"origin": ""} for each in columns] == [
+            each | {"origin": ""} for each in encoding["columns"]
+        ]
     assert UNPREPARED in judge(RunFolder(run), found=())
     assert len(research.resume(run, steps=4).metrics["loss"]) == 4
 

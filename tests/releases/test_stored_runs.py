@@ -27,7 +27,7 @@ from research.runs.results.sample import read_tokenizer, sample
 from research.runs.storage.trust import approve_code
 from research.runs.train import branch, resume
 from research.tools.cli.main import main
-from tests.releases.stored import contents, unpack, use_one_device, with_run
+from tests.releases.stored import contents, unpack, use_one_device, with_run, without_preparation
 
 FAMILIES = ("diloco", "async-sgd", "deep-ensemble", "fedavg", "dp-sgd")
 SYNCHRONOUS = ("csv", "text", "tokens", "lora", "own-model")
@@ -65,8 +65,7 @@ RUNS = [
     *(("ad0cfcf8", name) for name in (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6)),
     # test_retired_settings.py has the short files of this release, which are now joined.
     *(("df62713a", name) for name in (*SINCE_0_4, "hogwild", "split-files")),
-    # It also has the private text of this one, which is now prepared.
-    *(("2c258d5", name) for name in ("average", "chat")),
+    *(("2c258d5", name) for name in SINCE_0_4),
     *((release, name) for release in ("df62713a", "2c258d5", "30fb2d6") for name in EVERY),
     *(("3891d6e", name) for name in EVERY),
     ("3275e07", "text"),
@@ -88,12 +87,21 @@ NEW_STEPS = {
 CLOSE = {"rel": 1e-4, "abs": 1e-5}  # other processors and versions of XLA round differently
 
 
+@pytest.fixture
+def unprepared():
+    with without_preparation():
+        yield
+
+
 @pytest.mark.parametrize(("release", "name"), RUNS)
-def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsys):
+def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsys, request):
     if name == "torch":
         pytest.importorskip("torch", reason="PyTorch is not installed")
     if name not in STAGED:
         use_one_device(monkeypatch)
+    if FORMATS[release] < 5 and name in ("dp-sgd", "private-text"):
+        # Only their own examples give their numbers. test_retired_settings.py has today's.
+        request.getfixturevalue("unprepared")
     expected, run = unpack(release, tmp_path)[name], tmp_path / "runs" / name
     stored = contents(run)
     # Version 0.9 also evaluated a loss that compares examples on each microbatch alone.
@@ -132,7 +140,7 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
         assert "now has today's behavior" not in said
     assert losses[:same] == pytest.approx(expected["losses"][:same], **CLOSE)
     if name == "private-text":
-        assert "ε does not hold, because text examples overlap" not in said
+        assert ("ε does not hold, because text examples overlap" in said) == (release == "2c258d5")
     if is_private:
         assert records[2]["epsilon"] > evaluation["epsilon"]
     assert saved_experiment(RunFolder.existing(run)).run.steps == 5

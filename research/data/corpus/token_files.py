@@ -29,6 +29,7 @@ from research.data.files.file_contents import COMPRESSED, is_compressed
 from research.data.files.finder import Found, Named, digest_of_files, find_files, find_splits
 from research.data.privacy_units import numbered
 from research.errors import UserError
+from research.migrations.token_shards import documents_of_files
 
 DESCRIPTION = "tokens.json"
 PLAN = "parts.json"
@@ -157,20 +158,10 @@ def read_tokens(place: Path, vocabulary: int = 2**16, bits: TokenBits | None = N
     if "roles" in description:
         named = {role: (count, first) for role, (count, first) in description["named"].items()}
         return Tokens(place, files, digest, description["roles"], named)
-    return Tokens(place, files, digest, *_roles_in_plan(place, len(files)))
-
-
-def _roles_in_plan(folder: Path, count: int) -> tuple[list[str], Named]:
-    """Returns the roles in a folder of a version up to 0.5, which wrote a file for each part."""
-    try:
-        plan = json.loads((folder / PLAN).read_text(encoding="utf-8"))
-        paths = [Path(part["path"]) for part in plan["parts"]]
-    except OSError, ValueError, KeyError, TypeError:  # the documents came from Python
-        return [], {}
-    if len(paths) != count:
-        return [], {}
+    if not (paths := documents_of_files(place / PLAN, len(files))):
+        return Tokens(place, files, digest)
     found = find_splits({"*": paths})
-    return [found.roles[path] for path in paths], found.named()
+    return Tokens(place, files, digest, [found.roles[path] for path in paths], found.named())
 
 
 def _map(path: Path, dtype: str, offset: int = 0) -> np.ndarray:

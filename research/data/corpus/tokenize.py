@@ -34,6 +34,7 @@ from research.data.tokenizers.tokenizer import (
 )
 from research.errors import UserError
 from research.hosts.group.log import inform, log
+from research.migrations.token_shards import read_plan
 
 SHARD_BYTES = 2**22
 """Maximum size of the files that share a file of tokens."""
@@ -97,10 +98,9 @@ def tokenize_files(
         "column": column,
         "parts": [{**vars(part), "changed": os.stat(part.path).st_mtime_ns} for part in parts],
         "shards": lengths,
+        "first_token": first_token(tokenizer),
     }
-    if first_token(tokenizer) is not None:  # an earlier release's files lack it, and must not mix
-        plan["first_token"] = first_token(tokenizer)
-    lengths = _check_plan(folder, plan).get("shards", [1] * len(parts))  # as up to version 0.5
+    lengths = _check_plan(folder, plan)["shards"]
     starts = [0, *itertools.accumulate(lengths)]
     shards = [parts[start:end] for start, end in itertools.pairwise(starts)]
     results: dict[int, tuple[int, str]] = {}
@@ -168,7 +168,7 @@ def _check_plan(folder: Path, plan: dict[str, Any]) -> dict[str, Any]:
             raise UserError(f"{folder} already has other files: write the tokens to a new folder")
         path.write_text(json.dumps(formats.TOKENS_PLAN.numbered(plan), indent=1), encoding="utf-8")
         return plan
-    stored = formats.TOKENS_PLAN.read(json.loads(path.read_text(encoding="utf-8")), path)
+    stored = read_plan(path)
     if stored | {"shards": None} != plan | {"shards": None}:
         raise UserError(
             f"{folder} has tokens of other sources, or of another tokenizer, or the sources have "

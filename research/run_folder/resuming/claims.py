@@ -30,6 +30,7 @@ from research.base.step_calls import (
 from research.errors import Preempted, UserError
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import is_first
+from research.migrations.own_loops import claims_of_training
 from research.run_folder.own_tree import Recorded
 from research.run_folder.resuming.same_examples import SameExamples
 from research.run_folder.resuming.same_state import SameState
@@ -66,7 +67,7 @@ class Claims:
             self._next_steps = {saved["id"]: stored[saved["id"]]}
             saved = saved | stored[saved["id"]]
         self._start = self._step = step
-        self.training = SameTraining(script, saved.get("training", {}))
+        self.training = SameTraining(script, claims_of_training(saved))
         self.examples = SameExamples(saved.get("examples", {}), step)
         self.state = SameState(saved.get("passed", ()))
         self._saved_id: str | None = None  # of a checkpoint whose next step is this one

@@ -84,7 +84,7 @@ class Fingerprint(NamedTuple):
     places: Mapping[str, int] = {}
     """For each number, a checksum of the places in that structure where it stands."""
     extents: Sequence[int] = ()
-    """The numbers of elements along any adjacent axes of any array."""
+    """The numbers of elements along any adjacent axes of any array (empty: unknown)."""
 
     @classmethod
     def readings(cls, program: Jaxpr, state: Iterable[Tree]) -> list["Fingerprint"]:
@@ -196,7 +196,7 @@ class Fingerprint(NamedTuple):
 
     def _is_size(self, number: float) -> bool:
         """Returns whether a mean or a variance of some array divides or multiplies by `number`."""
-        if not self.extents:  # up to version 0.13
+        if not self.extents:
             return number.is_integer() or _is_whole(1 / number)
         counts = [number, 1 / number] if number else []
         sizes = [size - less for size in self.extents for less in (0, 1)]

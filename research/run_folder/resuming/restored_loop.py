@@ -144,7 +144,7 @@ class RestoredLoop(OpenRun):
             self.guard.allow(examine(self._tree.first_numbers(created)).worst)
 
     def _newest_checkpoint(self, abstract: Tree) -> tuple[int, Tree]:
-        """Returns the newest checkpoint that a save would accept, unlike earlier releases."""
+        """Returns the newest checkpoint that a save would accept."""
         try:
             return self.checkpoints.restore(
                 abstract,

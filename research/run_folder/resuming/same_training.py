@@ -86,8 +86,7 @@ class SameTraining:
         """`saved` is a result of `to_json`."""
         self._saved = saved
         self._inputs = script.inputs
-        # Version 0.13 has stored only some floats, as `sources`.
-        self._old_inputs = LoopInputs(**saved.get("inputs", {"numbers": saved.get("sources", {})}))
+        self._old_inputs = LoopInputs(**saved.get("inputs", {}))
         self._start: Json = {
             "script": os.path.basename(script.file) if os.path.isfile(script.file) else "",
             "files": _digests_of_files(script.file),

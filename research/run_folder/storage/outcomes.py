@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from research.base.durable_files import write_atomically
+from research.migrations import run_files
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.json_files import read_json
 
@@ -25,9 +26,7 @@ class Outcome(NamedTuple):
     @classmethod
     def read(cls, folder: Path) -> "Outcome":
         """Returns the outcome of a run. Raises UserError if its file is damaged."""
-        stored = read_json(folder / OUTCOME, fix="delete it")
-        if stored and "state" not in stored:  # of a sweep of version 0.6
-            stored["state"] = "failed" if stored["error"] else "ended"
+        stored = run_files.outcome(read_json(folder / OUTCOME, fix="delete it"))
         return cls(**{name: stored[name] for name in cls._fields if name in stored})
 
     def write(self, folder: Path, **details: object) -> None:

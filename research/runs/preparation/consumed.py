@@ -8,18 +8,13 @@ import dataclasses
 from typing import Any, NamedTuple
 
 from research.base.piecewise import Piecewise
-from research.base.positions import refuse_other_examples
 from research.data import load_data
 from research.data.corpus.config import Mixture, TokensConfig
 from research.experiment import Experiment
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.json_files import RESTORE, checking_types, read_json
+from research.run_folder.storage.json_files import checking_types, read_json
+from research.runs.migrations.consumed import without_record
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.parent import Parent
-from research.runs.storage.table import total_parts
-
-FIRST_FORMAT = 8
-"""Format of run folders from which on each one has this file."""
 
 Parts = list[tuple[int, Any]]
 """Values, each with the step from which it holds."""
@@ -60,18 +55,8 @@ class Consumed(NamedTuple):
                 found = cls(*(stored[name] for name in cls._fields))
                 found.position(0), found.totals(0), dict(found.shares), dict(found.sources)
             return found
-        if folder.format >= FIRST_FORMAT:
-            refuse_other_examples(
-                "consumed.json is missing, and the present settings may give another position",
-                RESTORE,
-            )
-        found, context = cls.planned(saved), _context(saved)  # versions up to 0.7 had other files
-        sizes = read_json(folder.path / "batch_sizes.json").get("from_steps", found.batch)
-        units = total_parts(folder, read_json(folder.path / "step.json"))
-        of_texts = [(step, count // (context or 1)) for step, count in units.get("tokens", ())]
-        examples = units.get("examples") or (context and of_texts) or found.examples
-        tokens = [(step, count * context) for step, count in examples]
-        return cls(sizes, examples, tokens, Parent.read(folder.path).offset, [], [], {})
+        planned = cls.planned(saved)._asdict()
+        return cls(**without_record(folder, planned, _context(saved)))
 
     def write(self, folder: RunFolder) -> None:
         folder.write("consumed", self._asdict())

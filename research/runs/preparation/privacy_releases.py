@@ -34,7 +34,7 @@ from research.runs.preparation.setup import RunSetup
 
 RELEASES = "releases"
 EXAMINED = "is_examined"
-"""Entry of `releases.json` which says that the verdict covers the faults of `privacy_faults`.
+"""Entry of `releases.json` which says that the verdict covers `unexamined_steps.py`.
 Versions with these faults drop it when they continue a run."""
 ROUNDS = "rounds.jsonl"
 """File of a federation across owners, with a line for each round. The line is written before the
@@ -106,12 +106,6 @@ def begin(
 def lost_releases(folder: RunFolder) -> Spent:
     """Returns the releases of a run that its newest checkpoint does not follow from."""
     return _events(_load(folder).lost)
-
-
-def has_unexamined_steps(folder: RunFolder) -> bool:
-    """Returns whether the last private steps of a run are those of a version up to 0.8.0."""
-    content = folder.read(RELEASES, missing_ok=True)
-    return bool(content) and not content.get(EXAMINED)
 
 
 def with_noise_for_rest(

@@ -91,7 +91,7 @@ def check_same_examples(
     try:
         data.check_unchanged(partial(read_with_digest, run), str(shown))
     except UserError:
-        if read_with_digest(run, "data")["digest"] in (data.digest, data.earlier_digest):
+        if data.has_digest(read_with_digest(run, "data")["digest"]):
             raise  # about the tokenizer
         for option, value, before in changed_options(changed, saved):
             meaning = meaning_of(option[2:].replace("-", "_"), type(changed.data).__name__)
@@ -127,7 +127,7 @@ def check_held_out(saved: DataConfig, changed: DataConfig, data: Dataset, run: R
         has_same_files = raw == stored.get("raw_digest", "")
         is_same = has_same_files and _reading(saved, raw) == _reading(changed, raw)
         takes_trained = is_same and after > before
-        if takes_trained or stored["digest"] in (data.digest, data.earlier_digest):
+        if takes_trained or data.has_digest(stored["digest"]):
             raise UserError(
                 f"{option} is {after}, but the run has trained with {before}, so examples "
                 f"would move between training and evaluation: keep {before}, or start a new run"

@@ -8,7 +8,6 @@ Data that a run folder cannot keep, such as a data source, come from the run's c
 command compares the data with those of the run, so an edit of the config cannot replace them.
 
 The schema of a run is its schema.json, or for a run of an earlier version, that of its data.
-`take_over` and `with_new_settings` handle what else differs in such a run, beside its format.
 """
 
 import contextlib
@@ -21,7 +20,6 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
-from research.algorithms import FedDyn, Scaffold
 from research.base import formats
 from research.base.configuration import (
     Readers,
@@ -31,12 +29,11 @@ from research.base.configuration import (
     import_path,
     module_name,
     normalized,
-    to_json,
 )
 from research.base.file_status import exists, is_file
 from research.base.paths import find_config, with_absolute_paths
 from research.base.private_folders import Trust
-from research.base.risks import EVENTS, refuse_unless_accepted
+from research.base.risks import EVENTS
 from research.base.user_code.copies import importable
 from research.base.user_code.modules import find
 from research.base.user_code.source import (
@@ -54,18 +51,16 @@ from research.data import DataConfig, Dataset, load_data
 from research.data.arrays import InMemory, hold_arrays, hold_transform, save_arrays
 from research.data.schema import Schema, TokenInputs
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
-from research.data.source import reading
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, inform, inform_once, log
 from research.hosts.system.cpu import create_virtual_devices
-from research.migrations.retired_settings import without_retired
 from research.models.specification import Specification
 from research.run_folder.storage.folder import RunFolder, complete_steps, write_atomically
 from research.run_folder.storage.json_files import read_json
-from research.run_folder.storage.logs.metrics import keep_name_as_id
 from research.run_folder.storage.remote_runs import working_folder
 from research.runs.migrations.data_digest import read_with_digest
+from research.runs.migrations.earlier_behavior import report_retired
 from research.runs.storage.parent import Parent
 from research.runs.storage.provenance import Identity, record_identity
 from research.runs.storage.setting_changes import with_past_settings
@@ -178,20 +173,8 @@ def own_source(folder: RunFolder, for_training: bool = False) -> Iterator[None]:
         with contextlib.nullcontext() if is_needed else contextlib.suppress(UserError):
             check_trust(folder)
             files = read_source(folder.source)
-    size = _size_in_memory(folder, configs[0])  # for the user's own calls of `own_dataset`
-    with importable(files, folder.source, inform_once), reading(stored_size=size):
+    with importable(files, folder.source, inform_once):
         yield
-
-
-def _size_in_memory(folder: RunFolder, config: dict[str, Any]) -> int:
-    """Returns the number of examples of a run that may have read a stream into memory, or 0."""
-    with contextlib.suppress(UserError, LookupError, TypeError):  # their readers report bad files
-        kind, sizes = config["data"]["type"], read_json(folder.path / "data.json")["examples"]
-        if sizes["train"] and (
-            ":" in kind or (kind == "ArraysConfig" and "epochs" not in config["data"])
-        ):
-            return sum(sizes[split] for split in sizes)
-    return 0
 
 
 def with_own_source[**Parameters, Result](
@@ -507,54 +490,3 @@ def check_fits_model(folder: RunFolder, data: Dataset) -> None:
             "trained with: name the earlier ones with --data.inputs or --data.categories in "
             "`research branch`"
         )
-
-
-def report_retired(folder: RunFolder, step: int) -> None:
-    """Says in one line how today's steps differ from those of the checkpoint of `step`."""
-    # Other examples are reported only if there really are some: see `changed_examples.py`.
-    changes = [each.today for each in folder.retired_at(step) if each.changes != "examples"]
-    if changes:
-        log(f"this run of an earlier release now has today's behavior: {'; '.join(changes)}")
-
-
-def take_over(folder: RunFolder, saved: Experiment, step: int) -> None:
-    """Prepares a run of an earlier version for the steps after `step`. Call it before its config
-    changes."""
-    folder.end_retired(step)
-    if folder.format <= formats.UNNUMBERED and saved.run.wandb_project is not None:
-        keep_name_as_id(folder)
-
-
-def check_server_state(folder: RunFolder, saved: Experiment) -> None:
-    """Raises UserError before a run continues from a server state that an early version spoiled."""
-    algorithm = saved.algorithm
-    if (
-        folder.format <= formats.UNNUMBERED
-        and isinstance(algorithm, Scaffold | FedDyn)
-        and algorithm.weighting == "examples"
-        and algorithm.clients_per_round < folder.read("data").get("clients", 0)
-    ):
-        cause = (
-            "an earlier version computed this run's server state wrongly if its clients have "
-            "different sizes, and resuming does not repair it"
-        )
-        fix = "start a new run with --run.initialize-from"
-        refuse_unless_accepted("changed-training", cause, fix)
-
-
-def with_new_settings(config: dict[str, Any]) -> dict[str, Any]:
-    """Returns a stored `config` with the default values of all settings that were added since.
-
-    Only then can it be compared with an experiment of this version. Imports no code of the user.
-    """
-    migrated = formats.RUN.migrate(without_retired(config), formats.UNNUMBERED)
-    completed = Experiment().to_json() | migrated
-    # Only the run itself continues with the values that the migrations state.
-    for name in {*formats.FILES_OF_FORMAT_5, "windows", "max_bytes"} - config.get(
-        "data", {}
-    ).keys():
-        completed["data"].pop(name, None)
-    for name, annotation in field_types(Experiment).items():
-        with contextlib.suppress(UserError):  # it has a class of the user
-            completed[name] = to_json(from_json(annotation, completed[name]))
-    return completed

@@ -34,11 +34,12 @@ from research.run_folder.storage.logs.kept_steps import Step
 from research.run_folder.storage.logs.metrics import MEDIA, MediaFiles
 from research.run_folder.storage.risk_records import accepting_in, report_risks, risks_of_model
 from research.runs.loop.hooks import results_of
+from research.runs.migrations.changed_examples import why_other_examples, with_stored_encoding
 from research.runs.migrations.data_digest import read_with_digest
+from research.runs.migrations.earlier_behavior import report_retired
 from research.runs.origins.gathering import complete_origins
 from research.runs.pages.run_page import write_run_page
 from research.runs.plots.run_pictures import draw_evaluation
-from research.runs.preparation.changed_examples import why_other_examples, with_stored_encoding
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import (
     guarantee_in,
@@ -53,7 +54,6 @@ from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import (
     SCHEMA,
     check_data,
-    report_retired,
     stored_schema,
     with_data,
     with_lost_data,

@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 from research.base.file_status import exists
 from research.errors import UserError
+from research.migrations import run_files
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.json_files import RESTORE, read_json
 
@@ -59,8 +60,7 @@ class Parent:
         for name in known:
             if not isinstance(known[name], kinds.get(name, object)):
                 raise UserError(f"`{name}` in {path} has a wrong type: {RESTORE}")
-        if known:  # earlier versions did not always say what a run takes
-            known.setdefault("takes", "state" if "run" in known else "weights")
+        known = run_files.parent(known)
         known["ancestors"] = tuple(known.get("ancestors", ()))
         return cls(**known)
 

@@ -9,18 +9,17 @@ Runs with one identity are the same run. Runs that differ only in their seed for
 
 import hashlib
 import json
-import math
 import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from research.base import formats
 from research.base.configuration import IMPORT
-from research.base.user_code.source import DIGESTS, digest_of_source, read_source
+from research.base.user_code.source import DIGESTS
+from research.migrations import run_files
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.json_files import read_json
 from research.runs.storage.parent import Parent
@@ -107,11 +106,9 @@ def identity_of_run(path: Path | str, as_given: bool = False) -> Identity:
         reading["schema_text"], digest = read_as_given["schema_text"] if stored else "", ""
     if as_given and reading != read_as_given:  # a model or a private run reads them in its own way
         digest = ""
-    if (code := stored.get("code")) is None:  # versions up to 0.5
-        settings = json.dumps(config | {"callbacks": []})
-        paths = re.findall(rf'"(?:type|{IMPORT})": "([^"]+:[^"]+)"', settings)
+    if (code := stored.get("code")) is None:
         cells = read_json(folder.source / DIGESTS).get("sha256", {})
-        code = digest_of_source(read_source(folder.source), paths, cells) if paths else ""
+        code = run_files.code_of_identity(config, folder.source, cells)
     return replace(Identity.of(given if as_given else config, code, digest), history=history)
 
 
@@ -126,14 +123,8 @@ def _history(folder: RunFolder, config: dict[str, Any]) -> str:
         periods = [
             (n if c["run"].get("directory") == here else min(n, fork), c) for n, c in periods
         ]
-    # Of the resumes before history.json, a run knows only the batch sizes.
-    sizes = read_json(folder.path / "batch_sizes.json").get("from_steps", [])
-    known, oldest = periods[0] if periods else (math.inf, config)
-    periods[:0] = [
-        (end, oldest | {"data": oldest["data"] | {"batch": size}})
-        for (_, size), (end, _) in pairwise(sizes)
-        if end < known and not oldest["run"].get("batch_schedule")
-    ]
+    sizes = read_json(folder.path / "batch_sizes.json")
+    periods = run_files.periods_before_history(periods, config, sizes) + periods
     last, changes = Identity.of(config, "", "").settings, [("", 0)]
     for end, earlier in periods:
         if end > changes[-1][1]:  # or no step has used these settings

@@ -21,6 +21,7 @@ from research.base.file_status import exists, is_dir
 from research.base.paths import expand_home, is_address
 from research.errors import UserError
 from research.hosts.group.log import warn_of_failure
+from research.migrations import run_files
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.json_files import read_json
 from research.run_folder.storage.logs.logged_run import LoggedRun, is_run, run_folders
@@ -357,10 +358,8 @@ def total_parts(folder: RunFolder, content: dict[str, Any]) -> dict[str, Parts]:
     if not content:
         return {}
     sent = [(int(part["from"]), int(part["bytes"])) for part in content["bytes_per_step"]]
-    if (units := content.get("units_from")) is None:  # versions up to 0.5 kept only the newest
-        sizes = read_json(folder.path / "batch_sizes.json").get("from_steps", [[0, 1]])
-        newest = [size for step, size in sizes if step <= sent[-1][0]][-1]
-        units = [(step, content["units_per_step"] * size // newest) for step, size in sizes]
+    if (units := content.get("units_from")) is None:
+        units = run_files.units_from(content, read_json(folder.path / "batch_sizes.json"))
     flops = [(int(step), int(count)) for step, count in content.get("flops_from", ())]
     return {content["unit"]: [(int(s), int(n)) for s, n in units], "flops": flops, BYTES: sent}
 

@@ -409,13 +409,6 @@ def wandb_id(path: Path) -> str:
     return f"{name[-NAME_LENGTH:]}-{folder.identity().partition('+')[0]}"
 
 
-def keep_name_as_id(folder: RunFolder) -> None:
-    """Lets a run of format 1 or 2 keep its id, the folder's name, if that was valid."""
-    name = folder.path.name
-    if name and name == name.strip() and not {*name} & {*RESERVED}:
-        folder.write("wandb", {"id": name})
-
-
 UNLOGGED = "unlogged.json"
 
 

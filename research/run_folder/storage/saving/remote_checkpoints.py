@@ -30,6 +30,7 @@ from research.errors import BudgetReached, Preempted, RunError, UserError
 from research.hosts.group import failures
 from research.hosts.group.log import errors_as_warnings, log, warn_of_failure
 from research.hosts.group.processes import Board, barrier, count, index, is_first, on_each_process
+from research.run_folder.migrations.first_ledger import promises_of
 from research.run_folder.storage import digests, disk_errors
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.ledger import Ledger
@@ -57,7 +58,6 @@ from research.run_folder.storage.remote_runs import (
     store_of,
     writers_of,
 )
-from research.run_folder.storage.saving.first_ledger import promises_of
 
 POLL_SECONDS = 0.5
 """Time between two looks for a new checkpoint."""

@@ -17,6 +17,7 @@ from research.base.risks import refuse_unless_accepted
 from research.data import ChatConfig, Dataset, ImageFolderConfig, TextConfig
 from research.data.dataset import OF_SITES
 from research.data.schema import Schema
+from research.data.source import size_of
 from research.data.splits import KEEPS_COPIES
 from research.data.texts.conversations import find_conversations, read_records
 from research.data.texts.text import CLEAN_STDLIB
@@ -31,7 +32,12 @@ from research.runs.origins.inheritance import origins_of_unit
 from research.runs.preparation.pretrained_inputs import with_encoding_of
 from research.runs.preparation.privacy_releases import with_releases_of
 from research.runs.preparation.refused_changes import has_same_data
-from research.runs.preparation.saved_experiment import SCHEMA, check_fits_model, fits_model
+from research.runs.preparation.saved_experiment import (
+    SCHEMA,
+    check_fits_model,
+    fits_model,
+    stored_schema,
+)
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.origin_list import origins_of, write_origins
 
@@ -50,7 +56,7 @@ def why_other_examples(folder: RunFolder, saved: Experiment, setup: RunSetup) ->
     if (stored := read_with_digest(folder, "data"))["name"] == OF_SITES:
         return ""
     data, changed = setup.data, setup.experiment
-    has_other_digest = stored["digest"] not in (data.digest, data.earlier_digest)
+    has_other_digest = not data.has_digest(stored["digest"])
     retired = folder.retired_in_config()
     differences = [setting.today for setting in retired if setting.changes == "examples"]
     names = {setting.name for setting in retired}
@@ -86,6 +92,8 @@ def _upgrades_of_data(folder: RunFolder, stored: Json, setup: RunSetup) -> list[
     has_same_files = data.raw_digest != "" and stored.get("raw_digest") == data.raw_digest
     may_have_same_files = has_same_files or "raw_digest" not in stored
     has_first_token = first_token(data.tokenizer) is not None
+    if size_of(data.train) is None and stored.get("examples", {}).get("train"):
+        return ["a stream is no longer read into memory"]
     if isinstance(config, TextConfig) and has_first_token and may_have_same_files:
         return ["documents begin with the tokenizer's first token"]
     if isinstance(config, ChatConfig) and has_same_files:
@@ -176,6 +184,9 @@ def with_stored_encoding(
     """
     if exists(folder.path / "vocabulary.json") and not exists(folder.path / "tokenizer.json"):
         on_process_0(lambda: folder.write("tokenizer", folder.read("tokenizer")))
+    if was_unprepared(folder.retired_in_config()) and not exists(folder.path / SCHEMA):
+        # Private estimates would replace the scales and categories that the weights know.
+        on_process_0(lambda: folder.write("schema", stored_schema(folder).to_json()))
     setup = prepare(with_releases_of(saved, with_encoding_of(folder.path, changed)))
     check_fits_model(folder, setup.data)
     return setup

@@ -1,0 +1,1 @@
+"""The migrations that need the logs or checkpoints of a run. `research.migrations` has the rest."""
