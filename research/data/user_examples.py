@@ -678,7 +678,10 @@ def seeding(source: Any, number: int = 0) -> Iterator[Callable[[], None]]:
 
 
 def _held_by(source: Any) -> list[Any]:
-    """Returns the objects that a user's sequence refers to, also through its methods."""
+    """Returns the objects that a user's sequence refers to, also through its methods.
+
+    A PyTorch data set may augment with a generator of its own, which no method of it can seed.
+    """
     while isinstance(source, Selected | SequenceExamples | Prepared):
         source = source._source if isinstance(source, Selected) else source._sequence
     found, level = dict[int, Any](), [source]

@@ -4,6 +4,9 @@ A loader draws a seed for its workers whenever it starts them. With `persistent_
 first pass does so. A resumed script would draw that seed again, and shuffle with later numbers.
 That also holds for a loader that only evaluates, and that the run never gets to see. So a
 checkpoint lists the loaders whose workers ran, and a resume starts these before its first epoch.
+
+No argument can name them: in `run.batches(enumerate(loader))`, the seed is drawn before the call.
+So they are found among Python's objects, by their class alone.
 """
 
 import gc

@@ -3,7 +3,6 @@
 `ShardedModel` is a model with the sharding rules and the blocks that an experiment names.
 """
 
-import dis
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -206,8 +205,12 @@ def _initialized(config: Any, specification: Specification, rngs: nnx.Rngs) -> n
 
 
 def _knowing_hidden_flags(module: Any, specification: Specification) -> nnx.Module:
-    """Returns `module` with its `hidden_flags`. It tries the flags that its layers mention."""
-    if isinstance(module, Model) or "to_nnx__flags" in vars(module) or not _reads_options(module):
+    """Returns `module` with its `hidden_flags`, which its `**options` hand on to a layer.
+
+    A trace decides whether a flag switches anything. The layers' code only shortlists the names,
+    since each costs two traces, and `options.get("train")` is in no signature.
+    """
+    if isinstance(module, Model) or "to_nnx__flags" in vars(module) or not _takes_options(module):
         return module
     modes, inputs = stated_modes(module), inputs_of(module, specification.batch(2))
     known = {*further_parameters(module, {}), *dict(modes.training + modes.evaluation)}
@@ -232,14 +235,12 @@ def _knowing_hidden_flags(module: Any, specification: Specification) -> nnx.Modu
     return _knowing_streams(module, specification) if hidden_flags(module) else module
 
 
-def _reads_options(module: nnx.Module) -> bool:
-    """Returns whether `__call__` has `**options`, and uses them."""
+def _takes_options(module: nnx.Module) -> bool:
+    """Returns whether `__call__` has `**options`."""
     call = inspect.unwrap(type(wrapped_linen(module) or module).__call__)
     if not (callable(module) and inspect.isfunction(call)):
         return False
-    name = inspect.getargs(call.__code__).varkw
-    loads = (each.argrepr for each in dis.get_instructions(call) if "LOAD" in each.opname)
-    return name is not None and any(name in load for load in loads)
+    return any(each.kind is each.VAR_KEYWORD for each in signature_of(call).parameters.values())
 
 
 def _effects(module: Any, inputs: Any, flags: dict[str, bool]) -> tuple[int, int] | None:

@@ -1,6 +1,8 @@
 """Finds the names that the code of a user's module mentions.
 
-A model that looks for its mesh and finds none leaves no trace of that in its program.
+A model may ask for its mesh, as in `get_abstract_mesh().shape.get("model", 1)`, and silently go on
+without that axis. No error and no trace shows the question. The compiler of a model also needs to
+know of a `shard_map` before the model's objective is known, and so before it can be traced.
 """
 
 import inspect

@@ -105,6 +105,8 @@ def _forget_used_caches() -> None:
 
 
 def _has_tracer(root: Any) -> bool:
+    """Returns whether a setting or a cache holds a traced array. JAX reports such a leak only at
+    the array's next use, when the module can no longer be built in another way."""
     pending, seen = [root], set()
     while pending:
         value = pending.pop()

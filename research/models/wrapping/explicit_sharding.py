@@ -33,7 +33,6 @@ from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.hosts.group.log import warn_of_cost
 from research.hosts.system.jax_internals import mesh_of, under_mesh
-from research.models.wrapping.code_words import words_in
 from research.models.wrapping.effects import layers_of
 from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, inlined
 from research.parallel.spmd.fsdp import are_whole
@@ -65,7 +64,7 @@ def give_mesh(module: nnx.Module) -> None:
             value.__dict__.update(changes)
         return value
 
-    if OWN in mesh.axis_names and "shard_map" in words_in(module):
+    if OWN in mesh.axis_names:
         for layer in layers_of(module):
             vars(layer).update({name: replaced(value) for name, value in vars(layer).items()})
 

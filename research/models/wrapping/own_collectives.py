@@ -21,7 +21,6 @@ from jax.extend.core import Var
 
 from research.base import Tree
 from research.hosts.system.jax_internals import unbound_axes
-from research.models.wrapping.code_words import words_in
 from research.models.wrapping.pipeline_stages import user_class
 from research.parallel.jaxprs.primitives import CUSTOM
 from research.parallel.jaxprs.rewriting import (
@@ -52,8 +51,8 @@ def unbound_axis(error: BaseException) -> str | None:
 def axes_to_hide(module: nnx.Module) -> tuple[str, ...]:
     """Returns our manual axes that a collective of `module` would reach without any error. The
     first trace of a run has no manual axes, so it has missed them."""
-    manual = [a for a in jax.sharding.get_abstract_mesh().manual_axes if a in named_axes(module)]
-    return tuple(manual) if manual and "shard_map" not in words_in(module) else ()
+    manual = jax.sharding.get_abstract_mesh().manual_axes
+    return tuple(axis for axis in manual if axis in named_axes(module))
 
 
 def with_axes(

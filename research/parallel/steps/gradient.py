@@ -253,7 +253,11 @@ def _differentiated(request: _Request, function: Function, call: Call) -> Tree:
 
 
 def _dicts_in(values: list[object]) -> list[dict[object, object]]:
-    """Returns the dicts among the arguments of a loss, or among those that it has bound."""
+    """Returns the dicts among the arguments of a loss, or among those that it has bound.
+
+    The loss of Hugging Face's Flax scripts calls `batch.pop("labels")` on a dict in its closure. A
+    trace does not show that, and the second one would fail.
+    """
     reached = {id(value): value for value in values}
     waiting = [*values]
     for value in waiting:  # the list grows

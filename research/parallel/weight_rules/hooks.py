@@ -23,6 +23,9 @@ class Hook:
 
     It is replaced only while a context of `replaced` is open, also where a module has imported it
     by name. Other threads and the code of this package still get the original's result.
+
+    Only the caller's frame tells our calls of `jax.lax.with_sharding_constraint` from the user's.
+    No pass could translate the names later, because JAX refuses an unknown axis while it traces.
     """
 
     def __init__(self, original: Function):

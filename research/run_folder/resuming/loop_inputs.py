@@ -1,8 +1,9 @@
 """Digests what a user's loop is about to read: its code, its variables and its first weights.
 
 A finished run never enters its loop, so no batch and no call can show it another data file or rate.
-Only the script can, and this file reads it. It looks just before the state is restored, when no
-variable can depend on the checkpoint yet:
+The code after the loop would get the old weights in silence. A trial turn of the loop would run the
+user's code, and a digest of all variables would refuse a new plot. So this file reads the script.
+It looks just before the state is restored, when no variable can depend on the checkpoint yet:
 
     data = np.load("data.npy")                          an array: its checksums
     w = run.restore_or(create)                          the first values of some weights
