@@ -34,7 +34,7 @@ from research.models import TransformerConfig
 from research.models.huggingface.families import write_config
 from research.optimizers import OPTIMIZERS
 from research.parallel.library.options import Options
-from research.runs.results.compare_runs import RunGroups
+from research.runs.results.run_tables import RunGroups
 from research.tools.cli.main import main
 from research.tools.cli.options import change
 from research.tools.doctor.report import Report
@@ -179,8 +179,8 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         "research.runs.sweep.train_sweep": lambda *_: 0,
         "research.runs.results.compare_runs.compare_runs": lambda *_: stubs.look() or RunGroups(),
         "research.runs.results.scaling_laws.scaling_laws": lambda *_: stubs.look() or [],
-        "research.runs.results.compare_runs._written": lambda text, path: text,
-        "research.runs.results.compare_runs.print_runs": stubs.look,
+        "research.runs.results.run_tables._written": lambda text, path: text,
+        "research.runs.results.run_tables.print_runs": stubs.look,
         "research.runs.pages.server.write_pages": stubs.look,
         "research.runs.pages.server.serve": stubs.look,
         "research.runs.results.figures.plot_runs": stubs.look,

@@ -18,7 +18,8 @@ from research.base.configuration import is_shipped, multiples_near
 from research.base.piecewise import Piecewise
 from research.data import Batches, Source, evaluated_examples
 from research.data.source import Workers, read_rows, reading
-from research.data.streams import Stream, StreamBatches
+from research.data.stream_batches import StreamBatches
+from research.data.streams import Stream
 from research.data.texts.client_texts import ClientWindows, ScoredOnce
 from research.errors import UserError
 from research.hosts.launcher.supervision import expect_slow_steps

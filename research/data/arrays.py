@@ -28,7 +28,8 @@ from research.data.own_dataset import PERSONS, GivenExamples, own_dataset, with_
 from research.data.schema import Schema
 from research.data.schema.private import Noise
 from research.data.schema.stated import stated_schema
-from research.data.streams import NO_SIZE, is_stream, settled
+from research.data.stream_kinds import is_stream
+from research.data.streams import NO_SIZE, settled
 from research.data.user_examples import Preparation, collect, is_sequence
 from research.errors import UserError
 

@@ -28,8 +28,9 @@ from research.data.schema import Classes, Schema
 from research.data.schema.private import RARE_CLASSES, SIGNIFICANT, Noise, private_counts
 from research.data.source import Example, Source, as_bytes, failure, map_arrays, read_rows, size_of
 from research.data.splits import Part, Splits, split_examples
+from research.data.stream_kinds import is_stream
 from research.data.stream_splits import hold_out
-from research.data.streams import MAX_BYTES, MAX_EXAMPLES, NO_SIZE, Stream, is_stream, settled
+from research.data.streams import MAX_BYTES, MAX_EXAMPLES, NO_SIZE, Stream, settled
 from research.data.user_examples import (
     ArrayExamples,
     AsGiven,

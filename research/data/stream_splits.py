@@ -13,7 +13,8 @@ from research.base.positions import below
 from research.data import streams
 from research.data.copies import originals_of
 from research.data.source import Example
-from research.data.streams import Stream, bytes_of, has_class, is_loader, is_of_grain
+from research.data.stream_kinds import has_class, is_loader, is_of_grain
+from research.data.streams import Stream, bytes_of
 from research.data.user_examples import count, leaves, seeding
 from research.errors import UserError
 

@@ -78,7 +78,8 @@ from research.runs.preparation.saved_experiment import (
     needs_trust,
     reads_private_data,
 )
-from research.runs.results.compare_runs import RunGroups, compare_runs
+from research.runs.results.compare_runs import compare_runs
+from research.runs.results.run_tables import RunGroups
 from research.runs.storage.provenance import identity_of_run
 from research.runs.storage.setting_changes import meaning_of
 from research.runs.storage.table import StoredRun, settings_of

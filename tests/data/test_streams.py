@@ -13,8 +13,8 @@ import pytest
 import research
 from research.algorithms import DPSGD, DeepEnsemble, FedAvg
 from research.base.risks import accepting
-from research.data import load_data, own_dataset, streams
-from research.data.streams import StreamBatches
+from research.data import load_data, own_dataset, stream_batches, streams
+from research.data.stream_batches import StreamBatches
 from research.errors import RunError, UserError
 from research.run_folder.storage.memory import snapshot_files
 from research.run_folder.storage.memory.snapshots import stream_position
@@ -142,7 +142,9 @@ def test_a_state_spares_reading_up_to_the_position(make):
 @pytest.mark.parametrize("make", [lambda: of_part, of_grain, long("hub", of_hub)])
 def test_the_parts_of_hosts_have_each_example_once(make):
     stream = batches_of(make()).source
-    parts = [streams._Reader(stream, 0, part, 2, {"epoch": 0, "count": 0}) for part in (0, 1)]
+    parts = [
+        stream_batches._Reader(stream, 0, part, 2, {"epoch": 0, "count": 0}) for part in (0, 1)
+    ]
     found = [part.read(50, range(50)).rows["inputs"][:, 0] for part in parts]
     assert stream.has_parts and sorted(np.concatenate(found)) == list(range(100))
 
@@ -252,7 +254,7 @@ def test_a_share_that_cannot_be_held_out_is_noticed(make):
 
 
 def test_a_stream_of_only_held_out_examples_does_not_hang(monkeypatch):
-    monkeypatch.setattr(streams, "MAX_EXAMPLES", 80)
+    monkeypatch.setattr(stream_batches, "MAX_EXAMPLES", 80)
     held_out = example(int(np.random.RandomState(0).permutation(2000)[0]))
 
     def stream():

@@ -19,7 +19,8 @@ from research.errors import RunError, UserError
 from research.hosts.group.log import forget_printed
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import ATTENDED
-from research.parallel.pipelines import cutting, executor, parts
+from research.parallel.pipelines import executor, parts
+from research.parallel.pipelines.scan_cut import ScanCut
 
 VOCABULARY, WIDTH, LAYERS = 24, 8, 4
 KEY = jax.random.key(3)
@@ -219,11 +220,7 @@ def test_blocks_that_each_return_a_penalty_are_of_one_kind(form, mesh, monkeypat
 def test_blocks_without_markers_are_of_one_kind_and_send_one_array(form, monkeypatch):
     loss, parameters = partial(language_model, form=form), on_one_device(form)[0]
     [whole], stages, program = traced(loss, parameters, {"stage": 2}, monkeypatch)
-    assert (
-        isinstance(whole, cutting._OfScan)
-        if form == "scan"
-        else whole.kinds.tolist() == [0] * LAYERS
-    )
+    assert isinstance(whole, ScanCut) if form == "scan" else whole.kinds.tolist() == [0] * LAYERS
     assert whole.shapes == [(2, 8, WIDTH)]
     assert (
         stages.shares_loss and f"f32[2,4,{VOCABULARY}]" in program

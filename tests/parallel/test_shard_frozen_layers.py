@@ -7,7 +7,8 @@ import pytest
 
 import research
 from research.errors import UserError
-from research.parallel.pipelines import cutting, parts
+from research.parallel.pipelines import parts
+from research.parallel.pipelines.scan_cut import ScanCut
 from research.parallel.spmd.layout import bytes_per_device
 
 WIDTH = 16
@@ -113,7 +114,7 @@ def test_frozen_blocks_are_stored_on_stages_and_join_the_layers_that_they_run_in
 
     jax.eval_shape(sharded, weights, X, frozen)
     assert len(cuts[0].graph.parameters[0]) == arrays
-    assert isinstance(cuts[0], cutting._OfScan) or {*cuts[0].kinds} == {0}  # one layer's program
+    assert isinstance(cuts[0], ScanCut) or {*cuts[0].kinds} == {0}  # one layer's program
 
 
 def exhaustive(*values):

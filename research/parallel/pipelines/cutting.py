@@ -27,51 +27,43 @@ Each kind is compiled once, and a stage runs its layers in a scan. The body of t
 is one kind already, so it is unrolled only if more than its carry leads from layer to layer.
 """
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from functools import cached_property, partial
-from typing import NamedTuple, NoReturn, cast
+from typing import NoReturn
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import JaxprEqn, Var
-from jax.typing import ArrayLike, DTypeLike
+from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
-from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import (
-    connected,
-    has_custom_gradient,
-    is_float,
-    is_linear,
     place_of,
     shape_of,
 )
 from research.parallel.jaxprs.side_effects import PRINTS, unknown_effect, with_effects
-from research.parallel.kernels.float8 import is_float8_matmul
-from research.parallel.layer_stacks.remat import Policy
+from research.parallel.pipelines.cuts import (
+    Cut,
+    Known,
+    LayerFunction,
+    LayerProgram,
+    LayerResult,
+    Values,
+    as_received,
+    as_sent,
+    is_only_effect,
+    present,
+)
 from research.parallel.pipelines.flat import reads
 from research.parallel.pipelines.graph import LayerGraph, Operation, inputs_of, needed_operations
 from research.parallel.pipelines.kinds import form_of, shared_slots, type_of_value
 from research.parallel.pipelines.pieces import ANYWHERE
-from research.parallel.pipelines.pipeline import at, unless_dummy
-from research.parallel.pipelines.recomputation import Remat, with_remat
-
-Values = tuple[jax.Array, ...]
-Known = dict[Var, jax.Array]
-"""The values of some variables."""
-LayerResult = tuple[Values, list[jax.Array]]
-"""The message for the next layer, and the arrays for `Cut.write` and `Cut.report`."""
-LayerFunction = Callable[[Values, Tree, jax.Array, jax.Array], LayerResult]
-"""`layer(x, parameters, first, position)` runs layer `first + position` on the message `x`."""
-
-FEW_MATMULS = 3
-"""Number of matmuls up to which the work outside of the layers gets no remat, such as heads."""
+from research.parallel.pipelines.pipeline import unless_dummy
+from research.parallel.pipelines.scan_cut import ScanCut
 
 _ENTRY = -1
 """Owner of the operations that only the first stage computes, before its layers."""
@@ -79,17 +71,6 @@ _ENTRY = -1
 
 class NoLayers(UserError):
     """The finding that some blocks do not run as layers, one after another."""
-
-
-class _Layer(NamedTuple):
-    """The program of a layer."""
-
-    operations: list[Operation]
-    inputs: list[Var]
-    """The slots of a message, the parameters, and the `free` values."""
-    outputs: list[Var]
-    """The values that the layer computes for the next message, and its rows of stacked results."""
-    free: list[Var]
 
 
 def cut(graph: LayerGraph, others: Tree, name: str, runs_once: bool = False) -> "Cut":
@@ -106,342 +87,11 @@ def cut(graph: LayerGraph, others: Tree, name: str, runs_once: bool = False) -> 
             if equation.primitive.name == "scan" and reads(equation, graph.stacks)
         ]
         if len(scans) == 1:
-            parts = _OfScan(graph, others, scans[0])
+            parts = ScanCut(graph, others, scans[0])
             if parts.is_exact():
                 return parts
         graph.flatten(unrolls=True)
     return _OfLayers(graph, others, name, runs_once)
-
-
-class Cut:
-    """A function in three parts: `enter`, a `layer_function`, and `leave`."""
-
-    policy: Policy | None = None
-    """Remat for the work before and after the layers, such as an encoder."""
-    sent: Sequence[Var]
-    """The variables of the `rest` that it gets from the layers."""
-    rest: list[Operation]
-    """The operations from which `leave` takes those that the `results` need."""
-    results: list[Var | None]
-    """The outputs of the function. Those that the layers `report` themselves are None."""
-    _slots: list[Var]
-    """An example of each value that stages send."""
-
-    def __init__(self, graph: LayerGraph, others: Tree):
-        self.graph = graph
-        self._num_layers = len(graph.parameters)
-        self._shared = graph.others[: len(jax.tree.leaves(others[0]))]
-
-    def _follow_gradients(self) -> None:
-        graph = self.graph
-        equations = [operation.equation for operation in graph.operations]
-        # A caller may differentiate by an array that the function closes over.
-        traced = [v for v, value in graph.constants.items() if isinstance(value, jax.core.Tracer)]
-        self._varying = connected(equations, [*graph.trained, *self._shared, *traced])
-        """The values that have a derivative."""
-        reached = connected(equations, graph.outputs, backward=True)
-        self._without_cotangent = self._varying - reached
-        """The values that have a derivative but get no gradient, such as statistics."""
-
-    # The three parts ----------------------------------------------------------------------------
-
-    def enter(self, others: Tree) -> Values:
-        """Returns the input of the first layer."""
-        raise NotImplementedError
-
-    def layer_function(self, others: Tree, size: int, is_padded: bool = False) -> LayerFunction:
-        """Returns the function of a layer on a stage with `size` layers. If the stage `is_padded`,
-        layers past the last one leave the message as it is."""
-        layer = self._layer_function(others, size)
-
-        def padded(x: Values, weights: Tree, first: jax.Array, position: jax.Array) -> LayerResult:
-            is_real = first + position < self._num_layers
-            y, written = unless_dummy(is_real, partial(layer, x, weights, first, position))
-            return jax.tree.map(partial(jnp.where, is_real), y, x), written
-
-        return padded if is_padded else layer
-
-    def _layer_function(self, others: Tree, size: int) -> LayerFunction:
-        raise NotImplementedError
-
-    def leave(self, x: Values, others: Tree) -> Tree:
-        """Returns the result of the function, given the output `x` of the last layer."""
-        outputs = _present(self.results)
-        needed = needed_operations(self.rest, outputs, keeps_effects=True)
-        values = iter(self._outside_of_layers(needed, others, self.received(x), outputs))
-        leaves = [None if result is None else next(values) for result in self.results]
-        return self.graph.result.unflatten(leaves)
-
-    def received(self, x: Values) -> Known:
-        """Returns the variables of the `rest` that the output `x` of the last layer has."""
-        raise NotImplementedError
-
-    def free(self, others: Tree, variables: Iterable[Var]) -> Known:
-        """Returns the values of `variables` that depend on no layer."""
-        outputs = [*dict.fromkeys(variables)]
-        operations = needed_operations(self.graph.operations, outputs)
-        values = self._outside_of_layers(operations, others, {}, outputs)
-        # A number stays one, so that layers with equal numbers need not select among them.
-        constants = cast(Known, self.graph.constants)
-        return {v: constants.get(v, value) for v, value in zip(outputs, values, strict=True)}
-
-    def _outside_of_layers(
-        self, operations: list[Operation], others: Tree, received: Known, outputs: list[Var]
-    ) -> list[jax.Array]:
-        run = partial(self.graph.evaluate, operations, self._known(others) | received, outputs)
-        costly = [equation for equation, _ in operations if work_of(equation)]
-        is_network = len(costly) > FEW_MATMULS or any("jaxpr" in each.params for each in costly)
-        if self.policy is None or not is_network:
-            return run()
-        data = others[1:], [*received.values()]
-        return with_remat(run, data, Remat(self.policy, ends_loss=bool(received)))
-
-    def _known(self, others: Tree) -> Known:
-        return dict(zip(self.graph.others, jax.tree.leaves(others), strict=True))
-
-    # What the layers return besides their messages ----------------------------------------------
-
-    def report(self, others: Tree, written: list[jax.Array], first: jax.Array) -> Tree:
-        """Returns the share of the layers from `first` on in the result, with None for what `leave`
-        returns."""
-        return self.graph.result.unflatten([None] * len(self.results))
-
-    # Questions about the program ----------------------------------------------------------------
-
-    @property
-    def shapes(self) -> list[tuple[int, ...]]:
-        """The shapes of the values that stages send."""
-        return [shape_of(slot).shape for slot in self._slots]
-
-    def after_layers(self) -> list[Operation] | None:
-        """Returns the operations of the `rest` that depend on the layers (None: it prints)."""
-        reached = {*self.sent}
-        operations = []
-        for operation in needed_operations(self.rest, _present(self.results), keeps_effects=True):
-            if any(with_effects([operation.equation])):
-                return None
-            if reads(operation.equation, reached):
-                reached.update(operation.equation.outvars)
-                operations.append(operation)
-        return operations
-
-    def states_sharding(self) -> bool:
-        """Returns whether the model itself splits an array over `tensor`."""
-        for equation, _ in self._all_operations():
-            spec = getattr(equation.params.get("sharding"), "spec", ())
-            if "tensor" in jax.tree.leaves(tuple(spec)):
-                return True
-        return False
-
-    def types_in_use(self) -> tuple[list[DTypeLike], list[DTypeLike]]:
-        """Returns the dtypes in which the program computes with the parameters of a layer, and with
-        the `others`. A dtype has 16 bits if every use converts the array first, and 8 bits if only
-        matmuls in float8 read it.
-
-        A conversion after a lookup or inside a loop does not count. Moved before them, it would
-        sum their gradients in 16 bits.
-        """
-        readers = defaultdict(list)
-        for equation, _ in self._all_operations():
-            for variable in equation.invars:
-                readers[variable].append(equation)
-
-        def dtype_in_use(*variables: Var) -> DTypeLike:
-            dtypes = set()
-            for variable in variables:
-                for reader in readers[variable]:
-                    if reader.primitive.name in ("reshape", "transpose"):
-                        dtypes.add(dtype_in_use(reader.outvars[0]))
-                    elif is_float8_matmul(reader):
-                        dtypes.add(jnp.dtype(jnp.float8_e4m3fn))
-                    elif reader.params.get("new_dtype") == jnp.bfloat16:
-                        dtypes.add(dtype_in_use(reader.outvars[0]))
-                    else:
-                        dtypes.add(shape_of(variable).dtype)
-            own = shape_of(variables[0]).dtype
-            narrow = {jnp.dtype(jnp.bfloat16), jnp.dtype(jnp.float8_e4m3fn)}
-            # Only these two dtypes hold all values that are rounded to 8 bits.
-            if own in (jnp.float32, jnp.bfloat16) and dtypes and dtypes <= narrow:
-                return max(dtypes, key=lambda dtype: jnp.dtype(dtype).itemsize)
-            return own
-
-        columns = zip(*self.graph.parameters, strict=True)
-        of_layers = [dtype_in_use(*column) for column in columns]
-        return of_layers, [*map(dtype_in_use, self.graph.others)]
-
-    def _all_operations(self) -> list[Operation]:
-        return self.graph.operations
-
-    def _has_custom_gradient(self, equation: JaxprEqn) -> bool:
-        return reads(equation, self._varying) and has_custom_gradient(equation)
-
-
-class _OfScan(Cut):
-    """The parts of a function whose layers are the iterations of one `scan`.
-
-    Stages send its carry. Its stacked results are statistics, or terms of a sum such as a penalty.
-    """
-
-    def __init__(self, graph: LayerGraph, others: Tree, scan: JaxprEqn):
-        super().__init__(graph, others)
-        self._follow_gradients()
-        self._scan = scan
-        operands = cast(list[Var], scan.invars)
-        self._constants, self._first_carry, self._stacks = scan_inputs(scan, operands)
-        self._slots = scan.outvars[: len(self._first_carry)]
-        self.sent = self._slots
-        stacked_results = scan.outvars[len(self._slots) :]
-
-        self._of_rows = {*stacked_results}
-        """The values that depend on the stacked results."""
-        self._terms: list[Operation] = []
-        """The operations that compute them. Each stage runs these for its own rows."""
-        self.rest = []
-        for operation in graph.operations:
-            if operation.equation is scan:
-                continue
-            if reads(operation.equation, self._of_rows):
-                self._of_rows.update(operation.equation.outvars)
-                self._terms.append(operation)
-            else:
-                self.rest.append(operation)
-
-        outputs = graph.outputs
-        self.results = [None if output in self._of_rows else output for output in outputs]
-        self._reported = [output for output in outputs if output in self._of_rows]
-        read = inputs_of(self._terms, self._reported)
-        self._stacked = [rows for rows in stacked_results if rows in read]
-        """The stacked results of which a layer returns its row."""
-
-    def is_exact(self) -> bool:
-        """Returns whether these parts compute the function, with its gradients and effects."""
-        return (
-            self._scan.params["length"] == self._num_layers
-            and not self._scan.params["reverse"]
-            and self._only_the_scan_reads_stacks()
-            and self._terms_can_be_added()
-            and self._keeps_gradients()
-            and self._only_prints()
-        )
-
-    @cached_property
-    def _for_layers(self) -> "_Sources":
-        """The values that every stage computes for its layers and their terms."""
-        factors = {*inputs_of(self._terms, ())} - self._of_rows
-        read = {*self._constants, *self._stacks, *factors}
-        return _Sources.of(self.rest, read - self.graph.stacks.keys())
-
-    @cached_property
-    def _for_entry(self) -> "_Sources":
-        return _Sources.of(self.rest, self._first_carry)
-
-    @cached_property
-    def _for_results(self) -> "_Sources":
-        return _Sources.of(self.rest, _present(self.results))
-
-    def _only_the_scan_reads_stacks(self) -> bool:
-        """Returns whether a stage can do with its own rows of the parameters, unlike a penalty on
-        all weights, and whether its terms can do without the output of the last layer."""
-        read = {*self._constants}
-        for sources in (self._for_entry, self._for_layers, self._for_results):
-            read |= sources.inputs
-        for operation in filter(_is_only_effect, self.rest):
-            read.update(operation.equation.invars)
-        needs_last_layer = not self._for_layers.inputs.isdisjoint(self._slots)
-        return read.isdisjoint(self.graph.stacks) and not needs_last_layer
-
-    def _terms_can_be_added(self) -> bool:
-        """Returns whether the terms are linear in the layers' rows, as a sum of router losses is.
-        Each stage then computes them with zeros for the rows of all others."""
-        zeros = {
-            variable
-            for variable, value in self.graph.constants.items()
-            if not isinstance(value, jax.Array) and not np.any(value)
-        }
-        return all(is_linear(equation, self._of_rows, zeros) for equation, _ in self._terms)
-
-    def _keeps_gradients(self) -> bool:
-        """Returns whether no message gets a cotangent that it lacks in the whole program, and no
-        `custom_vjp` runs in several parts."""
-        if any(is_float(slot) and slot in self._without_cotangent for slot in self._slots):
-            return False
-        in_results = {*map(id, self._for_results.operations)}
-        at_both_ends = [entry for entry in self._for_entry.operations if id(entry) in in_results]
-        repeated = [*self._for_layers.operations, *at_both_ends]
-        return not any(self._has_custom_gradient(equation) for equation, _ in repeated)
-
-    def _only_prints(self) -> bool:
-        effects = with_effects(equation for equation, _ in self.graph.operations)
-        return all(equation.primitive.name in PRINTS for equation in effects)
-
-    @cached_property
-    def _body(self) -> _Layer:
-        """An iteration. Its `free` values are the rows of stacks that are no parameters."""
-        graph = self.graph
-        body_inputs = [Var(aval) for aval in self._scan.params["jaxpr"].in_avals]
-        _, carry, new_rows = scan_inputs(self._scan, body_inputs)
-        rows = []
-        free = []
-        for stack, row in zip(self._stacks, new_rows, strict=True):
-            if stack in graph.stacks:
-                rows.append(graph.stacks[stack][0])  # the first layer stands for all
-            else:
-                rows.append(row)
-                free.append(row)
-        operations, results = graph.body_of(self._scan, [*self._constants, *carry, *rows])
-        row_of = dict(zip(self._scan.outvars, results, strict=True))
-        outputs = [*results[: len(carry)], *(row_of[stack] for stack in self._stacked)]
-        operations = needed_operations(operations, outputs, keeps_effects=True)
-        return _Layer(operations, [*carry, *graph.parameters[0], *free], outputs, free)
-
-    def _all_operations(self) -> list[Operation]:
-        return [*self.graph.operations, *self._body.operations]
-
-    def enter(self, others: Tree) -> Values:
-        values = self.free(others, self._first_carry)
-        return tuple(map(as_sent, map(values.get, self._first_carry), self._slots))
-
-    def _layer_function(self, others: Tree, size: int) -> LayerFunction:
-        body = self._body
-        free_stacks = [stack for stack in self._stacks if stack not in self.graph.stacks]
-        free = self.free(others, [*self._constants, *free_stacks])
-
-        def layer(x: Values, weights: Tree, first: jax.Array, position: jax.Array) -> LayerResult:
-            rows = at([jnp.asarray(free[stack]) for stack in free_stacks], first + position)
-            values = [*map(as_received, x, self._slots), *jax.tree.leaves(weights), *rows]
-            known = free | dict(zip(body.inputs, values, strict=True))
-            y = self.graph.evaluate(body.operations, known, body.outputs)
-            return tuple(map(as_sent, y, self._slots)), y[len(self._slots) :]
-
-        return layer
-
-    def report(self, others: Tree, written: list[jax.Array], first: jax.Array) -> Tree:
-        def among_zeros(rows: jax.Array) -> jax.Array:
-            # The further rows take the padding of a stage.
-            zeros = jnp.zeros((self._num_layers + len(rows), *rows.shape[1:]), rows.dtype)
-            return jax.lax.dynamic_update_slice_in_dim(zeros, rows, first, 0)[: self._num_layers]
-
-        known = self.free(others, (v for v in inputs_of(self._terms, ()) if v not in self._of_rows))
-        known |= dict(zip(self._stacked, map(among_zeros, written), strict=True))
-        values = iter(self.graph.evaluate(self._terms, known, self._reported))
-        leaves = [next(values) if result is None else None for result in self.results]
-        return self.graph.result.unflatten(leaves)
-
-    def received(self, x: Values) -> Known:
-        return dict(zip(self._slots, map(as_received, x, self._slots), strict=True))
-
-
-class _Sources(NamedTuple):
-    """The operations on which some variables depend, and the inputs of these operations."""
-
-    operations: list[Operation]
-    inputs: set[Var]
-
-    @classmethod
-    def of(cls, operations: list[Operation], variables: Iterable[Var]) -> "_Sources":
-        outputs = [*variables]
-        needed = needed_operations(operations, outputs)
-        return cls(needed, {*inputs_of(needed, outputs)})
 
 
 class _OfLayers(Cut):
@@ -469,7 +119,7 @@ class _OfLayers(Cut):
             operation
             for operation, owner in zip(graph.operations, self._owners, strict=True)
             if owner in (None, self._rest_owner)
-            and (operation.scope is None or not _is_only_effect(operation))  # its layer prints
+            and (operation.scope is None or not is_only_effect(operation))  # its layer prints
         ]
         self.results = [*graph.outputs]
 
@@ -558,7 +208,7 @@ class _OfLayers(Cut):
     def _check_effects(self, runs_once: bool) -> None:
         """Raises UserError for an `io_callback` that several parts or passes might call."""
         for operation, owner in zip(self.graph.operations, self._owners, strict=True):
-            has_one_part = owner not in (None, _ENTRY) or _is_only_effect(operation)
+            has_one_part = owner not in (None, _ENTRY) or is_only_effect(operation)
             if runs_once and has_one_part:
                 continue
             for equation in with_effects([operation.equation]):
@@ -614,7 +264,7 @@ class _OfLayers(Cut):
 
     def enter(self, others: Tree) -> Values:
         message = self._messages[0]
-        known = self.free(others, _present(message))
+        known = self.free(others, present(message))
         values = [None if variable is None else known[variable] for variable in message]
         return _stopped(map(as_sent, values, self._slots), self._lack_cotangents(0))
 
@@ -640,7 +290,7 @@ class _OfLayers(Cut):
             for operation, owner in zip(self.graph.operations, self._owners, strict=True)
             if layer == (operation.scope if owner is None else owner)
         ]
-        results = _present(self._messages[layer + 1])
+        results = present(self._messages[layer + 1])
         return needed_operations(operations, results, keeps_effects=True)
 
     def _made_by(self, layer: int) -> list[Var]:
@@ -656,7 +306,7 @@ class _OfLayers(Cut):
         message = enumerate(self._messages[layer + 1])
         return [slot if variable is None else values.index(variable) for slot, variable in message]
 
-    def _program_of(self, layer: int) -> _Layer:
+    def _program_of(self, layer: int) -> LayerProgram:
         operations = self._operations_of(layer)
         received = zip(self._slots, self._messages[layer], strict=True)
         inputs = [Var(slot.aval) if variable is None else variable for slot, variable in received]
@@ -664,10 +314,10 @@ class _OfLayers(Cut):
         outputs = self._made_by(layer)
         given = set(inputs)
         free = [variable for variable in inputs_of(operations, outputs) if variable not in given]
-        return _Layer(operations, inputs + free, outputs, free)
+        return LayerProgram(operations, inputs + free, outputs, free)
 
     @cached_property
-    def _layers(self) -> list[_Layer]:
+    def _layers(self) -> list[LayerProgram]:
         return [*map(self._program_of, range(self._num_layers))]
 
     @cached_property
@@ -751,9 +401,6 @@ def _are_equal_constants(first: ArrayLike, second: ArrayLike) -> bool:
     return are_known and np.array_equal(first, second)
 
 
-# Operations and their variables -------------------------------------------------------------------
-
-
 def _downstream(operations: list[Operation], sources: Iterable[Var]) -> set[Var]:
     """Returns the `sources`, and all values that depend on them."""
     reached = {*sources}
@@ -763,37 +410,6 @@ def _downstream(operations: list[Operation], sources: Iterable[Var]) -> set[Var]
     return reached
 
 
-def _present(variables: Iterable[Var | None]) -> list[Var]:
-    return [variable for variable in variables if variable is not None]
-
-
-def _is_only_effect(operation: Operation) -> bool:
-    """Returns whether an operation has no result, as a print."""
-    return not operation.equation.outvars
-
-
-# Values that stages send --------------------------------------------------------------------------
-
-
 def _stopped(values: Iterable[jax.Array], stops: Iterable[bool]) -> Values:
     pairs = zip(values, stops, strict=True)
     return tuple(jax.lax.stop_gradient(value) if stop else value for value, stop in pairs)
-
-
-def _is_key(variable: Var) -> bool:
-    return bool(jnp.issubdtype(shape_of(variable).dtype, jax.dtypes.prng_key))
-
-
-def as_sent(value: jax.Array | None, slot: Var) -> jax.Array:
-    """Returns `value` as an ordinary array (None: any value for this `slot`)."""
-    array = shape_of(slot)
-    if value is None:  # at zeros, the gradient of an idle stage might not be finite
-        value = (jnp.zeros if _is_key(slot) else jnp.ones)(array.shape, array.dtype)
-    if _is_key(slot):
-        return jax.random.key_data(value)
-    return jax.lax.convert_element_type(value, array.dtype)
-
-
-def as_received(value: jax.Array, slot: Var) -> jax.Array:
-    """Inverts `as_sent`."""
-    return jax.random.wrap_key_data(value, dtype=shape_of(slot).dtype) if _is_key(slot) else value

@@ -31,7 +31,8 @@ from research.parallel.dimensions.steps import Fact, Part, Program, Value, varia
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.layer_stacks.stacks import Stack
-from research.parallel.pipelines.cutting import Cut, cut
+from research.parallel.pipelines.cuts import Cut
+from research.parallel.pipelines.cutting import cut
 from research.parallel.pipelines.graph import LayerGraph
 from research.parallel.pipelines.layer_scan import LayerScan, row_major
 from research.parallel.pipelines.pipeline import (

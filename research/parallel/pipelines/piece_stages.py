@@ -22,7 +22,7 @@ from research.parallel.jaxprs.side_effects import pure_program, with_effects
 from research.parallel.layer_stacks.counters import with_scanned_stacks
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.pipelines import executor
-from research.parallel.pipelines.cutting import Values, as_received, as_sent
+from research.parallel.pipelines.cuts import Values, as_received, as_sent
 from research.parallel.pipelines.flat import FlatProgram
 from research.parallel.pipelines.kinds import shared_slots, type_of_value
 from research.parallel.pipelines.packing import Arrays, Item, Packing, Shards

@@ -22,7 +22,7 @@ from flax import nnx
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
 from research.base.formats import Json
-from research.data.streams import StreamBatches
+from research.data.stream_batches import StreamBatches
 from research.errors import BudgetReached, Diverged, UserError, in_one_line
 from research.hosts.group.log import (
     errors_as_warnings,

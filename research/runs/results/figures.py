@@ -21,20 +21,19 @@ from research.hosts.group.log import inform, warn_of_failure
 from research.run_folder.storage.folder import RunFolder
 from research.runs.plots.curves import BANDS, draw_band, draw_scores, draw_seeds
 from research.runs.plots.picture import SERIES, TEXT_COLOR, Picture, panel, styled, use_log_scale
-from research.runs.results.compare_runs import (
+from research.runs.results.compare_runs import caption_of
+from research.runs.results.run_groups import (
     AXES,
     RunGroup,
     apart_from,
-    at_best,
-    caption_of,
     describe,
     differences,
     full_name,
     full_names,
     read_groups,
     shared_criterion,
-    without_values,
 )
+from research.runs.results.tuned_methods import at_best, without_values
 from research.runs.storage.table import Place, Runs, StoredRun
 
 Lines = list[tuple[str, list[RunGroup]]]

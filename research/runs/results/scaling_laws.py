@@ -23,17 +23,15 @@ from scipy.special import stdtrit
 
 from research.errors import UserError
 from research.hosts.group.log import inform
-from research.runs.results.compare_runs import (
+from research.runs.results.run_groups import (
     RunGroup,
-    Tuned,
     apart_from,
     describe,
     full_name,
     full_names,
-    method_names,
     read_groups,
-    tuned_methods,
 )
+from research.runs.results.tuned_methods import Tuned, method_names, tuned_methods
 from research.runs.storage.table import Runs, StoredRun
 
 CONFIDENCE = 0.95

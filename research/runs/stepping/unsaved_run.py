@@ -11,7 +11,7 @@ import numpy as np
 from research.algorithms.own_loss import TreeLoss
 from research.base import Tree
 from research.base.risks import Risk, accepting, met_risks
-from research.data.streams import StreamBatches
+from research.data.stream_batches import StreamBatches
 from research.errors import BudgetReached, UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform

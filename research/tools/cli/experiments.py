@@ -75,7 +75,8 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
     from research.run_folder.storage.logs.logged_run import run_folders
     from research.runs import sweep as sweeps
     from research.runs.pages.server import write_pages
-    from research.runs.results.compare_runs import compare_runs, print_runs
+    from research.runs.results.compare_runs import compare_runs
+    from research.runs.results.run_tables import print_runs
 
     if options.worker is not None:
         [chosen] = [each for name, each, _ in _experiments(configs) if name == options.worker]

@@ -66,7 +66,8 @@ def runs(command: str, parser: Parser, rest: list[str]) -> int:
         raise UserError("--fit prints its laws, and writes no table: leave out --to and --format")
     from research.run_folder.storage.logs.logged_run import is_run
     from research.runs.pages.server import write_pages
-    from research.runs.results.compare_runs import compare_runs, print_runs
+    from research.runs.results.compare_runs import compare_runs
+    from research.runs.results.run_tables import print_runs
 
     first, *others = options.folder or ["runs"]
     if options.fit:

@@ -16,8 +16,10 @@ from rich.console import Console
 from research import TokensConfig, open_run, scaling_laws
 from research.errors import UserError
 from research.experiment import SGD, Experiment, ImagesConfig, RunConfig
-from research.runs.results.compare_runs import compare_runs, describe, differences, print_runs
+from research.runs.results.compare_runs import compare_runs
 from research.runs.results.figures import plot_runs
+from research.runs.results.run_groups import describe, differences
+from research.runs.results.run_tables import print_runs
 from research.tools.cli.main import main
 
 
