@@ -4,6 +4,7 @@ A stored config loses these settings when it is read, so its run continues with 
 A run that is older than such a setting had the old behavior without saying so.
 """
 
+import json
 from collections.abc import Callable, Collection, Iterator
 from copy import deepcopy
 from typing import Literal, NamedTuple
@@ -159,8 +160,15 @@ def _freezes(config: Json, record: Json) -> bool:
 
 
 def _is_prepared_today(config: Json, record: Json) -> bool:
-    is_built_in = config["data"]["type"] in ("ImagesConfig", "TableConfig", "SyntheticConfig")
-    return not is_built_in and (_is_private(record) or record["member_data"] == "disjoint")
+    data = config["data"]
+    if data["type"] in ("ImagesConfig", "TableConfig", "SyntheticConfig"):
+        return False
+    if not _is_private(record):
+        return bool(record["member_data"] == "disjoint")
+    # Version 0.4 has estimated the schema for DP-SGD as today, but no class weights.
+    is_dp_sgd = record is config["algorithm"] and "bands" not in record
+    has_estimates = json.loads(data.get("schema_text") or "{}").get("split") == "record"
+    return not (is_dp_sgd and has_estimates and data.get("class_weights") != "balanced")
 
 
 def _reads_files(config: Json, data: Json) -> bool:

@@ -28,12 +28,13 @@ from research.data.schema.stated import stated_schema
 from research.data.tables.labeled_texts import LabeledTextConfig
 from research.errors import UserError
 from research.experiment import Experiment, LinearConfig, RunConfig
-from research.privacy.accounting import UNPREPARED, epsilon_of
+from research.privacy.accounting import UNPREPARED, epsilon_of, is_of_data
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import STATE_SCHEMA, fix_for, violations_of_new_run
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.evaluate import evaluate
+from research.runs.storage.guarantee import judge
 from research.runs.train import train
 from tests.laws.test_sensitivity_from_files import (
     KINDS,
@@ -176,11 +177,13 @@ def test_a_run_with_unprepared_clients_never_gets_a_verdict_from_todays_data(tmp
     with without_preparation():
         path = train(experiment_of(*table(tmp_path, range(5)), CLIENTS, tmp_path / "run"))
     edit(path / "format.json", lambda content: content.update(format=4))
-    (path / "guarantee.json").unlink()
+    for name in ("guarantee.json", "origins.json", "schema.json"):  # as in an early release
+        (path / name).unlink()
+    assert UNPREPARED in judge(RunFolder(path), found=())
     with pytest.raises(UserError, match="no unit changes another one.*accept changed-examples"):
         evaluate(path)
     verdict = evaluate(path, {"run.accept": ("changed-examples",)})["guarantee"]
-    assert not verdict["holds"] and UNPREPARED in verdict["violations"]
+    assert not verdict["holds"] and any(map(is_of_data, verdict["violations"]))
 
 
 # PATE ---------------------------------------------------------------------------------------------

@@ -99,7 +99,7 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
         pytest.importorskip("torch", reason="PyTorch is not installed")
     if name not in STAGED:
         use_one_device(monkeypatch)
-    if FORMATS[release] < 5 and name in ("dp-sgd", "private-text"):
+    if FORMATS[release] < {"dp-sgd": 4, "private-text": 5}.get(name, 0):
         # Only their own examples give their numbers. test_retired_settings.py has today's.
         request.getfixturevalue("unprepared")
     expected, run = unpack(release, tmp_path)[name], tmp_path / "runs" / name

@@ -44,7 +44,7 @@ def run(parent, tmp_path, monkeypatch):
 
 @pytest.fixture
 def as_of_version_7(monkeypatch):
-    monkeypatch.setattr("research.runs.preparation.consumed.FIRST_FORMAT", 99)
+    monkeypatch.setattr("research.runs.migrations.consumed.FIRST_FORMAT", 99)
     return lambda run: (run / "consumed.json").unlink()
 
 

@@ -60,8 +60,8 @@ def why_other_examples(folder: RunFolder, saved: Experiment, setup: RunSetup) ->
     retired = folder.retired_in_config()
     differences = [setting.today for setting in retired if setting.changes == "examples"]
     names = {setting.name for setting in retired}
-    if was_unprepared(retired):  # units also choose the groups of DP-FTRL, and a teacher's members
-        is_due_to_readers = data.units is not None or not _passes_check(folder, data)
+    if was_unprepared(retired):
+        is_due_to_readers = _groups_by_units(setup) or not _passes_check(folder, data)
     elif has_other_digest:
         upgrades = _upgrades_of_data(folder, stored, setup)
         may_differ = bool(upgrades or (differences and _may_read_anew(stored, setup, names)))
@@ -123,6 +123,15 @@ def _may_read_anew(stored: Json, setup: RunSetup, retired: Collection[str]) -> b
         return False
     of_files = setup.data.raw_digest
     return bool(stored.get("raw_digest", of_files).split()[:1] == of_files.split()[:1])
+
+
+def _groups_by_units(setup: RunSetup) -> bool:
+    """Returns whether units choose the groups of DP-FTRL or a teacher's members. Without private
+    preparation, the positions of the examples did."""
+    account = setup.training.account
+    is_cyclic = account is not None and account.event.groups > 0
+    is_teacher = setup.experiment.algorithm.privacy_needs() == "votes"
+    return setup.data.units is not None and (is_cyclic or is_teacher)
 
 
 def _division(experiment: Experiment) -> object:

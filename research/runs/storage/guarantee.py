@@ -35,6 +35,7 @@ from research.privacy.accounting import (
     UNPREPARED,
     Budget,
     does_not_hold,
+    is_of_data,
     pld_epsilon,
 )
 from research.privacy.origins import Origin, PrivateData, awaits_declaration, violations_of
@@ -82,7 +83,7 @@ def judge(
         reasons.append(NEVER_CHECKED)
     elif found is None and recorded is None and not config.get("algorithm", {}).get("privacy"):
         reasons.append(ONLY_SITES_KNOW)  # the server of sites that add their own noise
-    if was_unprepared(folder.retired_at(0)):
+    if _lacks_verdict_on_preparation(folder) and not any(map(is_of_data, reasons)):
         reasons.append(UNPREPARED)
     if is_best:
         reasons.append(BEST_STEP)
@@ -185,6 +186,12 @@ def as_json(budget: Budget, step: int, epsilon: float, violations: Sequence[str]
     """Returns the guarantee of a model that has spent `epsilon` of a `budget`."""
     spent = {"epsilon": epsilon, "delta": budget.delta, "unit": budget.unit}
     return spent | {"step": step, "holds": not violations, "violations": list(violations)}
+
+
+def _lacks_verdict_on_preparation(folder: RunFolder) -> bool:
+    """Returns whether a run has had unprepared data, on which no complete verdict is recorded."""
+    is_complete = "chosen_steps" in recorded_guarantee(folder.path)
+    return not is_complete and was_unprepared(folder.retired_at(0))
 
 
 def _has_checked_data(
