@@ -27,7 +27,7 @@ from research.runs.results.sample import read_tokenizer, sample
 from research.runs.storage.trust import approve_code
 from research.runs.train import branch, resume
 from research.tools.cli.main import main
-from tests.releases.stored import contents, unpack, use_one_device, with_run
+from tests.releases.stored import contents, unpack, use_one_device, with_run, without_preparation
 
 FAMILIES = ("diloco", "async-sgd", "deep-ensemble", "fedavg", "dp-sgd")
 SYNCHRONOUS = ("csv", "text", "tokens", "lora", "own-model")
@@ -87,12 +87,21 @@ NEW_STEPS = {
 CLOSE = {"rel": 1e-4, "abs": 1e-5}  # other processors and versions of XLA round differently
 
 
+@pytest.fixture
+def unprepared():
+    with without_preparation():
+        yield
+
+
 @pytest.mark.parametrize(("release", "name"), RUNS)
-def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsys):
+def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsys, request):
     if name == "torch":
         pytest.importorskip("torch", reason="PyTorch is not installed")
     if name not in STAGED:
         use_one_device(monkeypatch)
+    if FORMATS[release] < {"dp-sgd": 4, "private-text": 5}.get(name, 0):
+        # Only their own examples give their numbers. test_retired_settings.py has today's.
+        request.getfixturevalue("unprepared")
     expected, run = unpack(release, tmp_path)[name], tmp_path / "runs" / name
     stored = contents(run)
     # Version 0.9 also evaluated a loss that compares examples on each microbatch alone.
