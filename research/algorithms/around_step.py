@@ -246,6 +246,9 @@ class AlgorithmStep:
             self._placed = _named(local, self._shardings(local, self._shapes))
         self._expected = _outline(_named(local, self._shapes))
         self._steps = steps
+        self._batch_of_init = [
+            local.user_tree(n, local.state_shapes) for n in self._batch_arguments
+        ]
         log(self._summary())
 
         def arrays() -> list[jax.Array]:
@@ -288,7 +291,7 @@ class AlgorithmStep:
         for listener_before in before_traced_step:
             listener_before(self, arguments, named)
         local, state, inputs = self._call(arguments, named)
-        after, outputs = self._programs(local)(state, self._used(arguments, state, inputs))
+        after, outputs = self._run(local, state, self._used(arguments, state, inputs))
         self._check_step(after, inputs, outputs)
 
         parts = self._wrapped(after)
@@ -308,6 +311,10 @@ class AlgorithmStep:
     def _used(self, arguments: tuple[Tree, ...], state: State, inputs: Inputs) -> Inputs:
         """Returns the `inputs` of a step that is about to run. `check` and `lower` only read."""
         return inputs
+
+    def _run(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
+        """Runs the compiled program of a call."""
+        return self._programs(local)(state, inputs)
 
     @lifting_flags
     def unreplicate(self, state: Tree) -> Tree:
@@ -514,25 +521,28 @@ class AlgorithmStep:
         return sorted({arrays[number].argument for number in local.batch_axes})
 
     def _beside_batch(
-        self, others: tuple[Tree, ...], named: dict[str, Tree]
+        self, others: tuple[Tree, ...], named: dict[str, Tree], shapes: Sequence[Tree] = ()
     ) -> tuple[LocalStep, list[Tree], list[Tree]]:
-        """Returns the local step for batches like that of `init`, its shared inputs, and whatever
-        the user has passed in the place of the batch's arguments."""
+        """Returns the local step for batches like that of `init`, or with other `shapes`, its
+        shared inputs, and whatever the user has passed in the place of the batch's arguments."""
         assert self._steps is not None
         positions = [argument - len(self._steps.state) for argument in self._batch_arguments]
         if positions[-1] >= len(others):
             raise UserError(f"with {self._method}, pass the batch by position, also to `init`")
         usual = [*others]
-        for position, argument in zip(positions, self._batch_arguments, strict=True):
-            usual[position] = self._first.user_tree(argument, self._first.state_shapes)
+        like = self._batch_of_init
+        batch = jax.tree.unflatten(jax.tree.structure(like), shapes) if shapes else like
+        for position, argument in zip(positions, batch, strict=True):
+            usual[position] = argument
         local, inputs = AlgorithmStep._inputs(self, tuple(usual), named)
         return local, inputs.shared, [others[position] for position in positions]
 
-    def _examples(self, data: Sequence[Tree]) -> dict[str, np.ndarray]:
+    def _examples(self, data: Sequence[Tree], any_length: bool = False) -> dict[str, np.ndarray]:
         """Returns the arrays [examples, ...] in `data`, by their numbers among the inputs. Raises
-        UserError unless it is like the batch's arguments, with any number of examples."""
+        UserError unless it is like the batch's arguments, with any number of examples. With
+        `any_length`, their other dimensions may differ too."""
         local = self._first
-        like = [local.user_tree(argument, local.state_shapes) for argument in self._batch_arguments]
+        like = self._batch_of_init
         error = UserError(
             f"the examples are not like the batch of `init`, {jax.tree.map(jnp.shape, like)}: give "
             "arrays of these shapes, with one number of examples above 0 for all of them"
@@ -547,7 +557,8 @@ class AlgorithmStep:
             if np.ndim(array) != expected.ndim:
                 raise error
             rows = np.moveaxis(np.asarray(array), axis, 0)
-            if rows.shape[1:] != expected.shape[:axis] + expected.shape[axis + 1 :]:
+            usual = expected.shape[:axis] + expected.shape[axis + 1 :]
+            if rows.shape[1:] != usual and not any_length:
                 raise error
             examples[str(number)] = rows
         if len({*map(len, examples.values())}) > 1 or not len(rows):

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -29,6 +30,11 @@ CLIENTS = {3: BATCHES[0], 0: BATCHES[1, :8], 2: BATCHES[2, :16], 1: BATCHES[3, :
 FIRST_BATCH = BATCHES[0, :8]
 
 
+def without_rows(state, x):
+    state, results = step_with_target(state, x)
+    return state, {"loss": results["loss"]}
+
+
 def trained(function, create, algorithm, rounds, mesh=None):
     step = research.jit(function, algorithm=algorithm, mesh=mesh or {"data": 1})
     state = step.init(create, FIRST_BATCH)
@@ -40,9 +46,7 @@ def trained(function, create, algorithm, rounds, mesh=None):
 def test_fedavg_renews_the_optimizer_and_the_keys_and_averages_all_else():
     mesh = {"replica": 2, "fsdp": 2, "tensor": 2}
     algorithm = FedAvg(clients_per_round=4, local_epochs=2)
-    step, state, result = trained(
-        step_with_target, create_with_target, algorithm, [CLIENTS] * 2, mesh
-    )
+    step, state, result = trained(without_rows, create_with_target, algorithm, [CLIENTS] * 2, mesh)
 
     local_step = jax.jit(step_with_target)
     server = create_with_target()
@@ -193,4 +197,154 @@ def test_a_mistake_gets_one_sentence(algorithm, clients, message):
 def test_nothing_bypasses_a_robust_rule():
     algorithm = FedAvg(aggregate=(Median(),), weighting="uniform")
     with pytest.raises(UserError, match=r"`target\..* would bypass `aggregate`"):
-        trained(step_with_target, create_with_target, algorithm, [])
+        trained(without_rows, create_with_target, algorithm, [])
+
+
+W = np.eye(8, dtype="f4") / 2
+
+
+def error(w, x):
+    return jnp.mean((x @ w - x) ** 2)
+
+
+def descend(w, x):
+    return w - 0.1 * research.grad(error)(w, x)
+
+
+def by_hand(function, weights, clients):
+    """Returns the average of the clients' weights, and the results of all local steps."""
+    ends, results = [], []
+    for examples in clients.values():
+        own = weights
+        for batch in np.split(examples, range(8, len(examples), 8)):
+            own, result = function(own, batch)
+            results.append(result)
+        ends.append(own)
+    return mean(ends, weights=[*map(len, clients.values())]), results
+
+
+@pytest.mark.parametrize(("schedule", "replicas"), [("scan", 2), ("vmap", 1)])
+def test_a_round_has_the_extremes_of_all_its_batches(schedule, replicas):
+    @jax.jit
+    def function(w, x):
+        sizes = abs(x @ w).sum(axis=1)
+        largest = {"negative": (-sizes).max(), "any": (sizes > 4).any()}
+        smallest = {"positive": sizes.min(), "count": (x > 0).sum(axis=1).min()}
+        return descend(w, x), (largest, smallest | {"all": (sizes < 4).all()})
+
+    algorithm = FedAvg(clients_per_round=4, schedule=schedule)
+    *_, found = trained(
+        function.__wrapped__, lambda: W, algorithm, [CLIENTS], {"replica": replicas}
+    )
+    largest, smallest = zip(*by_hand(function, W, CLIENTS)[1], strict=True)
+    assert {bool(each["any"]) for each in largest} == {True, False}
+    assert_close(found[0], jax.tree.map(lambda *values: max(values), *largest))
+    assert_close(found[1], jax.tree.map(lambda *values: min(values), *smallest))
+    assert found[0]["any"].dtype == bool
+
+
+def scaled(w, x, scale=1024.0):
+    return w - 0.1 * (research.grad(lambda w: scale * error(w, x))(w) / scale)
+
+
+def scaled_by_reciprocal(w, x):
+    scale = 2 ** jnp.float32(10)
+    return w - 0.1 * (research.grad(lambda w: error(w, x) * scale)(w) * (1 / scale))
+
+
+def ascending(w, x):
+    adam = optax.adam(optax.cosine_decay_schedule(0.1, 9))
+    return w - adam.update(research.grad(error)(w, x), adam.init(w))[0]
+
+
+def masked_in_a_loop(w, x):
+    return jax.lax.fori_loop(0, 2, lambda _, w: w - research.grad(error)(W * w, x), w)
+
+
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        (scaled, "gradient of argument 0, but the step then divides both by the scale"),
+        (scaled_by_reciprocal, "divides both by the scale"),
+        (lambda w, x: w + 0.1 * research.grad(error)(w, x), "ascends it: negate the loss"),
+        (ascending, "ascends it"),
+        (masked_in_a_loop, r"step.py:\d+: FedProx needs argument 0 after each update"),
+        (lambda w, x: (descend(w, x), x @ w), "result `1` has a row for each example"),
+        (lambda w, x: (descend(w, x.reshape(8, 8)), (x @ w).max()), "`1` may be a count, an ext"),
+    ],
+)
+def test_a_step_whose_round_would_be_wrong_is_refused(function, message):
+    with pytest.raises(UserError, match=message):
+        trained(function, lambda: W, FedProx(clients_per_round=1), [{0: FIRST_BATCH}])
+
+
+def test_fedprox_takes_a_loss_that_unscales_its_own_gradient():
+    def function(w, x):
+        unscaling = lambda w: 1024 * error(optax.scale_gradient(w, 1 / 1024), x)  # noqa: E731
+        return w - 0.1 * research.grad(unscaling)(w)
+
+    clients = {0: BATCHES[0]}
+    step, state, _ = trained(
+        lambda w, x: (function(w, x), None),
+        lambda: W,
+        FedProx(clients_per_round=1, mu=2),
+        [clients],
+    )
+    expected, _ = by_hand(lambda w, x: (descend(w, x) - 0.1 * 2 * (w - W), None), W, clients)
+    assert_close(step.unreplicate(state), expected)
+
+
+def with_loss(w, x):
+    return descend(w, x), error(w, x)
+
+
+def sequences(*shapes):
+    rows = BATCHES.reshape(-1, 8)
+    return {n: np.resize(rows[n:], (size, length, 8)) for n, (size, length) in enumerate(shapes)}
+
+
+def test_clients_differ_in_their_sequence_lengths():
+    rounds = [sequences((8, 3), (16, 3), (8, 3)), sequences((16, 3), (8, 2), (8, 3))]
+    algorithm = FedAvg(clients_per_round=3)
+    step = research.jit(with_loss, algorithm=algorithm, mesh={})
+    state = step.init(lambda: W, np.zeros((8, 5, 8), "f4"))
+    expected = W
+    for clients in rounds:
+        state, value = step(state, clients)
+        expected, losses = by_hand(jax.jit(with_loss), expected, clients)
+        assert_close((step.unreplicate(state), value), (expected, np.mean(losses)))
+    assert step.metrics(state)["clients_dropped"] == 0
+    with pytest.raises(UserError, match="pass clients of one length"):
+        step.check(state, clients)
+
+
+@pytest.mark.exhaustive
+def test_lengths_change_neither_the_states_of_clients_nor_a_robust_rule():
+    """A sequence that repeats one token has the same mean loss at any length."""
+    algorithm = Scaffold(**POPULATION, aggregate=(Median(),), weighting="uniform")
+    results = []
+    for lengths in (2, 2, 2, 2), (1, 3, 2, 1):
+        clients = {n: np.repeat(x[:, None], lengths[n], axis=1) for n, x in CLIENTS.items()}
+        step = research.jit(with_loss, algorithm=algorithm, mesh={"replica": 2})
+        state = step.init(lambda: W, clients[0])
+        for _ in range(2):
+            state, value = step(state, clients)
+        results.append((step.unreplicate(state), value))
+    assert_close(*results)
+
+
+@pytest.mark.exhaustive
+def test_a_loop_over_unlike_clients_resumes_exactly(tmp_path):
+    rounds = [sequences((8 + 30 * (n == 0), 3), (11 + n, 3 - n % 2)) for n in range(4)]
+
+    def train(folder, last):
+        step = research.jit(with_loss, algorithm=FedAvg(clients_per_round=2), mesh={})
+        with research.open_run(tmp_path / folder, last, tensorboard=False) as run:
+            state = run.restore_or(lambda: step.init(lambda: W, rounds[0][0][:8]))
+            for _ in run:
+                state, value = step(state, rounds[run.step])
+                run.record(state, loss=value)
+        return step.unreplicate(state)
+
+    train("resumed", last=1)
+    np.testing.assert_array_equal(train("resumed", last=4), train("whole", last=4))

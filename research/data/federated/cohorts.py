@@ -226,24 +226,10 @@ class Cohorts:
         lengths = [len(ArrayExamples(examples)) for examples in given.values()]
         sizes = np.array(lengths + [0] * (self.cohort - len(given)))
         self._check_given(sizes, len(given))
-        row_size = self.steps * self.batch
-        numbers = np.zeros((self.cohort, row_size), np.int32)
-        steps = np.zeros(self.cohort, np.int32)
-        for row, size in enumerate(map(int, sizes)):
-            epoch = np.pad(np.arange(1, size + 1), (0, -size % self.batch))
-            order = np.tile(epoch, self.epochs)[:row_size]
-            numbers[row, : len(order)] = order
-            steps[row] = len(order) // self.batch
-        owned = np.split(np.arange(sizes.sum()), np.cumsum(sizes)[:-1])
-        indexes, starts = self._examples.divide([own[:row_size] for own in owned])
-        batch = map_arrays(lambda *arrays: np.concatenate(arrays)[indexes], *given.values())
-        batch |= {
-            "order": to_positions(numbers, starts).reshape(-1, self.steps, self.batch),
-            "client": np.resize(np.array([*given], np.int32), self.cohort),
-            "steps": steps,
-            "examples": np.maximum(sizes, 1).astype(np.float32),
-            "present": sizes > 0,
-        }
+        examples = map_arrays(lambda *arrays: np.concatenate(arrays), *given.values())
+        work = LocalWork(self.batch, self.epochs, self.steps)
+        info, examples = given_round([*given], sizes, examples, work, self._examples)
+        batch = examples | info
         if self._sampling == "poisson":
             batch["sampled"] = sizes > 0
         return batch
@@ -443,6 +429,38 @@ class Cohorts:
         uniform = {client: streams.at(STRAGGLERS, step, client).random(2) for client in clients}
         stragglers = sorted(clients, key=lambda client: uniform[client][0])[:count]
         return {client: 1 + int(uniform[client][1] * self.epochs) for client in stragglers}
+
+
+def given_round(
+    clients: Sequence[int],
+    sizes: np.ndarray,
+    examples: Example,
+    work: LocalWork,
+    room: DeviceExamples,
+) -> tuple[Example, Example]:
+    """Returns the descriptions and the examples of a round, as `Cohorts.rows` has them.
+
+    The `clients` have the first rows, and go through their `examples` in order. These follow each
+    other, with the `sizes` [rows]. A row of size 0 is absent.
+    """
+    assert work.batch_size and work.max_steps
+    row_size = work.max_steps * work.batch_size
+    numbers = np.zeros((len(sizes), row_size), np.int32)
+    for row, size in enumerate(sizes):
+        epoch = np.arange(1, 1 + size + -size % work.batch_size)
+        order = np.tile(np.where(epoch <= size, epoch, 0), work.epochs)[:row_size]
+        numbers[row, : len(order)] = order
+    owned = np.split(np.arange(sizes.sum()), np.cumsum(sizes)[:-1])
+    indexes, starts = room.divide([own[:row_size] for own in owned])
+    order = to_positions(numbers, starts).reshape(-1, work.max_steps, work.batch_size)
+    info = {
+        "order": order,
+        "client": np.resize(np.array(clients, np.int32), len(sizes)),
+        "steps": order.any(axis=2).sum(axis=1, dtype=np.int32),
+        "examples": np.maximum(sizes, 1).astype(np.float32),
+        "present": sizes > 0,
+    }
+    return info, map_arrays(lambda array: array[indexes], examples)
 
 
 def check_cohort(clients_per_round: int, population: int) -> None:

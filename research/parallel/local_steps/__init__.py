@@ -1,10 +1,11 @@
 """A user's step as a pure function with the roles of its arrays, around which an algorithm runs.
 
-local_step.py   the function that an algorithm calls for a replica, a client or an example
-roles.py        which arrays are the state, the keys and the batch
-weights.py      which arrays are trained, and which others are copies of them
-results.py      how the results of the replicas combine into those of the whole batch
-dataflow.py     the inputs from which each value of a step is computed
-terms.py        the inputs that reach a value entry by entry, as a weight reaches its update
-statistics.py   which values are sums, means or extremes over the examples
+local_step.py     the function that an algorithm calls for a replica, a client or an example
+roles.py          which arrays are the state, the keys and the batch
+weights.py        which arrays are trained, and which others are copies of them
+results.py        how the results of the replicas combine into those of the whole batch
+direction.py      whether an update descends its gradient as it is
+dataflow.py       the inputs from which each value of a step is computed
+terms.py          the inputs that reach a value entry by entry, as a weight reaches its update
+statistics.py     which values are sums, means or extremes over the examples
 """

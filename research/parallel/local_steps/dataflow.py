@@ -41,7 +41,7 @@ the global norm, thousands of arrays depend on thousands of inputs."""
 
 LOSS = "loss of the step"
 """The `checkpoint_name` of each loss in the trace."""
-_GRADIENT = "gradient of the step"
+GRADIENT = "gradient of the step"
 
 
 def as_sources(numbers: Iterable[int]) -> Sources:
@@ -172,12 +172,12 @@ class Dataflow:
             checkpoint_name(weight, _mark([*self.cuts].index(key), position))
         with DIFFERENTIATE(None):
             loss, aux = objective(weights)
-        gradients = jax.tree.map(lambda w: checkpoint_name(jnp.zeros_like(w), _GRADIENT), weights)
+        gradients = jax.tree.map(lambda w: checkpoint_name(jnp.zeros_like(w), GRADIENT), weights)
         return (checkpoint_name(loss, LOSS), aux), gradients
 
     def _of_equation(self, equation: JaxprEqn, operands: Sources) -> Sources:
         name = equation.primitive.name
-        if name == "name" and equation.params["name"] == _GRADIENT:
+        if name == "name" and equation.params["name"] == GRADIENT:
             return self.gradient
         if name == "random_wrap":
             self.key_data |= operands
@@ -195,7 +195,7 @@ class Dataflow:
         if name != "name":
             return operands
         self._marked[equation.params["name"]].append(operands)
-        return {LOSS: 0, _GRADIENT: self.gradient}.get(equation.params["name"], operands)
+        return {LOSS: 0, GRADIENT: self.gradient}.get(equation.params["name"], operands)
 
 
 def _mark(cut: int, position: int) -> str:

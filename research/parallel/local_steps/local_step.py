@@ -309,11 +309,8 @@ class LocalStep:
             assert on_gradients is not None
             zeros = [*map(jnp.zeros_like, state)]
             # The cut may have a masked or rounded weight, but only it has one after an update.
-            flow = self.roles.flow
-            arrays = flow.cuts[flow.running_cut(weights)].weights
-            is_updated = any(each & flow.gradient for array in arrays for each in array.sources)
             current = self.weights.of(state)
-            if is_updated:
+            if self.trained.is_updated(self.roles.flow.running_cut(weights)):
                 current = self.from_cut(weights, state, weights)
             new = on_gradients(self.from_cut(gradients, zeros, weights), current)
             return result, self.to_cut(new, gradients, weights)

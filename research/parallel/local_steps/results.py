@@ -30,7 +30,7 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import is_float, needed_for, place_of, shape_of
 from research.parallel.library.losses.trees import names_of
 from research.parallel.local_steps.dataflow import Dataflow, as_sources
-from research.parallel.local_steps.statistics import Kind, Statistic, Statistics
+from research.parallel.local_steps.statistics import EXTREMES, Kind, Statistic, Statistics
 from research.parallel.microbatches.mixing import row_axes
 from research.parallel.spmd.layout import path_text
 
@@ -138,17 +138,32 @@ class Results:
         statistic = self._outputs[position].statistic
         return statistic.kind is Kind.SUM and statistic.power == 1
 
-    def check_counts(self) -> None:
-        """Raises UserError for an integer that may be a count, if the batch has a fixed size."""
+    def kind_of(self, position: int) -> Kind:
+        """Returns the way in which the output at this `position` depends on the examples."""
+        return self._outputs[position].statistic.kind
+
+    def check_of_round(self, rows: int) -> None:
+        """Raises UserError for a result that many batches of so many `rows` do not combine to."""
+        extremes = [x.outvars for x in self._whole.program.eqns if x.primitive.name in EXTREMES]
         for position, (atom, statistic, _) in enumerate(self._outputs):
-            is_integer = jnp.issubdtype(shape_of(atom).dtype, jnp.integer)
-            is_scalar = not shape_of(atom).shape
-            if self._twins is None and statistic.kind is Kind.UNKNOWN and is_integer and is_scalar:
-                raise self._refusal(
-                    position,
-                    "may be a count, which only a trace for another batch size shows: take the "
-                    "number of examples from the shape of the batch, or return a mean",
-                )
+            if self._twins is not None:
+                number = self._numbers[position]
+                first, second, _ = self._twins
+                if row_axes(first.program.outvars[number], second.program.outvars[number]):
+                    raise self._refusal(
+                        position,
+                        "has a row for each example, but a round has many batches: leave it out, "
+                        "or return a sum, a mean or an extreme of it",
+                    )
+            elif statistic.kind is Kind.UNKNOWN:
+                is_integer = jnp.issubdtype(shape_of(atom).dtype, jnp.integer)
+                if is_integer or rows in shape_of(atom).shape or [atom] in extremes:
+                    raise self._refusal(
+                        position,
+                        "may be a count, an extreme or rows, which only a trace for another batch "
+                        "size shows: take the number of examples from the shape of the batch, or "
+                        "return a mean",
+                    )
 
     # For replicas -------------------------------------------------------------------------------
 

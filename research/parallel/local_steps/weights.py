@@ -118,6 +118,28 @@ class Weights:
             origins.append(origin)
         return origins
 
+    def is_updated(self, cut: CutKey) -> bool:
+        """Returns whether an update can precede a gradient in the same step, as in a loop."""
+        arrays = self._flow.cuts[cut].weights
+        return any(each & self._flow.gradient for array in arrays for each in array.sources)
+
+    def check_weights_are_known(self, method: str) -> None:
+        """Raises UserError unless each gradient comes with the present value of its weight. After
+        an update within the step, only the argument of that gradient can tell it."""
+        for key in filter(self.is_updated, self._flow.cuts):
+            cut = self._flow.cuts[key]
+            for array, origin in zip(cut.weights, self.origins(key), strict=True):
+                term = array.values[0].terms.get(origin.number) if origin else None
+                if origin is None or term is None or term.added == 1:
+                    continue
+                has_decayed = term.is_linear and array.sources[0] & self._flow.gradient
+                if not has_decayed:
+                    raise UserError(
+                        f"{method} needs {self._roles.arrays[origin.number].name} after each "
+                        "update of the step, but this gradient is taken at a function of it: pass "
+                        "the weight itself to the loss, and mask or round it in there"
+                    ).at(cut.place)
+
     def _origin(self, array: Differentiated, trained: set[int]) -> Origin | None:
         if len(trained) != 1:
             return None

@@ -97,6 +97,7 @@ METRICS = {
     "Federated learning": {
         "clients": Metric("clients", "that answered in this round"),
         "clients_dropped": Metric("clients", "that failed, or sent numbers that are not finite"),
+        "clients_not_finite": Metric("clients", "of this round that sent such numbers"),
         "groups": Metric("groups", "of clients whose sums the server got in this round"),
         "byzantine": Metric("clients", "of this round that simulate an attack"),
         "backdoor_success": Metric("share", "of marked images that get the attacker's label"),

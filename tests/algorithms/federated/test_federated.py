@@ -7,6 +7,7 @@ import jax
 import numpy as np
 import pytest
 
+from research.aggregation.robust import Median
 from research.algorithms import FedAvg, FedNova, FedProx, FedSGD, MimeLite, Scaffold
 from research.base.configuration import check
 from research.errors import UserError
@@ -148,12 +149,27 @@ def batch_with_nan(algorithm: Any, step: int, row: int) -> dict[str, np.ndarray]
     return with_nan(batch(training(algorithm), step), [row])
 
 
-def test_a_run_ends_if_many_updates_are_not_finite() -> None:
-    functions = training(FEDAVG).functions
+@pytest.mark.parametrize("failure_rate", [0.0, 0.3])
+def test_a_run_ends_at_its_first_update_that_is_not_finite(failure_rate: float) -> None:
+    algorithm = replace(FEDAVG, failure_rate=failure_rate)
+    functions = training(algorithm).functions
+    rounds = (batch(training(algorithm), step) for step in range(20))
+    clean = next(each for each in rounds if each["present"].sum() == 3 - bool(failure_rate))
+    reasons = []
+    for round in clean, with_nan(clean, [clean["present"].argmax()]):
+        with jax.set_mesh(functions.mesh):
+            _, metrics = functions.step(functions.init(), round)
+        reasons.append(functions.stop_reason(jax.tree.map(float, metrics)))
+    assert reasons[0] is None and "1 of this round's clients is not finite" in reasons[1]
+
+
+def test_a_robust_run_ends_if_many_updates_are_not_finite() -> None:
+    robust = replace(FEDAVG, aggregate=(Median(byzantine=0),), weighting="uniform")
+    functions = training(robust).functions
     metrics = {"clients": 2, "step": 30}
     assert functions.stop_reason(metrics | {"clients_dropped": 5}) is None
     assert "30 updates" in functions.stop_reason(metrics | {"clients_dropped": 30})
-    failing = training(replace(FEDAVG, failure_rate=0.3)).functions
+    failing = training(replace(robust, failure_rate=0.3)).functions
     assert failing.stop_reason(metrics | {"clients_dropped": 30}) is None
 
 

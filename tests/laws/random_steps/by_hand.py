@@ -113,12 +113,14 @@ def fedavg(problem, rounds, mu=0.0):
 
 
 def _of_round(results, rows):
-    """Adds up the counts of all local steps, and averages the rest over their examples."""
+    """Adds up the counts of all local steps, keeps their maximum, and averages the rest."""
     of_round = {}
     for name in results[0]:
         values = [each[name] for each in results]
         is_total = name in ("sum", "count", "examples")
         of_round[name] = sum(values) if is_total else np.average(values, weights=rows)
+        if name == "largest":
+            of_round[name] = max(values)
     return of_round
 
 

@@ -36,6 +36,7 @@ from research.algorithms.federated.engine.round import (
     WithStatistics,
     joined,
     shardings,
+    states_of,
 )
 from research.algorithms.functions import Functions, State, with_model_at
 from research.algorithms.setup import Setup
@@ -68,6 +69,8 @@ from research.privacy import Ledger
 from research.privacy.keys import NOISE
 from research.privacy.noise import KEY
 
+NOT_FINITE = "clients_not_finite"
+"""The metric that tells such clients from absent ones, in a run that has both."""
 HELD_OUT = "held_"
 """Prefix of the names of held-out examples in a batch (see `HeldOut`)."""
 CLIENT_INFO = (
@@ -192,22 +195,28 @@ class FederatedFunctions(Functions):
             )
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
-        return self.lack_of_answers(metrics) or self._many_not_finite(metrics)
+        return self.lack_of_answers(metrics) or self._not_finite(metrics)
 
-    def _many_not_finite(self, metrics: dict[str, float]) -> str | None:
-        """Returns an explanation if over 1 % of the clients keep failing without a stated cause."""
-        algorithm = self.round.algorithm
-        cohort = self.population.cohort
+    @property
+    def _simulates_absence(self) -> bool:
+        algorithm = self.algorithm
         stragglers = getattr(algorithm, "stragglers", 0)  # only algorithms with epochs have them
-        if algorithm.failure_rate or algorithm.attack or stragglers or metrics["clients"] >= cohort:
+        return bool(algorithm.failure_rate or stragglers)
+
+    def _not_finite(self, metrics: dict[str, float]) -> str | None:
+        """Returns an explanation if the round has lost updates that it should have had."""
+        missing = metrics.get(NOT_FINITE, self.population.cohort - metrics["clients"])
+        if missing <= 0:
             return None
-        excess = metrics["clients_dropped"] - 20
-        if excess <= 0 or excess <= 0.01 * cohort * metrics["step"]:
+        if not self.round.tolerates_faults:
+            return (
+                f"the update of {missing:.0f} of this round's clients is not finite, so the model "
+                "cannot learn from their data: look for NaN in these, lower the learning rate, or "
+                "skip such batches with --optimizer.skip-non-finite True"
+            )
+        if self._simulates_absence or self.algorithm.attack:
             return None
-        return (
-            f"{metrics['clients_dropped']:.0f} updates of clients were not finite, so the model "
-            "does not learn from their data: check these data, or lower the learning rate"
-        )
+        return self.round.too_many_faults(metrics["clients_dropped"], metrics.get("step", 0))
 
     def lack_of_answers(self, metrics: dict[str, float]) -> str | None:
         """Returns an explanation if too few clients answered, or None."""
@@ -276,7 +285,7 @@ class FederatedFunctions(Functions):
 
     def _load(self, state: FederatedState, info: Batch) -> Tree:
         """Returns the states of the clients of a round, [cohort, ...]."""
-        return jax.tree.map(lambda table: jnp.take(table, info["client"], axis=0), state.clients)
+        return states_of(state.clients, info)
 
     def _store(
         self, state: FederatedState, info: Batch, client_states: Tree, parameters: Tree
@@ -297,6 +306,8 @@ class FederatedFunctions(Functions):
         info, client_states, examples = self._clients_of(state, batch)
         result, client_states = self.run_clients(state, info, client_states, examples)
         after, metrics = self.run_server(state, info, result, batch.get(KEY))
+        if not self.round.tolerates_faults and (self._simulates_absence or "sampled" in info):
+            metrics[NOT_FINITE] = jnp.sum(info["present"]) - metrics["clients"]
         clients = self._store(state, info, client_states, after.parameters)
         return after._replace(clients=clients), metrics
 

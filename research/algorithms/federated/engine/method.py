@@ -18,6 +18,7 @@ between rounds. Settings that only some algorithms have are in `base.py`.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Protocol, Self
 
 import jax
@@ -110,6 +111,35 @@ def zeros_like(tree: Tree) -> Tree:
     """Returns zeros with the shapes of `tree`."""
     return jax.tree.map(jnp.zeros_like, tree)
 
+
+class Largest(NamedTuple):
+    """A maximum among the sums of a round. As for these, zeros stand for no local step."""
+
+    value: jax.Array
+    steps: jax.Array  # [] float32: the number of local steps that it covers
+
+    @property
+    def or_lowest(self) -> jax.Array:
+        """The value, or without steps one that no other is below."""
+        dtype = self.value.dtype
+        lowest = np.array(-np.inf if dtype.kind == "f" else np.iinfo(dtype).min, dtype)
+        return jnp.where(self.steps > 0, self.value, lowest)
+
+
+def combine_sums(
+    add: Callable[..., jax.Array], maximum: Callable[..., jax.Array], *trees: Tree
+) -> Tree:
+    """Maps `add` over the arrays of some `trees`, and `maximum` over their `Largest` values."""
+
+    def combined(*nodes: Tree) -> Tree:
+        if not isinstance(nodes[0], Largest):
+            return add(*nodes)
+        return Largest(maximum(*(x.or_lowest for x in nodes)), add(*(x.steps for x in nodes)))
+
+    return jax.tree.map(combined, *trees, is_leaf=lambda node: isinstance(node, Largest))
+
+
+add_sums = partial(combine_sums, jnp.add, jnp.maximum)
 
 ChangeGradient = Callable[[Tree, Tree], Tree]
 """`change_gradient(gradient, parameters)`: the gradient that a local step uses instead."""
@@ -296,7 +326,7 @@ class Client(NamedTuple):
             batch = self.batches.at(batch_index(i))
             key = jax.random.fold_in(self.key, i)
             after, sums = self.training.step(before, batch, key, None if is_plain else change)
-            metrics = jax.tree.map(jnp.add, metrics, sums)
+            metrics = add_sums(metrics, sums)
             return select_like(trained, after.parameters), after.buffers, after.optimizer, metrics
 
         metrics = self.zero_metrics(join(parameters, frozen))

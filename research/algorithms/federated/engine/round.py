@@ -44,6 +44,8 @@ from research.algorithms.federated.engine.method import (
     LocalTraining,
     MeanUpdate,
     Server,
+    add_sums,
+    combine_sums,
 )
 from research.algorithms.federated.engine.parts import fill, select_like
 from research.algorithms.functions import with_leading_axis, zeros_of
@@ -161,10 +163,11 @@ def sum_over_clients(
     def run_group(total: UpdateSums, group: Any) -> tuple[UpdateSums, Tree]:
         if width == 1:
             sums, outputs = run_client(*jax.tree.map(lambda rows: rows[0], group))
-            total = jax.tree.map(jnp.add, total, sums)
+            total = add_sums(total, sums)
             return total, jax.tree.map(lambda output: output[None], outputs)
         sums, outputs = side_by_side(run_client)(*group)
-        return jax.tree.map(lambda t, s: t + jnp.sum(s, axis=0), total, sums), outputs
+        sums = combine_sums(partial(jnp.sum, axis=0), partial(jnp.max, axis=0), sums)
+        return add_sums(total, sums), outputs
 
     sums, outputs = jax.lax.scan(run_group, zeros, groups)
     return sums, jax.tree.map(lambda x: x.reshape(num_clients, *x.shape[2:]), outputs)
@@ -174,6 +177,11 @@ def joined(examples: Batch) -> Batch:
     """Returns the examples of a device [examples, ...], which are divided among its rows [clients,
     share, ...]."""
     return jax.tree.map(lambda rows: rows.reshape(-1, *rows.shape[2:]), examples)
+
+
+def states_of(all_clients: Tree, info: Batch) -> Tree:
+    """Returns the states of the clients of a round, [cohort, ...]."""
+    return jax.tree.map(lambda table: jnp.take(table, info["client"], axis=0), all_clients)
 
 
 class ClientResults(NamedTuple):
@@ -224,6 +232,22 @@ class Round:
     def sent(self) -> SentPart:
         """The parameters that clients and server send. Frozen ones have an update of 0."""
         return EVERYTHING
+
+    @property
+    def tolerates_faults(self) -> bool:
+        """Whether updates that are not finite are left out. A robust rule expects them, and with
+        privacy an error would reveal a single client. Otherwise they are bugs."""
+        is_private = self.algorithm.privacy_needs() != "none"
+        return self.aggregation.has_rule or is_private or self.byzantine is not None
+
+    def too_many_faults(self, dropped: float, rounds: float) -> str | None:
+        """Returns an explanation if the `dropped` updates are 20 more than 1 % of all."""
+        if dropped <= 20 + 0.01 * self.algorithm.clients_per_round * rounds:
+            return None
+        return (
+            f"{dropped:.0f} updates of clients were not finite, so the model does not learn from "
+            "their data: check these data, or lower the learning rate"
+        )
 
     def training(self, state: FederatedState, client: jax.Array) -> ClientTraining:
         """Returns the local steps of the `client` with this number, in the round after `state`."""
@@ -335,7 +359,8 @@ class Round:
                     lambda: first,
                     lambda: run(check=True),
                 )
-            total = jax.tree.map(devices.sum, self.sent.take(sums))
+            maximum = partial(jax.lax.pmax, axis_name=DEVICE)
+            total = combine_sums(devices.sum, maximum, self.sent.take(sums))
             return self.sent.fill(total, sums), new_states, updates
 
         sums, client_states, updates = on_devices(

@@ -5,9 +5,14 @@ The step is the clients' local step. Its state has three parts:
     trained weights       the server's parameters
     optimizer and keys    begin anew for each client in each round
     all else it changes   is averaged over the clients, as the statistics of BatchNorm are
+
+A program serves all rounds that fit into its room, and takes examples of one shape. If the clients
+differ in their sequence lengths, a round runs one program for each length, and then the server's.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import cache, cached_property, partial
 from typing import NamedTuple, NoReturn
@@ -29,20 +34,38 @@ from research.algorithms.around_step import (
     key_of_step,
 )
 from research.algorithms.federated.engine.aggregation import Aggregation
-from research.algorithms.federated.engine.method import ChangeGradient, FederatedMethod
+from research.algorithms.federated.engine.method import (
+    ChangeGradient,
+    FederatedMethod,
+    Largest,
+    add_sums,
+)
 from research.algorithms.federated.engine.parts import fill
-from research.algorithms.federated.engine.round import FederatedState, Population, Round, shardings
+from research.algorithms.federated.engine.round import (
+    ClientResults,
+    FederatedState,
+    Population,
+    Round,
+    joined,
+    shardings,
+    states_of,
+)
 from research.algorithms.functions import with_model_at
 from research.base import Tree
 from research.communication.collective import DEVICE
+from research.data.federated.cohorts import DeviceExamples, given_round
 from research.errors import RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_of_cost
 from research.learner import Batch, StepMetrics, Sums, TrainState
 from research.learner.stack import check_divides, stack_copies
 from research.losses import Totals
 from research.models.model import Extras
+from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
+from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.local_steps.direction import check_direction
 from research.parallel.local_steps.local_step import LocalStep
+from research.parallel.local_steps.statistics import Kind
 from research.parallel.steps.jit import Jit
 
 OF_RUNS = (
@@ -50,21 +73,47 @@ OF_RUNS = (
     *("fine_tuning_steps", "local_statistics"),
 )
 """The settings for which a run chooses or evaluates the clients itself."""
-MANY_SIZES = 3
-"""Number of different short batches above which their compilation is worth a warning."""
+MANY_COPIES = 3
+"""Number of copies of the step for short batches above which a round warns of their compilation."""
 TINY_GRADIENT = 2.0**-20
 """The entries of a gradient that no optimizer clips."""
 
 
 @jax.tree_util.register_static
-class _ShortSizes(frozenset[int]):
+class _ShortBatches(frozenset[int]):
     """The sizes of the clients' short last batches. The round has a copy of the step for each."""
+
+
+@jax.tree_util.register_static
+class _OnlyClients:
+    """Marks a program that returns what its clients send, and leaves the server as it is."""
+
+
+ONLY_CLIENTS = _OnlyClients()
+
+
+class _Cohort(NamedTuple):
+    """The batch of a round's program."""
+
+    info: Batch
+    examples: Batch  # [clients, share, ...]
+    short: _ShortBatches
+    part: _OnlyClients | ClientResults | None = None
+    """In a round of several programs, a mark for the clients', and their sum for the server's."""
+
+
+@jax.tree_util.register_static
+@dataclass(eq=False)
+class _Parts:
+    """The batch of a round whose clients have examples of several shapes."""
+
+    calls: list[tuple[LocalStep, Inputs]]
 
 
 class _Answers(NamedTuple):
     """The clients of a round, and whether each has sent a finite update."""
 
-    clients: np.ndarray
+    clients: jax.Array
     is_finite: jax.Array
 
 
@@ -78,6 +127,7 @@ class FederatedStep(AlgorithmStep):
         self._num_clients: int = getattr(algorithm.partition, "num_clients", 0)
         self._sizes: set[int] = set()
         """The numbers of examples that clients have had so far."""
+        self._short: dict[LocalStep, _ShortBatches] = {}
         self._round = cache(self._new_round)
         self._last_round: _Answers | None = None
 
@@ -85,7 +135,7 @@ class FederatedStep(AlgorithmStep):
         algorithm = self._algorithm
         cohort = algorithm.clients_per_round
         check_divides(cohort, local.mesh, "clients", "clients_per_round =")
-        local.results.check_counts()
+        local.results.check_of_round(local.rows)
         model = _ModelOfStep(local)
         aggregation = Aggregation(algorithm.stages([], self._num_clients))
         if not aggregation.is_mean:
@@ -136,32 +186,69 @@ class FederatedStep(AlgorithmStep):
     # A round ------------------------------------------------------------------------------------
 
     def _inputs(self, others: tuple[Tree, ...], named: dict[str, Tree]) -> tuple[LocalStep, Inputs]:
-        local, shared, given = self._beside_batch(others, named)
+        _, _, given = self._beside_batch(others, named)
+        clients = self._clients_in(given)
         cohort = self._algorithm.clients_per_round
-        if not all(
-            isinstance(x, Mapping) and x.keys() == given[0].keys() for x in given
-        ) or not all(isinstance(number, int | np.integer) and number >= 0 for number in given[0]):
+        if len(clients) != cohort:
+            raise UserError(
+                f"this round has {len(clients)} clients, but clients_per_round is {cohort}: give "
+                "so many, or change that setting"
+            )
+        self._check_clients([*clients], [*map(_size_of, clients.values())])
+        return self._round_of(others, named, clients)
+
+    def _clients_in(self, given: Sequence[Tree]) -> dict[int, Batch]:
+        """Returns the examples of each client, `given` a mapping for each argument of the batch."""
+        are_alike = all(isinstance(x, Mapping) and x.keys() == given[0].keys() for x in given)
+        if not are_alike or not all(isinstance(n, int | np.integer) and n >= 0 for n in given[0]):
             raise UserError(
                 f"with {self._method}, a call is a round: pass its clients in the place of the "
                 "batch, as in {0: examples, 7: examples}"
             )
-        numbers = [*given[0]]
-        if len(numbers) != cohort:
+        return {n: self._examples([each[n] for each in given], any_length=True) for n in given[0]}
+
+    def _round_of(
+        self, others: tuple[Tree, ...], named: dict[str, Tree], clients: dict[int, Batch]
+    ) -> tuple[LocalStep, Inputs]:
+        """Returns the inputs for some `clients`."""
+        by_shapes: dict[Hashable, dict[int, Batch]] = defaultdict(dict)
+        for number, examples in clients.items():
+            by_shapes[*(array.shape[1:] for array in examples.values())][number] = examples
+        calls = []
+        for alike in by_shapes.values():
+            local, shared = self._local_for(others, named, *next(iter(alike.items())))
+            calls.append((local, Inputs(shared, self._cohort(local, [*clients], alike))))
+        if len(calls) == 1:
+            return calls[0]
+        if len({_shapes_of_outputs(local) for local, _ in calls}) > 1:
             raise UserError(
-                f"this round has {len(numbers)} clients, but clients_per_round is {cohort}: give "
-                "so many, or change that setting"
+                "the shapes of the step's results follow the length of the examples, which differs "
+                "between these clients: return results of one shape, or pad all clients alike"
             )
-        clients = [self._examples([each[number] for each in given]) for number in numbers]
-        sizes = [len(jax.tree.leaves(examples)[0]) for examples in clients]
-        self._check_clients(numbers, sizes)
-        # The sizes of earlier rounds stay, so that the programs stop changing.
-        short = _ShortSizes({size % local.rows for size in self._sizes} - {0})
-        if len(short) > MANY_SIZES:
-            warn_of_cost(
-                "each new size of a client's last batch compiles the round again, with one more "
-                f"copy of the step: give each client a multiple of {local.rows} examples"
-            )
-        return local, Inputs(shared, (*self._cohort(local, numbers, clients, sizes), short))
+        return local, Inputs(shared, _Parts(calls))
+
+    def _local_for(
+        self, others: tuple[Tree, ...], named: dict[str, Tree], client: int, examples: Batch
+    ) -> tuple[LocalStep, list[Tree]]:
+        """Returns the local step for whole batches of such `examples`, and its shared inputs."""
+        first = self._first
+        shapes = []
+        for number, axis in sorted(first.batch_axes.items()):
+            sizes = [*examples[str(number)].shape[1:]]
+            sizes.insert(axis, first.rows)
+            shapes.append(first.input_shapes[number].update(shape=tuple(sizes)))
+        problem = f"the examples of client {client} are not like the batch of `init`"
+        try:
+            local, shared, _ = self._beside_batch(others, named, shapes)
+        except UserError:
+            raise
+        except Exception as error:  # each library has its own for a wrong shape
+            raise UserError(
+                f"{problem} ({in_one_line(error)}): give arrays that the step takes"
+            ).at(place_of_error(error)) from error
+        if local.batch_axes != first.batch_axes or local.weights != first.weights:
+            raise UserError(f"{problem}, and change the step's roles: pad them to that shape")
+        return local, shared
 
     def _check_clients(self, numbers: Sequence[int], sizes: Sequence[int]) -> None:
         algorithm = self._algorithm
@@ -178,71 +265,90 @@ class FederatedStep(AlgorithmStep):
             )
         self._sizes.update(sizes)
 
-    def _cohort(
-        self, local: LocalStep, numbers: Sequence[int], clients: list[Batch], sizes: Sequence[int]
-    ) -> tuple[Batch, Batch]:
-        """Returns the descriptions and the examples of the clients, as `Cohorts.rows` does."""
+    def _cohort(self, local: LocalStep, numbers: list[int], present: dict[int, Batch]) -> _Cohort:
+        """Returns the batch for the clients with these `numbers`, of which some are `present`."""
+        sizes = np.array([_size_of(present[n]) if n in present else 0 for n in numbers])
         work = self._algorithm.local_work(local.rows)
-        most = -(-max(sizes) // local.rows)
-        room = 1 << (most - 1).bit_length()  # batches; a power of two, so that few programs suffice
-        steps = min(room * work.epochs, work.max_steps or room * work.epochs)
-        share = 1 + min(room, steps) * local.rows  # position 0 stands for padding
-        per_device = len(clients) // local.mesh.shape[DEVICE]
+        steps = np.minimum(-(-sizes // local.rows) * work.epochs, work.max_steps or np.inf)
+        by_device = np.minimum(sizes, steps * local.rows).reshape(local.mesh.shape[DEVICE], -1)
+        # Few sizes give few programs. Room for steps costs only positions, unless all take them.
+        room = _next_power(2 if _takes_all_steps(local) else 16, steps.max())
+        work = work._replace(max_steps=min(room, work.max_steps or room))
+        room = _next_power(4, by_device.sum(axis=1).max(initial=64))
+        on_device = DeviceExamples(np.array([room]), by_device.shape[1])
 
-        order = np.zeros((len(clients), steps * local.rows), np.int32)
-        for row, size in enumerate(sizes):
-            first = row % per_device * share + 1
-            epoch = np.pad(np.arange(first, first + size), (0, -size % local.rows))
-            positions = np.tile(epoch, work.epochs)[: order.shape[1]]
-            order[row, : len(positions)] = positions
-        order = order.reshape(len(clients), steps, local.rows)
-        info = {
-            "client": np.array(numbers, np.int32),
-            "present": np.ones(len(clients), bool),
-            "steps": order.any(axis=2).sum(axis=1, dtype=np.int32),
-            "examples": np.array(sizes, np.float32),
-            "order": order,
-        }
+        examples = jax.tree.map(lambda *arrays: np.concatenate(arrays), *present.values())
+        info, examples = given_round(numbers, sizes, examples, work, on_device)
+        last_batches = np.count_nonzero(info["order"], axis=2)
+        short = self._short_batches(local, {*np.unique(last_batches).tolist()} - {0, local.rows})
+        return _Cohort(info, examples, short)
 
-        def stacked(*arrays: np.ndarray) -> np.ndarray:  # [clients, share, ...]
-            return np.stack([array[np.arange(-1, share - 1) % len(array)] for array in arrays])
+    def _short_batches(self, local: LocalStep, sizes: set[int]) -> _ShortBatches:
+        """Returns these `sizes` and those of earlier rounds, so that the programs stop changing."""
+        short = _ShortBatches(sizes.union(self._short.get(local, ())))
+        if len(short) > MANY_COPIES:
+            warn_of_cost(
+                "each new size of a client's last batch compiles the round again, with one more "
+                f"copy of the step: give each client a multiple of {local.rows} examples"
+            )
+        self._short[local] = short
+        return short
 
-        return info, jax.tree.map(stacked, *clients)
+    def _run(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
+        if not isinstance(inputs.batch, _Parts):
+            return super()._run(local, state, inputs)
+        total = None
+        for local, part in inputs.batch.calls:
+            cohort = part.batch._replace(part=ONLY_CLIENTS)
+            of_part = inputs._replace(shared=part.shared, batch=cohort)
+            state, [results] = super()._run(local, state, of_part)
+            total = results if total is None else _added(total, results)
+        return super()._run(local, state, inputs._replace(batch=cohort._replace(part=total)))
 
     def _advance(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[State, list[Tree]]:
+        if isinstance(inputs.batch, _Parts):
+            raise UserError(
+                "a round with several lengths runs one program for each: to check or inspect it, "
+                "pass clients of one length"
+            )
         round_ = self._round(local)
         model = round_.model
-        info, examples, short = inputs.batch
+        info, examples, short, results = inputs.batch
         before: FederatedState = state.algorithm._replace(
             parameters=local.weights.of(state.arrays), buffers=model.buffers.of(state.arrays)
         )
-        # Clients do not read the server's optimizer. They get the step's other arrays in its place.
-        sent = before._replace(optimizer=(state.arrays, inputs.shared, short), clients=())
-        kept = jax.tree.map(lambda table: jnp.take(table, info["client"], axis=0), before.clients)
-        results, kept = round_.run_clients(sent, info, kept, examples)
+        clients = before.clients
+        if not isinstance(results, ClientResults):
+            # Clients do not read the server's optimizer. They get the step's other arrays there.
+            sent = before._replace(optimizer=(state.arrays, inputs.shared, short), clients=())
+            results, kept = round_.run_clients(sent, info, states_of(clients, info), examples)
+            clients = with_model_at(clients, info["client"], kept)
+        if isinstance(inputs.batch.part, _OnlyClients):
+            return state._replace(algorithm=state.algorithm._replace(clients=clients)), [results]
+
         placed = self._of_server(local, self._shapes.algorithm)
         after, metrics = round_.run_server(before, info, results, None, placed)
-        clients = with_model_at(before.clients, info["client"], kept)
-
-        arrays = model.buffers.put(after.buffers, local.weights.put(after.parameters, state.arrays))
+        arrays = local.weights.put(after.parameters, state.arrays)
+        arrays = model.buffers.put(after.buffers, arrays)
         own = after._replace(parameters=(), buffers=(), clients=clients)
-        outputs = _outputs(round_, state.arrays, inputs.shared, metrics)
+        _, batch = self._first_local(local, state, inputs)
+        outputs = _outputs(round_, state.arrays, local.inputs_with(inputs.shared, batch), metrics)
         # An algorithm may also give the weight 0 to a client that has answered.
         is_finite = (results.separate.weight != 0) | (results.sums.answered == len(info["client"]))
-        return State(arrays, own), [*outputs, jax.lax.with_sharding_constraint(is_finite, P())]
+        answers = jax.lax.with_sharding_constraint(_Answers(info["client"], is_finite), P())
+        return State(arrays, own), [*outputs, answers]
 
     def _check_step(self, state: State, inputs: Inputs, outputs: list[Tree]) -> None:
         # The host checks the round before, so that it need not wait for this one.
-        info, _, _ = inputs.batch
-        answers = _Answers(info["client"], outputs.pop())
+        answers = outputs.pop()
         self._check_last_step()
         if not self._round(self._first).tolerates_faults:
             self._last_round = answers
 
     def _check_last_step(self) -> None:
-        answers = self._last_round
+        answers = jax.device_get(self._last_round)
         self._last_round = None
-        if answers is not None and (failed := answers.clients[~np.asarray(answers.is_finite)]).size:
+        if answers is not None and (failed := answers.clients[~answers.is_finite]).size:
             raise RunError(
                 f"the update of client {failed[0]} is not finite, so the model cannot learn from "
                 "it: look for NaN in its examples, lower the learning rate, or let a robust rule "
@@ -253,17 +359,18 @@ class FederatedStep(AlgorithmStep):
         return self._round(local).width == 1
 
     def _first_local(self, local: LocalStep, state: State, inputs: Inputs) -> tuple[Tree, Tree]:
-        _, examples, _ = inputs.batch
-        positions = np.arange(local.rows)
-        clients = positions % self._algorithm.clients_per_round
-        batch = {int(number): rows[clients, 1 + positions] for number, rows in examples.items()}
-        return state.arrays, batch
+        info, examples, *_ = inputs.batch
+        cohort, share = jax.tree.leaves(examples)[0].shape[:2]
+        per_device = cohort // local.mesh.shape[DEVICE]
+        rows = np.arange(local.rows)  # the clients take turns
+        clients = rows % cohort
+        positions = (clients - clients % per_device) * share + info["order"][clients, 0, rows]
+        return state.arrays, {int(n): x[positions] for n, x in joined(examples).items()}
 
     def _checked_batches(self, local: LocalStep, state: State, inputs: Inputs) -> CheckedBatches:
-        _, examples, _ = inputs.batch
         batches = {
-            int(number): rows[:, 1:].reshape(-1, local.rows, *rows.shape[2:])  # 0 is padding
-            for number, rows in examples.items()
+            int(number): jnp.resize(x, (-(-len(x) // local.rows), local.rows, *x.shape[1:]))
+            for number, x in joined(inputs.batch.examples).items()
         }
         return CheckedBatches(state.arrays, batches)
 
@@ -296,33 +403,42 @@ class _ModelOfStep:
     def metrics(
         self, step: jax.Array, sums: Sums, gradient_norm: jax.Array, parameter_norm: jax.Array
     ) -> StepMetrics:
-        totals = sums.totals
-        return {
-            name: total if self.local.results.is_total(int(name)) else total / totals.targets
-            for name, total in totals.metrics.items()
-        }
+        results = self.local.results
+        metrics = {}
+        for name, total in sums.totals.metrics.items():
+            if isinstance(total, Largest):
+                total = self._as_maximum(int(name), total.value)
+            elif not results.is_total(int(name)):
+                total /= sums.totals.targets
+            metrics[name] = total
+        return metrics
+
+    def _as_maximum(self, position: int, output: jax.Array) -> jax.Array:
+        """Reverses the order of the values of a minimum. It is its own inverse."""
+        if self.local.results.kind_of(position) is Kind.MAX:
+            return output
+        return -output if jnp.issubdtype(output.dtype, jnp.floating) else ~output
 
     def sums_of(self, outputs: Sequence[jax.Array], rows: jax.Array) -> Sums:
         """Returns what a local step with so many `rows` adds to the results of the round."""
         count = rows.astype(jnp.float32)
-        metrics = {}
+        metrics: dict[str, Tree] = {}
         for position in self.metrics_of_steps:
             output = outputs[position]
-            if not self.local.results.is_total(position):
-                output = count * output
             is_float = jnp.issubdtype(output.dtype, jnp.floating)
-            metrics[str(position)] = output.astype(jnp.float32) if is_float else output
+            output = output.astype(jnp.float32 if is_float else jnp.result_type(output, 0))
+            if self.local.results.kind_of(position) in (Kind.MAX, Kind.MIN):
+                metrics[str(position)] = Largest(self._as_maximum(position, output), jnp.ones(()))
+            elif self.local.results.is_total(position):
+                metrics[str(position)] = output
+            else:
+                metrics[str(position)] = count * output
         return Sums(Totals(loss=jnp.zeros(()), metrics=metrics, targets=count), Extras({}, {}))
 
 
 @dataclass(frozen=True)
 class _RoundOfStep(Round):
     model: _ModelOfStep
-
-    @property
-    def tolerates_faults(self) -> bool:
-        """Whether a robust rule expects updates that are not finite. Without one, they are bugs."""
-        return self.aggregation.has_rule
 
     def training(self, state: FederatedState, client: jax.Array) -> "_TrainingOfStep":
         return _TrainingOfStep(self, _Visit(state.step, client), *state.optimizer)
@@ -344,15 +460,15 @@ class _TrainingOfStep:
         visit: _Visit,
         arrays: list[Tree],
         shared: list[Tree],
-        short: _ShortSizes,
+        short: _ShortBatches,
     ):
         self._model = round_.model
         self._local = local = round_.model.local
         self._visit = visit
         self._shared = shared
-        self._sizes = [local.rows, *sorted(short)]
+        self._short = short
         self._method = type(round_.algorithm).__name__
-        self.is_split = local.mesh.size > local.mesh.shape[DEVICE]
+        self.is_split = _takes_all_steps(local)
         # As in a run, a schedule counts rounds.
         self._counters = dict.fromkeys(arrays_in(local, is_schedule), visit.round)
         self._arrays = local.state_with_keys(arrays, *visit)
@@ -373,42 +489,52 @@ class _TrainingOfStep:
             assert change is not None
             return fill(change(gradients, weights), jax.tree.map(jnp.zeros_like, gradients))
 
-        def of_first(rows: int) -> tuple[list[jax.Array], list[jax.Array]]:
-            examples = {number: batch[str(number)][:rows] for number in local.batch_axes}
+        if change is not None:
+            check_direction(local.roles, local.model.weights, self._method)
+            if _reads_weights(change, before.parameters):
+                local.trained.check_weights_are_known(self._method)
+
+        def on_batch(local: LocalStep, examples: dict[int, jax.Array]) -> Tree:
             inputs = local.inputs_with(self._shared, examples, *self._visit, before.step)
             return local(self._in_round(arrays), inputs, on_gradients if change else None)
 
         rows = jnp.sum(~batch["padding"])
-        after, outputs = self._for_size(of_first, rows)
+        examples = {number: batch[str(number)] for number in local.batch_axes}
+        after, outputs = self._on_first(rows, on_batch, examples)
         sums = self._model.sums_of(outputs, rows)
         return TrainState(before.step + 1, *(part.of(after) for part in parts)), sums
 
-    def _for_size(self, of_first: Callable[[int], Tree], rows: jax.Array) -> Tree:
-        """Returns `of_first(rows)`. A user's loss has no mask, so it must not get any padding."""
-        full, *others = self._sizes
-        if not others:
-            return of_first(full)
-        shapes = jax.eval_shape(lambda: of_first(full)[1])
+    def _on_first(
+        self, rows: jax.Array, on_batch: Callable[..., Tree], examples: dict[int, jax.Array]
+    ) -> Tree:
+        """Returns `on_batch(local, ...)` for the first `rows` of some `examples`. A user's loss
+        has no mask of its own, so no padding may reach its results."""
+        local = self._local
+        sizes = [local.rows, *sorted(self._short)]
 
-        def branch(size: int) -> Tree:
+        def copy_for(size: int) -> Tree:
             # A short batch is too rare to be compiled for several lengths.
-            padding = OUTERMOST.value.padding if size == full else Padding.COMPUTED
+            padding = OUTERMOST.value.padding if size == local.rows else Padding.COMPUTED
+            with OUTERMOST(OUTERMOST.value._replace(padding=padding)):
+                return on_batch(local, {number: x[:size] for number, x in examples.items()})
+
+        def short_copy_for(size: int) -> Tree:
             try:
-                with OUTERMOST(OUTERMOST.value._replace(padding=padding)):
-                    after, outputs = of_first(size)
+                return copy_for(size)
             except (TypeError, ValueError) as error:
                 raise UserError(
                     f"the step fails for a last batch of {size} examples ({in_one_line(error)}): "
-                    f"give each client a multiple of {full} examples"
+                    f"give each client a multiple of {local.rows} examples"
                 ).at(place_of_error(error)) from error
-            # An output with a row for each example, such as logits, repeats its rows.
-            pairs = zip(outputs, shapes, strict=True)
-            return after, [x if x.shape == to.shape else jnp.resize(x, to.shape) for x, to in pairs]
 
-        index = jnp.argmax(jnp.array(self._sizes) == rows)
-        if self.is_split and self._local.mesh.shape[DEVICE] > 1:  # for the reason in `Client.loop`
-            return jax.tree.map(partial(jax.lax.select_n, index), *map(branch, self._sizes))
-        return jax.lax.switch(index, [partial(branch, size) for size in self._sizes])
+        branches: list[Callable[[], Tree]] = [partial(copy_for, local.rows)]
+        branches += [partial(short_copy_for, size) for size in sizes[1:]]
+        if len(branches) == 1:
+            return branches[0]()
+        index = jnp.argmax(jnp.array(sizes) == rows)
+        if self.is_split:  # for the reason in `Client.loop`
+            return jax.tree.map(partial(jax.lax.select_n, index), *(each() for each in branches))
+        return jax.lax.switch(index, branches)
 
     def _in_round(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
         counters = self._counters
@@ -465,23 +591,57 @@ def _without_examples(local: LocalStep, shared: list[Tree]) -> list[Tree]:
     return [jnp.zeros(like.shape, like.dtype) if array is None else array for array, like in pairs]
 
 
+def _takes_all_steps(local: LocalStep) -> bool:
+    """Returns whether all clients must take equally many steps, as `Client.loop` explains."""
+    return local.mesh.size > local.mesh.shape[DEVICE] > 1
+
+
+def _next_power(base: int, least: float) -> int:
+    return next(base**exponent for exponent in itertools.count(1) if base**exponent >= least)
+
+
+def _size_of(examples: Batch) -> int:
+    return len(next(iter(examples.values())))
+
+
+def _shapes_of_outputs(local: LocalStep) -> Hashable:
+    results = jax.tree.leaves(local.roles.flow.results)
+    return tuple(results[number].shape for number in local.roles.outputs)
+
+
+_added = jax.jit(add_sums)
+
+
+def _reads_weights(change: ChangeGradient, weights: Tree) -> bool:
+    program = make_jaxpr(change)(weights, weights)
+    read = variables([*program.outvars, *(x for each in program.eqns for x in each.invars)])
+    return not {*read}.isdisjoint(program.invars[len(program.invars) // 2 :])
+
+
 def _outputs(
-    round_: _RoundOfStep, arrays: list[Tree], shared: list[Tree], metrics: StepMetrics
+    round_: _RoundOfStep, arrays: list[Tree], inputs: list[Tree], metrics: StepMetrics
 ) -> list[Tree]:
-    """Returns the outputs of a round. Its floats are NaN if it had too few finite updates."""
+    """Returns the outputs of a round. Its floats are NaN if it had too few finite updates.
+
+    One step with the server's `arrays` and these `inputs` gives the outputs that are no metrics,
+    such as the next key.
+    """
     local = round_.model.local
     population = round_.population
     least = population.min_clients if round_.tolerates_faults else population.cohort
     has_enough = metrics["clients"] >= least
     has_enough &= metrics.get("groups", jnp.inf) >= round_.aggregation.min_updates
-    outputs = {}
+    outputs = dict[int, Tree]()
+    if len(round_.model.metrics_of_steps) < len(local.roles.outputs):
+        outputs |= enumerate(local.on_one_device()(arrays, inputs)[1])
+    results = jax.tree.leaves(local.roles.flow.results)
     for position in round_.model.metrics_of_steps:
         output = metrics[str(position)]
-        is_float = jnp.issubdtype(output.dtype, jnp.floating)
-        outputs[position] = jnp.where(has_enough, output, jnp.nan) if is_float else output
-    if len(outputs) < len(local.roles.outputs):  # such as the next key
-        _, of_one_step = local.on_one_device()(arrays, _without_examples(local, shared))
-        outputs = dict(enumerate(of_one_step)) | outputs
+        if jnp.issubdtype(output.dtype, jnp.floating):
+            output = jnp.where(has_enough, output, jnp.nan)
+        elif results[local.roles.outputs[position]].dtype == jnp.bool:
+            output = output.astype(bool)
+        outputs[position] = output
     return [outputs[number] for number in sorted(outputs)]
 
 
