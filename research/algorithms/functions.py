@@ -133,7 +133,8 @@ class Functions:
             return program.lower(*arguments)
         names = [name for name in self.twins if getattr(self, name) is program]
         twin = self.twins[names[0]]() if names else None
-        is_open = bool(vars(type(self)).get("takes_inputs")) and program is not self.evaluate
+        takes_inputs = self.takes_inputs and "takes_inputs" in vars(type(self))
+        is_open = takes_inputs and program is not self.evaluate
         if not (is_open or twin):
             return program.lower(*arguments)
         inputs = self.single.inputs

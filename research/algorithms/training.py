@@ -165,7 +165,7 @@ class Training:
     def lowered_at(self, step: int) -> Any:
         """Returns the training step, lowered for the batch size of this `step`."""
         functions = self.functions
-        if not (functions.takes_any_batch or functions.twins):
+        if not (functions.takes_any_batch or functions.takes_inputs or functions.twins):
             return self.lower()
         batch = self.abstract_batch(step)
         with OUTERMOST(Outermost(padding=self.saving.padding)):

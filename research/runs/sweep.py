@@ -7,10 +7,10 @@ Several copies of a command can work in one folder, also on several machines, su
 SLURM job array. A copy locks each run while it trains it. The lock ends with its process, and then
 another copy resumes the run.
 
-Runs share their compiled programs between seeds and learning rates only with synchronous training
-and the algorithms with replicas. The floats of a user's algorithm and loss are shared in every
-family, except in private training, on pipeline stages, and for clients whose states are on the
-host. A setting of exactly 0 or 1 needs its own program. So does each value of a whole number, of
+Runs share their compiled programs between seeds and learning rates only with synchronous training,
+replicas and clients. The floats of a user's algorithm and loss are shared in every family. Neither
+holds in private training, or for clients whose states are on the host, and the second not on
+stages. A setting of exactly 0 or 1 needs its own program. So does each value of a whole number, of
 `--optimizer.average-decay`, of a float that decides a shape or fills an array of NumPy, and of an
 optimizer of objectives that take turns.
 

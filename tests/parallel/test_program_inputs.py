@@ -141,3 +141,20 @@ def test_other_numbers_of_a_user_have_the_same_programs(name):
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, 1e-5, 1e-7), *results)
         totals = training.call("evaluate")(state, batch)
         np.testing.assert_allclose(totals.loss, functions.evaluate(state, batch).loss, 1e-5)
+
+
+def test_rounds_with_other_rates_have_the_same_program():
+    server = research.Adam(learning_rate=0.01, schedule="constant")
+    algorithm = FedAvg(IID(4), clients_per_round=2, local_steps=2, server_optimizer=server)
+    experiment = BASE.replace(algorithm=algorithm, mesh={"data": 1})
+    other = {"algorithm.server_optimizer.learning_rate": 0.1, "optimizer.learning_rate": 0.02}
+    texts = set()
+    for each in (experiment.replace(other), experiment):
+        training = research.prepare(each).training
+        with jax.set_mesh(training.setup.mesh):
+            texts.add(training.lowered_at(0).as_text())
+    assert len(texts) == 1
+    with jax.set_mesh(training.setup.mesh):
+        steps = training.compile(), training.lower().compile()
+        results = [step(training.functions.init(), next(training.feed(0))) for step in steps]
+    jax.tree.map(np.testing.assert_array_equal, *results)

@@ -26,7 +26,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.federated.engine.aggregation import Aggregation
-from research.algorithms.federated.engine.local_optimizer import local_optimizer
+from research.algorithms.federated.engine.local_optimizer import local_optimizer, with_inputs
 from research.algorithms.federated.engine.method import FederatedMethod, LocalBatches
 from research.algorithms.federated.engine.round import (
     ClientResults,
@@ -88,6 +88,7 @@ class FederatedFunctions(Functions):
     """
 
     own_batches = True
+    takes_inputs = True
     theory_covers_models = False
     client_states_cross_devices = True
     """Whether the state of a client is sent over `replica` to the device that computes the client,
@@ -99,6 +100,8 @@ class FederatedFunctions(Functions):
         super().__init__(single)
         algorithm = algorithm.for_stacks(single.lists)
         self.algorithm, self._keys = algorithm, algorithm.keys(setup)
+        # The audits of privacy are for the program as it is written.
+        self.takes_inputs = self._keys is None
         data, num_clients = setup.data, setup.data.num_clients
         self._devices = single.mesh.shape[DEVICE]
         cohort = algorithm.rows_per_round(num_clients, self._devices)
@@ -119,7 +122,7 @@ class FederatedFunctions(Functions):
             single,
             algorithm.clients_side_by_side(self.models_per_device),
             self.aggregation,
-            single.fitted(server.build(setup.steps), is_outer=True),
+            single.fitted(with_inputs(server, single, setup.steps), is_outer=True),
             self.population,
             byzantine,
             len(data.train_clients.indexes) if isinstance(data, FederatedDataset) else None,

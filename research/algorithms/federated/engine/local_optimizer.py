@@ -21,6 +21,7 @@ from research.algorithms.around_step import is_schedule
 from research.base import Tree
 from research.learner import Learner
 from research.optimizers import Optimizer
+from research.optimizers.optimizer import with_other_numbers
 
 
 class LocalOptimizer(NamedTuple):
@@ -28,7 +29,7 @@ class LocalOptimizer(NamedTuple):
 
     transformation: optax.GradientTransformation  # for a known schedule, with its peak in all steps
     schedule: optax.Schedule  # learning rate by round
-    peak_learning_rate: float
+    factor: optax.Schedule  # learning rate / its peak, by round
     momentum: float  # of SGD
     counts_rounds: bool = False  # whether the schedules inside of `transformation` get the round
 
@@ -76,14 +77,33 @@ def local_optimizer(optimizer: Optimizer, model: Learner, rounds: int) -> LocalO
     """Returns the clients' form of the `optimizer` of a run with this number of `rounds`."""
     # Clients forget their optimizer after each round, so the server keeps the moving average.
     local = replace(optimizer, average_decay=None)
-    schedule = local.known_learning_rate(rounds)
+    has_schedule = local.known_learning_rate(rounds) is not None
+
+    def schedule(own: Optimizer) -> optax.Schedule:
+        return own.known_learning_rate(rounds) or optax.constant_schedule(1.0)
+
+    def factor(own: Optimizer) -> optax.Schedule:
+        # XLA would round the division by a constant in another way than that by an input.
+        peak = getattr(own, "learning_rate", 1.0)
+        return lambda step: schedule(own)(step) / jax.lax.optimization_barrier(jnp.float32(peak))
+
     return LocalOptimizer(
-        transformation=model.fitted(local.constant().build(rounds)),
-        schedule=schedule or optax.constant_schedule(1.0),
-        peak_learning_rate=getattr(local, "learning_rate", 1.0),
+        transformation=model.fitted(with_inputs(local.constant(), model, rounds)),
+        schedule=model.inputs.found_in(schedule, local, with_other_numbers),
+        factor=model.inputs.found_in(factor, local, with_other_numbers),
         momentum=getattr(local, "momentum", 0.0),
-        counts_rounds=schedule is None,
+        counts_rounds=not has_schedule,
     )
+
+
+def with_inputs(settings: Optimizer, model: Learner, rounds: int) -> optax.GradientTransformation:
+    """Returns an optimizer whose numbers are inputs of the round, so that a sweep compiles once."""
+
+    def update(own: Optimizer) -> Callable[..., Tree]:
+        return optax.with_extra_args_support(own.build(rounds)).update
+
+    shared = model.inputs.found_in(update, settings, with_other_numbers)
+    return optax.GradientTransformationExtraArgs(settings.build(rounds).init, shared)
 
 
 def _nodes(state: Tree, is_wanted: Callable[[Tree], bool]) -> list[Tree]:

@@ -474,7 +474,7 @@ class RoundOfRun(Round):
 
     def training(self, state: FederatedState, client: jax.Array) -> LocalTraining:
         local, learning_rate = self.local, self.learning_rate(state.step)
-        factor = learning_rate / local.peak_learning_rate
+        factor = jnp.asarray(local.factor(state.step), jnp.float32)
         is_split = self.model.mesh.size > self.model.mesh.shape[DEVICE]
         optimizer = local.in_round(state.step)
         return LocalTraining(self.model, optimizer, learning_rate, factor, local.momentum, is_split)
