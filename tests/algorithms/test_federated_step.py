@@ -257,8 +257,8 @@ def ascending(w, x):
     return w - adam.update(research.grad(error)(w, x), adam.init(w))[0]
 
 
-def masked_in_a_loop(w, x):
-    return jax.lax.fori_loop(0, 2, lambda _, w: w - research.grad(error)(W * w, x), w)
+def in_a_loop(view, w, x):
+    return jax.lax.fori_loop(0, 2, lambda _, w: w - research.grad(error)(view(w), x), w)
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,8 @@ def masked_in_a_loop(w, x):
         (scaled_by_reciprocal, "divides both by the scale"),
         (lambda w, x: w + 0.1 * research.grad(error)(w, x), "ascends it: negate the loss"),
         (ascending, "ascends it"),
-        (masked_in_a_loop, r"step.py:\d+: FedProx needs argument 0 after each update"),
+        (lambda w, x: in_a_loop(lambda w: W * w, w, x), r"step.py:\d+: FedProx needs argument 0"),
+        (lambda w, x: in_a_loop(jnp.bfloat16, w, x), "needs argument 0 after each update"),
         (lambda w, x: (descend(w, x), x @ w), "result `1` has a row for each example"),
         (lambda w, x: (descend(w, x.reshape(8, 8)), (x @ w).max()), "`1` may be a count, an ext"),
     ],

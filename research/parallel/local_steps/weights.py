@@ -129,15 +129,18 @@ class Weights:
         for key in filter(self.is_updated, self._flow.cuts):
             cut = self._flow.cuts[key]
             for array, origin in zip(cut.weights, self.origins(key), strict=True):
-                term = array.values[0].terms.get(origin.number) if origin else None
-                if origin is None or term is None or term.added == 1:
+                if origin is None:
                     continue
-                has_decayed = term.is_linear and array.sources[0] & self._flow.gradient
-                if not has_decayed:
+                master = self._master_of(origin.number)
+                stored = self._roles.arrays[origin.number if master is None else master]
+                is_rounded = array.shape.dtype.itemsize < stored.dtype.itemsize
+                term = array.values[0].terms.get(origin.number)
+                has_decayed = term and term.is_linear and array.sources[0] & self._flow.gradient
+                if is_rounded or (term and term.added != 1 and not has_decayed):
                     raise UserError(
-                        f"{method} needs {self._roles.arrays[origin.number].name} after each "
-                        "update of the step, but this gradient is taken at a function of it: pass "
-                        "the weight itself to the loss, and mask or round it in there"
+                        f"{method} needs {stored.name} after each update of the step, but this "
+                        "gradient is taken at a function of it: pass that weight itself to the "
+                        "loss, and mask or cast it in there"
                     ).at(cut.place)
 
     def _origin(self, array: Differentiated, trained: set[int]) -> Origin | None:

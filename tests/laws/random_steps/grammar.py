@@ -243,7 +243,8 @@ def draw(seed):
     subject = choose.choice([*METHODS, "padding", "sparse rows", *["wrappers"] * 3])
     if subject == "dp-sgd":  # it pays for one gradient, and its dropout is secret
         case = without(case, "scan", "two losses", "dropout")._replace(fires="ghost clipping")
-    if subject == "fedprox" and case.view == "masked":  # a loop would hide its weights
+    hides_weights = case.view == "masked" or "masters" in case.habits
+    if subject == "fedprox" and hides_weights:  # it refuses these in a loop
         case = without(case, "scan")
     if subject in METHODS:
         return case._replace(method=subject, layout=choose.choice(METHODS[subject]))
