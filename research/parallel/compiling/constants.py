@@ -61,9 +61,9 @@ def run_with(replacement: Replacement, jaxpr: Jaxpr, twin: Jaxpr, *inputs: jax.A
         with jax_internals.traced_like(equation, jax_internals.mesh_of(equation)):
             operands = [*map(read, equation.invars, counterpart.invars)]
             if _has_differing_body(equation, counterpart):
-                pairs = zip(_programs(equation), _programs(counterpart), strict=True)
+                pairs = zip(programs_in(equation), programs_in(counterpart), strict=True)
                 bodies: list[Body] = [partial(run_with, replacement, *pair) for pair in pairs]
-                results = _AROUND_BODIES[equation.primitive.name](equation, bodies, operands)
+                results = AROUND_BODIES[equation.primitive.name](equation, bodies, operands)
             else:
                 results = bind(equation, operands)
         values.update(zip(equation.outvars, results, strict=True))
@@ -96,11 +96,11 @@ def _is_float_constant(atom: Atom) -> bool:
     return is_scalar and aval.dtype in (jnp.float32, jnp.bfloat16, jnp.float16)
 
 
-def _programs(equation: JaxprEqn) -> list[Jaxpr]:
+def programs_in(equation: JaxprEqn) -> list[Jaxpr]:
     """Returns the programs in an equation that can be traced again around other ones."""
     name = equation.primitive.name
     options = equation.params
-    if name not in _AROUND_BODIES or "branches_platforms" in options:
+    if name not in AROUND_BODIES or "branches_platforms" in options:
         return []
     if name == "cond":
         return [*options["branches"]]
@@ -110,7 +110,7 @@ def _programs(equation: JaxprEqn) -> list[Jaxpr]:
 
 
 def _has_differing_body(equation: JaxprEqn, counterpart: JaxprEqn) -> bool:
-    programs, twins = _programs(equation), _programs(counterpart)
+    programs, twins = programs_in(equation), programs_in(counterpart)
     return len(programs) == len(twins) and any(map(_has_differing_constant, programs, twins))
 
 
@@ -179,7 +179,7 @@ def _shard_map(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arra
     )(*operands)
 
 
-_AROUND_BODIES: dict[str, Callable[[JaxprEqn, list[Body], Arrays], Arrays]] = {
+AROUND_BODIES: dict[str, Callable[[JaxprEqn, list[Body], Arrays], Arrays]] = {
     **dict.fromkeys((*PLAIN_CALLS, *CUSTOM), _call),
     "cond": _cond,
     "while": _while,

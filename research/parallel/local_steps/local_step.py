@@ -19,7 +19,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import Mesh, NamedSharding
+from jax.extend.core import Jaxpr
+from jax.sharding import AxisType, Mesh, NamedSharding
 
 from research.base import Tree
 from research.base.configuration import multiples_near
@@ -49,6 +50,7 @@ from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objec
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import merge_modules, split_modules
 from research.parallel.steps.planner import Planned, Planner
+from research.parallel.steps.survey import trace_step
 
 Arrays = Sequence[jax.Array]
 OnGradients = Callable[[Tree, Tree], Tree]
@@ -292,6 +294,15 @@ class LocalStep:
         plain.mesh = as_mesh({}, self.mesh.local_devices[:1])
         plain.plan = replace(self.plan, trace=lambda step, call: step(call))
         return plain
+
+    def program_for(self, rows: int) -> Jaxpr:
+        """Returns the step for so many `rows` on the devices of a replica, with JAX's gradient."""
+        axes = {len(self.state_shapes) + number: axis for number, axis in self.batch_axes.items()}
+        mesh = self.mesh.abstract_mesh.update_axis_types({"replica": AxisType.Manual})
+        program, _ = trace_step(
+            self._as_written, _resized(self._call, axes, lambda _: rows), None, mesh
+        )
+        return program
 
     # A step -------------------------------------------------------------------------------------
 

@@ -11,9 +11,10 @@ differ in their sequence lengths, a round runs one program for each length, and 
 """
 
 import itertools
+import math
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import cache, cached_property, partial
 from typing import NamedTuple, NoReturn
 
@@ -21,6 +22,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.extend.core import Jaxpr
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -60,11 +62,14 @@ from research.learner import Batch, StepMetrics, Sums, TrainState
 from research.learner.stack import check_divides, stack_copies
 from research.losses import Totals
 from research.models.model import Extras
+from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.local_steps.direction import check_direction
 from research.parallel.local_steps.local_step import LocalStep
+from research.parallel.local_steps.short_batches import dependence_on_size, on_first_rows
 from research.parallel.local_steps.statistics import Kind
 from research.parallel.steps.jit import Jit
 
@@ -75,13 +80,21 @@ OF_RUNS = (
 """The settings for which a run chooses or evaluates the clients itself."""
 MANY_COPIES = 3
 """Number of copies of the step for short batches above which a round warns of their compilation."""
+MOST_MASKED = 2**29
+"""Number of entries that a masked step may compute. It has no microbatches, remat or kernels."""
 TINY_GRADIENT = 2.0**-20
 """The entries of a gradient that no optimizer clips."""
 
 
 @jax.tree_util.register_static
-class _ShortBatches(frozenset[int]):
-    """The sizes of the clients' short last batches. The round has a copy of the step for each."""
+@dataclass(frozen=True)
+class _ShortBatches:
+    """The ways in which a program takes the clients' short last batches."""
+
+    are_masked: bool = False
+    """Whether it has the masked step, for all sizes without a copy."""
+    copies: frozenset[int] = frozenset()
+    """The sizes for which masks are not proven. Each has its own copy of the step."""
 
 
 @jax.tree_util.register_static
@@ -128,6 +141,7 @@ class FederatedStep(AlgorithmStep):
         self._sizes: set[int] = set()
         """The numbers of examples that clients have had so far."""
         self._short: dict[LocalStep, _ShortBatches] = {}
+        self._dependence = cache(partial(_dependence_on_size, cache(_maskable_program)))
         self._round = cache(self._new_round)
         self._last_round: _Answers | None = None
 
@@ -284,12 +298,19 @@ class FederatedStep(AlgorithmStep):
         return _Cohort(info, examples, short)
 
     def _short_batches(self, local: LocalStep, sizes: set[int]) -> _ShortBatches:
-        """Returns these `sizes` and those of earlier rounds, so that the programs stop changing."""
-        short = _ShortBatches(sizes.union(self._short.get(local, ())))
-        if len(short) > MANY_COPIES:
+        """Returns how to take batches of these `sizes`. All ways of earlier rounds stay, so that
+        the programs stop changing."""
+        short = self._short.get(local, _ShortBatches())
+        for size in sizes - short.copies:
+            usual = self._dependence(local, 2 * local.rows)
+            if usual is not None and self._dependence(local, size) == usual:
+                short = replace(short, are_masked=True)
+            else:
+                short = replace(short, copies=short.copies | {size})
+        if len(short.copies) > MANY_COPIES:
             warn_of_cost(
-                "each new size of a client's last batch compiles the round again, with one more "
-                f"copy of the step: give each client a multiple of {local.rows} examples"
+                "this step cannot be masked, so each new size of a last batch compiles the round "
+                f"with one more copy of it: give each client a multiple of {local.rows} examples"
             )
         self._short[local] = short
         return short
@@ -510,7 +531,7 @@ class _TrainingOfStep:
         """Returns `on_batch(local, ...)` for the first `rows` of some `examples`. A user's loss
         has no mask of its own, so no padding may reach its results."""
         local = self._local
-        sizes = [local.rows, *sorted(self._short)]
+        sizes = [local.rows, *sorted(self._short.copies)]
 
         def copy_for(size: int) -> Tree:
             # A short batch is too rare to be compiled for several lengths.
@@ -527,11 +548,25 @@ class _TrainingOfStep:
                     f"give each client a multiple of {local.rows} examples"
                 ).at(place_of_error(error)) from error
 
+        def masked() -> Tree:
+            trace = make_jaxpr(partial(on_batch, local.on_one_device()), return_shape=True)
+            program, shapes = trace(examples)
+            twin, _ = trace({number: jnp.concatenate([x, x]) for number, x in examples.items()})
+            if dependence_on_size(program, twin, growth=2) is None:
+                raise UserError(
+                    "the step has another program within a round, which cannot be masked: give "
+                    f"each client a multiple of {local.rows} examples"
+                )
+            results = on_first_rows(rows, local.rows, program, twin, *jax.tree.leaves(examples))
+            return jax.tree.unflatten(jax.tree.structure(shapes), results)
+
         branches: list[Callable[[], Tree]] = [partial(copy_for, local.rows)]
         branches += [partial(short_copy_for, size) for size in sizes[1:]]
+        branches += [masked] if self._short.are_masked else []
         if len(branches) == 1:
             return branches[0]()
-        index = jnp.argmax(jnp.array(sizes) == rows)
+        # The masked step takes all other sizes.
+        index = jnp.argmax(jnp.append(jnp.array(sizes) == rows, self._short.are_masked))
         if self.is_split:  # for the reason in `Client.loop`
             return jax.tree.map(partial(jax.lax.select_n, index), *(each() for each in branches))
         return jax.lax.switch(index, branches)
@@ -610,6 +645,27 @@ def _shapes_of_outputs(local: LocalStep) -> Hashable:
 
 
 _added = jax.jit(add_sums)
+
+
+def _maskable_program(local: LocalStep) -> Jaxpr | None:
+    """Returns the step with JAX's own gradient, unless it is too large to run without its plan."""
+    program = local.program_for(local.rows)
+    results = (result for equation in equations_of(program) for result in equation.outvars)
+    return program if sum(math.prod(shape(x)) for x in results) <= MOST_MASKED else None
+
+
+def _dependence_on_size(
+    program_of: Callable[[LocalStep], Jaxpr | None], local: LocalStep, size: int
+) -> list[Hashable] | None:
+    """Returns `dependence_on_size` for the step and its trace with `size` examples."""
+    try:
+        program = program_of(local)
+        if program is None:
+            return None
+        twin = local.program_for(size)
+    except Exception:  # the user's code may refuse a size in any way, which its copy then reports
+        return None
+    return dependence_on_size(program, twin, size / local.rows)
 
 
 def _reads_weights(change: ChangeGradient, weights: Tree) -> bool:
