@@ -40,12 +40,12 @@ from research.algorithms.federated.agnostic import AgnosticFedAvg
 from research.algorithms.federated.ditto import Ditto
 from research.algorithms.federated.engine.base import (
     AggregationSettings,
-    ClientPrivacy,
     ClientStorageSettings,
     FederatedAlgorithm,
     LocalEpochSettings,
     LocalStepSettings,
 )
+from research.algorithms.federated.engine.client_privacy import ClientPrivacy
 from research.algorithms.federated.engine.method import (
     Client,
     ClientUpdate,

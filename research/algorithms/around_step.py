@@ -25,6 +25,7 @@ from research.algorithms.algorithm import Algorithm, refuse_complex
 from research.base import Tree
 from research.base.configuration import check_range, field_types, is_shipped
 from research.base.plain_text import listed
+from research.base.risks import accepting, refuse_unless_accepted
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import (
     AsWritten,
@@ -37,6 +38,7 @@ from research.errors import UserError, located
 from research.hosts.group.log import log
 from research.optimizers import SGD
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.checking.comparison import Call
 from research.parallel.library.losses.trees import ARRAYS, restore_static, shapes_of
 from research.parallel.library.meshes import as_mesh, create_on
@@ -56,6 +58,8 @@ from research.parallel.steps.initial_state import creation_of
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import hide_settings, merge_modules, split_modules
 from research.parallel.steps.survey import forward_program
+from research.privacy.brought_arrays import Program, origins_in_programs
+from research.privacy.origins import unknown_reason
 
 
 @jax.tree_util.register_dataclass
@@ -564,6 +568,40 @@ class AlgorithmStep:
         if len({*map(len, examples.values())}) > 1 or not len(rows):
             raise error
         return examples
+
+    def _privacy_violations(
+        self, seed: int | None, public_weights: bool, accept: str | Sequence[str]
+    ) -> tuple[str, ...]:
+        """Returns the reasons why ε does not hold. Raises UserError unless they are accepted."""
+        fixes = {}  # by their causes
+        if seed is not None:
+            fixes["with a seed, anybody can repeat the noise, so ε does not hold"] = (
+                "leave out the seed"
+            )
+        if not public_weights and (unknown := self._unknown_arrays()):
+            fixes[f"ε may not hold, because {unknown_reason(unknown)}"] = (
+                "if they did, give `batches` public_weights=True"
+            )
+        with accepting([accept] if isinstance(accept, str) else accept):
+            for cause, fix in fixes.items():
+                refuse_unless_accepted("simulated-privacy", cause, fix)
+        return tuple(fixes)
+
+    def _unknown_arrays(self) -> list[str]:
+        """Returns the names of the arrays whose origin ε does not cover, as a run finds them."""
+        local = self._first
+        (create, *_), _ = self._init_call
+        programs = [
+            Program("`create`", lambda: make_jaxpr(self._create)()),
+            Program("the step", lambda: self._as_written((), {}).program),
+        ]
+        names = [x.name for x in origins_in_programs(programs, [create, self._step._function])]
+        size = len(local.state_shapes)
+        for number, array in enumerate(local.roles.arrays[size:]):
+            is_data_or_key = number in local.batch_axes or number + size in local.roles.keys
+            if array.shape and not is_data_or_key:
+                names.append(array.name)
+        return names
 
     # The user's arguments -----------------------------------------------------------------------
 

@@ -11,19 +11,10 @@ training. An algorithm also inherits the classes of the settings that it needs:
     UpdateOnlySettings        the last three, privacy and client_momentum
 
 The classes also implement their settings, by methods of `FederatedAlgorithm`.
-
-**The setting `privacy`** is differential privacy for clients (DP-FedAvg). McMahan et al. 2018,
-*Learning Differentially Private Recurrent Language Models*, arXiv:1710.06963, Alg. 1. Each of N
-clients is in the random subset S of a round with probability q. The server adds noise to the sum of
-the clipped updates Δ_k, and divides by the expected number of clients:
-
-    Δ̄ = 1/(q·N) · (Σ_{k ∈ S} Δ_k · min(1, C / ‖Δ_k‖₂) + N(0, (z·C)²·I))
-
-The code is in `research.privacy.release`.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal, Self
 
 import jax
@@ -35,6 +26,7 @@ from research.aggregation.robust import RobustRule
 from research.aggregation.stages import Senders, StageFunctions, check_chain
 from research.algorithms.algorithm import Algorithm, PrivacyNeeds
 from research.algorithms.federated.engine.aggregation import build_chain
+from research.algorithms.federated.engine.client_privacy import ClientPrivacy, PrivateRounds
 from research.algorithms.federated.engine.client_storage import HostStorageFunctions, fits_on_device
 from research.algorithms.federated.engine.functions import FederatedFunctions, FederatedTraining
 from research.algorithms.federated.engine.method import (
@@ -50,27 +42,22 @@ from research.algorithms.training import Training
 from research.base import Tree
 from research.base.configuration import (
     Decay,
-    InnerShare,
-    PositiveFloat,
     PositiveInt,
     Share,
-    choices,
     divisors,
     option_name,
 )
-from research.base.meanings import STATE, declare
 from research.data import Dataset, check_cohort, federate
 from research.data.federated.cohorts import LocalWork, Sampling
 from research.data.sampling.poisson import padded_batch_size
-from research.data.schema import Schema
 from research.errors import UserError
 from research.hosts.group.processes import count
 from research.learner.stack import check_divides
 from research.optimizers import SGD, Optimizer
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.jit import Jit
-from research.privacy import Account, Budget, Event, SimulationSeed, StepKeys
-from research.privacy.release import Release, expected_mean
+from research.privacy import Account, StepKeys
+from research.privacy.release import expected_mean
 
 
 @dataclass(frozen=True)
@@ -140,69 +127,6 @@ class FederatedAlgorithm(FederatedMethod):
             name = f"chunk --algorithm.width {width}"
             schedules[name] = replace(self, schedule="chunk", width=width)
         return schedules | {"vmap": replace(self, schedule="vmap", width=None)}
-
-
-@dataclass(frozen=True)
-class ClientPrivacy:
-    """Hides whether a client took part, including all its examples."""
-
-    epsilon: PositiveFloat = 8.0
-    """ε: privacy budget for one client. The run ends before the round that would exceed it."""
-
-    delta: InnerShare = 1e-5
-    """δ: probability with which the guarantee may fail, below 1 / number of clients."""
-
-    clip: PositiveFloat = 1.0
-    """C: largest norm of a client's update."""
-
-    noise_multiplier: PositiveFloat | None = None
-    """z: standard deviation of the noise, in units of C (None: the smallest with which the budget
-    lasts for --run.steps)."""
-
-    exact_noise: bool = False
-    """Whether sums and noise are exact integers. Otherwise, the low bits of floats reveal a little
-    to attackers who know nearly all clients."""
-
-    seed: SimulationSeed | None = None
-    """Makes noise and sampling repeatable, for simulations. The run then protects nobody, because
-    config.json has the seed (None: secret random keys)."""
-
-    private_preparation: bool = field(default=True, kw_only=True, metadata=declare(STATE))
-    """Whether files become examples in a way that keeps ε. False prepares them as without privacy,
-    and the run says if its ε then does not hold."""
-
-    @property
-    def budget(self) -> Budget:
-        """The privacy budget for one client."""
-        return Budget(self.epsilon, self.delta, "client")
-
-    def budget_for(self, schema: Schema | None) -> Budget:
-        """Returns the budget with the releases that a `schema` has made about the clients."""
-        releases = schema.releases if schema is not None and schema.protects_clients else ()
-        return replace(self.budget, before=tuple((Event(noise, 1.0), 1) for noise in releases))
-
-    def resolve(
-        self, clients: int, clients_per_round: int, rounds: int, schema: Schema | None = None
-    ) -> Self:
-        """Returns the record with its noise multiplier. Raises UserError for an impossible
-        budget."""
-        plan = self.budget_for(schema).plan(
-            clients, clients_per_round, rounds, self.noise_multiplier
-        )
-        if self.noise_multiplier is not None:
-            return self
-        return replace(self, noise_multiplier=plan.event.noise_multiplier)
-
-    def release(self, clients: int, clients_per_round: int) -> Release:
-        """Returns the noisy sum of a round, as the privacy analysis describes it. The record must
-        be resolved."""
-        assert self.noise_multiplier is not None, "resolve comes first"
-        plan = self.budget.plan(clients, clients_per_round, 0, self.noise_multiplier)
-        exact_summands = plan.most if self.exact_noise else None
-        return Release(self.clip, plan.event, plan.expected, exact_summands)
-
-
-choices(ClientPrivacy, {"client": ClientPrivacy})
 
 
 @dataclass(frozen=True)
@@ -321,6 +245,11 @@ class UpdateOnlySettings(AggregationSettings, PoissonSamplingSettings, ClientSto
 
     def privacy_needs(self) -> PrivacyNeeds:
         return super().privacy_needs() if self.privacy is None else "clients"
+
+    def around(self, step: Jit) -> FederatedStep:
+        if self.privacy is None:
+            return super().around(step)
+        return PrivateRounds(step, self.privacy, lambda privacy: replace(self, privacy=privacy))
 
     def client_state(self, parameters: Tree) -> Tree:
         return zeros_like(parameters) if self.client_momentum else ()

@@ -73,10 +73,7 @@ from research.parallel.local_steps.short_batches import dependence_on_size, on_f
 from research.parallel.local_steps.statistics import Kind
 from research.parallel.steps.jit import Jit
 
-OF_RUNS = (
-    *("sampling", "failure_rate", "stragglers", "attack", "privacy"),
-    *("fine_tuning_steps", "local_statistics"),
-)
+OF_RUNS = "failure_rate", "stragglers", "attack", "fine_tuning_steps", "local_statistics"
 """The settings for which a run chooses or evaluates the clients itself."""
 MANY_COPIES = 3
 """Number of copies of the step for short batches above which a round warns of their compilation."""
@@ -111,6 +108,8 @@ class _Cohort(NamedTuple):
     info: Batch
     examples: Batch  # [clients, share, ...]
     short: _ShortBatches
+    secret: np.ndarray | None
+    """The key of the round's noise, if it has privacy."""
     part: _OnlyClients | ClientResults | None = None
     """In a round of several programs, a mark for the clients', and their sum for the server's."""
 
@@ -147,13 +146,14 @@ class FederatedStep(AlgorithmStep):
 
     def _new_round(self, local: LocalStep) -> "_RoundOfStep":
         algorithm = self._algorithm
-        cohort = algorithm.clients_per_round
+        cohort = algorithm.rows_per_round(self._num_clients, local.mesh.shape[DEVICE])
         check_divides(cohort, local.mesh, "clients", "clients_per_round =")
         local.results.check_of_round(local.rows)
         model = _ModelOfStep(local)
         aggregation = Aggregation(algorithm.stages([], self._num_clients))
         if not aggregation.is_mean:
-            _check_nothing_bypasses(local, jax.tree.leaves(model.buffers.numbers))
+            setting = "privacy" if aggregation.is_private else "aggregate"
+            _check_nothing_bypasses(local, jax.tree.leaves(model.buffers.numbers), setting)
         least = aggregation.min_clients(algorithm.min_clients)
         return _RoundOfStep(
             algorithm=algorithm,
@@ -201,7 +201,7 @@ class FederatedStep(AlgorithmStep):
 
     def _inputs(self, others: tuple[Tree, ...], named: dict[str, Tree]) -> tuple[LocalStep, Inputs]:
         _, _, given = self._beside_batch(others, named)
-        clients = self._clients_in(given)
+        clients = self._clients_in(given, "a call is a round: pass its clients")
         cohort = self._algorithm.clients_per_round
         if len(clients) != cohort:
             raise UserError(
@@ -211,18 +211,22 @@ class FederatedStep(AlgorithmStep):
         self._check_clients([*clients], [*map(_size_of, clients.values())])
         return self._round_of(others, named, clients)
 
-    def _clients_in(self, given: Sequence[Tree]) -> dict[int, Batch]:
+    def _clients_in(self, given: Sequence[Tree], advice: str) -> dict[int, Batch]:
         """Returns the examples of each client, `given` a mapping for each argument of the batch."""
         are_alike = all(isinstance(x, Mapping) and x.keys() == given[0].keys() for x in given)
         if not are_alike or not all(isinstance(n, int | np.integer) and n >= 0 for n in given[0]):
             raise UserError(
-                f"with {self._method}, a call is a round: pass its clients in the place of the "
-                "batch, as in {0: examples, 7: examples}"
+                f"with {self._method}, {advice} in the place of the batch, as in "
+                "{0: examples, 7: examples}"
             )
         return {n: self._examples([each[n] for each in given], any_length=True) for n in given[0]}
 
     def _round_of(
-        self, others: tuple[Tree, ...], named: dict[str, Tree], clients: dict[int, Batch]
+        self,
+        others: tuple[Tree, ...],
+        named: dict[str, Tree],
+        clients: dict[int, Batch],
+        secret: np.ndarray | None = None,
     ) -> tuple[LocalStep, Inputs]:
         """Returns the inputs for some `clients`."""
         by_shapes: dict[Hashable, dict[int, Batch]] = defaultdict(dict)
@@ -231,7 +235,7 @@ class FederatedStep(AlgorithmStep):
         calls = []
         for alike in by_shapes.values():
             local, shared = self._local_for(others, named, *next(iter(alike.items())))
-            calls.append((local, Inputs(shared, self._cohort(local, [*clients], alike))))
+            calls.append((local, Inputs(shared, self._cohort(local, [*clients], alike, secret))))
         if len(calls) == 1:
             return calls[0]
         if len({_shapes_of_outputs(local) for local, _ in calls}) > 1:
@@ -279,9 +283,16 @@ class FederatedStep(AlgorithmStep):
             )
         self._sizes.update(sizes)
 
-    def _cohort(self, local: LocalStep, numbers: list[int], present: dict[int, Batch]) -> _Cohort:
+    def _cohort(
+        self,
+        local: LocalStep,
+        numbers: list[int],
+        present: dict[int, Batch],
+        secret: np.ndarray | None,
+    ) -> _Cohort:
         """Returns the batch for the clients with these `numbers`, of which some are `present`."""
-        sizes = np.array([_size_of(present[n]) if n in present else 0 for n in numbers])
+        sizes = np.zeros(self._round(local).population.cohort, int)
+        sizes[: len(numbers)] = [_size_of(present[n]) if n in present else 0 for n in numbers]
         work = self._algorithm.local_work(local.rows)
         steps = np.minimum(-(-sizes // local.rows) * work.epochs, work.max_steps or np.inf)
         by_device = np.minimum(sizes, steps * local.rows).reshape(local.mesh.shape[DEVICE], -1)
@@ -293,9 +304,10 @@ class FederatedStep(AlgorithmStep):
 
         examples = jax.tree.map(lambda *arrays: np.concatenate(arrays), *present.values())
         info, examples = given_round(numbers, sizes, examples, work, on_device)
+        info["sampled"] = np.arange(len(sizes)) < len(numbers)
         last_batches = np.count_nonzero(info["order"], axis=2)
         short = self._short_batches(local, {*np.unique(last_batches).tolist()} - {0, local.rows})
-        return _Cohort(info, examples, short)
+        return _Cohort(info, examples, short, secret)
 
     def _short_batches(self, local: LocalStep, sizes: set[int]) -> _ShortBatches:
         """Returns how to take batches of these `sizes`. All ways of earlier rounds stay, so that
@@ -334,7 +346,7 @@ class FederatedStep(AlgorithmStep):
             )
         round_ = self._round(local)
         model = round_.model
-        info, examples, short, results = inputs.batch
+        info, examples, short, secret, results = inputs.batch
         before: FederatedState = state.algorithm._replace(
             parameters=local.weights.of(state.arrays), buffers=model.buffers.of(state.arrays)
         )
@@ -348,9 +360,10 @@ class FederatedStep(AlgorithmStep):
             return state._replace(algorithm=state.algorithm._replace(clients=clients)), [results]
 
         placed = self._of_server(local, self._shapes.algorithm)
-        after, metrics = round_.run_server(before, info, results, None, placed)
+        after, metrics = round_.run_server(before, info, results, secret, placed)
         arrays = local.weights.put(after.parameters, state.arrays)
-        arrays = model.buffers.put(after.buffers, arrays)
+        if not round_.aggregation.is_private:  # a counter would reveal the sizes of the clients
+            arrays = model.buffers.put(after.buffers, arrays)
         own = after._replace(parameters=(), buffers=(), clients=clients)
         _, batch = self._first_local(local, state, inputs)
         outputs = _outputs(round_, state.arrays, local.inputs_with(inputs.shared, batch), metrics)
@@ -680,7 +693,7 @@ def _outputs(
     """Returns the outputs of a round. Its floats are NaN if it had too few finite updates.
 
     One step with the server's `arrays` and these `inputs` gives the outputs that are no metrics,
-    such as the next key.
+    such as the next key. It also stands in for an empty sample of a private round.
     """
     local = round_.model.local
     population = round_.population
@@ -688,11 +701,13 @@ def _outputs(
     has_enough = metrics["clients"] >= least
     has_enough &= metrics.get("groups", jnp.inf) >= round_.aggregation.min_updates
     outputs = dict[int, Tree]()
-    if len(round_.model.metrics_of_steps) < len(local.roles.outputs):
+    if not least or len(round_.model.metrics_of_steps) < len(local.roles.outputs):
         outputs |= enumerate(local.on_one_device()(arrays, inputs)[1])
     results = jax.tree.leaves(local.roles.flow.results)
     for position in round_.model.metrics_of_steps:
         output = metrics[str(position)]
+        if not least:
+            output = jnp.where(metrics["clients"] > 0, output, outputs[position])
         if jnp.issubdtype(output.dtype, jnp.floating):
             output = jnp.where(has_enough, output, jnp.nan)
         elif results[local.roles.outputs[position]].dtype == jnp.bool:
@@ -705,8 +720,10 @@ def _check_settings(algorithm: FederatedMethod) -> None:
     """Raises UserError for an algorithm that needs more than the clients of a call."""
     name = type(algorithm).__name__
     fix = "give your loss to `research.Experiment.from_loss`"
+    is_private = algorithm.privacy_needs() == "clients"  # then the step draws the clients
+    of_runs = OF_RUNS if is_private else (*OF_RUNS, "sampling")
     for field in fields(algorithm):
-        if field.name in OF_RUNS and getattr(algorithm, field.name) != field.default:
+        if field.name in of_runs and getattr(algorithm, field.name) != field.default:
             raise UserError(
                 f"{name} cannot apply `{field.name}` to the clients of your own loop: leave that "
                 f"setting out, or {fix}"
@@ -715,20 +732,20 @@ def _check_settings(algorithm: FederatedMethod) -> None:
         algorithm.has_personal_models
         or algorithm.simulates_arrivals
         or algorithm.num_server_models() is not None
-        or algorithm.privacy_needs() != "none"
+        or algorithm.privacy_needs() not in ("none", "clients")
         or algorithm.local_work(batch_size=1).batch_size is None
     )
     if needs_run:
         raise UserError(f"{name} needs more than one model that takes local steps: {fix}")
 
 
-def _check_nothing_bypasses(local: LocalStep, averaged: Sequence[int]) -> None:
-    """Raises UserError for an array that would reach the server beside a secure or robust sum."""
+def _check_nothing_bypasses(local: LocalStep, averaged: Sequence[int], setting: str) -> None:
+    """Raises UserError for an array that would bypass a secure, robust or noisy sum."""
     for number in averaged:
         if local.reads_data(local.roles.successors[number]):
             raise UserError(
                 f"the server averages {local.roles.arrays[number].name}, which would bypass "
-                "`aggregate`: compute it outside of the step, or leave `aggregate` out"
+                f"`{setting}`: compute it outside of the step, or leave `{setting}` out"
             )
 
 

@@ -39,7 +39,6 @@ from research.algorithms.private.engine.samples import (
     is_source,
 )
 from research.base import Tree
-from research.base.risks import accepting, refuse_unless_accepted
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import SecretInputs
 from research.data import PoissonBatches, Source
@@ -52,7 +51,6 @@ from research.losses.loss import mean_loss
 from research.models.model import Extras
 from research.optimizers import SGD
 from research.parallel.jaxprs.rewriting import place_of
-from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.library.settings import Settings
 from research.parallel.local_steps.local_step import LocalStep
@@ -63,8 +61,6 @@ from research.parallel.steps.as_written import in_stated_dtype
 from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
 from research.parallel.steps.jit import Jit
 from research.privacy import Account, Event, Groups, Ledger, StepKeys, accounting
-from research.privacy.brought_arrays import Program, origins_in_programs
-from research.privacy.origins import unknown_reason
 from research.privacy.secret_file import load_secret, write_secret
 from research.run_folder.own_loop import OwnLoop
 
@@ -173,19 +169,7 @@ class PrivateStep(AlgorithmStep):
         """
         algorithm = self._algorithm
         own: Spending = self._whole(state).algorithm
-        fixes = {}  # by their causes
-        if algorithm.seed is not None:
-            fixes["with a seed, anybody can repeat the noise, so ε does not hold"] = (
-                "leave out the seed"
-            )
-        if not public_weights and (unknown := self._unknown_arrays()):
-            fixes[f"ε may not hold, because {unknown_reason(unknown)}"] = (
-                "if they did, give `batches` public_weights=True"
-            )
-        with accepting([accept] if isinstance(accept, str) else accept):
-            for cause, fix in fixes.items():
-                refuse_unless_accepted("simulated-privacy", cause, fix)
-        self._violations = tuple(fixes)
+        self._violations = self._privacy_violations(algorithm.seed, public_weights, accept)
         source = self._source_of(data, transform)
         self._data = source, steps
         sampler, gradient = self._plan(source, steps)
@@ -271,22 +255,6 @@ class PrivateStep(AlgorithmStep):
         samples = Samples(sampler, moved._first.rows, last=1)
         batch = DrawnBatch(0, gradient, partial(_batch_of, 0, samples, gradient))
         return moved, tuple(batch if isinstance(x, DrawnBatch) else x for x in arguments)
-
-    def _unknown_arrays(self) -> list[str]:
-        """Returns the names of the arrays whose origin ε does not cover, as a run finds them."""
-        local = self._first
-        (create, *_), _ = self._init_call
-        programs = [
-            Program("`create`", lambda: make_jaxpr(self._create)()),
-            Program("the step", lambda: self._as_written((), {}).program),
-        ]
-        names = [x.name for x in origins_in_programs(programs, [create, self._step._function])]
-        size = len(local.state_shapes)
-        for number, array in enumerate(local.roles.arrays[size:]):
-            is_data_or_key = number in local.batch_axes or number + size in local.roles.keys
-            if array.shape and not is_data_or_key:
-                names.append(array.name)
-        return names
 
     def _use_stored_key(self, keys: StepKeys, event: Event) -> None:
         """Takes the secret of the open run, if there is one. Exact noise is drawn on the host,
