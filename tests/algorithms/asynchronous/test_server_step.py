@@ -127,9 +127,10 @@ def twice(state, x):
     [
         (twice, plain_step()[1], "sends one gradient in a step, but this step has several"),
         (*plain_step(optax.contrib.schedule_free_sgd(0.1)), "the optimizer also moves `.*z"),
+        (*plain_step(optax.scale(0.1)), "the step ascends it"),
     ],
-    ids=["two gradients", "schedule-free"],
+    ids=["two gradients", "schedule-free", "ascent"],
 )
 def test_a_step_that_a_rule_would_get_wrong_is_refused(function, create, message):
     with pytest.raises(UserError, match=message):
-        trained(function, create, algorithms.Hogwild())
+        trained(function, create, algorithms.DelayCompensatedSGD())

@@ -248,6 +248,9 @@ def draw(seed):
     if subject == "stale gradients":  # a worker sends one gradient, whose whole step is scaled
         optimizer = "sgd" if case.optimizer == "schedule-free" else case.optimizer
         case = without(case, "scan", "two losses")._replace(optimizer=optimizer)
+    hides_weights = case.view == "masked" or "masters" in case.habits
+    if subject == "fedprox" and hides_weights:  # it refuses these in a loop
+        case = without(case, "scan")
     if subject in METHODS:
         return case._replace(method=subject, layout=choose.choice(METHODS[subject]))
     if subject == "padding":  # the probe for padding does not look into a loop

@@ -31,6 +31,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.learner.stack import check_divides
 from research.learner.state import Hooks, TrainState
+from research.parallel.local_steps.direction import check_direction
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.jit import Jit
 
@@ -60,6 +61,8 @@ class ServerStep(AlgorithmStep):
             return local
         local.check_gradients()
         local = local.with_copies
+        if rule.changes_gradients:
+            check_direction(local.roles, local.model.weights, self._method)
         differentiated = local.trained.differentiated.weights
         copies = {*local.model.weights} - {local.model.views.get(n, n) for n in differentiated}
         if copies:
