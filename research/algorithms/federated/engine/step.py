@@ -31,9 +31,8 @@ from research.algorithms.around_step import (
     CheckedBatches,
     Inputs,
     State,
-    arrays_in,
-    is_schedule,
     key_of_step,
+    with_schedules_at,
 )
 from research.algorithms.federated.engine.aggregation import Aggregation
 from research.algorithms.federated.engine.method import (
@@ -503,8 +502,6 @@ class _TrainingOfStep:
         self._short = short
         self._method = type(round_.algorithm).__name__
         self.is_split = _takes_all_steps(local)
-        # As in a run, a schedule counts rounds.
-        self._counters = dict.fromkeys(arrays_in(local, is_schedule), visit.round)
         self._arrays = local.state_with_keys(arrays, *visit)
 
     def start(self, parameters: Tree) -> Tree:
@@ -585,8 +582,8 @@ class _TrainingOfStep:
         return jax.lax.switch(index, branches)
 
     def _in_round(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
-        counters = self._counters
-        return [jnp.full_like(x, counters[n]) if n in counters else x for n, x in enumerate(arrays)]
+        """As in a run, a schedule counts rounds."""
+        return with_schedules_at(self._local, arrays, self._visit.round)
 
     def sums(self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array) -> Sums:
         before = TrainState(jnp.int32(0), parameters, buffers, self.start(parameters))
