@@ -46,15 +46,10 @@ from research.data.privacy_units import (
 from research.data.schema.encoding import context_for
 from research.data.source import Example, RowSource
 from research.data.splits import shared_persons, split_by_unit
-from research.data.texts.conversations import (
-    ChatTemplate,
-    Field,
-    find_conversations,
-    read_records,
-    template_text,
-    to_conversation,
-    with_template,
-)
+from research.data.texts.chat_template import ChatTemplate, template_text, with_template
+from research.data.texts.conversation_files import find_conversations, read_records
+from research.data.texts.conversations import to_conversation
+from research.data.texts.omissions import Field
 from research.data.texts.text import pretrained_tokenizer
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError

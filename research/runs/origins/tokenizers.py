@@ -16,7 +16,7 @@ from pathlib import Path
 from research.base.file_status import is_dir, is_file
 from research.base.formats import Json
 from research.base.paths import is_address
-from research.data.texts.conversations import PLAIN_TEMPLATE
+from research.data.texts.chat_template import PLAIN_TEMPLATE
 from research.data.texts.text import LEARNED, pretrained_tokenizer
 from research.data.tokenizers.tokenizer import (
     ByteTokenizer,

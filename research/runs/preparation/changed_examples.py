@@ -18,7 +18,7 @@ from research.data import ChatConfig, Dataset, ImageFolderConfig, TextConfig
 from research.data.dataset import OF_SITES
 from research.data.schema import Schema
 from research.data.splits import KEEPS_COPIES
-from research.data.texts.conversations import find_conversations, read_records
+from research.data.texts.conversation_files import find_conversations, read_records
 from research.data.texts.text import CLEAN_STDLIB
 from research.data.tokenizers.tokenizer import first_token
 from research.errors import UserError

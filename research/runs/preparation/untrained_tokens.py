@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from research.data import ChatConfig
-from research.data.texts.conversations import ChatTemplate
+from research.data.texts.chat_template import ChatTemplate
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.experiment import Experiment
 from research.hosts.group.log import inform_once

@@ -14,7 +14,7 @@ from research.base.file_status import exists, is_file
 from research.base.paths import is_address
 from research.data import SubwordTokenizer, Tokenizer, tokenizer_from_json
 from research.data.texts.chat import ChatConfig
-from research.data.texts.conversations import ChatTemplate, with_template
+from research.data.texts.chat_template import ChatTemplate, with_template
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, spinner

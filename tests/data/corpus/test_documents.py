@@ -9,7 +9,7 @@ import pytest
 
 from research.data.corpus.documents import find_documents, parts_of, read_documents
 from research.data.readers.read import read_table
-from research.data.texts.conversations import read_records
+from research.data.texts.conversation_files import read_records
 from research.errors import UserError
 
 TEXTS = ["Grüße 😀", "two\nlines " + "[" * 200]

@@ -17,7 +17,8 @@ from research.data.files import finder
 from research.data.files.finder import find_files
 from research.data.schema_report import short_form
 from research.data.tables.labeled_texts import LabeledTextConfig
-from research.data.texts.conversations import read_records, to_conversation
+from research.data.texts.conversation_files import read_records
+from research.data.texts.conversations import to_conversation
 from research.data.tokenizers.tokenizer import ByteTokenizer, write_tokenizer
 from research.errors import UserError
 from research.tools.cli.main import main

@@ -18,7 +18,8 @@ from research.algorithms import DPSGD, FedAvg
 from research.data import Natural, SubwordTokenizer
 from research.data.corpus import documents
 from research.data.corpus.tokenize import tokenize_files
-from research.data.texts.conversations import ChatTemplate, to_conversation, with_template
+from research.data.texts.chat_template import ChatTemplate, with_template
+from research.data.texts.conversations import to_conversation
 from research.data.tokenizers.tokenizer import write_tokenizer
 from research.deployment.federation.deployable import deployable
 from research.errors import UserError

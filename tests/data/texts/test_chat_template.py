@@ -8,7 +8,8 @@ import pytest
 
 from research.data.corpus import TokensConfig, tokenize_documents
 from research.data.files.finder import Undecided
-from research.data.texts.conversations import ChatTemplate, to_conversation
+from research.data.texts.chat_template import ChatTemplate
+from research.data.texts.conversations import to_conversation
 from research.data.texts.text import pretrained_tokenizer
 from research.data.tokenizers.tokenizer import SubwordTokenizer, write_tokenizer
 from research.models.huggingface import hub

@@ -15,7 +15,8 @@ import pytest
 from research.data import Dataset, TextConfig, read_rows
 from research.data.federated.one_site import read_site
 from research.data.readers import csv_file
-from research.data.texts.conversations import find_conversations, read_records, to_conversation
+from research.data.texts.conversation_files import find_conversations, read_records
+from research.data.texts.conversations import to_conversation
 from research.data.texts.text_files import read_file
 from research.errors import UserError
 
