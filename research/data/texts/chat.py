@@ -149,12 +149,15 @@ class ChatConfig:
         listing = find_conversations(self.source)
         files = listing.files
         name = files[0].name if len(files) == 1 else f"{self.source} ({len(files):,} files)"
-        found, tokenizer = listing.splits(self.file_splits), self._tokenizer()
-        records, dropped = Count(noun="conversations"), list[str]()
+        found = listing.splits(self.file_splits)
+        tokenizer = self._tokenizer()
+        records = Count(noun="conversations")
+        dropped: list[str] = []
         account = {"files": listing.count(found), "records": records}
         template = ChatTemplate(tokenizer)
         chats, digest = self._read(found, template, account)
-        if self.context is None and (needed := max(c.last_answer for c in chats)) > self.length:
+        needed = max(chat.last_answer for chat in chats)
+        if self.context is None and needed > self.length:
             return replace(self, context=context_for(needed)).load()
         by_split = {
             split: self._with_answers(own, split, records, dropped)
@@ -164,9 +167,9 @@ class ChatConfig:
         dropped += self._drop_shared_persons(by_split, records)
         records.used = sum(map(len, by_split.values()))
         names = sorted({chat.client for own in by_split.values() for chat in own})
-        notes, units = found.notes + _notes_on(template, len(chats)), None
+        notes = found.notes + _notes_on(template, len(chats))
         fraction = 0.0 if "validation" in by_split else self.validation_fraction
-        couplings, clients = [PACKING, SPLIT] if self.pack else [SPLIT], None
+        couplings = [PACKING, SPLIT] if self.pack else [SPLIT]
         if self.person is None and self.unit is None:
             groups, held_out = self._split(_by_client(by_split["train"]), fraction)
         else:
@@ -176,13 +179,14 @@ class ChatConfig:
         parts = [groups, of_files.get("validation", held_out), of_files.get("test", [])]
         sources = [PackedConversations(own, self.length, is_packed) for own in parts]
         train = sources[0]
+        units = clients = None
         if self.person is not None or self.unit is not None:
-            of_sequences, meaning = hashes[train.groups], "a line of the file"
-            units = Units("conversation", meaning, of_sequences)
+            of_sequences = hashes[train.groups]
+            units = Units("conversation", "a line of the file", of_sequences)
             if self.person is not None:
                 units = Units.of_persons(self.person, of_sequences)
-            all_units = f"{digest} {units.digest}"
-            couplings, digest = [], hashlib.sha256(all_units.encode()).hexdigest()
+            couplings = []
+            digest = hashlib.sha256(f"{digest} {units.digest}".encode()).hexdigest()
         if units is None and self.batch > len(train):
             raise UserError(
                 f"--data.batch {self.batch} is more than the {len(train)} sequences of "
@@ -228,7 +232,8 @@ class ChatConfig:
         """Returns the conversations, sorted by file split and client, and the digest of the files.
         Adds to the `account`."""
         names = self.client, self.person
-        fields, read = dict[str, None](), {*names}
+        fields: dict[str, None] = {}
+        read = {*names}
         content = hashlib.sha256()
         chats: list[Chat] = []
         files = found.clients()
@@ -281,7 +286,8 @@ class ChatConfig:
         return sentences
 
     def _name_in(self, row: dict[str, Any], option: str, place: str) -> str:
-        name = row.get(key := getattr(self, option))
+        key = getattr(self, option)
+        name = row.get(key)
         if not isinstance(name, str | int) or name == "":
             raise UserError(
                 f"{place} has no name or number in the field --data.{option} {key}: add "
@@ -360,7 +366,8 @@ class ChatConfig:
         units: dict[tuple[str, int], list[Chat]] = {}
         for chat, unit in zip(chats, of_chats.tolist(), strict=True):
             units.setdefault((chat.client, unit), []).append(chat)
-        groups, hashes = [*units.values()], np.array([unit for _, unit in units], np.uint64)
+        groups = [*units.values()]
+        hashes = np.array([unit for _, unit in units], np.uint64)
         train, validation, _ = split_by_unit(hashes, fraction, 0.0, notes)
         return [groups[i] for i in train], [groups[i] for i in validation], hashes[train]
 
@@ -400,11 +407,12 @@ class PackedConversations(RowSource):
         rows: list[list[tuple[np.ndarray, np.ndarray]]] = []
         used: list[int] = []
         owners: list[int] = []
+        open_sequences = OPEN_SEQUENCES if pack else 0
         for group, chats in enumerate(groups):
             first = len(rows)
             for tokens, is_answer, *_ in chats:
                 size = min(len(tokens) - 1, context)
-                recent = range(max(first, len(rows) - OPEN_SEQUENCES * pack), len(rows))
+                recent = range(max(first, len(rows) - open_sequences), len(rows))
                 row = next((row for row in recent if used[row] + size <= context), len(rows))
                 if row == len(rows):
                     rows.append([])

@@ -24,7 +24,10 @@ def is_learned(item: dict[str, Any], place: str, default: bool = True) -> bool:
     for name, value in flags.items():
         if value not in (0, 1):
             raise UserError(f"{place} has the `{name}` {value!r}: use 0 or 1")
-    return all(value != (name == "masked") for name, value in flags.items()) if flags else default
+    if not flags:
+        return default
+    is_masked = flags.pop("masked", False)
+    return not is_masked and all(flags.values())
 
 
 def with_masks(
@@ -32,19 +35,22 @@ def with_masks(
 ) -> tuple[list[dict[str, Any]], dict[tuple[int, str], np.ndarray]]:
     """Returns the messages, whose thoughts and flagged parts are joined into texts, and which
     characters are learned, by message and field. Texts that follow their message have no mask."""
-    messages, masks = [dict(message) for message in messages], {}
+    messages = [dict(message) for message in messages]
+    masks = {}
     for number, message in enumerate(messages):
         for field in TEXTS:
             learned = _learned_characters(message, field, place)
             if learned is not None:
                 masks[number, field] = learned
-            if isinstance(message.get(field), list) and (learned is not None or field != "content"):
+            needs_text = learned is not None or field != "content"
+            if needs_text and isinstance(message.get(field), list):
                 message[field] = "".join(part["text"] for part in message[field])
     return messages, masks
 
 
 def _learned_characters(message: dict[str, Any], field: str, place: str) -> np.ndarray | None:
-    value, is_answer = message.get(field), message["role"] == "assistant"
+    value = message.get(field)
+    is_answer = message["role"] == "assistant"
     if not is_learned(message, place) or not isinstance(value, str | list):
         return None
     # OpenAI's `weight` is only about answers. The other flags can add a question to the loss.
@@ -52,10 +58,12 @@ def _learned_characters(message: dict[str, Any], field: str, place: str) -> np.n
     parts = [{"text": value}] if isinstance(value, str) else value
     verdicts = np.array([is_learned(part, place, default) for part in parts], bool)
     learned = verdicts.repeat([len(part["text"]) for part in parts])
-    if field == "content" and (ranges := message.get("train_detail")):
+    ranges = message.get("train_detail")
+    if field == "content" and ranges:
         try:
             flags = [is_learned(each, place) for each in ranges]
-            learned &= not any(flags)  # if some ranges are chosen, the rest is not learned
+            if any(flags):  # if some ranges are chosen, the rest is not learned
+                learned[:] = False
             for each, flag in zip(ranges, flags, strict=True):
                 if not 0 <= each["begin_offset"] <= min(each["end_offset"], len(learned)):
                     raise IndexError

@@ -104,8 +104,10 @@ class EncoderLayer(nnx.Module):
     """Attention and an MLP, each added to the residual stream."""
 
     def __init__(self, config: EncoderConfig, normalizes_first: bool, rngs: nnx.Rngs):
-        self.attention, self.attention_norm = Attention(config, rngs), config.norm(rngs)
-        self.mlp, self.mlp_norm = MLP(config, rngs), config.norm(rngs)
+        self.attention = Attention(config, rngs)
+        self.attention_norm = config.norm(rngs)
+        self.mlp = MLP(config, rngs)
+        self.mlp_norm = config.norm(rngs)
         self.attention_dropout = nnx.Dropout(config.dropout, rngs=rngs)
         self.mlp_dropout = nnx.Dropout(config.dropout, rngs=rngs)
         self.normalizes_first = normalizes_first
@@ -157,7 +159,8 @@ class BertConfig(EncoderConfig):
                 f"{self.family} classifies texts, but these data have no texts with labels: use "
                 "--data labeled-text with a table that has a column of each"
             )
-        if specification.shape[0] > (longest := self.positions - self.first_position):
+        longest = self.positions - self.first_position
+        if specification.shape[0] > longest:
             raise UserError(
                 f"--data.context {specification.shape[0]} is longer than the {longest} learned "
                 f"positions of this model: use at most --data.context {longest}"
@@ -169,7 +172,8 @@ class Bert(nnx.Module):
     """Maps tokens [batch, context], with padding at their end, to logits [batch, classes]."""
 
     def __init__(self, config: BertConfig, classes: int, rngs: nnx.Rngs):
-        self.config, width = config, config.width
+        self.config = config
+        width = config.width
         self.embedding = config.table((config.vocabulary_size,), rngs)
         self.positions = config.table((config.positions,), rngs)
         if config.segments:
@@ -183,8 +187,10 @@ class Bert(nnx.Module):
         self.new_layers = ("head",) if config.family == "bert" else ("pooler", "head")
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
-        config, first = self.config, self.config.first_position
-        visible = jax.lax.cumsum((tokens != config.padding).astype(jnp.int32), 1, reverse=True) > 0
+        config = self.config
+        first = config.first_position
+        is_token = (tokens != config.padding).astype(jnp.int32)
+        visible = jax.lax.cumsum(is_token, 1, reverse=True) > 0  # up to the last token
         x = self.embedding[...][tokens].astype(jnp.float32)
         # As with PyTorch's `padding_idx`, this row is not trained even where a text contains it.
         x = jnp.where((tokens == config.padding)[..., None], jax.lax.stop_gradient(x), x)
@@ -235,7 +241,8 @@ class ViT(nnx.Module):
     new_layers = ("head",)
 
     def __init__(self, config: ViTConfig, classes: int, rngs: nnx.Rngs):
-        self.config, patch = config, (config.patch, config.patch)
+        self.config = config
+        patch = (config.patch, config.patch)
         self.patches = nnx.Conv(3, config.width, patch, patch, padding="VALID", rngs=rngs)
         self.class_token = config.table((1, 1), rngs)
         self.positions = config.table((1, 1 + config.grid**2), rngs)
@@ -246,7 +253,7 @@ class ViT(nnx.Module):
 
     def __call__(self, images: jax.Array) -> jax.Array:
         x = self.patches(self.config.pixels(images))  # [batch, rows, columns, width]
-        batch, width = len(x), self.config.width
+        batch, _, _, width = x.shape
         positions = self.positions[...].astype(x.dtype)
         x = x + self.config.patch_positions(positions)
         first = jnp.broadcast_to(self.class_token[...] + positions[:, :1], (batch, 1, width))

@@ -31,7 +31,8 @@ def with_learnable_ends(adapter: LoRA | Head, experiment: Experiment, base: Path
     if not (isinstance(adapter, LoRA) and isinstance(data, ChatConfig)):
         return adapter
     tokenizer = data._tokenizer()
-    if not (ends := on_process_0(lambda: _untrained_ends(base, tokenizer))):
+    ends = on_process_0(lambda: _untrained_ends(base, tokenizer))
+    if not ends:
         return adapter
     if isinstance(model, ConvertedTextConfig):
         module = model.architecture(Specification((data.length,), tokenizer.size)).on_meta()
@@ -49,8 +50,9 @@ def with_learnable_ends(adapter: LoRA | Head, experiment: Experiment, base: Path
 
 def _untrained_ends(base: Path, tokenizer: SubwordTokenizer) -> list[str]:
     """Returns the ends of turns that lack a row of their own in a table [vocabulary, width]."""
-    files, config = WeightFiles(base), read_json(base / "config.json")
-    size = config.get("text_config", config).get("vocab_size", tokenizer.size)
+    files = WeightFiles(base)
+    config = read_json(base / "config.json")
+    size = (config.get("text_config") or config).get("vocab_size", tokenizer.size)
     added = [token for token in tokenizer.added_tokens() if token < size]
     reserved = np.array([*added, *range(tokenizer.size, size)], int)
     ends = ChatTemplate(tokenizer).end_tokens
@@ -59,7 +61,7 @@ def _untrained_ends(base: Path, tokenizer: SubwordTokenizer) -> list[str]:
         if stored.shape[:-1] != (size,) or not ends:
             continue
         table = files.read(name)
-        sample = table[:: size // 1000 + 1].astype(np.float32)
+        sample = table[:: size // 1000 + 1].astype(np.float32)  # at most 1,000 rows
         limit = ALIKE * np.median(np.linalg.norm(sample[1:] - sample[:-1], axis=1))
         for token in {*ends} - untrained:
             others = table[reserved[reserved != token]].astype(np.float32)
