@@ -1,6 +1,7 @@
 """Says how to install a missing dependency, however this package was installed."""
 
 import importlib.util
+import os
 import re
 import shlex
 import sys
@@ -53,3 +54,8 @@ def _requirements(extra: str) -> list[str]:
         return []
     marker = re.compile(rf"""extra == ["']{re.escape(extra)}["']""")
     return [line.partition(";")[0].strip() for line in lines if marker.search(line)]
+
+
+def quiet_transformers() -> None:
+    """Keeps `transformers` from advising to install PyTorch. Call it before the import."""
+    os.environ.setdefault("TRANSFORMERS_NO_ADVISORY_WARNINGS", "1")

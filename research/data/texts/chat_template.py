@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from research.base.optional_packages import quiet_transformers
 from research.data.files.download import local_data
 from research.data.files.file_contents import parse_json
 from research.data.texts.conversations import ChatMessage, Conversation, texts_of, with_arguments
 from research.data.texts.flags import TEXTS, with_masks
 from research.data.texts.omissions import PROBE, Field, omissions, unknown_keys
-from research.data.tokenizers.auto_tokenizer import quiet_transformers
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
 
@@ -136,16 +136,19 @@ class ChatTemplate:
         last = continued = ""
         for answer in answers:
             probe = self._with_known_calls(Conversation([question, answer], variables, ""))
-            if last := self._text_or_none(probe, probe.messages) or "":
+            last = self._text_or_none(probe, probe.messages) or ""
+            if last:
                 messages = [*probe.messages, reply | {"content": REPLY}]
                 continued = self._text_or_none(probe, messages) or ""
                 break
         parts = last.split(PROBE)[1:] or [""]
         following = "".join(continued.split(PROBE)[1:][-1:]).partition(REPLY)[0]
         inside = self._tokenizer.added_tokens_in("".join(parts[:-1]))
-        closing, between = map(self._tokenizer.added_tokens_in, (parts[-1], following))
+        closing = self._tokenizer.added_tokens_in(parts[-1])
+        between = self._tokenizer.added_tokens_in(following)
         usual = [token for token in closing if token in known and token in between]
-        closing, between = ([t for t in tokens if t not in inside] for tokens in (closing, between))
+        closing = [token for token in closing if token not in inside]
+        between = [token for token in between if token not in inside]
         # GLM writes nothing after an answer, and stops at the token that opens the next turn.
         return TurnEnd(usual[:1] or closing[:1] + between[:1] or known[:1], following)
 
@@ -261,7 +264,8 @@ class ChatTemplate:
         if (call := _probing_call(conversation.messages[number])) is not None:
             opening, found, rest = self._text(conversation, [*earlier, call]).partition(PROBE)
             if found:
-                probe, closing, call_start = call, rest, opening[_shared_start(plain, opening) :]
+                probe, closing = call, rest
+                call_start = opening[_shared_start(plain, opening) :]
         head, found, tail = self._text(conversation, [*earlier, probe, *later]).partition(PROBE)
         closing, tail = closing.replace(PROBE, ""), tail.replace(PROBE, "")
         shared = _shared_start(closing, tail)
@@ -283,10 +287,15 @@ class ChatTemplate:
         parsed: list[object] = []
 
         def as_object(arguments: object) -> object:
-            if not isinstance(arguments, str) or arguments.lstrip()[:1] not in ("{", ""):
+            if not isinstance(arguments, str):
+                return arguments
+            spelling = arguments.strip() or "{}"
+            if not spelling.startswith(("{", '"{')):
                 return arguments  # such as the code for an interpreter
             try:
-                parsed.append(parse_json(arguments.strip() or "{}"))
+                value = parse_json(spelling)
+                # Some converters encode a text that was JSON already.
+                parsed.append(parse_json(value) if isinstance(value, str) else value)
             except ValueError as error:
                 raise UserError(
                     f"{conversation.place} has `arguments` that are no JSON ({error}): correct them"

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Collection, Generator, Iterator
 from copy import deepcopy
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -64,18 +65,28 @@ def read_records(
                     cells[name] = cells[name].replace("\u00a0", " ").strip()
             yield place, _with_values(cells), json.dumps(cells).encode()
         return
-    lines, start = _stored_lines(path), list(itertools.islice(records, 1))
+    lines = _stored_lines(path)
+    start = list(itertools.islice(records, 1))
     if start and start[0][0].startswith("row") and _are_messages([start[0][1]]):
         start += records
         if _are_messages(messages := [row for _, row in start]):  # the file is one conversation
             start = [(start[0][0], messages)]
     is_stored = is_file(path)  # a pipe can be read only once
     for place, row in itertools.chain(start, records):
-        if not (content := next(lines, b"") if is_stored and place.startswith("line") else b""):
-            row = json.loads(content := json.dumps(row, default=repr).encode())
+        content = next(lines, b"") if is_stored and place.startswith("line") else b""
+        if not content:
+            content = json.dumps(row, default=repr).encode()
+            row = json.loads(json.dumps(row, default=_as_written))
         if not isinstance(row, dict | list):
             raise UserError(f"{place} is no JSON object: write each conversation in its own line")
         yield place, row if isinstance(row, dict) else {"messages": row}, content
+
+
+def _as_written(value: object) -> str:
+    """Returns the text that Arrow has taken for another type, such as "2024-01-05" for a time."""
+    if isinstance(value, datetime):
+        return value.isoformat().removesuffix("T00:00:00")
+    return str(value)
 
 
 def _with_values(cells: dict[str, str]) -> dict[str, Any]:

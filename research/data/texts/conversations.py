@@ -157,7 +157,8 @@ def _in_usual_form(message: Any, place: str) -> Any:
     if not isinstance(message, dict):
         return message
     message = {key: item for key, item in message.items() if item is not None or key == "content"}
-    call = message.pop("function_call", None)
+    # Beside `tool_calls`, the older field stays, and counts as left out.
+    call = None if message.get("tool_calls") else message.pop("function_call", None)
     if message.get("role", message.get("from")) in ("function_call", "tool_call"):
         call = message.pop("value", None) or message.get("content")
         message |= {"role": "assistant", "content": None}
@@ -171,11 +172,15 @@ def _in_usual_form(message: Any, place: str) -> Any:
         if thoughts := [_as_text(part) for part in parts if _kind(part) == "reasoning"]:
             message["reasoning_content"] = thoughts
         if texts := [part["value"] for part in parts if _kind(part) == "tool_call"]:
-            if not all(is_learned(part, place) for part in parts if _kind(part) == "tool_call"):
-                raise UserError(f"{place} excludes a call from the loss: flag its whole message")
+            _check_learned([part for part in parts if _kind(part) == "tool_call"], place)
             calls = _objects(f"[{','.join(texts)}]", "tool_calls", place)
             message["tool_calls"] = [{"type": "function", "function": each} for each in calls]
     return message
+
+
+def _check_learned(calls: list[dict[str, Any]], place: str) -> None:
+    if not all(is_learned(call, place) for call in calls):
+        raise UserError(f"{place} excludes a call from the loss: flag its whole message")
 
 
 def _kind(part: Any) -> Any:
@@ -224,7 +229,8 @@ def _checked(message: Any, place: str) -> ChatMessage:
         raise UserError(f"{place} has a message that is no object: give it `role` and `content`")
     if "role" not in message and isinstance(speaker := message.get("from"), str):
         message = message | {"role": speaker}
-        message["content"] = message.pop("value", message.get("content", message.get("text")))
+        if not message.get("content"):
+            message["content"] = message.pop("value", message.get("content", message.get("text")))
     elif "content" not in message and "value" in message:
         message = message | {"content": message["value"]}
     if isinstance(speaker := message.get("role"), str) and speaker not in ROLES:
@@ -237,6 +243,7 @@ def _checked(message: Any, place: str) -> ChatMessage:
         raise UserError(f"{place} has the role {role!r}: use {', '.join(ROLES)}")
     if "tool_calls" in message:
         message["tool_calls"] = _objects(message["tool_calls"], "tool_calls", place)
+        _check_learned(message["tool_calls"], place)
     for parts in (message[field] for field in TEXTS if isinstance(message.get(field), list)):
         if not all(isinstance(p, dict) and isinstance(p.get("text"), str) for p in parts):
             raise UserError(

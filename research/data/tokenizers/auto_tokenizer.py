@@ -6,13 +6,13 @@ and can replace parts of the file. The library needs seconds to import, so its r
 
 import hashlib
 import json
-import os
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 from research.base.cache import cache_folder, read_cached, save_atomically
 from research.base.file_status import exists, is_file
+from research.base.optional_packages import quiet_transformers
 from research.errors import UserError
 
 VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "tokenizer.model")
@@ -60,11 +60,6 @@ def read_tokenizer(folder: Path) -> tuple[str, dict[str, Any]]:
 def tokenizer_files(folder: Path) -> list[Path]:
     """Returns the files of a model that can decide its tokens or its chat template."""
     return [path for pattern in (*VOCABULARIES, *SETTINGS) for path in sorted(folder.glob(pattern))]
-
-
-def quiet_transformers() -> None:
-    """Keeps `transformers` from advising to install PyTorch. Call it before the import."""
-    os.environ.setdefault("TRANSFORMERS_NO_ADVISORY_WARNINGS", "1")
 
 
 def _read(folder: Path) -> tuple[str, dict[str, Any]]:

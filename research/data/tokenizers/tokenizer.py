@@ -18,6 +18,7 @@ import numpy as np
 
 from research.base.cache import cache_folder, read_cached, save_atomically
 from research.base.file_status import exists
+from research.base.optional_packages import quiet_transformers
 from research.data.tokenizers.auto_tokenizer import GENERATION, TOKEN_IDS, read_tokenizer
 from research.errors import UserError
 
@@ -207,7 +208,8 @@ class SubwordTokenizer:
         # character before them, whose tokens are removed again.
         pieces = pieces_of(text, longest=LONGEST_PIECE)
         overlaps = ["", *(piece[-1] for piece in pieces[:-1])]
-        dtype, tokens = smallest_unsigned(self.size), []
+        dtype = smallest_unsigned(self.size)
+        tokens = []
         group = PARALLEL_PIECES if max(map(len, pieces)) < LONGEST_PIECE else 2
         for first in range(0, len(pieces), group):  # their encodings need much memory
             numbers = range(len(pieces))[first : first + group]
@@ -234,7 +236,8 @@ class SubwordTokenizer:
         tokens = np.full((len(texts), context), self.special("pad_token"), np.int32)
         lengths = np.zeros(len(texts), np.int64)
         is_pair = bool(texts) and not isinstance(texts[0], str)
-        if context <= (special := self._tokenizer.num_special_tokens_to_add(is_pair)) + is_pair:
+        special = self._tokenizer.num_special_tokens_to_add(is_pair)
+        if context < special + (2 if is_pair else 1):
             raise UserError(
                 f"--data.context {context} leaves no room beside {special} special tokens: use a "
                 "longer one"
@@ -268,7 +271,12 @@ class SubwordTokenizer:
     def first_token(self) -> int | None:
         """The token with which `transformers` begins every text, if there is one."""
         token = self.special("bos_token")
-        return token if token in self._tokenizer.encode("").ids else None
+        if token is None:
+            return None
+        # An empty text would not tell the beginning from an end with the same token.
+        encoding = self._tokenizer.encode(self.special_text("bos_token"))
+        is_added = encoding.special_tokens_mask[0]
+        return token if is_added and encoding.ids[0] == token else None
 
     def special(self, name: str) -> int | None:
         """Returns a special token by its name in `settings`, or None if there is none."""
@@ -289,15 +297,20 @@ class SubwordTokenizer:
     def add_ends(self, tokens: list[int]) -> None:
         """Lets these tokens end a text too, also in the files of an export."""
         listed = self._listed_ends() or self.ends()
-        if new := [token for token in dict.fromkeys(tokens) if token not in listed]:
-            ends, ids = {"eos_token_id": listed + new}, special_tokens(self)
-            generation = self.settings.get(GENERATION) or ids
-            self.settings = self.settings | {GENERATION: generation | ends, TOKEN_IDS: ids | ends}
+        new = [token for token in dict.fromkeys(tokens) if token not in listed]
+        if not new:
+            return
+        ends = {"eos_token_id": listed + new}
+        ids = special_tokens(self)
+        generation = self.settings.get(GENERATION) or ids
+        self.settings = self.settings | {GENERATION: generation | ends, TOKEN_IDS: ids | ends}
 
     def _listed_ends(self) -> list[int]:
         listed = self.settings.get(GENERATION) or self.settings.get(TOKEN_IDS) or {}
         tokens = listed.get("eos_token_id")
-        return tokens if isinstance(tokens, list) else [] if tokens is None else [tokens]
+        if tokens is None:
+            return []
+        return tokens if isinstance(tokens, list) else [tokens]
 
     def added_tokens(self) -> dict[int, str]:
         """Returns the texts of the tokens that were added to the vocabulary, except white space."""
@@ -370,9 +383,11 @@ def first_token(tokenizer: Tokenizer | None) -> int | None:
 
 def encode_document(tokenizer: Tokenizer, text: str) -> np.ndarray:
     """Returns the tokens of `text` after the `first_token`, unless it is empty or spells that."""
-    tokens, first = tokenizer.encode(text), first_token(tokenizer)
-    is_begun = first is None or not len(tokens) or tokens[0] == first
-    return tokens if is_begun else np.insert(tokens, 0, first or 0)
+    tokens = tokenizer.encode(text)
+    first = first_token(tokenizer)
+    if first is None or not len(tokens) or tokens[0] == first:
+        return tokens
+    return np.insert(tokens, 0, first)
 
 
 def smallest_unsigned(size: int) -> type[np.unsignedinteger]:
@@ -429,7 +444,8 @@ def cut_where_needed(text: str) -> list[str]:
     Only a stretch that `pieces_of` cannot divide is cut, before a space if there is one. The tokens
     next to such a cut may differ from those of the whole text.
     """
-    cuts, end = [0], 0
+    cuts = [0]
+    end = 0
     for piece in pieces_of(text, longest=LONGEST_PIECE):
         start, end = end, end + len(piece)
         for limit in range(start + LONGEST_PIECE, end - LONGEST_PIECE, LONGEST_PIECE):
@@ -452,6 +468,13 @@ def write_tokenizer(tokenizer: Tokenizer, folder: Path) -> None:
     settings.pop(TOKEN_IDS, None)
     if generation := settings.pop(GENERATION, None):
         (folder / "generation_config.json").write_text(json.dumps(generation, indent=2) + "\n")
+    if "tokenizer_class" in settings and "padding_side" not in settings:
+        quiet_transformers()
+        from transformers.models.auto.tokenization_auto import tokenizer_class_from_name
+
+        # Llama's class pads on the left, as a batch of prompts needs.
+        original = tokenizer_class_from_name(settings["tokenizer_class"] or "")
+        settings["padding_side"] = getattr(original, "padding_side", "right")
     # The class of any tokenizer.json. Special classes would change it when they read it.
     settings["tokenizer_class"] = "PreTrainedTokenizerFast"
     (folder / "tokenizer.json").write_text(_to_huggingface(tokenizer), encoding="utf-8")

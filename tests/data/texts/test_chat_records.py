@@ -74,6 +74,11 @@ def call(arguments, name="lift"):
     return {"role": "assistant", "content": "", "tool_calls": calls}
 
 
+def calls(*lists, **keys):
+    """Returns an answer with a call for each of the `lists` of arguments, with further `keys`."""
+    return call({}) | {"tool_calls": [call(each)["tool_calls"][0] | keys for each in lists]}
+
+
 @pytest.fixture
 def home(tmp_path, monkeypatch):
     """Makes a folder the current one. It has the tokenizer in `model`."""
@@ -108,6 +113,10 @@ def test_arguments_are_learned_as_json_in_any_form(arguments, spelling):
     assert learned([QUESTION, call(arguments)], text) == ('{"to": "ü"}<turn>', [])
 
 
+def test_arguments_that_were_encoded_twice_are_learned_without_escapes():
+    assert learned([QUESTION, call(json.dumps('{"to": 1}'))])[0] == 'lift{"to": 1}<turn>'
+
+
 def test_json_text_does_not_become_the_spelling_of_python():
     text = template().replace("arguments | tojson", "arguments")
     assert learned([QUESTION, call('{"up": true}')], text)[0] == 'lift{"up": true}<turn>'
@@ -117,6 +126,7 @@ def test_json_text_does_not_become_the_spelling_of_python():
     ("answer", "message"),
     [
         (call('{"to": '), "line 1 has `arguments` that are no JSON"),
+        (calls({}, train=False), "line 1 excludes a call from the loss"),
         (ANSWER | {"train": "no"}, "line 1 has the `train` 'no': use 0 or 1"),
         (ANSWER | {"train_detail": [{"train": False}]}, "line 1 has a wrong `train_detail`"),
         (ANSWER | {"train_detail": [{"begin_offset": -2, "end_offset": 3}]}, "inside the text"),
@@ -141,6 +151,25 @@ def test_arrow_gives_the_tokens_of_the_plain_records(home):
     for name in ("nulls.parquet", "json.parquet"):
         inputs = replace(config, source=name).load().train.inputs
         np.testing.assert_array_equal(inputs, config.load().train.inputs)
+
+
+def test_the_files_of_datasets_give_the_tokens_of_json_lines(home):
+    datasets = pytest.importorskip("datasets")
+    rows = [
+        {"messages": [QUESTION, call({"a": 1, "b": None})], "tools": [{"name": "lift"}]},
+        {"messages": [QUESTION, call({"b": [1.5], "a": "1"})], "tools": [{"of": {"a": "int"}}]},
+        {"messages": [QUESTION, ANSWER | {"content": [NO, YES]}]},
+        {"prompt": "When?", "completion": "2024-01-05"},  # Arrow takes it for a time
+    ]
+    config = chats(home, 2 * rows, pack=False)
+    expected = config.load().train
+    stored = datasets.Dataset.from_json(config.source, cache_dir=str(home / "cache"))
+    stored.save_to_disk(home / "saved")
+    stored.to_parquet(home / "rows.parquet")
+    for name in ("saved", "rows.parquet"):
+        found = replace(config, source=name).load().train
+        np.testing.assert_array_equal(found.inputs, expected.inputs)
+        np.testing.assert_array_equal(found.targets, expected.targets)
 
 
 # Flags --------------------------------------------------------------------------------------------
@@ -183,7 +212,6 @@ ONLY_TALK = (
     "{{ m.tool_calls[0].function.name if m.tool_calls else '' }}<turn>{% endfor %}"
     "{{ '<assistant>' if add_generation_prompt else '' }}"
 )
-TWO_CALLS = call({}) | {"tool_calls": 2 * call({})["tool_calls"]}
 
 
 @pytest.mark.parametrize(
@@ -196,11 +224,40 @@ TWO_CALLS = call({}) | {"tool_calls": 2 * call({})["tool_calls"]}
         ([QUESTION, ANSWER | {"in_loss": False, "notes": []}], "`in_loss` of assistant messages"),
         ([QUESTION, ANSWER | {"content": [YES | {"skip": True}]}], "`skip` of parts"),
         ([QUESTION, call({"to": 1})], "`arguments` of calls"),
-        ([QUESTION, TWO_CALLS], "`tool_calls` of assistant messages"),
+        ([QUESTION, calls({}, {})], "`tool_calls` of assistant messages"),
+        ([QUESTION, calls({}, note="x")], "`note` of calls"),
+        (
+            [QUESTION, calls({}) | {"function_call": {"name": "f"}}],
+            "`function_call` of assistant messages",
+        ),
+        ([QUESTION, ANSWER | {"content": [YES | {"in_loss": False}]}], "`in_loss` of parts"),
+        ([QUESTION, ANSWER | {"content": [YES | {"type": "thinking"}]}], "`type` of parts"),
+        (
+            [QUESTION, ANSWER | {"train_detail": [span(0, 1, True) | {"learn": False}]}],
+            "`learn` of ranges",
+        ),
+        ([{"from": "human", "value": "a", "content": "b"}, ANSWER], "`value` of user messages"),
     ],
 )
 def test_what_a_template_leaves_out_is_found(messages, omitted):
     assert learned(messages, ONLY_TALK)[1] == [f"the {omitted}"]
+
+
+@pytest.mark.parametrize(
+    ("turn", "omitted"),
+    [
+        ("{{ m.content.split('|')[-1] }}" + CALLS, ["the `content` of user messages"]),
+        (
+            "{{ m.content }}{{ m.tool_calls[-1] | tojson if m.tool_calls else '' }}",
+            ["the `tool_calls` of assistant messages"],
+        ),
+        ("{{ m.content | tojson }}" + CALLS, []),  # escapes lose nothing
+    ],
+)
+def test_a_template_that_keeps_only_the_last_part_is_found(turn, omitted):
+    answer = calls({"to": 1}, {"to": 2}) | {"content": 'Say "yes".'}
+    messages = [QUESTION | {"content": "lost|kept"}, answer]
+    assert learned(messages, template(turn + "<turn>"))[1] == omitted
 
 
 def test_a_run_refuses_omitted_text_until_it_is_accepted(home):
@@ -332,6 +389,14 @@ def test_documents_begin_as_in_transformers(home, options, begins):
     text = tokenizer.decode(data.train[0]["inputs"])
     assert text.startswith("<s>Report 1" if begins else "Report 1")
     assert text.count("<s>") == begins * text.count("Re")
+
+
+def test_a_token_that_only_ends_texts_begins_no_document():
+    tokenizer = tokenizer_with(begins=False)
+    tokenizer._tokenizer.post_processor = processors.TemplateProcessing(
+        "$A <s>", None, [("<s>", BEGIN)]
+    )
+    assert tokenizer.first_token is None
 
 
 def test_a_corpus_has_the_first_token_once_for_each_document(home, monkeypatch):
