@@ -75,6 +75,15 @@ def conversations(path):
     return ["--data", "chat", "--data.source", path, "--data.context", 24, "--data.batch", 8]
 
 
+def table(folder, target=lambda row: row % 3):
+    rows = [f"{text},{target(row)}" for row, text in enumerate(sentences(40))]
+    (folder / "texts.csv").write_text("\n".join(["text,label", *rows]))
+    return (
+        *("--data", "labeled-text", "--data.path", folder / "texts.csv", "--data.batch", 8),
+        *("--data.inputs", "text", "--data.target", "label", "--data.context", 8),
+    )
+
+
 def command(*words):
     assert not main([str(word) for word in words])
 

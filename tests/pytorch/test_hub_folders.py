@@ -1,7 +1,6 @@
 """A folder loads as in `transformers` or is refused, and an export predicts what its run does."""
 
 import json
-import random
 
 import numpy as np
 import pytest
@@ -10,11 +9,13 @@ from safetensors.numpy import load_file, save_file
 
 import research
 from research.data.images.pixels import read_pixels
+from research.data.tokenizers.tokenizer import SubwordTokenizer, write_tokenizer
 from research.errors import UserError
 from research.models import Specification
 from research.models.huggingface.classifier_weights import Outputs
 from research.models.huggingface.classifiers import read_preprocessing
 from research.models.huggingface.transformer_weights import TransformerWeights
+from tests.pytorch.all_families import families, verdict_of
 from tests.pytorch.test_hub import (
     ELECTRA,
     LORA,
@@ -26,14 +27,14 @@ from tests.pytorch.test_hub import (
     logits_of,
     peft,
     publish,
-    sentences,
+    table,
     torch,
     train,
     transformers,
 )
 
 # isort: split
-from research.pytorch.hub.architecture import TASKS  # it needs PyTorch
+from research.pytorch.hub.architecture import Architecture  # it needs PyTorch
 
 LLAMA = transformers.LlamaConfig(**SIZES, intermediate_size=16, initializer_range=0.2)
 BERT = transformers.BertConfig(**SIZES, intermediate_size=16, initializer_range=0.2)
@@ -48,15 +49,6 @@ def edit(file, **changes):
 
 def changed(config, **changes):
     return type(config)(**config.to_diff_dict() | changes)
-
-
-def table(folder, target=lambda row: row % 3):
-    rows = [f"{text},{target(row)}" for row, text in enumerate(sentences(40))]
-    (folder / "texts.csv").write_text("\n".join(["text,label", *rows]))
-    return (
-        *("--data", "labeled-text", "--data.path", folder / "texts.csv", "--data.batch", 8),
-        *("--data.inputs", "text", "--data.target", "label", "--data.context", 8),
-    )
 
 
 def refusal(mistake, folder, data):
@@ -110,6 +102,25 @@ def test_a_bias_that_the_config_denies_is_refused(tmp_path, mistake):
     edit(tmp_path / "base/config.json", attention_bias=False)
     error = refusal(mistake, tmp_path, conversations(tmp_path / "chat.jsonl"))
     assert "contains a tensor gpt_neox.layers.0.attention.dense.bias" in error
+
+
+@pytest.mark.parametrize("config", [BERT, ELECTRA], **PORTED_AND_CONVERTED)
+def test_a_matrix_that_a_block_would_lose_is_refused(config, tmp_path, mistake):
+    publish(tmp_path / "base", config, transformers.AutoModelForSequenceClassification)
+    name = f"{config.model_type}.encoder.layer.0.adapter.weight"
+    file = tmp_path / "base/model.safetensors"
+    save_file(load_file(file) | {name: np.ones((16, 2), np.float32)}, file, {"format": "pt"})
+    assert f"contains a tensor {name}" in refusal(mistake, tmp_path, table(tmp_path))
+
+
+def test_a_written_tokenizer_pads_on_the_side_of_its_class(tmp_path):
+    transformers.LlamaTokenizer().save_pretrained(tmp_path / "base")
+    settings = json.loads((tmp_path / "base/tokenizer_config.json").read_text())
+    settings.pop("padding_side", None)
+    (tmp_path / "base/tokenizer_config.json").write_text(json.dumps(settings))
+    write_tokenizer(SubwordTokenizer.of_folder(tmp_path / "base"), tmp_path)
+    for folder in (tmp_path / "base", tmp_path):
+        assert transformers.AutoTokenizer.from_pretrained(folder).padding_side == "left"
 
 
 @pytest.mark.parametrize(
@@ -177,13 +188,32 @@ def test_added_tokens_get_the_rows_of_transformers(config, tmp_path):
 
 def test_a_model_without_a_pad_token_classifies_texts(tmp_path):
     publish(tmp_path / "base", GPT2)
-    edit(tmp_path / "base/tokenizer_config.json", pad_token=None)
+    edit(tmp_path / "base/tokenizer_config.json", pad_token=None, padding_side="left")
     # As that of GPT-2, this tokenizer adds no end token to a text.
     edit(tmp_path / "base/tokenizer.json", post_processor=None)
     run = train(tmp_path, *table(tmp_path))
     export = research.export(run, tmp_path / "export")
     expected = research.load(run).predict({"text": TEXTS}).probabilities
     assert_close(scores(export, batch_size=2), expected)
+
+
+def test_an_added_token_can_pad(tmp_path):
+    publish(tmp_path, changed(LLAMA, vocab_size=24))
+    config = research.HuggingFace(tmp_path).config(classifies=True)
+    architecture = Architecture(config.settings, "texts", 3, padding=24, vocabulary_size=25)
+    module = architecture.on_meta()
+    assert (module.config.pad_token_id, len(module.get_input_embeddings().weight)) == (24, 25)
+
+
+def test_an_export_has_the_added_tokens_of_an_older_tokenizer(tmp_path):
+    transformers.BertModel(BERT).save_pretrained(tmp_path / "base")
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *"abcdefghijklmnopqrst"]
+    (tmp_path / "base/vocab.txt").write_text("\n".join(words))
+    (tmp_path / "base/added_tokens.json").write_text('{"covid": 25}')
+    export = research.export(train(tmp_path, *table(tmp_path), "--run.steps", 0), tmp_path / "out")
+    encoding = transformers.AutoTokenizer.from_pretrained(export)("covid", "a")
+    assert encoding.input_ids == [2, 25, 3, 5, 3]
+    assert encoding.token_type_ids == [0, 0, 0, 1, 1]
 
 
 def test_a_model_that_reads_its_last_position_is_padded_on_the_left(tmp_path):
@@ -214,7 +244,9 @@ def test_a_regressor_predicts_in_the_units_of_its_target(config, tmp_path, monke
         actual = logits_of(peft.PeftModel.from_pretrained(base, adapter), **inputs)
         np.testing.assert_allclose(actual, expected, rtol=1e-5)
 
-    monkeypatch.setattr(Outputs, "in_units", lambda *_: {})  # a fault that the export must notice
+    # The export must notice both faults.
+    wrong = {} if config is ELECTRA else {"classifier.bias": np.full(1, np.nan, np.float32)}
+    monkeypatch.setattr(Outputs, "in_units", lambda *_: wrong)
     with pytest.raises(UserError, match="fails in `transformers` .its values differ"):
         research.export(run, tmp_path / "wrong")
     assert not [*(tmp_path / "wrong").iterdir()]
@@ -242,45 +274,9 @@ def test_a_vit_of_another_size_runs_in_a_pipeline(tmp_path):
 
 # Any family ---------------------------------------------------------------------------------------
 
-SMALL = {
-    **SIZES,
-    **dict.fromkeys(
-        ("intermediate_size", "moe_intermediate_size", "ffn_dim", "embedding_size"), 16
-    ),
-    "num_key_value_heads": 2,
-    "head_dim": 8,
-    "rotary_dim": 4,
-    "num_hidden_layers": 2,
-    "pad_token_id": 0,
-    "bos_token_id": 1,
-    "eos_token_id": 2,
-    "initializer_range": 0.2,
-}
-
-
-def small_config(task, family):
-    """Returns the default config of a family with small sizes, or None if these do not fit it."""
-    try:
-        default = transformers.AutoConfig.for_model(family)
-        sizes = {name: size for name, size in SMALL.items() if hasattr(default, name)}
-        config = transformers.AutoConfig.for_model(family, **sizes)
-        with torch.device("meta"):
-            parameters = TASKS[task].auto_class.from_config(config).num_parameters()
-    except Exception:  # each family validates its settings in its own way
-        return None
-    return config if parameters < 2e6 else None
-
 
 @pytest.mark.parametrize("task", ["tokens", "texts"])
 def test_a_drawn_family_is_exported_or_refused_at_the_start(task, tmp_path):
-    families = sorted(TASKS[task].families)
-    random.Random(1).shuffle(families)  # the draw changes when `transformers` adds a family
-    config = next(filter(None, (small_config(task, family) for family in families)))
-    publish(tmp_path / "base", config, TASKS[task].auto_class)
-    data = conversations(tmp_path / "chat.jsonl") if task == "tokens" else table(tmp_path)
-    try:
-        run = train(tmp_path, *data, "--run.steps", 0)
-    except SystemExit as ending:
-        assert ending.code == 2
-    else:  # the export compares the run with `transformers`
-        assert (research.export(run, tmp_path / "export") / "config.json").exists()
+    drawn = (family for each, family in families() if each == task)
+    verdicts = (verdict_of(task, family, tmp_path / family) for family in drawn)
+    assert any(verdict.kind != "no tiny model" for verdict in verdicts)

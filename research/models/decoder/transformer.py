@@ -433,6 +433,9 @@ class Transformer(Model):
         tokens, documents = unpack(tokens, self.config.separator)
         with jax.named_scope("embedding"):
             x = embed_tokens(self.embedding, self.arrange(tokens), self.config.dtype)
+        if self.config.padding is not None:
+            is_padding = self.arrange(tokens) == self.config.padding
+            x = jnp.where(is_padding[..., None], jax.lax.stop_gradient(x), x)
         if self.config.scale_embedding:
             x = x * jnp.asarray(math.sqrt(self.config.width), x.dtype)
         if positions is None and documents is not None:

@@ -19,6 +19,7 @@ from research.models.huggingface.classifiers import Classifier, read_classifier,
 from research.models.huggingface.tensors import (
     SHARD_BYTES,
     WeightFiles,
+    check_unused,
     read_json,
     with_mean_rows,
     write_files,
@@ -26,6 +27,9 @@ from research.models.huggingface.tensors import (
 
 EPSILON = 1e-5
 """Constant that PyTorch's BatchNorm adds to the variance."""
+
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+"""The tensors of a BatchNorm beside its parameters."""
 
 TO_FILE = {2: (1, 0), 4: (3, 2, 0, 1)}
 """Order of a kernel's axes in PyTorch, by their number."""
@@ -53,10 +57,14 @@ class ClassifierWeights:
         return self._stored(_name_in_file(self._classifier, path)) in self.files.tensors
 
     def further_layers(self, paths: Iterable[str]) -> list[str]:
-        """Returns the tensors of the layers that a model with these parameters would lose."""
+        """Returns the tensors of the layers that a model with these parameters would lose.
+        Raises UserError if it would lose a part of a layer that it has."""
         shapes = {name: stored.shape for name, stored in self.files.tensors.items()}
         used = {self._stored(_name_in_file(self._classifier, path)) for path in paths}
-        return further_layers(shapes, used & shapes.keys(), sorted(shapes.keys() - used))
+        used &= shapes.keys()
+        unused = sorted(name for name in shapes.keys() - used if not name.endswith(STATISTICS))
+        check_unused(unused, used, self.files.folder)
+        return further_layers(shapes, used, unused)
 
     def read(self, path: str, shape: tuple[int, ...]) -> np.ndarray:
         """Returns a parameter in float32. Raises UserError if the files have none of this shape."""

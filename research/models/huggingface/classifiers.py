@@ -9,6 +9,7 @@ import numpy as np
 from PIL import Image
 
 from research.base.framing import resize_and_crop
+from research.base.optional_packages import quiet_transformers
 from research.errors import UserError, in_one_line
 from research.models.classifiers import (
     BertConfig,
@@ -170,6 +171,7 @@ def read_preprocessing(folder: Path) -> dict[str, Any]:
     `folder`. Raises UserError if there are none, or if `transformers` cannot use the processor."""
     path = folder / "preprocessor_config.json"
     read_json(path)  # for its errors
+    quiet_transformers()
     from transformers import AutoImageProcessor
 
     example = Image.fromarray(np.random.default_rng(0).integers(256, size=(90, 121, 3), dtype="u1"))

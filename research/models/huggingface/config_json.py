@@ -1,15 +1,70 @@
-"""The values of a `config.json` of Hugging Face, with their types checked.
+"""The values of a `config.json` of Hugging Face, as `transformers` reads them.
 
-For rotary positions, version 5 of transformers writes `rope_parameters`. Version 4 wrote
-`rope_theta` and `rope_scaling`. Both are read and written.
+That library supplies each family's defaults, and translates the names of its earlier versions. It
+needs seconds to import, so its result is cached.
 """
 
+import hashlib
+import json
+from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
 
-from research.errors import UserError
+from research.base.cache import cache_folder, read_cached, save_atomically
+from research.base.formats import Json
+from research.base.optional_packages import quiet_transformers
+from research.errors import UserError, in_one_line
 from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY
 from research.models.decoder.transformer import TransformerConfig
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+
+def library_config(description: Json) -> "PreTrainedConfig":
+    """Returns the config of `transformers` for the content of a `config.json`. It runs no remote
+    code. Raises UserError if the library refuses it."""
+    quiet_transformers()
+    from transformers import AutoConfig
+
+    description = json.loads(json.dumps(description), object_hook=_without_code)
+    with TemporaryDirectory() as folder:
+        Path(folder, "config.json").write_text(json.dumps(description))
+        try:
+            return AutoConfig.from_pretrained(folder, trust_remote_code=False)
+        except Exception as error:  # each family validates its settings in its own way
+            raise invalid_config(error) from error
+
+
+def completed(description: Json) -> Json:
+    """Returns the content of a `config.json` with all settings, under today's names."""
+    key = json.dumps([version("transformers"), description])
+    cached = cache_folder() / "configs" / f"{hashlib.sha256(key.encode()).hexdigest()}.json"
+    content = read_cached(cached)
+    if content is None:
+        content = library_config(description).to_json_string(use_diff=False).encode()
+        save_atomically(cached, content)
+    return json.loads(content)
+
+
+def _without_code(settings: Json) -> Json:
+    """Leaves out the entries of config.json that can name code or kernels on the Hub."""
+    if settings.keys() == {"__float__"}:  # the spelling of infinity
+        return settings
+    return {
+        name: value
+        for name, value in settings.items()
+        if not (name.startswith("_") or "implementation" in name or name == "auto_map")
+    }
+
+
+def invalid_config(error: Exception) -> UserError:
+    """Returns the error for settings that `transformers` refuses."""
+    return UserError(
+        f"`transformers` cannot create this model ({in_one_line(error)}): correct its config.json, "
+        "or choose another --model"
+    )
 
 
 class NoPort(UserError):
@@ -60,18 +115,10 @@ class Settings:
         return None if value is None else Settings(value, self.path)
 
 
-def read_rotary(settings: Settings) -> dict[str, Any]:
-    """Returns the fields of our config for rotary positions."""
-    theta = settings.number("rope_theta", 10_000.0)
-    rope = settings.inner("rope_parameters") or settings.inner("rope_scaling")
-    return rotary_fields(rope, theta)
-
-
-def rotary_fields(rope: Settings | None, theta: float) -> dict[str, Any]:
-    """Returns the fields of our config for the object `rope`, with `theta` as its default."""
-    if rope is None:
-        return {"positions": "rotary", "rope_theta": theta}
-    kind = rope.get("rope_type", rope.get("type", "default"))
+def rotary_fields(rope: Settings | None) -> dict[str, Any]:
+    """Returns the fields of our config for the object `rope_parameters`."""
+    assert rope is not None, "`transformers` adds it"
+    kind = rope.get("rope_type")
     if kind not in ("default", "linear", "llama3") or rope.number("partial_rotary_factor", 1) != 1:
         raise NoPort(
             f"{rope.path} has rotary positions of type {rope.values}, but our transformer supports "
@@ -79,7 +126,7 @@ def rotary_fields(rope: Settings | None, theta: float) -> dict[str, Any]:
         )
     fields: dict[str, Any] = {
         "positions": "rotary",
-        "rope_theta": rope.number("rope_theta", theta),
+        "rope_theta": rope.number("rope_theta", 10_000.0),
         "rope_factor": 1.0 if kind == "default" else rope.number("factor", 1.0),
     }
     if kind == "llama3":
@@ -106,7 +153,7 @@ def rotary_object(config: TransformerConfig) -> dict[str, Any]:
 
 
 def write_rotary(config: TransformerConfig) -> dict[str, Any]:
-    """Returns the entries of `config.json` for rotary positions."""
+    """Returns the entries of `config.json` for rotary positions, for `transformers` 4 and 5."""
     rope = rotary_object(config)
     old = {} if rope["rope_type"] == "default" else {"rope_scaling": rope}
     return {"rope_theta": config.rope_theta, **old, "rope_parameters": rope}

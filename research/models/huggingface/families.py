@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from research.errors import UserError
 from research.models.decoder.transformer import TransformerConfig
 from research.models.huggingface import gemma3, gpt2, llama, mixtral
-from research.models.huggingface.config_json import Settings
+from research.models.huggingface.config_json import Settings, completed
 from research.models.huggingface.tensors import Tensor
 
 
@@ -38,6 +38,7 @@ ONLY_FOR_TRAINING = {
     *("dropout", "initial_deviation", "dtype", "products", "remat", "unroll", "attention"),
     *("max_logits", "expert_kernel", "sequence_parallel", "center_head"),
     *("context_parallelism", "capacity_factor", "balance_loss", "router_z_loss", "separator"),
+    "padding",
 }
 """Settings that do not change what a trained model computes."""
 
@@ -54,7 +55,10 @@ def read_config(description: dict[str, Any], path: Path) -> tuple[Family, Transf
             f"{path} has model_type {name}, but only {', '.join(FAMILIES)} fit our transformer: "
             f"use --model hf:{path.parent}"
         )
-    return FAMILIES[name], FAMILIES[name].read(Settings(description, path))
+    settings = Settings(completed(description), path)
+    settings.require("model_type", name)  # a Mistral with `layer_types` is a Ministral
+    settings.require("is_causal", True)
+    return FAMILIES[name], FAMILIES[name].read(settings)
 
 
 def write_config(config: TransformerConfig) -> tuple[Family, dict[str, Any]]:

@@ -38,19 +38,13 @@ def read(settings: Settings) -> TransformerConfig:
         settings.require(name, None)
     head_dim = settings.positive_int("head_dim", 256)
     settings.require("query_pre_attn_scalar", head_dim)
-    ropes = settings.inner("rope_parameters")
-    if ropes is not None and (ropes.inner(FULL) or ropes.inner(LOCAL)):
-        rotary = rotary_fields(ropes.inner(FULL), 1e6)
-        local = rotary_fields(ropes.inner(LOCAL), 1e4)
-        if local.get("rope_factor", 1) != 1:
-            raise NoPort(f"{settings.path} scales the rotary positions of local layers")
-        local_theta = local["rope_theta"]
-    else:  # written by version 4 of transformers
-        rotary = rotary_fields(settings.inner("rope_scaling"), settings.number("rope_theta", 1e6))
-        local_theta = settings.number("rope_local_base_freq", 1e4)
+    ropes = settings.inner("rope_parameters") or settings
+    local = rotary_fields(ropes.inner(LOCAL))
+    if local["rope_factor"] != 1:
+        raise NoPort(f"{settings.path} scales the rotary positions of local layers")
     return read_like_llama(
         settings,
-        **rotary,
+        **rotary_fields(ropes.inner(FULL)),
         activation="geglu",
         head_dim=head_dim,
         tied_head=bool(settings.get("tie_word_embeddings", True)),
@@ -59,15 +53,13 @@ def read(settings: Settings) -> TransformerConfig:
         scale_embedding=True,
         window=settings.positive_int("sliding_window", 4096),
         full_attention_every=_period(settings),
-        local_rope_theta=local_theta,
+        local_rope_theta=local["rope_theta"],
     )
 
 
 def _period(settings: Settings) -> int:
     """Returns p if every p-th layer attends to all tokens."""
     types = settings.get("layer_types")
-    if types is None:
-        return settings.positive_int("sliding_window_pattern", 6)
     # If no layer attends to all tokens, any period above the number of layers says so.
     period = types.index(FULL) + 1 if FULL in types else len(types) + 1
     if types != _layer_types(len(types), period):

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from research.models.decoder.transformer import TransformerConfig
-from research.models.huggingface.config_json import Settings, read_rotary, write_rotary
+from research.models.huggingface.config_json import Settings, rotary_fields, write_rotary
 from research.models.huggingface.tensors import Tensor, linear, norm, table
 
 
@@ -24,11 +24,7 @@ def read(settings: Settings) -> TransformerConfig:
 
 def read_mistral(settings: Settings) -> TransformerConfig:
     """Returns our config of a Mistral."""
-    settings.require("layer_types", None)  # with them, `transformers` reads it as a Ministral
-    # Without the entry, `transformers` uses a window of 4096 tokens.
     window = settings.positive_int("sliding_window") if settings.get("sliding_window") else None
-    if "sliding_window" not in settings.values:
-        window = 4096
     return read_like_llama(settings, window=window)
 
 
@@ -42,7 +38,7 @@ def read_qwen3(settings: Settings) -> TransformerConfig:
     """Returns our config of a Qwen 3."""
     settings.require("use_sliding_window", False)
     settings.require("attention_bias", False)
-    head_dim = settings.positive_int("head_dim", 128)
+    head_dim = settings.positive_int("head_dim")
     return read_like_llama(settings, query_key_norm=True, head_dim=head_dim)
 
 
@@ -70,7 +66,12 @@ def read_like_llama(settings: Settings, **others: Any) -> TransformerConfig:
         "max_context": settings.positive_int("max_position_embeddings", 2048),
         "vocabulary_size": settings.positive_int("vocab_size"),
     }
-    return TransformerConfig(**(fields | read_rotary(settings) | others))
+    if "positions" not in others:
+        fields |= rotary_fields(settings.inner("rope_parameters"))
+    padding = settings.get("pad_token_id")
+    if padding is not None:  # PyTorch counts a negative `padding_idx` from the end
+        fields["padding"] = padding if padding >= 0 else padding % fields["vocabulary_size"]
+    return TransformerConfig(**(fields | others))
 
 
 def write(config: TransformerConfig) -> dict[str, Any]:

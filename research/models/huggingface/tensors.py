@@ -14,7 +14,7 @@ import hashlib
 import json
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -171,6 +171,32 @@ def check_folder(folder: Path) -> None:
     name = read_json(folder / "config.json").get("transformers_weights") or "model.safetensors"
     if exists(file := folder / str(name)) and file not in _weight_files(folder):
         raise UserError(f"{folder} has two sets of weights, one in {name}: use a copy with one set")
+
+
+def check_unused(unused: Iterable[str], used: Collection[str], place: Path | str) -> None:
+    """Raises UserError for an `unused` tensor in a layer or a numbered block that the model has.
+
+    Beside `layers.0.query.weight`, that is `layers.0.query.bias` or `layers.0.adapter.weight`. The
+    head of another task is harmless, and so is a mask that older files store as `layers.0.bias`.
+    """
+
+    def block_of(name: str) -> str:
+        block = re.match(r".*\.\d+\.", name)
+        return block[0] if block else name
+
+    blocks = {block_of(name) for name in used}
+    for name in unused:
+        layer, _, kind = name.rpartition(".")
+        if f"{layer}.weight" in used or (kind == "weight" and block_of(name) in blocks):
+            raise unknown_tensor(name, place)
+
+
+def unknown_tensor(name: str, place: Path | str) -> UserError:
+    """Returns the error for a tensor that the model would lose."""
+    return UserError(
+        f"{place} contains a tensor {name}, which the model of its config.json does not have: use "
+        "the config.json of these weights"
+    )
 
 
 def read_json(path: Path) -> dict[str, Any]:

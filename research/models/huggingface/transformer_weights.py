@@ -32,6 +32,7 @@ from research.models.huggingface.tensors import (
     WeightFiles,
     copy_in_tiles,
     read_json,
+    unknown_tensor,
     with_mean_rows,
     write_files,
 )
@@ -170,10 +171,7 @@ class TransformerWeights:
         known = {tensor.name for tensor in tensors} | {"lm_head.weight"}  # also a tied head
         for name, name_in_file in stored.items():
             if name not in known and not name.endswith(NO_WEIGHTS):
-                raise UserError(
-                    f"{self.files.folder} contains a tensor {name_in_file}, which the model of its "
-                    "config.json does not have: use the config.json of these weights"
-                )
+                raise unknown_tensor(name_in_file, self.files.folder)
         tensors = [replace(each, name=stored.get(each.name, each.name)) for each in tensors]
         for tensor in tensors:
             self.files.check(tensor.name, tensor.shape)

@@ -4,7 +4,6 @@ import json
 from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -13,8 +12,9 @@ import transformers
 from transformers.models.auto import modeling_auto as auto
 
 from research.base import Tree
-from research.errors import UserError, in_one_line
-from research.models.huggingface.tensors import WeightFiles
+from research.errors import UserError
+from research.models.huggingface.config_json import invalid_config, library_config
+from research.models.huggingface.tensors import WeightFiles, check_unused
 from research.models.huggingface.transformer_weights import untied_head
 from research.pytorch.capture import quiet
 from research.pytorch.check import BYTES_PER_WEIGHT, MAX_BYTES
@@ -64,7 +64,7 @@ class Architecture(NamedTuple):
 
     def config(self) -> transformers.PreTrainedConfig:
         """Returns the config of `transformers`. Raises UserError if the family lacks this task."""
-        settings = json.loads(self.settings, object_hook=_without_code)
+        settings = json.loads(self.settings)
         family = settings.get("model_type")
         if family not in TASKS[self.task].families:
             raise UserError(
@@ -73,14 +73,8 @@ class Architecture(NamedTuple):
             )
         if self.classes is not None:
             settings |= {"num_labels": self.classes, "problem_type": None}
-        if self.padding is not None:  # a decoder finds the last token of a text by it
-            settings["pad_token_id"] = self.padding
-        try:
-            with quiet(), TemporaryDirectory() as folder:
-                Path(folder, "config.json").write_text(json.dumps(settings | {"use_cache": False}))
-                return transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
-        except Exception as error:  # each family validates its settings in its own way
-            raise _invalid(error) from error
+        with quiet():
+            return library_config(settings | {"use_cache": False})
 
     def check_context(self, context: int) -> None:
         """Raises UserError if the model has fewer positions."""
@@ -98,11 +92,10 @@ class Architecture(NamedTuple):
             with quiet(), torch.device("meta"):
                 auto_class = TASKS[self.task].auto_class
                 module = auto_class.from_config(config, dtype=torch.float32)
-                if self.vocabulary_size:
-                    module.resize_token_embeddings(self.vocabulary_size, mean_resizing=False)
+                self._fit_to_tokenizer(module, mean_resizing=False)
                 return _for_training(module)
         except Exception as error:
-            raise _invalid(error) from error
+            raise invalid_config(error) from error
 
     def head(self) -> list[str]:
         """Returns the names of the layers that a classifier adds to its base model."""
@@ -144,18 +137,11 @@ class Architecture(NamedTuple):
         return arrays, sorted(report["unexpected_keys"])
 
     def check_unused(self, names: list[str], place: str) -> None:
-        """Raises UserError if one of these tensors of the files belongs to a layer of the model.
-        The others, such as the head of another task, are harmless."""
+        """Raises UserError unless these tensors of the files, which it lacks, are harmless."""
         module = self.on_meta()
-        layers = {name.removesuffix("weight") for name in module.state_dict()}
-        for name in names:
-            if name in module.all_tied_weights_keys:
-                raise untied_head(place)
-            if name.rpartition(".")[0] + "." in layers:
-                raise UserError(
-                    f"{place} contains a tensor {name}, which the model of its config.json does "
-                    "not have: use the config.json of these weights"
-                )
+        if module.all_tied_weights_keys.keys() & names:
+            raise untied_head(place)
+        check_unused(names, module.state_dict(), place)
 
     def compare(self, folder: Path) -> None:
         """Raises UserError if the conversion differs from PyTorch with the weights in `folder`.
@@ -183,9 +169,16 @@ class Architecture(NamedTuple):
                 ignore_mismatched_sizes=True,
                 output_loading_info=True,
             )
-            if self.vocabulary_size:
-                module.resize_token_embeddings(self.vocabulary_size)
+            self._fit_to_tokenizer(module, mean_resizing=True)
         return module, report
+
+    def _fit_to_tokenizer(self, module: transformers.PreTrainedModel, mean_resizing: bool) -> None:
+        """Adds the rows of added tokens, and then names the pad token, which may be one of them."""
+        if self.vocabulary_size:
+            module.resize_token_embeddings(self.vocabulary_size, mean_resizing=mean_resizing)
+        if self.padding is not None:  # a decoder finds the last token of a text by it
+            module.config.pad_token_id = self.padding
+            module.config.get_text_config().pad_token_id = self.padding
 
 
 def predictions_of(
@@ -215,24 +208,6 @@ def predictions_of(
 def is_in(layers: Container[str], name: str) -> bool:
     """Returns whether the tensor with this `name` belongs to one of a model's outermost layers."""
     return name.split(".")[0] in layers
-
-
-def _without_code(settings: dict[str, Tree]) -> dict[str, Tree]:
-    """Leaves out the entries of config.json that can name code or kernels on the Hub."""
-    if settings.keys() == {"__float__"}:  # the spelling of infinity
-        return settings
-    return {
-        name: value
-        for name, value in settings.items()
-        if not (name.startswith("_") or "implementation" in name or name == "auto_map")
-    }
-
-
-def _invalid(error: Exception) -> UserError:
-    return UserError(
-        f"`transformers` cannot create this model ({in_one_line(error)}): correct its config.json, "
-        "or choose another --model"
-    )
 
 
 def _for_training(module: transformers.PreTrainedModel) -> transformers.PreTrainedModel:

@@ -108,7 +108,9 @@ class TextClassifier(HubModel):
     ):
         super().__init__(architecture, rngs)
         config = architecture.config()
-        self.padding = config.pad_token_id
+        self.padding = architecture.padding
+        if self.padding is None:  # arrays of tokens have no tokenizer
+            self.padding = config.get_text_config().pad_token_id
         self.pads_left = pads_left
         self.separator = separator if getattr(config, "type_vocab_size", 0) > 1 else None
 

@@ -51,7 +51,7 @@ def check_export(trained: TrainedModel, experiment: Experiment, folder: Path) ->
         padded = {"padding": "max_length", "max_length": inputs.shape[1]}
         try:
             found = difference()
-            if not found > tolerance:  # the NaN of a diverged run passes
+            if found <= tolerance or not np.isfinite(expected).all():  # a run may have diverged
                 return
             if task == "text-classification" and difference(**padded) <= tolerance:
                 inform(f"this family also reads its padding, so call its pipeline with {padded}")

@@ -1,7 +1,6 @@
 """Exports a model as a folder for `transformers`, with its tokenizer or its image processor."""
 
-import json
-import shutil
+from copy import copy
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -9,9 +8,16 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 from flax import nnx
 
+from research.base.file_status import exists
 from research.data.schema import ImageInputs, Labels, Schema, TextInputs, Values
 from research.data.schema.encoding import tokenizer_of
-from research.data.tokenizers.tokenizer import Tokenizer, special_tokens, write_tokenizer
+from research.data.tokenizers.auto_tokenizer import VOCABULARIES
+from research.data.tokenizers.tokenizer import (
+    SubwordTokenizer,
+    Tokenizer,
+    special_tokens,
+    write_tokenizer,
+)
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform
@@ -122,7 +128,7 @@ def _export_classifier(trained: TrainedModel, model: object, source: Path, folde
         parameters = to_host(trained._functions.parameters(trained._state), keep=is_first())
         on_process_0(lambda: export_classifier(model, parameters, outputs, source, folder))
     if not isinstance(model, ImageClassifierConfig):
-        on_process_0(lambda: _copy_tokenizer(source, trained.schema, folder))
+        on_process_0(lambda: _add_tokenizer_of_classifier(model, trained.schema, source, folder))
 
 
 def outputs_of(trained: TrainedModel) -> Outputs:
@@ -141,21 +147,21 @@ def outputs_of(trained: TrainedModel) -> Outputs:
     return Outputs(getattr(targets, "names", None) or numbers)
 
 
-def _copy_tokenizer(source: Path, schema: Schema, folder: Path) -> None:
-    """Copies a classifier's tokenizer, whose class decides which inputs `transformers` makes."""
-    for pattern in ("token*.json", "special_tokens_map.json", "vocab.*", "merges.txt"):
-        for file in source.glob(pattern):
-            shutil.copyfile(file, folder / file.name)
-    if not isinstance(schema.any_inputs, TextInputs):
+def _add_tokenizer_of_classifier(model: object, schema: Schema, source: Path, folder: Path) -> None:
+    """Writes a tokenizer with which a pipeline makes the run's inputs, also in a batch."""
+    if isinstance(schema.any_inputs, TextInputs):
+        tokenizer = copy(tokenizer_of(schema.any_inputs))
+    elif any(exists(source / name) for name in VOCABULARIES):  # the data were arrays of tokens
+        tokenizer = SubwordTokenizer.of_folder(source)
+    else:
         return
-    # The tokenizer must make the run's inputs. GPT-2 would add the embeddings of any token types.
     names = ["input_ids", "attention_mask"]
+    # GPT-2 would add the embeddings of any token types.
     if read_json(folder / "config.json").get("type_vocab_size", 0) > 1:
         names.insert(1, "token_type_ids")
-    padding = tokenizer_of(schema.any_inputs).special_text("pad_token")
-    path = folder / "tokenizer_config.json"
-    settings = read_json(path) | {"pad_token": padding, "model_input_names": names}
-    path.write_text(json.dumps(settings, indent=2) + "\n")
+    side = "left" if getattr(model, "pads_left", False) else "right"
+    tokenizer.settings = tokenizer.settings | {"model_input_names": names, "padding_side": side}
+    add_tokenizer(tokenizer, folder)
 
 
 def _crop_in_training(model: ImageClassifierConfig, schema: Schema) -> float | None:
@@ -167,7 +173,7 @@ def _crop_in_training(model: ImageClassifierConfig, schema: Schema) -> float | N
 
 
 def add_tokenizer(tokenizer: Tokenizer, destination: Path) -> None:
-    """Writes the tokenizer beside the weights of a language model."""
+    """Writes the tokenizer beside the weights of a model."""
     write_tokenizer(tokenizer, destination)
     for weights in matching(destination, "*.safetensors"):  # only their owner may read them
         weights.chmod((destination / "tokenizer.json").stat().st_mode)

@@ -323,10 +323,16 @@ def test_export_rejects_parameters_of_another_config(tmp_path):
         (GPT2, {"model_type": "bloom"}, "model_type bloom, but only gpt2, llama"),
         (GPT2, {"activation_function": "relu"}, "activation_function relu, .* only gelu_new"),
         (GPT2, {"scale_attn_by_inverse_layer_idx": True}, "scale_attn_by_inverse_layer_idx True"),
-        (GPT2, {"n_layer": None}, "n_layer .* must be a whole number above 0"),
+        (GPT2, {"n_layer": None}, "n_layer.*correct its config.json"),
+        (GPT2, {"n_layer": 0}, "n_layer .* must be a whole number above 0"),
+        (LLAMA, {"is_causal": False}, "is_causal False"),
         (GPT2, {"n_embd": 30}, "width 30 does not divide into 4 heads"),
         (LLAMA, {"hidden_act": "gelu"}, "hidden_act gelu, .* supports only silu"),
-        (LLAMA, {"rope_parameters": {"rope_type": "yarn"}}, "yarn.*only default, linear and"),
+        (
+            LLAMA,
+            {"rope_parameters": {"rope_type": "yarn", "factor": 2.0}},
+            "yarn.*only default, linear and",
+        ),
     ],
 )
 def test_unsupported_settings_are_rejected(tmp_path, config, values, message):
@@ -345,6 +351,40 @@ def test_rope_theta_of_transformers_4_and_5_is_read(tmp_path, removed):
     del values[removed]
     path.write_text(json.dumps(values))
     assert load(tmp_path)[0].rope_theta == 500.0
+
+
+@pytest.mark.parametrize(
+    ("name", "removed", "added"),
+    [
+        ("llama", (), {"rope_scaling": {"rope_type": "linear", "factor": 4.0}}),
+        ("gemma3", (), {"rope_scaling": {"rope_type": "linear", "factor": 4.0}}),
+        ("mixtral", ("rope_theta", "rope_parameters", "rms_norm_eps"), {}),
+        ("gpt2", (), {"num_attention_heads": 2}),
+    ],
+)
+def test_defaults_and_other_names_are_those_of_transformers(torch, tmp_path, name, removed, added):
+    from transformers import AutoModelForCausalLM
+
+    export(CONFIGS[name], TEXT, parameters_of(CONFIGS[name]), tmp_path)
+    path = tmp_path / "config.json"
+    values = {key: x for key, x in json.loads(path.read_text()).items() if key not in removed}
+    path.write_text(json.dumps(values | added))
+    theirs = their_logits(torch, AutoModelForCausalLM.from_pretrained(tmp_path))
+    assert_logits_equal(logits(*load(tmp_path), tokens()), theirs)
+
+
+def test_the_row_of_the_pad_token_gets_the_gradient_of_transformers(torch, tmp_path):
+    from transformers import AutoModelForCausalLM
+
+    padding = int(tokens()[0, 0])
+    export(LLAMA, TEXT, parameters_of(LLAMA), tmp_path, {"pad_token_id": padding})
+    model = AutoModelForCausalLM.from_pretrained(tmp_path)
+    model(torch.from_numpy(tokens()).long()).logits.mean().backward()
+    expected = model.get_input_embeddings().weight.grad.numpy()
+    assert expected.any() and not expected[padding].any()
+    config, parameters = load(tmp_path)
+    gradients = jax.grad(lambda tree: logits(config, tree, tokens()).mean())(parameters)
+    np.testing.assert_allclose(gradients["embedding"], expected, atol=1e-5)  # float32
 
 
 def broken_folders() -> dict[str, tuple[Any, str]]:

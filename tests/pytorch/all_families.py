@@ -1,0 +1,161 @@
+"""Every family of `transformers` goes through a run and an export unchanged, or is refused.
+
+A family's default config is made tiny, and gets random weights. A run without steps loads them, and
+its export compares the run with the pipeline. The export must also compute what the original does.
+This command tries 30 families from number 60 on, in a fixed random order, and counts the verdicts:
+
+    python -m tests.pytorch.all_families 60 30
+"""
+
+import argparse
+import collections
+import contextlib
+import io
+import random
+import tempfile
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+import jax
+import numpy as np
+
+import research
+from research.errors import in_one_line
+from tests.pytorch.test_hub import (
+    TOKENS,
+    conversations,
+    logits_of,
+    publish,
+    table,
+    torch,
+    train,
+    transformers,
+)
+
+# isort: split
+from research.pytorch.hub.architecture import TASKS  # it needs PyTorch
+
+WIDTHS = (
+    *("hidden_size", "d_model", "embedding_size", "embed_dim", "word_embed_proj_dim", "ffn_dim"),
+    *("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size", "d_ff"),
+    *("encoder_ffn_dim", "decoder_ffn_dim", "q_lora_rank", "kv_lora_rank"),
+)
+COUNTS = (
+    *("num_hidden_layers", "encoder_layers", "decoder_layers", "num_experts_per_tok"),
+    *("num_attention_heads", "num_key_value_heads"),
+    *("encoder_attention_heads", "decoder_attention_heads"),
+)
+SMALL = {
+    **dict.fromkeys(WIDTHS, 16),
+    **dict.fromkeys(COUNTS, 2),
+    **dict.fromkeys(("num_experts", "num_local_experts", "n_routed_experts"), 4),
+    **dict.fromkeys(("n_group", "topk_group"), 1),
+    **dict.fromkeys(("head_dim", "v_head_dim"), 8),
+    **dict.fromkeys(("rotary_dim", "qk_rope_head_dim", "qk_nope_head_dim"), 4),
+    "vocab_size": 32,
+    "image_size": 32,
+    "pad_token_id": 0,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+    "is_decoder": True,  # for an encoder as a language model
+    "initializer_range": 0.2,  # so that each layer changes the logits
+}
+MAX_PARAMETERS = 5e6
+
+
+class Verdict(NamedTuple):
+    kind: Literal["exported", "refused", "no tiny model"]
+    cause: str = ""
+
+
+def families() -> list[tuple[str, str]]:
+    """Returns all tasks and families. The order changes when `transformers` adds a family."""
+    pairs = [(task, family) for task in TASKS for family in sorted(TASKS[task].families)]
+    random.Random(0).shuffle(pairs)
+    return pairs
+
+
+def shrunk(config, task):
+    """Returns a default config with small sizes, also in those of its parts."""
+    settings = {name: size for name, size in SMALL.items() if hasattr(config, name)}
+    if task != "tokens":
+        settings.pop("is_decoder", None)
+    for name in list(settings):
+        is_computed = isinstance(getattr(type(config), name, None), property)
+        if is_computed or isinstance(getattr(config, name), list | tuple):
+            del settings[name]
+    for name in config.sub_configs:
+        if getattr(config, name) is not None:
+            settings[name] = shrunk(getattr(config, name), task).to_dict()
+    return type(config)(**settings)
+
+
+def inputs_of(task):
+    if task == "images":
+        return {"pixel_values": np.random.default_rng(0).random((2, 3, 32, 32), np.float32)}
+    tokens = TOKENS.astype(np.int64)
+    tokens[:, -1] = 2  # BART classifies a text at its end token
+    return {"input_ids": tokens}
+
+
+def publish_tiny(task, family, folder):
+    """Writes a tiny model of a family, and returns its logits as `transformers` reads it."""
+    auto_class = TASKS[task].auto_class
+    config = shrunk(transformers.AutoConfig.for_model(family), task)
+    config.num_labels = 10 if task == "images" else 3  # as the data have, so that the head is kept
+    with torch.device("meta"):
+        size = auto_class.from_config(config).num_parameters()
+    if size > MAX_PARAMETERS:
+        raise ValueError(f"it has {size:,} parameters")
+    publish(folder, config, auto_class)
+    if task == "images":
+        transformers.BitImageProcessorPil(size=32, crop_size=32).save_pretrained(folder)
+    return logits_of(auto_class.from_pretrained(folder), **inputs_of(task))
+
+
+def verdict_of(task: str, family: str, folder: Path) -> Verdict:
+    """Raises an error if the run or its export differs, or if a refusal comes after the start."""
+    try:
+        expected = publish_tiny(task, family, folder / "base")
+    except Exception as error:  # each family validates its settings in its own way
+        return Verdict("no tiny model", in_one_line(error))
+    data = {
+        "tokens": conversations(folder / "chat.jsonl"),
+        "texts": table(folder),
+        "images": ["--data.batch", 8],
+    }
+    with contextlib.redirect_stderr(io.StringIO()) as errors:
+        try:
+            run = train(folder, *data[task], "--run.steps", 0, "--run.sample-tokens", 0)
+        except SystemExit as ending:
+            assert ending.code == 2, errors.getvalue()
+            return Verdict("refused", errors.getvalue().splitlines()[-1])
+    exported = TASKS[task].auto_class.from_pretrained(research.export(run, folder / "export"))
+    # Both are computed by `transformers`, but a ResNet's export has its statistics in its weights.
+    np.testing.assert_allclose(logits_of(exported, **inputs_of(task)), expected, 1e-3, 1e-4)
+    return Verdict("exported")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("first", type=int)
+    parser.add_argument("count", type=int)
+    options = parser.parse_args()
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    counts: collections.Counter[str] = collections.Counter()
+    for number, (task, family) in list(enumerate(families()))[options.first :][: options.count]:
+        with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()):
+            try:
+                kind, cause = verdict_of(task, family, Path(folder))
+            except Exception as error:  # the other families are still tried
+                kind, cause = "FAULT", f"{type(error).__name__}: {in_one_line(error)}"
+        counts[kind] += 1
+        print(number, task, family, kind, cause, flush=True)
+        jax.clear_caches()
+    print(dict(counts), "of", len(families()))
+    raise SystemExit(counts["FAULT"] > 0)
+
+
+if __name__ == "__main__":
+    main()
