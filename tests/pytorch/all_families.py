@@ -36,7 +36,7 @@ from tests.pytorch.test_hub import (
 from research.pytorch.hub.architecture import TASKS  # it needs PyTorch
 
 WIDTHS = (
-    *("hidden_size", "d_model", "embedding_size", "embed_dim", "word_embed_proj_dim", "ffn_dim"),
+    *("hidden_size", "d_model", "embedding_size", "word_embed_proj_dim", "ffn_dim"),
     *("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size", "d_ff"),
     *("encoder_ffn_dim", "decoder_ffn_dim", "q_lora_rank", "kv_lora_rank"),
 )
@@ -53,6 +53,8 @@ SMALL = {
     **dict.fromkeys(("head_dim", "v_head_dim"), 8),
     **dict.fromkeys(("rotary_dim", "qk_rope_head_dim", "qk_nope_head_dim"), 4),
     "vocab_size": 32,
+    "embed_dim": 24,  # Swin divides it among 3 heads
+    "mamba_n_heads": 4,
     "image_size": 32,
     "pad_token_id": 0,
     "bos_token_id": 1,
@@ -60,7 +62,7 @@ SMALL = {
     "is_decoder": True,  # for an encoder as a language model
     "initializer_range": 0.2,  # so that each layer changes the logits
 }
-MAX_PARAMETERS = 5e6
+MAX_PARAMETERS = 2e7
 
 
 class Verdict(NamedTuple):
@@ -77,25 +79,31 @@ def families() -> list[tuple[str, str]]:
 
 def shrunk(config, task):
     """Returns a default config with small sizes, also in those of its parts."""
-    settings = {name: size for name, size in SMALL.items() if hasattr(config, name)}
+    defaults = config.to_dict()
+    settings = {}
+    for name, size in SMALL.items():
+        own_name = config.attribute_map.get(name, name)
+        if own_name in defaults and not isinstance(defaults[own_name], list | tuple):
+            settings[own_name] = size
     if task != "tokens":
         settings.pop("is_decoder", None)
-    for name in list(settings):
-        is_computed = isinstance(getattr(type(config), name, None), property)
-        if is_computed or isinstance(getattr(config, name), list | tuple):
-            del settings[name]
     for name in config.sub_configs:
         if getattr(config, name) is not None:
             settings[name] = shrunk(getattr(config, name), task).to_dict()
     return type(config)(**settings)
 
 
-def inputs_of(task):
+def logits_in(folder, task):
+    """Returns the logits that `transformers` computes with the model in `folder`."""
+    module = TASKS[task].auto_class.from_pretrained(folder)
     if task == "images":
-        return {"pixel_values": np.random.default_rng(0).random((2, 3, 32, 32), np.float32)}
+        pixels = np.random.default_rng(0).random((2, 3, 32, 32), np.float32)
+        return logits_of(module, pixel_values=pixels)
+    # A hybrid of two layers may have no attention, and its cache then fails.
+    module.config.get_text_config().use_cache = False
     tokens = TOKENS.astype(np.int64)
     tokens[:, -1] = 2  # BART classifies a text at its end token
-    return {"input_ids": tokens}
+    return logits_of(module, input_ids=tokens)
 
 
 def publish_tiny(task, family, folder):
@@ -110,7 +118,7 @@ def publish_tiny(task, family, folder):
     publish(folder, config, auto_class)
     if task == "images":
         transformers.BitImageProcessorPil(size=32, crop_size=32).save_pretrained(folder)
-    return logits_of(auto_class.from_pretrained(folder), **inputs_of(task))
+    return logits_in(folder, task)
 
 
 def verdict_of(task: str, family: str, folder: Path) -> Verdict:
@@ -120,7 +128,7 @@ def verdict_of(task: str, family: str, folder: Path) -> Verdict:
     except Exception as error:  # each family validates its settings in its own way
         return Verdict("no tiny model", in_one_line(error))
     data = {
-        "tokens": conversations(folder / "chat.jsonl"),
+        "tokens": [*conversations(folder / "chat.jsonl"), "--run.accept", "leaked-validation"],
         "texts": table(folder),
         "images": ["--data.batch", 8],
     }
@@ -129,10 +137,12 @@ def verdict_of(task: str, family: str, folder: Path) -> Verdict:
             run = train(folder, *data[task], "--run.steps", 0, "--run.sample-tokens", 0)
         except SystemExit as ending:
             assert ending.code == 2, errors.getvalue()
-            return Verdict("refused", errors.getvalue().splitlines()[-1])
-    exported = TASKS[task].auto_class.from_pretrained(research.export(run, folder / "export"))
+            cause = errors.getvalue().splitlines()[-1]
+            assert "--run.accept" not in cause, "the data are refused, and not the family"
+            return Verdict("refused", cause)
+    exported = logits_in(research.export(run, folder / "export"), task)
     # Both are computed by `transformers`, but a ResNet's export has its statistics in its weights.
-    np.testing.assert_allclose(logits_of(exported, **inputs_of(task)), expected, 1e-3, 1e-4)
+    np.testing.assert_allclose(exported, expected, 1e-3, 1e-4)
     return Verdict("exported")
 
 
