@@ -15,7 +15,7 @@ from research.models import Specification
 from research.models.huggingface.classifier_weights import Outputs
 from research.models.huggingface.classifiers import read_preprocessing
 from research.models.huggingface.transformer_weights import TransformerWeights
-from tests.pytorch.all_families import families, verdict_of
+from tests.pytorch.all_families import families, shrunk, verdict_of
 from tests.pytorch.test_hub import (
     ELECTRA,
     LORA,
@@ -34,7 +34,7 @@ from tests.pytorch.test_hub import (
 )
 
 # isort: split
-from research.pytorch.hub.architecture import Architecture  # it needs PyTorch
+from research.pytorch.hub.architecture import Architecture, separates_documents  # it needs PyTorch
 
 LLAMA = transformers.LlamaConfig(**SIZES, intermediate_size=16, initializer_range=0.2)
 BERT = transformers.BertConfig(**SIZES, intermediate_size=16, initializer_range=0.2)
@@ -111,6 +111,12 @@ def test_a_matrix_that_a_block_would_lose_is_refused(config, tmp_path, mistake):
     file = tmp_path / "base/model.safetensors"
     save_file(load_file(file) | {name: np.ones((16, 2), np.float32)}, file, {"format": "pt"})
     assert f"contains a tensor {name}" in refusal(mistake, tmp_path, table(tmp_path))
+
+
+def test_a_config_that_differs_between_layers_is_probed():
+    config = shrunk(transformers.AutoConfig.for_model("gemma4_unified_text"), "tokens")
+    module = Architecture(config.to_json_string(), "tokens").on_meta()
+    assert separates_documents(module)
 
 
 def test_a_written_tokenizer_pads_on_the_side_of_its_class(tmp_path):

@@ -4,6 +4,7 @@ A traced program cannot tell `x / DEVIATION` from `x / 2.0` if `DEVIATION = data
 transform of the data has no traced program at all. But the function holds the array in a variable.
 """
 
+import contextlib
 import dataclasses
 import dis
 import sys
@@ -67,8 +68,10 @@ def _parts_of(value: object) -> Iterator[tuple[str, object]]:
     elif _is_of_user(type(value)):
         yield from [("", type(value)), *getattr(value, "__dict__", {}).items()]
     elif dataclasses.is_dataclass(value):
-        names = [field.name for field in dataclasses.fields(value)]
-        yield from ((name, getattr(value, name, None)) for name in names)
+        for field in dataclasses.fields(value):
+            # Gemma 4's config raises an error of its own for a field that differs between layers.
+            with contextlib.suppress(AttributeError):
+                yield field.name, object.__getattribute__(value, field.name)
     elif callable(value) or isinstance(value, classmethod):  # a decorator, such as `jax.jit`
         yield "", getattr(value, "__wrapped__", None)
 

@@ -115,7 +115,7 @@ class TextClassifier(HubModel):
         self.separator = separator if getattr(config, "type_vocab_size", 0) > 1 else None
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
-        is_token = (tokens != self.padding).astype(jnp.int32)
+        is_token = jnp.asarray(tokens != self.padding, jnp.int32)
         visible = (jax.lax.cumsum(is_token, 1, reverse=True) > 0).astype(jnp.int32)
         inputs = {"input_ids": tokens, "attention_mask": visible}
         if self.separator is not None:
