@@ -8,7 +8,7 @@ import jax
 
 from research.base import Tree
 from research.base.configuration import NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
-from research.base.meanings import KERNEL, SHAPES, TRAINING, declare
+from research.base.meanings import KERNEL, SHAPES, declare
 from research.errors import UserError
 from research.models.kernels.elementwise import ActivationName
 from research.models.model import DropoutRate
@@ -96,7 +96,7 @@ class TransformerSettings:
     """Token between documents. With it, attention stays inside of each document, and positions
     begin again, as if each document stood alone (None: a sequence is one text)."""
 
-    padding: NonNegativeInt | None = field(default=None, kw_only=True, metadata=declare(TRAINING))
+    padding: NonNegativeInt | None = field(default=None, kw_only=True)
     """Token whose embedding gets no gradient from the inputs, as with PyTorch's `padding_idx`
     (None: there is none)."""
 
