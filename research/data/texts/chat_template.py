@@ -10,6 +10,7 @@ import contextlib
 import json
 import re
 from copy import copy
+from datetime import datetime
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -93,6 +94,7 @@ class ChatTemplate:
         if isinstance(templates, list):
             named = {each["name"]: each["template"] for each in templates}
             self._templates = {"default": PLAIN_TEMPLATE} | named
+        self._templates = {name: _with_fixed_time(text) for name, text in self._templates.items()}
         names = [name for name in tokenizer.settings if name.endswith("_token")]
         special = {name: tokenizer.special_text(name) for name in names}
         self._special = {name: text for name, text in special.items() if isinstance(text, str)}
@@ -380,6 +382,14 @@ class ChatTemplate:
             ) from error
         texts, spans = rendered
         return texts[0], spans[0] if spans else []
+
+
+def _with_fixed_time(template: str) -> str:
+    """Returns a template with the present time in place of its calls of `strftime_now`. Answers are
+    found by comparing texts, so all of them must show the same time."""
+    now = datetime.now()
+    call = r"""strftime_now\(\s*(['"])([^'"\\]*)\1\s*\)"""
+    return re.sub(call, lambda found: repr(now.strftime(found[2])), template)
 
 
 def _probing_call(answer: ChatMessage) -> ChatMessage | None:

@@ -309,6 +309,11 @@ def test_the_end_of_a_turn_is_a_target_and_a_stop(turn, ends, expected):
     assert tokenizer.decode(sorted({*tokenizer.ends()})) == "</s>" + ends
 
 
+def test_a_template_that_shows_the_time_keeps_its_answers():
+    text = template(start="{{ strftime_now('%f') }}")  # microseconds
+    assert learned(2 * [QUESTION, ANSWER], text) == (2 * "Yes.<turn>", [])
+
+
 def test_a_template_without_special_tokens_gets_the_end_of_texts():
     text = "{% for m in messages %}{{ m.content }};{% endfor %}"
     assert learned([QUESTION, ANSWER], text)[0] == "Yes.;</s>"
