@@ -96,6 +96,10 @@ class TransformerSettings:
     """Token between documents. With it, attention stays inside of each document, and positions
     begin again, as if each document stood alone (None: a sequence is one text)."""
 
+    padding: NonNegativeInt | None = field(default=None, kw_only=True)
+    """Token whose embedding gets no gradient from the inputs, as with PyTorch's `padding_idx`
+    (None: there is none)."""
+
     query_key_norm: bool = field(default=False, metadata=declare(SHAPES))
     """Normalize the queries and keys of every head by RMSNorm."""
 

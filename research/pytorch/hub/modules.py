@@ -108,12 +108,14 @@ class TextClassifier(HubModel):
     ):
         super().__init__(architecture, rngs)
         config = architecture.config()
-        self.padding = config.pad_token_id
+        self.padding = architecture.padding
+        if self.padding is None:  # arrays of tokens have no tokenizer
+            self.padding = config.get_text_config().pad_token_id
         self.pads_left = pads_left
         self.separator = separator if getattr(config, "type_vocab_size", 0) > 1 else None
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
-        is_token = (tokens != self.padding).astype(jnp.int32)
+        is_token = jnp.asarray(tokens != self.padding, jnp.int32)
         visible = (jax.lax.cumsum(is_token, 1, reverse=True) > 0).astype(jnp.int32)
         inputs = {"input_ids": tokens, "attention_mask": visible}
         if self.separator is not None:
