@@ -72,6 +72,7 @@ if TYPE_CHECKING:
         Optax,
         ParquetConfig,
         PipelineConfig,
+        PreferenceConfig,
         ResNetConfig,
         RunConfig,
         Shampoo,
@@ -87,6 +88,7 @@ if TYPE_CHECKING:
     )
     from research.hosts.group.processes import join_processes
     from research.hosts.system.cpu import create_virtual_devices
+    from research.models.wrapping.lora import without_adapter
     from research.models.wrapping.modes import with_modes
     from research.parallel.library.shard import shard
     from research.parallel.steps.gradient import grad, value_and_grad
@@ -151,6 +153,7 @@ __all__ = [
     "PositiveFloat",
     "PositiveInt",
     "PositiveShare",
+    "PreferenceConfig",
     "ResNetConfig",
     "Run",
     "RunConfig",
@@ -195,6 +198,7 @@ __all__ = [
     "train",
     "value_and_grad",
     "with_modes",
+    "without_adapter",
 ]
 
 _PUBLIC_MODULES = (
@@ -251,6 +255,7 @@ _MODULES = {
     "sweep": "research.runs.sweep",
     "train": "research.runs.train",
     "with_modes": "research.models.wrapping.modes",
+    "without_adapter": "research.models.wrapping.lora",
 }
 """Modules of the names that are not in `research.experiment`."""
 

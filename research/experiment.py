@@ -64,6 +64,7 @@ from research.data.corpus import TokensConfig
 from research.data.distillation import Distillation
 from research.data.tables.labeled_texts import LabeledTextConfig
 from research.data.texts.chat import ChatConfig
+from research.data.texts.preferences import PreferenceConfig
 from research.data.trees import TreeData, form_of
 from research.errors import UserError
 from research.learner import ModelConfig
@@ -165,6 +166,7 @@ __all__ = [
     "Optimizer",
     "ParquetConfig",
     "PipelineConfig",
+    "PreferenceConfig",
     "ResNetConfig",
     "RunConfig",
     "Shampoo",
@@ -255,6 +257,7 @@ DATASETS: dict[str, type] = choices(
         "text": TextConfig,
         "tokens": TokensConfig,
         "chat": ChatConfig,
+        "preferences": PreferenceConfig,
         "labeled-text": LabeledTextConfig,
         "images": ImagesConfig,
         "table": TableConfig,

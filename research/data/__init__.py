@@ -46,6 +46,7 @@ from research.data.tables.config import CSVConfig, ParquetConfig
 from research.data.tables.labeled_texts import LabeledTextConfig
 from research.data.tables.published import TableConfig
 from research.data.texts.chat import ChatConfig
+from research.data.texts.preferences import PreferenceConfig
 from research.data.texts.text import TextConfig, TokenWindows
 from research.data.tokenizers.tokenizer import (
     ByteTokenizer,
@@ -86,6 +87,7 @@ __all__ = [
     "ParquetConfig",
     "Partition",
     "PoissonBatches",
+    "PreferenceConfig",
     "Quantity",
     "Shards",
     "Similarity",

@@ -11,9 +11,11 @@ from research.losses.fit import fitting_loss
 from research.losses.function import FunctionLoss, LossFunction
 from research.losses.loss import Loss, Objective, TargetLoss, Totals
 from research.losses.objective import Context, ObjectiveFunction
+from research.losses.preferences import DPO
 from research.losses.regression import AbsoluteError, SquaredError
 
 __all__ = [
+    "DPO",
     "LOSSES",
     "AbsoluteError",
     "BinaryCrossEntropy",
@@ -39,6 +41,7 @@ LOSSES: dict[str, type[Loss]] = choices(
         "absolute-error": AbsoluteError,
         "binary-cross-entropy": BinaryCrossEntropy,
         "contrastive": Contrastive,
+        "dpo": DPO,
     },
 )
 """Losses by name. To add one, write a dataclass and add a line here."""

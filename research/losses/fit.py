@@ -18,13 +18,14 @@ from research.errors import UserError, place_of_error
 from research.hosts.group.log import inform_once
 from research.losses.cross_entropy import BinaryCrossEntropy, CrossEntropy
 from research.losses.function import ROWS, FunctionLoss, LossFunction, examined, is_proven_sum
-from research.losses.loss import Batch, Loss, TargetLoss, Totals
+from research.losses.loss import Batch, Loss, Objective, TargetLoss, Totals
 from research.losses.objective import (
     FunctionObjective,
     ObjectiveFunction,
     reason_of,
     traced_objective,
 )
+from research.losses.preferences import DPO, has_pairs
 from research.losses.regression import SquaredError
 from research.models.model import Model
 from research.models.specification import Specification
@@ -38,8 +39,10 @@ MAX_TRIED = 2**26
 
 
 def usual_loss(specification: Specification) -> Loss:
-    """Returns the loss for data without a choice of the user: cross-entropy for classes and tokens,
-    binary cross-entropy for booleans, and the squared error for other numbers."""
+    """Returns the loss for data without a choice of the user: DPO for pairs, cross-entropy for
+    classes and tokens, binary cross-entropy for booleans, and else the squared error."""
+    if has_pairs(specification):
+        return DPO()
     if specification.predicts_classes:
         return CrossEntropy()
     targets = dict(specification.example or {}).get("targets")
@@ -55,7 +58,7 @@ def fitting_loss(
     is_independent: bool | None = None,
     batch_size: int = ROWS,
     by_microbatch: bool = False,
-) -> Loss:
+) -> Objective:
     """Returns the loss for the `choice` of a user, who can also write a function. `is_independent`
     is the user's statement about the examples of a batch, if there is one. `by_microbatch` is
     `Experiment.loss_by_microbatch`.
@@ -63,6 +66,9 @@ def fitting_loss(
     Raises UserError if the user's model or loss fails, or if they do not fit together.
     """
     loss = usual_loss(specification) if choice is None else choice
+    if isinstance(loss, DPO):
+        loss.check(_module(model, specification), specification)
+        return fitting_objective(loss.dpo, model, specification, is_independent=True)
     if isinstance(loss, CrossEntropy) and loss.ignore is None:
         loss = replace(loss, ignore=specification.ignored)
     if is_independent is not None:

@@ -86,7 +86,7 @@ def _specification_of_texts(config: Texts) -> "Specification":
     size = site_tokenizer(config).size
     if isinstance(config, TextConfig):
         return Specification(shape, size, ignored=None if config.unit is None else IGNORED)
-    names = ["inputs", "targets"]
+    names = [*config.array_names]
     if config.pack and config.unit is None:
         names.append("documents")
     return Specification(shape, size, dict.fromkeys(names, ArrayType(shape, "int32")), IGNORED)

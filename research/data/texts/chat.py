@@ -7,7 +7,7 @@ import hashlib
 import itertools
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 
@@ -60,14 +60,39 @@ class Chat(NamedTuple):
 
     tokens: np.ndarray
     is_answer: np.ndarray
-    split: str
-    client: str
-    person: str
+    split: str = "train"
+    client: str = ""
+    person: str = ""
+    rejected: "Chat | None" = None
+    """The same conversation with a worse answer, in preference data."""
+
+    @property
+    def sides(self) -> "list[Chat]":
+        """The conversation itself, and any rejected one."""
+        return [self] if self.rejected is None else [self, self.rejected]
 
     @property
     def last_answer(self) -> int:
         """The last position of a token of an answer (0: there is nothing to learn)."""
-        return int(np.flatnonzero(self.is_answer).max(initial=0))
+        ends = [int(np.flatnonzero(side.is_answer).max(initial=0)) for side in self.sides]
+        return max(ends) if all(ends) else 0
+
+    def has_answer_within(self, context: int) -> bool:
+        """Returns whether a sequence of so many tokens has a target."""
+        return all(side.is_answer[1 : context + 1].any() for side in self.sides)
+
+    def content(self) -> bytes:
+        """Returns all that a model can learn from it."""
+        return b"".join(side.tokens.tobytes() + side.is_answer.tobytes() for side in self.sides)
+
+
+class Tokenized(NamedTuple):
+    """A record of a file."""
+
+    chat: Chat | None
+    """None for a record without messages."""
+    fields: frozenset[str]
+    """The fields that were read."""
 
 
 class Omission(Leak):
@@ -129,6 +154,9 @@ class ChatConfig:
     max_bytes: PositiveInt | None = field(default=2**21, kw_only=True, metadata=declare(EXAMPLES))
     """Largest text of a conversation. A tokenizer needs hundreds of times as much memory."""
 
+    array_names: ClassVar[tuple[str, ...]] = "inputs", "targets"
+    """The arrays of a sequence that is not packed."""
+
     @property
     def length(self) -> int:
         """The `context`, or else the least one."""
@@ -174,10 +202,9 @@ class ChatConfig:
             groups, held_out = self._split(_by_client(by_split["train"]), fraction)
         else:
             groups, held_out, hashes = self._split_units(by_split["train"], fraction, notes)
-        is_packed = self.pack and self.unit is None
         of_files = {split: _by_client(own) for split, own in by_split.items()}
         parts = [groups, of_files.get("validation", held_out), of_files.get("test", [])]
-        sources = [PackedConversations(own, self.length, is_packed) for own in parts]
+        sources = [*map(self._sequences, parts)]
         train = sources[0]
         units = clients = None
         if self.person is not None or self.unit is not None:
@@ -244,18 +271,18 @@ class ChatConfig:
                 file = files[path] if self.files_are_clients else ""
                 for place, row, line in read_records(path, names):
                     content.update(line)
-                    record = to_conversation(row, place)
+                    record = self._tokenized(row, place, template)
                     fields |= dict.fromkeys(row)
                     read |= record.fields
-                    if not record.messages:
+                    if record.chat is None:
                         account["records"].leave_out("are empty")
                         continue
                     client = file if self.client is None else self._name_in(row, "client", place)
                     person = "" if self.person is None else self._name_in(row, "person", place)
                     may_state = self.file_splits and split == "train"
                     stated = split_of_name(str(row.get("split"))) if may_state else None
-                    tokens, is_answer = template.tokens(record, self.max_bytes)
-                    own.append(Chat(tokens, is_answer, stated or split, client, person))
+                    chat = record.chat._replace(client=client, person=person)
+                    own.append(chat._replace(split=stated or split))
             if not own:
                 raise UserError(
                     f"{self._place(split)} has no conversations: write one in each line"
@@ -270,6 +297,14 @@ class ChatConfig:
         unread = {name: "are no part of a conversation" for name in fields if name not in read}
         account["fields"] = count_fields(len(fields) - len(unread), unread)
         return chats, content.hexdigest()
+
+    def _tokenized(self, row: dict[str, Any], place: str, template: ChatTemplate) -> Tokenized:
+        record = to_conversation(row, place)
+        chat = Chat(*template.tokens(record, self.max_bytes)) if record.messages else None
+        return Tokenized(chat, record.fields)
+
+    def _sequences(self, groups: Groups) -> "PackedConversations":
+        return PackedConversations(groups, self.length, self.pack and self.unit is None)
 
     def _place(self, split: str) -> str:
         return self.source if split == "train" else f"the {split} split of {self.source}"
@@ -306,7 +341,7 @@ class ChatConfig:
                 "role assistant, whose `weight` is not 0"
             )
         longest = max(chat.last_answer for chat in answered)
-        kept = [chat for chat in answered if chat.is_answer[1 : self.length + 1].any()]
+        kept = [chat for chat in answered if chat.has_answer_within(self.length)]
         if not kept:
             raise UserError(
                 f"no conversation has an answer in its first {self.length} tokens: use a longer "
@@ -356,10 +391,7 @@ class ChatConfig:
         if self.person is not None and self.unit is not None:
             raise UserError("--data.person and --data.unit both choose the unit: leave one out")
         if self.person is None:
-            contents = (
-                ascii(chat.client).encode() + chat.tokens.tobytes() + chat.is_answer.tobytes()
-                for chat in chats
-            )
+            contents = (ascii(chat.client).encode() + chat.content() for chat in chats)
             of_chats = numbered(hashes_of(contents))
         else:
             of_chats = hashes_of_persons(chat.person for chat in chats)

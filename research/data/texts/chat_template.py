@@ -87,7 +87,7 @@ class ChatTemplate:
     """The chat template of a tokenizer."""
 
     def __init__(self, tokenizer: SubwordTokenizer):
-        self._tokenizer = tokenizer
+        self.tokenizer = tokenizer
         templates: Any = tokenizer.settings.get("chat_template") or PLAIN_TEMPLATE
         self._templates = {"default": templates}
         if isinstance(templates, list):
@@ -110,7 +110,7 @@ class ChatTemplate:
     def _ends(self) -> tuple[TurnEnd, TurnEnd]:
         """The ends of an answer and of a call of tools."""
         answer: ChatMessage = {"role": "assistant"} | dict.fromkeys(TEXTS, PROBE)
-        end = self._end([answer], {"role": "user"}, {}, self._tokenizer.ends())
+        end = self._end([answer], {"role": "user"}, {}, self.tokenizer.ends())
         schema = {"type": "object", "properties": {"x": {"type": "string", "description": "x"}}}
         tool = {"name": "f", "description": "f", "parameters": schema}
         function = {"name": "f", "arguments": {"x": PROBE}}
@@ -143,9 +143,9 @@ class ChatTemplate:
                 break
         parts = last.split(PROBE)[1:] or [""]
         following = "".join(continued.split(PROBE)[1:][-1:]).partition(REPLY)[0]
-        inside = self._tokenizer.added_tokens_in("".join(parts[:-1]))
-        closing = self._tokenizer.added_tokens_in(parts[-1])
-        between = self._tokenizer.added_tokens_in(following)
+        inside = self.tokenizer.added_tokens_in("".join(parts[:-1]))
+        closing = self.tokenizer.added_tokens_in(parts[-1])
+        between = self.tokenizer.added_tokens_in(following)
         usual = [token for token in closing if token in known and token in between]
         closing = [token for token in closing if token not in inside]
         between = [token for token in between if token not in inside]
@@ -193,7 +193,7 @@ class ChatTemplate:
             start, learned = self._located(conversation, number, field, learned, text)
             is_answer[start : start + len(learned)] |= learned
             is_excluded[start : start + len(learned)] = ~learned
-        tokens, places = self._tokenizer.encode_with_places(text)
+        tokens, places = self.tokenizer.encode_with_places(text)
         last = places[:, 1] - 1
         first = np.minimum(places[:, 0], last)  # a space can have an empty place
         excluded = np.append(0, is_excluded.cumsum())  # before each character
@@ -211,13 +211,13 @@ class ChatTemplate:
     ) -> tuple[np.ndarray, np.ndarray]:
         """Returns tokens and targets in which each of the `answers` reaches the end of its turn.
         If the template does not end the `final` answer, that token is added."""
-        ends = self._tokenizer.ends() + self.end_tokens
+        ends = self.tokenizer.ends() + self.end_tokens
         places = np.flatnonzero(np.isin(tokens, ends))
         has_end = True
         for start, end in answers:
             # The marks of a template may end before its token does, and GLM's opens the next turn.
             later = places[places >= start]
-            gap = self._tokenizer.decode(tokens[end : later[0] + 1]).strip() if len(later) else None
+            gap = self.tokenizer.decode(tokens[end : later[0] + 1]).strip() if len(later) else None
             has_end = gap is not None and any(gap in each.following for each in self._ends)
             if has_end and gap:
                 is_target[end : later[0] + 1] = True
@@ -270,7 +270,7 @@ class ChatTemplate:
         closing, tail = closing.replace(PROBE, ""), tail.replace(PROBE, "")
         shared = _shared_start(closing, tail)
         if shared < len(closing):  # two different tokens can begin with the same characters
-            ends = self._tokenizer.encode_with_places(tail)[1][:, 1]
+            ends = self.tokenizer.encode_with_places(tail)[1][:, 1]
             shared = int(ends[ends <= shared].max(initial=0))
         if not found or not text.endswith(tail[shared:]):
             raise _no_answer(conversation)

@@ -110,7 +110,7 @@ def to_conversation(row: dict[str, Any], place: str) -> Conversation:
     if is_preference and [message["role"] for message in messages[-1:]] != ["assistant"]:
         raise UserError(
             f"{place} has a `chosen` and a `rejected` answer, but chat data have one: make the "
-            "chosen answer the last message"
+            "chosen answer the last message, or use --data preferences"
         )
     variables = take("chat_template_kwargs") or {}
     if not isinstance(variables, dict):

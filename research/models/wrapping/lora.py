@@ -176,6 +176,8 @@ def _adapted(layer: Any, frozen: Callable[..., jax.Array], inputs: jax.Array) ->
     The backward pass keeps only the inputs and the thin product x·A. It would else keep a converted
     copy of every frozen matrix.
     """
+    if not layer.lora_scale:  # `without_adapter`
+        return frozen(inputs)
     adapted = jax.checkpoint(
         lambda x: frozen(x) + low_rank_matmul(layer, x),
         policy=jax.checkpoint_policies.dots_saveable,
@@ -234,6 +236,32 @@ def _add_adapter(layer: Any, lora: LoRA, rngs: nnx.Rngs) -> None:
         jnp.zeros((*stacked, lora.rank, *outputs)), axes=(None, *names[len(inputs) :])
     )
     layer.lora_scale = lora.alpha / lora.rank
+
+
+def without_adapter[Model: nnx.Module](model: Model) -> Model:
+    """Returns a view of a model that computes without its LoRA adapter, as the reference of DPO
+    does. It shares the model's variables, so a layer in `trained` has its present weights.
+
+    Args:
+        model: the module of a run with `LoRA`, such as the argument of an objective.
+
+    Raises:
+        UserError: if the model has no adapter.
+
+    Example:
+        >>> import research
+        >>> def drift(model, batch, context):
+        ...     logits = model(batch["inputs"])
+        ...     reference = research.without_adapter(model)(batch["inputs"])
+        ...     return ((logits - reference) ** 2).sum(), len(logits), {}
+    """
+    view = nnx.merge(*nnx.split(model))
+    layers = [layer for layer in _nodes(view, nnx.Module).values() if "lora_scale" in vars(layer)]
+    if not layers:
+        raise UserError(f"{type(model).__name__} has no adapter to leave out: use --adapter lora")
+    for layer in layers:
+        layer.lora_scale = 0.0
+    return view
 
 
 @dataclass(frozen=True)

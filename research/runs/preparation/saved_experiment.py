@@ -142,7 +142,7 @@ def context_at(folder: RunFolder, step: int | None) -> int | None:
     """Returns the `--data.context` of `config_at`, or None if the run is no language model on our
     data. data.json and schema.json may have that of another step: a resume can change it."""
     data = config_at(folder, step).get("data", {})
-    is_text = data.get("type") in ("TextConfig", "TokensConfig", "ChatConfig")
+    is_text = data.get("type") in ("TextConfig", "TokensConfig", "ChatConfig", "PreferenceConfig")
     return data.get("context") if is_text else None
 
 

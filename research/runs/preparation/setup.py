@@ -51,6 +51,7 @@ from research.losses.fit import fitting_objective
 from research.losses.function import FunctionLoss, exchanged, random_like
 from research.losses.means import Count
 from research.losses.objective import ROWS, FunctionObjective
+from research.losses.preferences import has_pairs
 from research.models.decoder.matmuls import with_chosen_matmuls
 from research.models.model import Model
 from research.models.specification import Specification
@@ -259,6 +260,9 @@ def _with_tokens_for_size(
 def objective_of(experiment: Experiment, model: Any, specification: Specification) -> Objective:
     """Returns what `experiment` minimizes. Raises UserError if it does not fit model and data."""
     chosen, stated = experiment.objective, experiment.independent_examples
+    may_leave_out_adapter = chosen is not None or has_pairs(specification)
+    if experiment.adapter is not None and may_leave_out_adapter:
+        model = AdaptedModel(model, experiment.adapter)
     if chosen is None:
         batch_size = max(experiment.batch_sizes.parts.values())
         by_microbatch = experiment.loss_by_microbatch and not stated

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from research.data import ChatConfig
+from research.data import ChatConfig, PreferenceConfig
 from research.data.texts.chat_template import ChatTemplate
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.experiment import Experiment
@@ -29,6 +29,8 @@ def with_learnable_ends(adapter: LoRA | Head, experiment: Experiment, base: Path
     """Returns `adapter`, which trains the LM head if that cannot tell an end from other tokens."""
     model, data = experiment.model, experiment.data
     if not (isinstance(adapter, LoRA) and isinstance(data, ChatConfig)):
+        return adapter
+    if isinstance(data, PreferenceConfig):  # its reference needs the frozen head
         return adapter
     tokenizer = data._tokenizer()
     ends = on_process_0(lambda: _untrained_ends(base, tokenizer))

@@ -93,7 +93,8 @@ def read_tokenizer(folder: RunFolder) -> Tokenizer:
     Raises UserError if it trained no language model.
     """
     tokenizer, data = _stored_tokenizer(folder), folder.read("config")["data"]
-    if data.get("type") != "ChatConfig" or not isinstance(tokenizer, SubwordTokenizer):
+    is_chat = data.get("type") in ("ChatConfig", "PreferenceConfig")
+    if not is_chat or not isinstance(tokenizer, SubwordTokenizer):
         return tokenizer
     path = data.get("template")  # versions up to 0.5 kept only this
     if path is not None and not is_address(path) and not is_file(Path(path)):

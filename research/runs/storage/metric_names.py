@@ -38,6 +38,8 @@ METRICS = {
         "accuracy": Metric("share", "share of correct predictions, for classes and tokens"),
         "absolute_error": Metric("", "mean absolute error, for predicted numbers"),
         "squared_error": Metric("", "mean squared error, for --loss absolute-error"),
+        "reward": Metric("nats", "DPO's mean reward of the chosen answers"),
+        "reward_margin": Metric("nats", "its lead over the reward of the rejected answers"),
         "perplexity": Metric("tokens", "exponential of the loss; only in evaluations of text"),
         "bits_per_byte": Metric("bits", "loss per byte of text; by `research evaluate`"),
         "byte_perplexity": Metric("bytes", "exponential of the loss per byte of text"),
