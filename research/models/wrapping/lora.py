@@ -245,15 +245,21 @@ def without_adapter[Model: nnx.Module](model: Model) -> Model:
     Args:
         model: the module of a run with `LoRA`, such as the argument of an objective.
 
+    Returns:
+        A module of the same class.
+
     Raises:
         UserError: if the model has no adapter.
 
     Example:
+        >>> import jax.numpy as jnp
         >>> import research
-        >>> def drift(model, batch, context):
-        ...     logits = model(batch["inputs"])
-        ...     reference = research.without_adapter(model)(batch["inputs"])
-        ...     return ((logits - reference) ** 2).sum(), len(logits), {}
+        >>> from flax import nnx
+        >>> model = nnx.Linear(2, 1, kernel_init=nnx.initializers.ones, rngs=nnx.Rngs(0))
+        >>> research.LoRA().adapt(model, nnx.Rngs(1))
+        >>> model.lora_up[...] += 1  # as training would
+        >>> research.without_adapter(model)(jnp.ones(2)).tolist()
+        [2.0]
     """
     view = nnx.merge(*nnx.split(model))
     layers = [layer for layer in _nodes(view, nnx.Module).values() if "lora_scale" in vars(layer)]
