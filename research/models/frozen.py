@@ -15,6 +15,10 @@ from flax import nnx
 from research.base import Tree
 
 
+class Frozen(nnx.Variable):
+    """A frozen weight in a module that the user holds. `nnx.grad` skips it."""
+
+
 def freeze(variable: nnx.Variable) -> None:
     """Makes a parameter of a module a frozen weight."""
     variable.set_metadata(frozen=True)
@@ -43,6 +47,16 @@ def with_frozen_parameters(module: nnx.Module) -> nnx.Module:
     graph, *states = nnx.split(module, has_other_class, ...)
     frozen, others = states
     return nnx.merge(graph, nnx.map_state(as_parameter, frozen), others, copy=True)
+
+
+def with_frozen_variables[Module: nnx.Module](module: Module) -> Module:
+    """Returns a copy of `module` for a user's own step, in which no frozen weight is a `Param`."""
+    copy = nnx.clone(module)
+    for path, variable in nnx.iter_graph(copy):
+        if isinstance(variable, nnx.Param) and is_frozen(path, variable):
+            # A new variable would be sharded again by its annotations, which needs their mesh.
+            object.__setattr__(variable, "__class__", Frozen)
+    return copy
 
 
 class FrozenWeights:

@@ -18,7 +18,7 @@ from flax import nnx
 
 from research.base import Tree
 from research.errors import UserError
-from research.models.frozen import freeze
+from research.models.frozen import Frozen, freeze
 from research.models.wrapping.concrete_values import outside_of_traces
 from research.pytorch.adapters import with_adapters
 from research.pytorch.capture import capture
@@ -36,10 +36,6 @@ LISTS = (torch.nn.ModuleList, torch.nn.Sequential)
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 BOOKKEEPING = ("_pytree__", "to_nnx__", "lora_")
 """The prefixes of the attributes that Flax and a run put on a module."""
-
-
-class Frozen(nnx.Variable):
-    """A parameter that does not require a gradient in PyTorch."""
 
 
 class Buffer(nnx.Variable):

@@ -4,6 +4,7 @@ import json
 
 import numpy as np
 import pytest
+from flax import nnx
 
 import research
 from research.errors import UserError
@@ -12,7 +13,16 @@ torch = pytest.importorskip("torch")
 peft = pytest.importorskip("peft")
 import transformers  # noqa: E402
 
-from tests.pytorch.test_hub import NEOX, SIZES, command, publish, sentences  # noqa: E402
+from tests.pytorch.test_hub import (  # noqa: E402
+    NEOX,
+    SIZES,
+    TOKENS,
+    assert_close,
+    command,
+    logits_of,
+    publish,
+    sentences,
+)
 
 LLAMA = transformers.LlamaConfig(**SIZES, intermediate_size=16, initializer_range=0.2)
 TEXTS = sentences(24)
@@ -94,6 +104,11 @@ def test_dpo_has_the_losses_of_pytorch(config, mesh, tmp_path):
     metrics = research.load(run.path).metrics
     np.testing.assert_allclose(metrics["loss"][-5:], expected, rtol=1e-4)  # float32, 5 updates
     assert research.evaluate(run.path)["reward_margin"] > 0
+    module = research.load(run.path).module
+    trained = {path[-1] for path, _ in nnx.to_flat_state(nnx.state(module, nnx.Param))}
+    assert trained == {"lora_down", "lora_up"}
+    base = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+    assert_close(research.without_adapter(module)(TOKENS), logits_of(base, input_ids=TOKENS))
     command("sample", run.path, "--prompt", "a b", "--tokens", 2)
     command("export", run.path, "--to", tmp_path / "merged")
 

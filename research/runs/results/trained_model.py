@@ -32,6 +32,7 @@ from research.hosts.group.log import inform
 from research.hosts.group.processes import to_host
 from research.learner.learner import Learner
 from research.losses import BinaryCrossEntropy, Objective, Totals
+from research.models.frozen import with_frozen_variables
 from research.models.model import inputs_of
 from research.models.wrapping.modes import in_mode
 from research.parallel.layer_stacks.rows import Layers
@@ -260,7 +261,7 @@ class TrainedModel:
             raise UserError("this ensemble has several modules: use `model.modules`")
         [module] = self.modules
         with in_mode(module, train=False):
-            return nnx.clone(module)
+            return with_frozen_variables(module)
 
     def trees(self, member: int | None = None) -> Trees:
         """Returns the trained `parameters` and `state` of `Experiment.from_loss`, on the devices.
