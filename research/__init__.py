@@ -87,6 +87,7 @@ if TYPE_CHECKING:
     )
     from research.hosts.group.processes import join_processes
     from research.hosts.system.cpu import create_virtual_devices
+    from research.models.sampling.entry import Generation, generate
     from research.models.wrapping.modes import with_modes
     from research.parallel.library.shard import shard
     from research.parallel.steps.gradient import grad, value_and_grad
@@ -129,6 +130,7 @@ __all__ = [
     "ConvertedTextConfig",
     "CrossEntropy",
     "Experiment",
+    "Generation",
     "Head",
     "HuggingFace",
     "ImageFolderConfig",
@@ -175,6 +177,7 @@ __all__ = [
     "evaluate",
     "export",
     "from_torch",
+    "generate",
     "grad",
     "harness_model",
     "inspect",
@@ -235,6 +238,7 @@ _MODULES = {
     "create_virtual_devices": "research.hosts.system.cpu",
     "join_processes": "research.hosts.group.processes",
     "evaluate": "research.runs.results.evaluate",
+    **dict.fromkeys(("Generation", "generate"), "research.models.sampling.entry"),
     "from_torch": "research.pytorch.entry",
     **dict.fromkeys(
         ("ConvertedImageConfig", "ConvertedTextConfig"), "research.pytorch.hub.configs"

@@ -27,7 +27,7 @@ import research
 from research.cost.topology import compiling_for
 from research.hosts.system.hardware import GPUS
 from research.learner.objectives import totals_of
-from research.models.sampling.generation import DEFAULT, _Reader
+from research.models.sampling.generation import Decoding, more_tokens, read_prompts
 from research.parallel.layer_stacks.rows import layer_at, with_layer
 from research.parallel.spmd.compilation import compile_program
 from research.parallel.spmd.layout import bytes_per_device
@@ -58,15 +58,16 @@ def phases(training) -> dict:
     stack = max(jax.tree.leaves(state.parameters), key=lambda leaf: leaf.size)
     layer = abstract_layer(stack, Move("", 0, (), (0,)))
     write = jax.jit(with_layer, static_argnums=3, donate_argnums=0, out_shardings=stack.sharding)
-    programs = []
+    prompt = state, np.zeros((1, 512), np.int32), np.ones(1, np.int32)
+    loop = np.zeros((1, 2), np.uint32), np.zeros(2, np.int32)  # a key, and the tokens' numbers
 
-    def record(function, **options):
-        programs.append(functions.jit(function, **options))
+    def with_model(function, *settings, **options):
+        return functions.jit(
+            lambda state, *arrays: function(functions.model(state), *settings, *arrays), **options
+        )
 
-    settings = 1, CONTEXT, 512, jax.random.key(0), DEFAULT, None, True
-    keys = _Reader(functions.model, state, *settings, record, {}).keys
-    begin, more = programs
-    prompt = state, np.zeros((1, 256), np.int32), np.ones(1, np.int32), np.int32(0), keys
+    begin = with_model(read_prompts, True, 1, 256)
+    more = with_model(more_tokens, True, Decoding(), "threefry2x32", donate_argnums=(1,))
 
     def watch(state, batch):  # without its callbacks, which cannot be lowered for absent devices
         module = learner.module(state.parameters, state.buffers)
@@ -80,10 +81,7 @@ def phases(training) -> dict:
         "evaluate": (weights, lambda: functions.evaluate.lower(state, batch)),
         "export": (weights + 4 * layer.size, lambda: layer_at.lower(stack, (0,))),
         "find-nan": (share + weights, lambda: jax.jit(watch).lower(state, batch)),
-        "sample": (
-            weights,
-            lambda: more.lower(state, begin.eval_shape(*prompt)[1], np.int32(1), keys),
-        ),
+        "sample": (weights, lambda: more.lower(state, *begin.eval_shape(*prompt), *loop)),
         "prompt": (weights, lambda: begin.lower(*prompt)),
     }
 

@@ -11,6 +11,7 @@ For `relu(self.layer(x))`, the graph has the input `x`, two variables and two no
 import inspect
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import NamedTuple
@@ -21,6 +22,7 @@ import numpy as np
 
 from research.base import Tree
 from research.errors import UserError, in_one_line
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.pytorch.operations.random import Draws
 from research.pytorch.operations.table import RUNNING, Rule, Unsupported
 
@@ -152,8 +154,10 @@ def _apply(rule: Rule, node: Node, arguments: dict[str, Tree], draw: Draws | Non
         arguments["result"] = node.result
     if "draw" in parameters_of(rule):
         arguments["draw"] = draw
+    # Generation names the line of an operation that looks ahead.
+    scope = jax.named_scope(f"{{{node.origin}}}") if OUTERMOST.value.is_decoded else nullcontext()
     try:
-        with RUNNING.changed(origin=node.origin):
+        with RUNNING.changed(origin=node.origin), scope:
             result = rule(**arguments)
     except Unsupported as error:
         raise _refusal(node, str(error)) from None

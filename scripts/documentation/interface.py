@@ -39,7 +39,7 @@ TOPICS = {
     ),
     "models": (
         "HuggingFace ConvertedImageConfig ConvertedTextConfig LoRA Head from_torch StaticInput "
-        "with_modes"
+        "with_modes generate Generation"
     ),
     "losses": "Turn",
     "plots": "plot_runs",

@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import pytest
 
-from research.models.sampling.generation import Sampling, generate
+from research.models.sampling.generation import Decoding, Generator, Sampling, keys_of_texts
 from tests.laws.models import MESHES, MODELS
 from tests.laws.run import Run
 
@@ -21,16 +21,9 @@ def text(name: str, mesh: str | None) -> np.ndarray:
     run = Run(MODELS[name], MESHES[mesh] if mesh else None)
     with jax.set_mesh(run.mesh):
         state = run.functions.init()
-        new = generate(
-            run.functions.model,
-            state,
-            PROMPTS,
-            24,
-            16,
-            jax.random.key(0),
-            Sampling(temperature=1.0),
-            jit=run.functions.jit,
-        )
+        generator = Generator(run.functions.model, run.functions.jit)
+        keys = keys_of_texts(jax.random.key(0), len(PROMPTS))
+        new = generator.sliding_pieces(state, PROMPTS, 24, (16, 16), keys, Decoding(Sampling(1.0)))
         return np.concatenate(list(new), axis=1)
 
 
@@ -43,7 +36,8 @@ def text(name: str, mesh: str | None) -> np.ndarray:
         ("llama-lora", "data2-fsdp2-tensor2"),
     ],
 )
-def test_a_model_writes_the_same_on_every_mesh(name: str, mesh: str) -> None:
+def test_a_model_writes_the_same_on_every_mesh(name: str, mesh: str, capsys) -> None:
     expected = text(name, None)
     assert len(np.unique(expected)) > 10
     np.testing.assert_array_equal(text(name, mesh), expected)
+    assert "KV cache" not in capsys.readouterr().err

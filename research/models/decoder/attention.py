@@ -162,15 +162,13 @@ class Attention(nnx.Module):
         self,
         x: jax.Array,
         layer: int | jax.Array = 0,
-        recent: "RecentTokens | None" = None,
         documents: jax.Array | None = None,
         mask: jax.Array | None = None,
     ) -> jax.Array:
         """Returns the output of attention for `x` [batch, sequence, width] in layer `layer`.
 
-        `recent` are earlier tokens of the same texts, to which it attends, too. With `documents`
-        [batch, sequence], a token attends only to tokens of the same document. `mask` [batch or 1,
-        1, queries, keys] is false for further keys that a query must not see.
+        With `documents` [batch, sequence], a token attends only to tokens of the same document.
+        `mask` [batch or 1, 1, queries, keys] is false for further keys that a query must not see.
         """
         # [batch, sequence, width] -> [batch, sequence, heads, head_dim]
         query = constrain(apply_layer(self.query, x), "batch", "sequence", "heads", None)
@@ -179,15 +177,11 @@ class Attention(nnx.Module):
         if self.config.query_key_norm:
             query, key = self.query_norm(query), self.key_norm(key)
         if self.config.positions == "rotary":
-            order = token_order(self.config, x.shape[1])
-            positions = order if recent is None else recent.positions
+            positions = token_order(self.config, x.shape[1])
             frequencies = rotary_frequencies(self.config, layer)
             query = rotate(query, positions, frequencies)
             key = rotate(key, positions, frequencies)
-        if recent is None:
-            attended = self._attend_on_mesh(query, key, value, layer, documents, mask)
-        else:
-            attended = recent.attend(query, key, value)
+        attended = self._attend_on_mesh(query, key, value, layer, documents, mask)
         return apply_layer(self.output, constrain(attended, "batch", "sequence", "heads", None))
 
     def attend(
@@ -281,59 +275,6 @@ class Attention(nnx.Module):
         if window is not None:
             reach = jnp.where(sees_all(self.config, layer), reach, jnp.minimum(reach, window - 1))
         return to_token_order(self.config, jnp.broadcast_to(positions - reach, (batch, length)))
-
-
-class RecentTokens:
-    """Keys and values of one layer. `attend` adds those of new tokens."""
-
-    def __init__(
-        self,
-        config: TransformerSettings,
-        keys: jax.Array,
-        values: jax.Array,
-        positions: jax.Array,
-        layer: int | jax.Array,
-    ):
-        """`positions` [batch, new] are those of the new tokens."""
-        self.keys = keys
-        self.values = values
-        self.positions = positions
-        self._config = config
-        self._layer = layer
-
-    def attend(self, query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
-        """Returns the output [batch, new, heads, head_dim] of causal attention to all tokens."""
-        self.keys = self._write(self.keys, key)
-        self.values = self._write(self.values, value)
-        batch, new, heads, size = query.shape
-        groups = self.keys.shape[1]
-        query = query.reshape(batch, new, groups, heads // groups, size) / jnp.sqrt(size)
-        scores = jnp.einsum(
-            "bngqd,bgcd->bgqnc",
-            query.astype(self.keys.dtype),
-            self.keys,
-            preferred_element_type=jnp.float32,
-        )
-        shares = jax.nn.softmax(jnp.where(self._visible()[:, None, None], scores, -jnp.inf))
-        attended = jnp.einsum("bgqnc,bgcd->bngqd", shares.astype(self.values.dtype), self.values)
-        return attended.reshape(batch, new, heads, size)
-
-    def _visible(self) -> jax.Array:
-        """Returns which tokens each new token attends to, [batch, new, context]."""
-        distance = self.positions[..., None] - jnp.arange(self.keys.shape[2])
-        visible = distance >= 0
-        if self._config.window is not None:
-            visible &= (distance < self._config.window) | sees_all(self._config, self._layer)
-        return visible
-
-    def _write(self, memory: jax.Array, new: jax.Array) -> jax.Array:
-        """Returns `memory` with the `new` entries [batch, new, heads, head_dim]."""
-
-        def write(memory: jax.Array, new: jax.Array, first: jax.Array) -> jax.Array:
-            return jax.lax.dynamic_update_slice_in_dim(memory, new, first, axis=1)
-
-        new = new.swapaxes(1, 2).astype(memory.dtype)
-        return jax.vmap(write)(memory, new, self.positions[:, 0])
 
 
 def sees_all(config: TransformerSettings, layer: int | jax.Array) -> jax.Array:

@@ -36,7 +36,6 @@ from jax.typing import DTypeLike
 from research.errors import UserError
 from research.models.decoder.attention import (
     Attention,
-    RecentTokens,
     check_context,
     from_token_order,
     to_token_order,
@@ -128,7 +127,7 @@ def normalize(norm: Norm, x: jax.Array) -> jax.Array:
     if platform() == "gpu":
         # XLA makes a single kernel of this form, which subtracts the mean before it squares.
         norm = copy.copy(norm)
-        norm.use_fast_variance = False
+        vars(norm).update(use_fast_variance=False)  # Flax refuses an assignment in an inner trace
     return compute_again_in_backward(type(norm).__call__, x.shape[1])(norm, x)
 
 
@@ -259,14 +258,10 @@ class Branch:
     READERS: ClassVar = {"attention": ("query", "key", "value"), "mlp": ("up", "gate")}
     """The linear layers that read the norm."""
 
-    def __init__(
-        self, block: "Block", name: str, keys: jax.Array | None, site: jax.Array, generates: bool
-    ):
+    def __init__(self, block: "Block", name: str, keys: jax.Array | None, site: jax.Array):
         """`name` is attention or mlp. `site` is the number of its dropout in the model."""
-        self.norm = getattr(block, f"{name}_norm")
-        self.layer = getattr(block, name)
-        if not generates:  # for a single new token, folding would cost more than it saves
-            self.norm, self.layer = fold_scale(self.norm, self.layer, *self.READERS[name])
+        norm = getattr(block, f"{name}_norm")
+        self.norm, self.layer = fold_scale(norm, getattr(block, name), *self.READERS[name])
         self.output_norm = getattr(block, f"{name}_output_norm", None)
         self.dropout = partial(dropout, rate=block.dropout, keys=keys, layer=site)
         self.extras = Extras({}, {})
@@ -293,15 +288,14 @@ def with_sequence_parallelism(call: BlockCall) -> BlockCall:
         keys: jax.Array | None,
         index: jax.Array,
         training: bool,
-        recent: RecentTokens | None = None,
         documents: jax.Array | None = None,
     ) -> tuple[jax.Array, Extras]:
         def layer(
             x: jax.Array, keys: jax.Array | None, documents: jax.Array | None
         ) -> tuple[jax.Array, Extras]:
-            return call(block, x, keys, index, training, recent, documents)
+            return call(block, x, keys, index, training, documents)
 
-        if block.sequence_parallel and recent is None and can_split(x.shape[1]):
+        if block.sequence_parallel and can_split(x.shape[1]):
             return run_split(layer, x, keys, documents)
         return layer(x, keys, documents)
 
@@ -331,19 +325,17 @@ class Block(nnx.Module):
         keys: jax.Array | None,
         index: jax.Array,
         training: bool,
-        recent: RecentTokens | None = None,
         documents: jax.Array | None = None,
     ) -> tuple[jax.Array, Extras]:
         """Returns `x` [batch, sequence, width] after layer number `index`, and its extras.
 
-        `recent` are earlier tokens of the same texts, for generation. `documents` [batch, sequence]
-        are the numbers of the tokens' documents.
+        `documents` [batch, sequence] are the numbers of the tokens' documents.
         """
-        attention = Branch(self, "attention", keys, 2 * index + 1, generates=recent is not None)
-        mlp = Branch(self, "mlp", keys, 2 * index + 2, generates=recent is not None)
+        attention = Branch(self, "attention", keys, 2 * index + 1)
+        mlp = Branch(self, "mlp", keys, 2 * index + 2)
 
         with jax.named_scope("attention"):
-            x = x + attention(x, index, recent, documents)
+            x = x + attention(x, index, documents)
         with jax.named_scope("mlp"):
             x = x + mlp(x, training)
         return x, mlp.extras
@@ -420,25 +412,16 @@ class Transformer(Model):
         check_context(self.config, specification.shape[0])
         check_capacity(self.config)
 
-    def embed(
-        self,
-        tokens: jax.Array | PackedTokens,
-        keys: jax.Array | None = None,
-        positions: jax.Array | None = None,
-    ) -> jax.Array:
-        """Returns the residual stream [batch, sequence, width] of `tokens` [batch, sequence].
-
-        `positions` [batch, sequence] are those of the tokens (None: from 0 on).
-        """
-        tokens, documents = unpack(tokens, self.config.separator)
+    def embed(self, tokens: jax.Array | PackedTokens, keys: jax.Array | None = None) -> jax.Array:
+        """Returns the residual stream [batch, sequence, width] of `tokens` [batch, sequence]."""
+        positions = self._positions_in_documents(tokens)
+        tokens, _ = unpack(tokens, None)
         with jax.named_scope("embedding"):
             x = embed_tokens(self.embedding, self.arrange(tokens), self.config.dtype)
         if self.config.scale_embedding:
             x = x * jnp.asarray(math.sqrt(self.config.width), x.dtype)
-        if positions is None and documents is not None:
-            positions = self.arrange(positions_in(documents))
         if self.config.positions == "learned" and positions is not None:
-            x = x + embed_positions(self.position, positions, x.dtype)
+            x = x + embed_positions(self.position, self.arrange(positions), x.dtype)
         elif self.config.positions == "learned":
             x = add_bias(x, self.arrange(embed_positions(self.position, tokens.shape[1], x.dtype)))
         x = constrain(x, "batch", "sequence", None)
@@ -475,6 +458,16 @@ class Transformer(Model):
             if self.config.center_head:
                 logits += jnp.sum(features * self._mean_of_head().ravel(), axis=-1, keepdims=True)
         return constrain(logits, "batch", "sequence", "vocab")
+
+    def _positions_in_documents(self, tokens: jax.Array | PackedTokens) -> jax.Array | None:
+        """Returns each token's position in its document, or None if a sequence is one document."""
+        if isinstance(tokens, PackedTokens):
+            return positions_in(tokens.documents)
+        if self.config.separator is None:
+            return None
+        # `positions_in` rolls the tokens, which would cost generation its cache.
+        order = jnp.arange(tokens.shape[1])
+        return order - jax.lax.cummax(jnp.where(tokens == self.config.separator, order, 0), axis=1)
 
     def _head_matrix(self) -> jax.Array:
         """Returns the head [width, vocabulary], with `center_head` without its mean."""

@@ -1,1 +1,1 @@
-"""Text generation with a language model, and the transformer with a KV cache that it uses."""
+"""Text generation with any causal language model: `research.generate`, and the loop below it."""

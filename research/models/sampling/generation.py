@@ -1,30 +1,39 @@
-"""Text generation with a language model, for several texts at the same time.
+"""The loop that generates tokens with a language model, for several texts at the same time.
 
-A transformer keeps the keys and values of earlier tokens (`cached_transformer`). Every other model
+A model gets a KV cache from a proof of its trace (`research.parallel.decoding`). Without one, it
 reads the whole text again for each token. Both give the same tokens.
-
-If a text reaches the longest context of the model, only its second half is kept, and the model
-reads it again.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import jaxpr_as_fun
 
+from research.base import Tree
 from research.errors import UserError
-from research.models.decoder.transformer import Transformer
-from research.models.sampling.cached_transformer import CachedTransformer
-from research.models.wrapping.any_module import Predictor
+from research.hosts.group.log import warn_of_cost
+from research.parallel.decoding.flat_program import flat_program
+from research.parallel.decoding.kv_cache import CachedProgram, NoCache, Reading
+from research.parallel.jaxprs.rewriting import equations_of, is_float, shape_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.spmd.compilation import compile_on_all_processes
-from research.parallel.spmd.layout import constrain, is_split
+from research.parallel.spmd.layout import constrain_only, rule_of
+
+Prompts = Sequence[Sequence[int] | np.ndarray]
 
 CHUNK = 32
-"""Number of tokens that are generated before the program returns, to show them."""
+"""Number of tokens that a command generates before it shows them."""
+PROMPT_CHUNK = 256
+"""Number of a prompt's tokens that are read at once. Their scores grow with this number."""
+COMPARED_LOGITS = 32
+"""Number of logits at each position by which a model without a cache shows that it is causal."""
+ROUND_TOGETHER = "fft", "scatter-add", "sort"
+"""Primitives in which later tokens may change the rounding of earlier ones, as with experts."""
 
 
 @dataclass(frozen=True)
@@ -58,184 +67,364 @@ class Sampling:
 DEFAULT = Sampling()
 
 
-def generate(
-    model_of: Callable[[Any], Any],
-    state: Any,
-    prompts: Sequence[np.ndarray],
-    length: int,
-    context: int,
-    key: jax.Array,
-    sampling: Sampling = DEFAULT,
-    vocabulary: int | None = None,
-    cached: bool = True,
-    jit: Callable[..., Any] = jax.jit,
-    programs: dict[str, Any] | None = None,
-) -> Iterator[np.ndarray]:
-    """Yields the tokens that follow `prompts`, int32 [prompts, some], `length` in total.
+class Decoding(NamedTuple):
+    """The settings for which the loop over tokens is compiled."""
 
-    A text does not depend on the others of the batch.
-
-    Args:
-        model_of: returns the model of a `state`: a function of tokens [batch, context].
-        prompts: arrays with at least one token each.
-        context: number of tokens that the model can read.
-        key: one random key, or one for each prompt.
-        vocabulary: size of the vocabulary, if the model has more outputs.
-        cached: whether a transformer keeps keys and values.
-        jit: compiles a function that calls the model.
-        programs: keeps the compiled programs for later calls with as many other `prompts`. All
-            arguments but these and `key` must be the same.
-    """
-    texts = [list(map(int, prompt)) for prompt in prompts]
-    # Every token reads the whole cache, so it is no longer than these texts can become.
-    capacity = min(context, _padded(max(map(len, texts)) + length))
-    reader = _Reader(
-        *(model_of, state, len(texts), context, capacity, key, sampling, vocabulary, cached, jit),
-        {} if programs is None else programs.setdefault(f"cache of {capacity}", {}),
-    )
-    done = 0
-    while done < length:
-        texts = [text if len(text) < context else text[-(context // 2 or 1) :] for text in texts]
-        new = reader.begin(texts, done)
-        while True:
-            yield new
-            done += new.shape[1]
-            texts = [[*text, *map(int, more)] for text, more in zip(texts, new, strict=True)]
-            free = context - max(map(len, texts))
-            if done == length or free <= 0:
-                break
-            new = reader.more(min(length - done, free, CHUNK))
+    sampling: Sampling = DEFAULT
+    stop_tokens: tuple[int, ...] = ()
+    vocabulary: int | None = None
+    """Size of the vocabulary, if the model has more outputs."""
 
 
-def _padded(length: int) -> int:
+class Texts(NamedTuple):
+    """The state of the loop. All arrays have one row for each text."""
+
+    tokens: jax.Array  # [texts, capacity]
+    log_probabilities: jax.Array  # [texts, capacity], of the generated tokens
+    lengths: jax.Array
+    has_stopped: jax.Array
+    has_nan: jax.Array
+    looks_ahead: dict[str, jax.Array]
+
+
+class Piece(NamedTuple):
+    """Some generated tokens of each text, [texts, count]."""
+
+    tokens: np.ndarray
+    log_probabilities: np.ndarray
+
+
+class Generator:
+    """A language model with the programs that have been compiled for it."""
+
+    def __init__(
+        self,
+        model_of: Callable[[Tree], Callable[[jax.Array], Tree]],
+        jit: Callable[..., Tree] = jax.jit,
+    ):
+        """`model_of(state)` is a function of tokens [batch, length], and `jit` can compile it."""
+        self._model_of = model_of
+        self._jit = jit
+        self._programs: dict[object, Callable[..., Tree]] = {}
+        self._obstacles: dict[int, str] = {}  # why the model has no cache of this capacity
+
+    def pieces(
+        self,
+        state: Tree,
+        prompts: Prompts,
+        count: int,
+        capacity: int,
+        keys: jax.Array,
+        decoding: Decoding,
+        chunk: int = CHUNK,
+        first: int = 0,
+    ) -> Iterator[Piece]:
+        """Yields the `count` tokens that follow each prompt, or fewer if all texts have stopped.
+
+        Args:
+            state: the argument of `model_of`.
+            prompts: at least one token each.
+            count: number of new tokens.
+            capacity: the length at which the model runs. It holds a prompt with its new tokens.
+            keys: a key for each text, [prompts · answers]. A text depends on no other.
+            decoding: how a token is chosen.
+            chunk: largest number of tokens in a piece.
+            first: number of tokens that these keys have already generated.
+        """
+        answers = len(keys) // len(prompts)
+        starts = np.repeat([len(prompt) for prompt in prompts], answers)
+        obstacle = self._obstacles.get(capacity)
+        try:
+            memory, texts = self._begin(state, prompts, answers, capacity, obstacle is None)
+        except NoCache as error:
+            self._obstacles[capacity] = str(error)
+            yield from self.pieces(state, prompts, count, capacity, keys, decoding, chunk, first)
+            return
+
+        # As words in NumPy, the keys are an argument on any mesh.
+        words = np.asarray(jax.random.key_data(keys))
+        done = 0
+        while done < count:
+            # One token shows whether the model is causal. The user then hears of the cost at once.
+            size = 1 if obstacle is not None and not done else min(chunk, count - done)
+            more = self._compiled(
+                more_tokens, obstacle is None, decoding, jax.random.key_impl(keys)
+            )
+            memory, texts = more(state, memory, texts, words, np.int32([first + done, size]))
+            seen = jax.device_get(texts)
+            failed = [place for place, flags in seen.looks_ahead.items() if flags.any()]
+            if failed and obstacle is not None:
+                raise UserError(
+                    "the model is not causal: its logits change with later tokens, which it first "
+                    f"may read in {obstacle}. Hide them from each token, as a causal mask does"
+                )
+            if failed:  # a mask has not hidden a later token, so this piece is generated again
+                obstacle = failed[0]
+                so_far = [row[: n + done] for row, n in zip(seen.tokens, starts, strict=True)]
+                memory, texts = self._begin(state, so_far, 1, capacity, has_cache=False)
+                continue
+            if obstacle is not None:
+                warn_of_cost(
+                    "the model generates without a KV cache, so each token costs a pass over "
+                    f"{capacity} tokens: no proof shows how it treats its tokens in {obstacle}"
+                )
+            if seen.has_nan.any():
+                raise UserError(
+                    "the model's logits are NaN: check its weights, and that the prompts fit its "
+                    "vocabulary and its context"
+                )
+            places = starts[:, None] + done + np.arange(size)
+            arrays = seen.tokens, seen.log_probabilities
+            yield Piece(*(np.take_along_axis(array, places, axis=1) for array in arrays))
+            done += size
+            if seen.has_stopped.all():
+                return
+
+    def sliding_pieces(
+        self,
+        state: Tree,
+        prompts: Prompts,
+        count: int,
+        limits: tuple[int, int],
+        keys: jax.Array,
+        decoding: Decoding,
+    ) -> Iterator[np.ndarray]:
+        """Yields `count` tokens like `pieces`, for a model with these `context_limits`. A text that
+        has reached the context keeps its second half, which the model reads again."""
+        shortest, context = limits
+        longest = max(map(len, prompts))
+        if longest > context:
+            raise UserError(
+                f"a prompt has {longest} tokens, but the model reads at most {context}: shorten it"
+            )
+        # Every token reads the whole cache, so it is no longer than these texts can become.
+        capacity = min(context, max(shortest, padded(longest + count)))
+        texts = [[*prompt] for prompt in prompts]
+        done = 0
+        while done < count:
+            texts = [text if len(text) < context else text[-(context // 2) :] for text in texts]
+            free = min(count - done, context - max(map(len, texts)))
+            pieces = self.pieces(state, texts, free, capacity, keys, decoding, first=done)
+            texts = [[*text] for text in texts for _ in range(len(keys) // len(texts))]
+            for piece in pieces:
+                yield piece.tokens
+                texts = [text + new for text, new in zip(texts, piece.tokens.tolist(), strict=True)]
+            done += free
+
+    def _begin(
+        self,
+        state: Tree,
+        prompts: Prompts,
+        answers: int,
+        capacity: int,
+        has_cache: bool,
+    ) -> tuple[Tree, Texts]:
+        lengths = np.array([len(prompt) for prompt in prompts], np.int32)
+        tokens = np.zeros((len(prompts), capacity), np.int32)
+        for row, prompt in zip(tokens, prompts, strict=True):
+            row[: len(prompt)] = prompt
+        chunk = min(padded(int(lengths.max()) - 1), PROMPT_CHUNK, capacity)
+        return self._compiled(read_prompts, has_cache, answers, chunk)(state, tokens, lengths)
+
+    def _compiled(self, function: Callable[..., Tree], *settings: object) -> Callable[..., Tree]:
+        if (function, settings) not in self._programs:
+
+            def program(state: Tree, *arguments: Tree) -> Tree:
+                return function(self._model_of(state), *settings, *arguments)
+
+            donated = (1,) if function is more_tokens else ()
+            compiled = on_all_processes(self._jit(program, donate_argnums=donated))
+            self._programs[function, settings] = compiled
+        return self._programs[function, settings]
+
+
+def padded(length: int) -> int:
     """Returns the next power of 2, at least 16, so that few programs are compiled."""
     return max(16, 1 << (length - 1).bit_length())
 
 
-class _Reader:
-    """A model that has read some texts. `more` continues them."""
+def keys_of_texts(key: jax.Array, count: int) -> jax.Array:
+    """Returns `count` keys, unless `key` already has one for each text."""
+    if jax.random.key_data(key).ndim > 1:
+        return key
+    return jax.vmap(partial(jax.random.fold_in, key))(jnp.arange(count))
 
-    def __init__(
-        self,
-        model_of: Callable[[Any], Any],
-        state: Any,
-        batch: int,
-        context: int,
-        capacity: int,
-        key: jax.Array,
-        sampling: Sampling,
-        vocabulary: int | None,
-        cached: bool,
-        jit: Callable[..., Any],
-        programs: dict[str, Any],
-    ):
-        self._state, self._context = state, context
-        if jax.random.key_data(key).ndim == 1:
-            key = jax.vmap(partial(jax.random.fold_in, key))(jnp.arange(batch))
-        # The keys are an argument of the programs, which later calls with other keys use again.
-        self.keys = np.asarray(jax.random.key_data(key))  # [batch, words]
-        generator = jax.random.key_impl(key)
 
-        def model(state: Any) -> Any:
-            model = model_of(state)
-            module = model.module if isinstance(model, Predictor) else model
-            # The cache has its own attention, and so would ignore the changes in a copy.
-            if cached and isinstance(module, Transformer) and not is_split("sequence"):
-                return CachedTransformer(module)
-            return WholeText(model)
+def logits_of(model: Callable[[jax.Array], Tree], tokens: jax.Array) -> jax.Array:
+    """Returns the logits among the results of a `model`. Raises UserError if it has none."""
+    result = model(tokens)
+    if isinstance(result, Mapping):
+        result = result.get("logits")
+    elif isinstance(result, tuple | list) and not hasattr(result, "logits"):
+        result = result[0]
+    logits: Tree = getattr(result, "logits", result)
+    if getattr(logits, "shape", ())[:-1] != tokens.shape:
+        raise UserError(
+            "generation needs a model that maps tokens [batch, length] to logits [batch, length, "
+            "vocabulary], alone, first in a tuple or named `logits`: pass `research.generate` a "
+            "function that does"
+        )
+    return logits
 
-        def sample(logits: jax.Array, number: jax.Array, keys: jax.Array) -> jax.Array:
-            keys = jax.random.wrap_key_data(keys, impl=generator)
-            keys_of_token = jax.vmap(jax.random.fold_in, (0, None))(keys, number)
-            return jax.vmap(sampling.choose)(logits[:, :vocabulary], keys_of_token)
 
-        def begin(
-            state: Any, tokens: jax.Array, lengths: jax.Array, number: jax.Array, keys: jax.Array
-        ) -> Any:
-            reader, start = model(state), jnp.zeros_like(lengths)
-            memory = reader.empty(batch, context if isinstance(reader, WholeText) else capacity)
-            logits, memory = reader.read(memory, tokens, start, lengths - 1)
-            token = sample(logits, number, keys)
-            return constrain(token, None), (memory, token, lengths, number + 1)
-
-        def more(state: Any, texts: Any, count: jax.Array, keys: jax.Array) -> Any:
-            reader = model(state)
-
-            def step(place: jax.Array, carry: Any) -> Any:
-                (memory, token, lengths, number), tokens = carry
-                at = jnp.zeros_like(lengths)
-                logits, memory = reader.read(memory, token[:, None], lengths, at)
-                token = sample(logits, number, keys)
-                tokens = tokens.at[:, place].set(token)
-                return (memory, token, lengths + 1, number + 1), tokens
-
-            tokens = jnp.zeros((batch, CHUNK), jnp.int32)
-            texts, tokens = jax.lax.fori_loop(0, count, step, (texts, tokens))
-            return constrain(tokens, None, None), texts  # every process can read the tokens
-
-        if not programs:
-            programs["begin"] = on_all_processes(jit(begin))
-            programs["more"] = on_all_processes(jit(more, donate_argnums=1))
-        self._begin, self._more = programs["begin"], programs["more"]
-        self._texts: Any = None
-        """Memory of the model, last token, length and number of tokens."""
-
-    def begin(self, texts: list[list[int]], number: int) -> np.ndarray:
-        """Reads `texts`, and returns the next token of each, [batch, 1].
-
-        `number` is the number of tokens that were generated before.
-        """
-        longest = max(map(len, texts))
-        size = min(self._context, _padded(longest))
-        tokens = np.zeros((len(texts), size), np.int32)
-        for row, text in zip(tokens, texts, strict=True):
-            row[: len(text)] = text
-        lengths = np.array([len(text) for text in texts], np.int32)
-        token, self._texts = self._begin(self._state, tokens, lengths, np.int32(number), self.keys)
-        return np.asarray(token)[:, None]
-
-    def more(self, count: int) -> np.ndarray:
-        """Returns the next `count` tokens of each text, [batch, count], at most `CHUNK`."""
-        tokens, self._texts = self._more(self._state, self._texts, np.int32(count), self.keys)
-        return np.asarray(tokens)[:, :count]
+# The compiled programs ----------------------------------------------------------------------------
 
 
 class WholeText:
-    """Any model, which reads the whole text again for each token. Its memory are the tokens."""
+    """Any model, which reads the whole text again for each token.
 
-    def __init__(self, model: Callable[[jax.Array], jax.Array]):
-        self.model = model
+    It remembers some logits of each position. If other padding or a new token changes them, the
+    model looks ahead.
+    """
 
-    def empty(self, batch: int, context: int) -> jax.Array:
-        """Returns the memory for `batch` texts of at most `context` tokens."""
-        return jnp.zeros((batch, context), jnp.int32)
+    def __init__(self, forward: Callable[[jax.Array], jax.Array], capacity: int):
+        self._program = make_jaxpr(forward)(jnp.zeros((1, capacity), jnp.int32))
+        equations = [*equations_of(self._program)]
+        dtypes = {shape_of(x).dtype for each in equations for x in each.outvars if is_float(x)}
+        has_16_bits = any(dtype.itemsize <= 2 for dtype in dtypes)
+        rounds_together = any(each.primitive.name in ROUND_TOGETHER for each in equations)
+        self._tolerance = 1e-5  # a softmax may subtract the maximum of later scores too
+        if rounds_together:
+            self._tolerance = 0.05 if has_16_bits else 1e-4
 
-    def read(
-        self, memory: jax.Array, tokens: jax.Array, first: jax.Array, at: jax.Array
-    ) -> tuple[jax.Array, jax.Array]:
-        """Reads `tokens`, as `CachedTransformer.read` does."""
-        memory = jax.vmap(jax.lax.dynamic_update_slice_in_dim, (0, 0, 0, None))(
-            memory, tokens, first, 0
+    @staticmethod
+    def empty(capacity: int) -> list[jax.Array]:
+        """Returns the compared logits, and the number of positions for which they are known."""
+        return [jnp.zeros((capacity, COMPARED_LOGITS), jnp.float32), jnp.zeros((), jnp.int32)]
+
+    def read(self, memory: list[jax.Array], text: jax.Array, end: jax.Array) -> Reading:
+        """Returns the logits of the last token before `end`."""
+        positions = jnp.arange(len(text))
+
+        def read_with(padding: jax.Array, earlier: Reading) -> Reading:
+            [logits] = jaxpr_as_fun(self._program)(jnp.where(positions < end, text, padding)[None])
+            if any(jax.typeof(logits).sharding.spec):  # explicit axes allow no lookup
+                logits = jax.sharding.reshard(logits, jax.P())
+            before, known = earlier.caches
+            entries = np.linspace(0, logits.shape[2] - 1, COMPARED_LOGITS).astype(int)
+            now = logits[0][:, entries].astype(jnp.float32)
+            counts = (positions < known)[:, None] & jnp.isfinite(now)
+            scale = jnp.max(abs(now), axis=1, keepdims=True, where=counts, initial=0)
+            has_changed = jnp.any(abs(now - before) > self._tolerance * scale, where=counts)
+            return Reading(logits[:, end - 1], [now, end], {"logits": has_changed})
+
+        # A new text is read with two paddings. One loop does both, so they round alike.
+        like = shape_of(self._program.outvars[0])
+        start = Reading(jnp.zeros((1, like.shape[2]), like.dtype), memory, {"logits": jnp.bool_(0)})
+        return jax.lax.fori_loop(jnp.int32(memory[1] > 0), 2, read_with, start)
+
+
+def read_prompts(
+    model: Callable[[jax.Array], Tree],
+    has_cache: bool,
+    answers: int,
+    chunk: int,
+    tokens: jax.Array,
+    lengths: jax.Array,
+) -> tuple[Tree, Texts]:
+    """Reads each prompt once, and returns the model's memory and the texts for all `answers`.
+
+    The last token is left to `more_tokens`, so no logits are computed here.
+    """
+    num_prompts, capacity = tokens.shape
+    is_false = jnp.zeros(num_prompts, bool)
+    if has_cache:
+        cached = CachedProgram(flat_program(partial(logits_of, model), capacity))
+
+        def read_chunk(number: jax.Array, carry: Tree) -> Tree:
+            first = jnp.minimum(number * chunk, capacity - chunk)
+            read = partial(cached.read, count=chunk)
+            reading = jax.vmap(read, (0, 0, None, 0))(carry[0], tokens, first, lengths - 1)
+            return reading.caches, jax.tree.map(jnp.logical_or, carry[1], reading.looks_ahead)
+
+        empty = _by_text(jax.vmap(cached.empty, axis_size=num_prompts)())
+        start = empty, dict.fromkeys(cached.checked, is_false)
+        chunks = (lengths.max() - 1 + chunk - 1) // chunk
+        memory, looks_ahead = jax.lax.fori_loop(0, chunks, read_chunk, start)
+    else:
+        memory = jax.vmap(partial(WholeText.empty, capacity), axis_size=num_prompts)()
+        looks_ahead = {"logits": is_false}
+    texts = Texts(tokens, jnp.zeros(tokens.shape), lengths, is_false, is_false, looks_ahead)
+    memory, texts = jax.tree.map(partial(jnp.repeat, repeats=answers, axis=0), (memory, texts))
+    return _by_text(memory), _replicated(texts)
+
+
+def more_tokens(
+    model: Callable[[jax.Array], Tree],
+    has_cache: bool,
+    decoding: Decoding,
+    generator: Tree,
+    memory: Tree,
+    texts: Texts,
+    words: jax.Array,
+    span: jax.Array,
+) -> tuple[Tree, Texts]:
+    """Appends tokens to all texts. `span` has the number of the first one, and their count."""
+    forward = partial(logits_of, model)
+    capacity = texts.tokens.shape[1]
+    keys = jax.random.wrap_key_data(words, impl=generator)
+    if has_cache:
+        cached = CachedProgram(flat_program(forward, capacity))
+    else:
+        whole = WholeText(forward, capacity)
+
+    def read(memory: Tree, tokens: jax.Array, lengths: jax.Array) -> Reading:
+        if has_cache:
+            return jax.vmap(partial(cached.read, count=1))(memory, tokens, lengths - 1, lengths)
+        # One text after the other: `vmap` has no rule for some operations.
+        return jax.lax.map(lambda row: whole.read(*row), (memory, tokens, lengths))
+
+    def append(carry: tuple[jax.Array, Tree, Texts]) -> tuple[jax.Array, Tree, Texts]:
+        number, memory, texts = carry
+        reading = read(memory, texts.tokens, texts.lengths)
+        logits = reading.logits[:, 0, : decoding.vocabulary].astype(jnp.float32)
+        keys_of_token = jax.vmap(jax.random.fold_in, (0, None))(keys, number)
+        token = jax.vmap(decoding.sampling.choose)(logits, keys_of_token)
+        scores = jax.nn.log_softmax(logits / (decoding.sampling.temperature or 1))
+        score = jnp.take_along_axis(scores, token[:, None], axis=1)
+        is_new = jnp.arange(capacity) == texts.lengths[:, None]
+        texts = Texts(
+            tokens=jnp.where(is_new, token[:, None], texts.tokens),
+            log_probabilities=jnp.where(is_new, score, texts.log_probabilities),
+            lengths=texts.lengths + 1,
+            has_stopped=texts.has_stopped | jnp.isin(token, np.int32(decoding.stop_tokens)),
+            has_nan=texts.has_nan | (jnp.isnan(logits).any(axis=1) & ~texts.has_stopped),
+            looks_ahead=jax.tree.map(jnp.logical_or, texts.looks_ahead, reading.looks_ahead),
         )
-        # Wrong tokens after the last one have no effect: attention is causal.
-        logits = self.model(memory)
-        logits = logits[0] if isinstance(logits, tuple | list) else logits  # such as with a cache
-        if getattr(logits, "shape", ())[:-1] != memory.shape:
-            raise UserError(
-                "sampling needs a model that maps tokens [batch, sequence] to logits [batch, "
-                "sequence, vocabulary], alone or first in a tuple: call `run.module` yourself"
-            )
-        return jnp.take_along_axis(logits, (first + at)[:, None, None], axis=1)[:, 0], memory
+        return number + 1, reading.caches, texts
+
+    def goes_on(carry: tuple[jax.Array, Tree, Texts]) -> jax.Array:
+        number, _, texts = carry
+        has_failed = jnp.any(jnp.array([texts.has_nan, *texts.looks_ahead.values()]))
+        return (number < span.sum()) & ~texts.has_stopped.all() & ~has_failed
+
+    _, memory, texts = jax.lax.while_loop(goes_on, append, (span[0], memory, texts))
+    return _by_text(memory), _replicated(texts)
 
 
-def on_all_processes(function: Any) -> Callable[..., Any]:
-    """Returns `function` with one compiled program for each size of its second argument."""
-    programs: dict[Any, Any] = {}
+def _by_text(memory: Tree) -> Tree:
+    """Shards the texts like a batch, if the mesh has our axes. XLA chooses for the other axes."""
+    if not {*rule_of("batch").mesh_axes} <= {*jax.sharding.get_abstract_mesh().auto_axes}:
+        return memory
+    return jax.tree.map(lambda array: constrain_only(array, {0: "batch"}), memory)
 
-    def call(*arguments: Any) -> Any:
-        size = jax.tree.leaves(arguments[1])[0].shape
-        if size not in programs:
-            programs[size] = compile_on_all_processes(function.lower(*arguments))
-        return programs[size](*arguments)
+
+def _replicated(texts: Texts) -> Texts:
+    """Returns the `texts` on all devices, so that every process can read them."""
+    if not jax.sharding.get_abstract_mesh().auto_axes:
+        return texts
+    return jax.lax.with_sharding_constraint(texts, jax.P())
+
+
+def on_all_processes(function: Tree) -> Callable[..., Tree]:
+    """Returns a jitted `function` with one compiled program for each kind of its arguments."""
+    programs: dict[object, Callable[..., Tree]] = {}
+
+    def call(*arguments: Tree) -> Tree:
+        leaves = jax.tree.leaves(arguments)
+        kind = tuple((np.shape(leaf), getattr(leaf, "sharding", None)) for leaf in leaves)
+        if kind not in programs:
+            programs[kind] = compile_on_all_processes(function.lower(*arguments))
+        return programs[kind](*arguments)
 
     return call

@@ -64,6 +64,8 @@ class Outermost(NamedTuple):
     is_counted: bool = False
     """Whether only the choice of a plan reads it. A kernel would hide its matmuls from that, so
     layers use the plain operations that their kernels stand for."""
+    is_decoded: bool = False
+    """Whether generation reads it, whose proof needs plain attention and a plain sort by expert."""
 
     @property
     def skips_padding(self) -> bool:

@@ -27,6 +27,7 @@ from research.errors import BudgetReached, Diverged, UserError, in_one_line
 from research.hosts.group.log import (
     errors_as_warnings,
     inform,
+    silenced,
     warn_of_cost,
     warn_of_failure,
 )
@@ -34,6 +35,8 @@ from research.hosts.group.processes import is_first, on_process_0, to_host
 from research.hosts.group.stopping import BY_CALLBACK, PhaseStopped, StopRequest, stop_point
 from research.learner.objectives import switches_fields
 from research.losses.objective import Context, at_step, described, explaining
+from research.models.optional_methods import context_limits
+from research.models.sampling.generation import Generator, keys_of_texts
 from research.models.wrapping.modes import in_mode
 from research.models.wrapping.sharding_annotations import (
     call_sharded,
@@ -554,11 +557,19 @@ def _sample_text(run: ActiveRun) -> None:
     tokenizer, tokens = run.setup.data.tokenizer, run.config.sample_tokens
     if run.is_finished and run.step and tokens and tokenizer is not None:
         run.progress.enter("sampling")
-        key = jax.random.key(run.config.seed)
+        keys = keys_of_texts(jax.random.key(run.config.seed), 1)
+        functions = run.training.functions
+        generator = Generator(functions.model, functions.jit)
+        shortest, _ = context_limits(run.setup.experiment.model, functions.specification)
+        limits = shortest, functions.specification.shape[0]
         try:
-            with run.stop.interrupting(run.step):
+            # Nobody has asked for the speed of this one text, so a missing cache gets no warning.
+            with run.stop.interrupting(run.step), silenced():
                 stop_point()
-                [text] = texts_of(run.training.functions, run.state, tokenizer, [""], tokens, key)
+                [text] = texts_of(generator, run.state, tokenizer, [""], tokens, keys, limits)
+        except UserError as error:  # the training itself has succeeded
+            inform(f"the sample is left out: {error}")
+            return
         except PhaseStopped:
             inform(
                 f"the sample is left out: `research sample "

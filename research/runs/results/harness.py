@@ -34,7 +34,7 @@ from research.hosts.group.processes import is_first
 from research.hosts.group.stopping import stop_point
 from research.losses import CrossEntropy
 from research.models.optional_methods import context_limits
-from research.models.sampling.generation import Sampling, on_all_processes
+from research.models.sampling.generation import Generator, Sampling, on_all_processes
 from research.models.specification import Specification
 from research.parallel.spmd.layout import constrain, is_split, num_parts
 from research.run_folder.storage.folder import RunFolder
@@ -124,7 +124,9 @@ class Scorer(TemplateLM):
         shortest, longest = context_limits(experiment.model, specification)
         self.max_length = longest
         """Largest number of tokens that the model can read."""
-        self._mesh, self._functions, self._tokenizer = mesh, functions, tokenizer
+        self._limits = shortest, longest
+        self._mesh = mesh
+        self._tokenizer = tokenizer
         rows = max(1, min(rows_at_once, experiment.data.batch))
         self._tokens_of_batch = rows * specification.shape[0]
         # Log-likelihoods need all logits of a batch, of which a step may hold only a chunk.
@@ -132,7 +134,7 @@ class Scorer(TemplateLM):
         with jax.set_mesh(mesh):
             self._parts = num_parts("batch")
             self._shortest = longest if is_split("sequence") else max(shortest, SHORTEST)
-        self._generation_programs: dict[tuple[str, int], dict[str, Any]] = {}
+        self._generator = Generator(functions.model, functions.jit)
 
         def score(state: Any, inputs: jax.Array, targets: jax.Array) -> Any:
             """Returns the log-likelihood of the `targets` [batch, tokens] that are not negative,
@@ -237,7 +239,7 @@ class Scorer(TemplateLM):
             by_options.setdefault(repr(request.args[1]), []).append(number)
         progress = self._progress("texts", len(requests), disable_tqdm)
         with progress, jax.set_mesh(self._mesh):
-            for key, numbers in by_options.items():
+            for numbers in by_options.values():
                 options: Any = normalize_gen_kwargs(requests[numbers[0]].args[1])
                 for rows, chosen in self._batches(
                     numbers, self._tokens_of_batch // self.max_length
@@ -246,20 +248,19 @@ class Scorer(TemplateLM):
                     room = max(self.max_length - options["max_gen_toks"], self.max_length // 2)
                     prompts += prompts[-1:] * (rows - len(prompts))
                     written = texts_of(
-                        self._functions,
+                        self._generator,
                         self.state,
                         self._tokenizer,
                         prompts,
                         options["max_gen_toks"],
                         _keys_of(np.resize(chosen, rows)),
+                        self._limits,
                         Sampling(
                             options["temperature"] if options["do_sample"] else 0,
                             options.get("top_k") or None,
                             options.get("top_p"),
                         ),
-                        self.max_length,
                         [text for text in options["until"] if text],
-                        programs=self._generation_programs.setdefault((key, rows), {}),
                         longest_prompt=room,
                     )
                     for number, prompt, text in zip(chosen, prompts, written, strict=False):

@@ -4,12 +4,11 @@ import json
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 import jax
 import numpy as np
 
-from research.algorithms import Functions
+from research.base import Tree
 from research.base.file_status import exists, is_file
 from research.base.paths import is_address
 from research.data import SubwordTokenizer, Tokenizer, tokenizer_from_json
@@ -21,8 +20,15 @@ from research.hosts.group.log import log, spinner
 from research.hosts.group.processes import is_first
 from research.hosts.group.stopping import stop_point
 from research.models.optional_methods import context_limits
-from research.models.sampling.generation import DEFAULT, Sampling, generate
+from research.models.sampling.generation import (
+    DEFAULT,
+    Decoding,
+    Generator,
+    Sampling,
+    keys_of_texts,
+)
 from research.models.specification import Specification
+from research.parallel.spmd.layout import is_split
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logs.kept_steps import Step
 from research.runs.preparation.restore import LoadedRun
@@ -53,9 +59,8 @@ def sample(
         loaded = LoadedRun(folder, change, step, only_weights=True)
     loaded.functions.check_predicts()
     tokenizer = _stored_tokenizer(folder)
-    prompts = [prompt for prompt in prompts for _ in range(samples)]
     data = loaded.experiment.data
-    hidden = [0] * len(prompts)  # characters of each text that are not shown
+    hidden = [0] * (len(prompts) * samples)  # characters of each text that are not shown
     if isinstance(data, ChatConfig):
         assert isinstance(tokenizer, SubwordTokenizer)
         tokenizer = with_template(tokenizer, data.template, data.template_text)
@@ -64,18 +69,18 @@ def sample(
         if loaded.specification.example is None:  # up to version 0.3, training added this token
             start = tokenizer.special_text("bos_token") or ""
             prompts = [start + prompt.removeprefix(start) for prompt in prompts]
-        hidden = [len(prompt) for prompt in prompts]
-    show = _Stream(hidden[0]) if len(prompts) == 1 else None
+        hidden = [len(prompt) for prompt in prompts for _ in range(samples)]
+    show = _Stream(hidden[0]) if len(hidden) == 1 else None
     with jax.set_mesh(loaded.mesh):
         texts = texts_of(
-            loaded.functions,
+            Generator(loaded.functions.model, loaded.functions.jit),
             loaded.state,
             tokenizer,
             prompts,
             tokens,
-            jax.random.key(seed),
+            keys_of_texts(jax.random.key(seed), len(hidden)),
+            context_limits(loaded.experiment.model, loaded.specification),
             sampling,
-            longest_context(loaded),
             stop,
             show,
             is_templated=isinstance(data, ChatConfig),
@@ -118,46 +123,40 @@ def _stored_tokenizer(folder: RunFolder) -> Tokenizer:
 
 
 def texts_of(
-    functions: Functions,
-    state: Any,
+    generator: Generator,
+    state: Tree,
     tokenizer: Tokenizer,
     prompts: Sequence[str],
     tokens: int,
-    key: jax.Array,
+    keys: jax.Array,
+    limits: tuple[int, int],
     sampling: Sampling = DEFAULT,
-    context: int | None = None,
     stop: Sequence[str] = (),
     show: Callable[[str], None] | None = None,
-    programs: dict[str, Any] | None = None,
     is_templated: bool = False,
     longest_prompt: int = sys.maxsize,
 ) -> list[str]:
-    """Returns `prompts`, each with generated text. `show` gets a single text while it grows.
+    """Returns a prompt with generated text for each key. `show` gets a single text while it grows.
 
-    `context` is the number of tokens that the model can read (None: that of the data). `programs`
-    keeps the compiled programs for later calls, as for `generate`. Prompts from a chat template
-    (`is_templated`) already have their special tokens. The model reads only the last
-    `longest_prompt` tokens of each.
+    Each prompt has equally many consecutive `keys`. `limits` are the model's `context_limits`.
+    Prompts from a chat template (`is_templated`) already have their special tokens. The model reads
+    only the last `longest_prompt` tokens of each.
     """
     begun = [(tokenizer.encode if is_templated else tokenizer.begin)(prompt) for prompt in prompts]
     begun = [tokens_of_prompt[-longest_prompt:] for tokens_of_prompt in begun]
+    if is_split("sequence"):  # the mesh may not divide a shorter text
+        limits = limits[1], limits[1]
+    decoding = Decoding(sampling, vocabulary=tokenizer.size)
+    pieces = generator.sliding_pieces(state, begun, tokens, limits, keys, decoding)
+    answers = range(len(keys) // len(prompts))
+    begun = [tokens_of_prompt for tokens_of_prompt in begun for _ in answers]
+    prompts = [prompt for prompt in prompts for _ in answers]
     # Some tokenizers drop a space at the beginning. So the whole text is decoded, and cut.
     starts = [len(tokenizer.decode(tokens_of_prompt)) for tokens_of_prompt in begun]
     ends = _End(tokenizer, stop)
     made = [np.zeros(0, np.int32) for _ in prompts]
     texts = list(prompts)
-    for new in generate(
-        functions.model,
-        state,
-        begun,
-        tokens,
-        context or functions.specification.shape[0],
-        key,
-        sampling,
-        tokenizer.size,
-        jit=functions.jit,
-        programs=programs,
-    ):
+    for new in pieces:
         made = [np.concatenate([old, more]) for old, more in zip(made, new, strict=True)]
         finished = []
         for number, prompt in enumerate(prompts):
@@ -219,11 +218,6 @@ class _Stream:
             sys.stdout.write(text[self._printed :])
             sys.stdout.flush()
         self._printed = max(self._printed, len(text))
-
-
-def longest_context(loaded: LoadedRun) -> int:
-    """Returns the number of tokens that the model of a run can read."""
-    return context_of(loaded.experiment, loaded.specification)
 
 
 def context_of(experiment: Experiment, specification: Specification) -> int:

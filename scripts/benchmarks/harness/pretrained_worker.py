@@ -33,10 +33,10 @@ def reigen(name: str) -> Functions:
     from huggingface_hub import snapshot_download  # noqa: F401
 
     from research.experiment import Experiment, HuggingFace, LoRA, TextConfig
-    from research.models.sampling.generation import Sampling, generate
+    from research.models.sampling.generation import Decoding, Generator, Sampling, keys_of_texts
     from research.runs.preparation.prepare import prepare
 
-    held: dict[str, Any] = {"programs": {}}
+    held: dict[str, Any] = {}
 
     def load(batch: int, context: int) -> None:
         with tempfile.TemporaryDirectory() as folder:
@@ -59,11 +59,10 @@ def reigen(name: str) -> Functions:
         functions, context = held["functions"], held["setup"].experiment.model.max_context
         if "untrained" not in held:
             held["untrained"] = functions.init()
-        chunks = generate(
-            *(functions.model, held["untrained"], [np.array(prompt)], length, context),
-            *(jax.random.key(0), Sampling(0)),
-            jit=functions.jit,
-            programs=held["programs"],
+            held["generator"] = Generator(functions.model, functions.jit)
+        keys = keys_of_texts(jax.random.key(0), 1)
+        chunks = held["generator"].sliding_pieces(
+            held["untrained"], [prompt], length, (1, context), keys, Decoding(Sampling(0))
         )
         return np.concatenate(list(chunks), axis=1)[0].tolist()
 

@@ -21,9 +21,10 @@ from research.data import Quantity
 from research.errors import UserError
 from research.experiment import LoRA, MeshConfig
 from research.models.frozen import is_frozen
-from research.models.sampling.cached_transformer import CachedTransformer
 from research.models.specification import Specification
 from research.models.wrapping.lora import AdaptedModel, merged
+from research.parallel.decoding.flat_program import flat_program
+from research.parallel.decoding.kv_cache import CachedProgram
 from tests.laws.algorithms import BUDGET
 from tests.laws.models import GPT2, LLAMA, SMALL, TEXT, Case, RememberingSGD
 from tests.laws.run import Run
@@ -80,15 +81,14 @@ def test_stages_select_the_same_layers_of_frozen_bfloat16() -> None:
 
 
 def test_a_cache_of_bfloat16_layers_gives_the_logits_of_the_model() -> None:
-    texts = 2
     module = adapted(GPT2, LoRA(rank=3, matrices=("query", "down"), base_dtype="bfloat16"))
-    tokens, start = np.arange(8 * texts).reshape(texts, 8), np.zeros(texts, np.int32)
+    text = jax.numpy.arange(8)
 
     @nnx.jit
     def last_logits(module: Any) -> Any:
-        reader = CachedTransformer(module)
-        memory = reader.read(reader.empty(texts, 16), tokens[:, :7], start, start)[1]
-        return reader.read(memory, tokens[:, 7:], start + 7, start)[0], module(tokens)[:, 7]
+        cached = CachedProgram(flat_program(lambda tokens: nnx.clone(module)(tokens), 8))
+        caches = cached.read(cached.empty(), text, 0, 7, count=7).caches
+        return cached.read(caches, text, 7, 8, count=1).logits, module(text[None])[:, 7]
 
     np.testing.assert_allclose(*last_logits(module), atol=1e-5)
 
