@@ -412,16 +412,25 @@ class Transformer(Model):
         check_context(self.config, specification.shape[0])
         check_capacity(self.config)
 
-    def embed(self, tokens: jax.Array | PackedTokens, keys: jax.Array | None = None) -> jax.Array:
-        """Returns the residual stream [batch, sequence, width] of `tokens` [batch, sequence]."""
-        positions = self._positions_in_documents(tokens)
+    def embed(
+        self,
+        tokens: jax.Array | PackedTokens,
+        keys: jax.Array | None = None,
+        positions: jax.Array | None = None,
+    ) -> jax.Array:
+        """Returns the residual stream [batch, sequence, width] of `tokens` [batch, sequence].
+
+        `positions` [batch, sequence] are those of the tokens (None: from 0 on).
+        """
+        if positions is None:
+            positions = self._positions_in_documents(tokens)
         tokens, _ = unpack(tokens, None)
         with jax.named_scope("embedding"):
             x = embed_tokens(self.embedding, self.arrange(tokens), self.config.dtype)
         if self.config.scale_embedding:
             x = x * jnp.asarray(math.sqrt(self.config.width), x.dtype)
         if self.config.positions == "learned" and positions is not None:
-            x = x + embed_positions(self.position, self.arrange(positions), x.dtype)
+            x = x + embed_positions(self.position, positions, x.dtype)
         elif self.config.positions == "learned":
             x = add_bias(x, self.arrange(embed_positions(self.position, tokens.shape[1], x.dtype)))
         x = constrain(x, "batch", "sequence", None)
@@ -462,12 +471,13 @@ class Transformer(Model):
     def _positions_in_documents(self, tokens: jax.Array | PackedTokens) -> jax.Array | None:
         """Returns each token's position in its document, or None if a sequence is one document."""
         if isinstance(tokens, PackedTokens):
-            return positions_in(tokens.documents)
+            return self.arrange(positions_in(tokens.documents))
         if self.config.separator is None:
             return None
         # `positions_in` rolls the tokens, which would cost generation its cache.
         order = jnp.arange(tokens.shape[1])
-        return order - jax.lax.cummax(jnp.where(tokens == self.config.separator, order, 0), axis=1)
+        starts = jnp.where(tokens == self.config.separator, order, 0)
+        return self.arrange(order - jax.lax.cummax(starts, axis=1))
 
     def _head_matrix(self) -> jax.Array:
         """Returns the head [width, vocabulary], with `center_head` without its mean."""

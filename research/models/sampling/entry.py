@@ -80,6 +80,9 @@ def generate(
         answers: number of answers to each prompt, which is read only once.
         context: number of tokens that the model may read (None: as many as its trace allows).
 
+    Returns:
+        The new tokens of each answer, their number and their log probabilities.
+
     Raises:
         UserError: if the model looks ahead, draws random numbers, or has too short a context.
 
