@@ -81,8 +81,5 @@ def store(measured, exhaustive):
         for test, duration in measured.items()
         if max(duration, seconds(test, test in exhaustive)) >= SLOW
     }
-    write(STORED | cases)
-
-
-def write(durations):
+    durations = STORED | cases
     FILE.write_text(json.dumps(durations, indent=0, sort_keys=True) + "\n", encoding="utf-8")

@@ -1,62 +1,32 @@
-"""A plugin of pytest that marks tests as `selection.toml` and `slow_cases.txt` say, and decides
-about skips."""
+"""A plugin of pytest that selects single cases of a test by its marks, and decides about skips.
+
+    @pytest.mark.slow_cases("a", "b")    CI leaves out these cases
+    @pytest.mark.ci_cases("a")           CI leaves out all others
+    @pytest.mark.quick_cases("a")        `make test` runs these, or without names all
+
+A name is the id of a case, in which * stands for any text.
+"""
 
 import re
-import tomllib
 from functools import cache
-from itertools import groupby
-from pathlib import Path
 
 import pytest
 
-LISTS, CASES = Path(__file__).with_suffix(".toml"), Path(__file__).with_name("slow_cases.txt")
-SELECTION = tomllib.loads(LISTS.read_text(encoding="utf-8"))
+MARKS_OF_CASES = "slow_cases", "ci_cases", "quick_cases"
+EXPECTED_SKIP = "XLA has other kernels elsewhere"
+"""Any other reason for a skip fails in CI."""
 COLLECTED = pytest.StashKey[list]()
 """All collected tests, also those that an option deselects."""
 
 
-@cache
-def _compiled(*patterns):
-    alternatives = "|".join(map(re.escape, patterns)).replace(r"\*", ".*")
-    return re.compile(rf"tests/(?:{alternatives})($|/|::|\[)")
+def as_regex(pattern):
+    return re.escape(pattern).replace(r"\*", ".*")
 
 
-def matches(test, patterns):
-    """Returns whether a pattern names this test, or its function, file or folder."""
-    return _compiled(*patterns).match(test) is not None
-
-
-def read_cases(file):
-    """Yields the tests of a file that has a line for each function, and its [cases] below it."""
-    for line in map(str.strip, file.read_text(encoding="utf-8").splitlines()):
-        if not line.startswith("["):
-            function = line
-        else:
-            yield f"tests/{function}{line}"
-
-
-def write_cases(file, tests):
-    lines = []
-    parts = sorted(test.removeprefix("tests/").split("[", 1) for test in tests)
-    for function, cases in groupby(parts, lambda part: part[0]):
-        lines += [f"{function}\n", *(f"  [{case}\n" for _, case in cases)]
-    file.write_text("".join(lines), encoding="utf-8")
-
-
-SLOW_CASES = {*read_cases(CASES)}
-"""Cases that CI leaves out. It runs other cases of their functions."""
-
-
-def is_exhaustive(test):
-    """Returns whether the selection leaves this test to `make test-all`."""
-    return test in SLOW_CASES or matches(test, SELECTION["exhaustive"])
-
-
-def stale_entries(tests):
-    """Returns the entries of the selection that name none of these tests."""
-    patterns = [*SELECTION["quick"], *SELECTION["exhaustive"], *SELECTION["depend_on_clocks"]]
-    unused = [pattern for pattern in patterns if not any(map(_compiled(pattern).match, tests))]
-    return unused + sorted(SLOW_CASES - {*tests})
+def is_named(item, names):
+    """Returns whether one of these `names` is that of a test's case."""
+    case = item.name.partition("[")[2].removesuffix("]")
+    return any(re.fullmatch(as_regex(name), case) for name in names)
 
 
 def has_collected_all(config):
@@ -64,30 +34,26 @@ def has_collected_all(config):
 
 
 def pytest_addoption(parser):
-    parser.addoption(
-        "--no-skips", action="store_true", help="fail at skips that selection.toml does not expect"
-    )
+    parser.addoption("--no-skips", action="store_true", help="fail at unexpected skips")
 
 
 def pytest_ignore_collect(collection_path, config):
     """Spares `make test` the import of modules that have no quick test."""
     if config.getoption("-m") == "quick" and collection_path.match("test_*.py"):
-        files = [pattern.partition("::")[0] for pattern in SELECTION["quick"]]
-        return not matches(collection_path.relative_to(config.rootpath).as_posix(), files) or None
+        return "mark.quick_cases" not in collection_path.read_text(encoding="utf-8") or None
     return None
 
 
-@pytest.hookimpl(tryfirst=True)  # pytest selects by these marks
+@pytest.hookimpl(tryfirst=True)  # pytest selects by the marks that this adds
 def pytest_collection_modifyitems(config, items):
     config.stash[COLLECTED] = [*items]
     for item in items:
-        if is_exhaustive(item.nodeid):
+        slow, in_ci, quick = map(item.get_closest_marker, MARKS_OF_CASES)
+        if (slow and is_named(item, slow.args)) or (in_ci and not is_named(item, in_ci.args)):
             item.add_marker("exhaustive")
         is_slow = any(map(item.get_closest_marker, ("exhaustive", "long", "distributed")))
-        if not is_slow and matches(item.nodeid, SELECTION["quick"]):
+        if quick and not is_slow and is_named(item, quick.args or ["*"]):
             item.add_marker("quick")
-        if matches(item.nodeid, SELECTION["depend_on_clocks"]):
-            item.add_marker(pytest.mark.flaky(reruns=1))
 
 
 @cache
@@ -122,6 +88,6 @@ def pytest_make_collect_report(collector):
 def _without_skip(report, config):
     if config.getoption("--no-skips") and report.skipped and not hasattr(report, "wasxfail"):
         reason = report.longrepr[2].removeprefix("Skipped: ")
-        if reason not in SELECTION["expected_skips"]:
+        if reason != EXPECTED_SKIP:
             report.outcome, report.longrepr = "failed", f"unexpected skip: {reason}"
     return report

@@ -53,6 +53,7 @@ def figures(result, path=""):
                 yield from figures(part, f"{path}/{name}")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "name",
     [
@@ -73,6 +74,7 @@ def test_the_quick_form_measures_what_the_result_file_has(name, tmp_path):
         assert value > 0 or not path.endswith("/seconds/median"), path
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", PRINTED)
 def test_the_quick_form_prints_its_measurement(name):
     found = re.findall(PRINTED[name], quick_form(name))

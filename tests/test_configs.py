@@ -58,6 +58,7 @@ def compile_config(name, devices):
     return json.loads(done.stdout.splitlines()[-1])
 
 
+@pytest.mark.exhaustive
 def test_llama3_8b_compiles_for_256_devices():
     """The model has 8,030,261,248 parameters, as Llama 3 8B. With the optimizer's state, they are
     sharded over 64 × 4 devices."""
@@ -67,6 +68,7 @@ def test_llama3_8b_compiles_for_256_devices():
     assert result["state_bytes"] < 1.05 * 12 * 8_030_261_248 / 256
 
 
+@pytest.mark.exhaustive
 def test_mixtral_8x7b_compiles_for_256_devices():
     """The model has 46,702,792,704 parameters, as Mixtral 8x7B. With the optimizer's state, experts
     are sharded over 32 × 8 devices, and other parameters over 32."""

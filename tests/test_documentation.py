@@ -312,6 +312,7 @@ def on_devices(monkeypatch: pytest.MonkeyPatch) -> Callable[[int | None], None]:
     return use
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "line", [line for line in commands(README) if line.startswith("research train")]
 )
@@ -327,6 +328,18 @@ def test_a_training_command_of_the_readme_trains(
     assert '"step": 2' in (tmp_path / "run" / "metrics.jsonl").read_text()
 
 
+@pytest.mark.slow_cases(
+    "add_algorithm",
+    "compare_runs",
+    "inside",
+    "kernels",
+    "microbatches",
+    "objectives",
+    "optimizers",
+    "python",
+    "weights",
+)
+@pytest.mark.quick_cases("README")
 @pytest.mark.parametrize("page", PROGRAMS)
 def test_python_runs(
     page: str, on_devices: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -356,6 +369,7 @@ def test_the_readme_shows_the_plan_that_its_example_prints(on_devices, capsys):
     assert shown in capsys.readouterr().out
 
 
+@pytest.mark.exhaustive
 def test_the_class_of_the_guide_loads_its_export(
     on_devices: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -384,6 +398,7 @@ def headings(page: Path) -> Iterator[str]:
         yield re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
+@pytest.mark.quick_cases
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_links_exist(page: Path) -> None:
     for link in re.findall(r"\]\(([^)\s]+)\)", page.read_text()):
@@ -395,6 +410,7 @@ def test_links_exist(page: Path) -> None:
         assert not anchor or anchor in headings(target), link
 
 
+@pytest.mark.exhaustive
 def test_one_script_draws_the_diagrams_that_the_pages_show(tmp_path: Path) -> None:
     runpy.run_path(str(ROOT / "scripts" / "draw_pictures.py"))["draw_diagrams"](tmp_path)
     text = "".join(page.read_text() for page in PAGES)

@@ -66,6 +66,7 @@ def test_lora_exports_a_trained_adapter():
     assert adapter and all(factor.any() for factor in adapter.values())
 
 
+@pytest.mark.exhaustive
 def test_dp_sgd_learns_within_its_budget(capsys, fixed_secrets):
     dp_sgd.main(steps=10)
     accuracy, epsilon = last_results(capsys)
@@ -73,6 +74,7 @@ def test_dp_sgd_learns_within_its_budget(capsys, fixed_secrets):
     assert 2.9 < epsilon <= 3
 
 
+@pytest.mark.exhaustive
 def test_diloco_learns_with_a_twentieth_of_the_bytes(capsys):
     diloco.main(steps=20)
     *_, averaging_megabytes, accuracy, megabytes = last_results(capsys, lines=2)

@@ -77,11 +77,13 @@ def test_the_installed_command_finds_configs_by_name(installed: Path, tmp_path: 
     assert "\n  python_stdlib " in python(installed, tmp_path, "-m", "research", "train", "--help")
 
 
+@pytest.mark.exhaustive
 def test_the_installed_command_compares_methods(installed, tmp_path):
     words = "-m research compare configs/bench/low_communication.py --quick --methods synchronous"
     assert re.search(r"synchronous +\d\.\d+", python(installed, tmp_path, *words.split()))
 
 
+@pytest.mark.exhaustive
 def test_an_installed_reproduction_writes_beside_its_runs(installed, tmp_path):
     name = "secure_aggregation_2017"
     (tmp_path / "experiments").mkdir()  # the user's own, for something else
@@ -118,6 +120,7 @@ for path in experiments_folder().glob("*/experiment.py"):
 """
 
 
+@pytest.mark.exhaustive
 def test_all_installed_configs_and_papers_load(installed, tmp_path):
     papers = [path.parent.relative_to(ROOT) for path in ROOT.glob("experiments/*/experiment.py")]
     loaded = python(installed, tmp_path, "-c", LOAD_ALL).splitlines()

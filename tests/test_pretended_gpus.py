@@ -144,6 +144,7 @@ def losses_on_cpus(tmp_path_factory):
     return losses_of(folder)
 
 
+@pytest.mark.slow_cases("1")
 @pytest.mark.parametrize(
     ("count", "mesh"),
     [

@@ -41,6 +41,7 @@ def measured(tmp_path, *options):
     return json.loads(output.read_text())["models"]
 
 
+@pytest.mark.exhaustive
 def test_two_public_models_get_the_kernels_that_the_page_states(tmp_path):
     results = measured(tmp_path)
     assert len(results) == 2
@@ -50,6 +51,7 @@ def test_two_public_models_get_the_kernels_that_the_page_states(tmp_path):
             assert result["kernels"][name] == PUBLISHED["models"][model]["kernels"][name], model
 
 
+@pytest.mark.exhaustive
 def test_a_public_model_is_right_on_three_axes(tmp_path):
     results = measured(tmp_path, "--measures", "right", "--models", "tunix/llama3")
     assert results["tunix/llama3"]["right"]["verdict"] == "right"

@@ -107,6 +107,7 @@ def test_the_manual_lists_the_public_modules():
     assert set(research._PUBLIC_MODULES) == set(MODULES) <= set(re.findall(r"`(\w+)`", section))
 
 
+@pytest.mark.exhaustive
 def test_an_editor_completes_every_name():
     jedi = pytest.importorskip("jedi")
     project, environment = jedi.Project(ROOT), jedi.InterpreterEnvironment()
@@ -171,6 +172,16 @@ class LastLines(doctest.OutputChecker):
         return f"\n{got}".endswith(f"\n{want}")
 
 
+@pytest.mark.slow_cases(
+    "train",
+    "resume",
+    "Stepper",
+    "algorithms.DiLoCo",
+    "algorithms.DPSGD",
+    "algorithms.FedAvg",
+    "layers.MixtureOfExperts",
+    "TransformerConfig",
+)
 @pytest.mark.parametrize(
     "name",
     [

@@ -18,6 +18,7 @@ from scripts.documentation.settings import type_text
 ROOT = Path(__file__).parents[1]
 
 
+@pytest.mark.exhaustive
 def test_every_setting_has_a_meaning_and_a_type() -> None:
     choices = Choices()
     pages = algorithm_pages(choices.page_of) | option_pages(choices)
@@ -27,6 +28,7 @@ def test_every_setting_has_a_meaning_and_a_type() -> None:
         assert re.match(r"\S.*\. \*[^*]+\.\*", definition), definition
 
 
+@pytest.mark.exhaustive
 def test_every_algorithm_has_a_page_with_its_settings() -> None:
     pages = algorithm_pages(Choices().page_of)
     assert {f"algorithms/{name}" for name in ALGORITHMS} <= set(pages)

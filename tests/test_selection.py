@@ -3,10 +3,9 @@
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
-import tomllib
+from collections import defaultdict
 from ctypes.util import find_library
 from importlib.util import find_spec
 from pathlib import Path
@@ -16,13 +15,12 @@ import pytest
 
 from research.algorithms import ALGORITHMS
 from research.parallel.spmd.mesh import AXES
-from tests import durations, selection
+from tests import durations
 from tests.durations import function_of, parts_of
 from tests.faults import FAULTS
 from tests.laws.algorithms import EXAMPLES, PRIVATE, REPLICATED, SYNCHRONOUS
 from tests.laws.models import MODELS
-from tests.prune import prune
-from tests.selection import COLLECTED, SLOW_CASES, has_collected_all, matches, stale_entries
+from tests.selection import COLLECTED, MARKS_OF_CASES, as_regex, has_collected_all, is_named
 
 ROOT = Path(__file__).parents[1]
 LAYOUT = "laws/test_layout.py::test_an_algorithm_computes_*[{name}-{place}]"
@@ -57,7 +55,9 @@ def suite(pytestconfig):
 
 
 def assert_has(tests, pattern):
-    assert any(matches(test, [pattern]) for test in tests), pattern
+    """The `pattern` names a folder, a file, a function or a case."""
+    regex = re.compile(rf"tests/{as_regex(pattern)}($|/|::|\[)")
+    assert any(map(regex.match, tests)), pattern
 
 
 def test_make_test_runs_the_main_laws_for_every_family():
@@ -92,54 +92,31 @@ def test_ci_keeps_the_tests_that_find_real_faults(suite):
             assert_has(suite.in_ci, fault["found_by"])
 
 
-def test_a_function_with_slow_cases_keeps_a_case_in_ci(suite):
-    functions = {*map(function_of, SLOW_CASES & {*suite.all})}
-    assert functions - {*map(function_of, suite.in_ci)} == set()
+def test_every_name_in_a_mark_is_that_of_a_case(pytestconfig):
+    """It checks the functions that this call has collected, which in CI are all."""
+    functions = defaultdict(list)
+    for item in pytestconfig.stash[COLLECTED]:
+        functions[function_of(item.nodeid)].append(item)
+    for function, items in functions.items():
+        for mark in filter(None, map(items[0].get_closest_marker, MARKS_OF_CASES)):
+            stale = [name for name in mark.args if not any(is_named(x, [name]) for x in items)]
+            assert not stale, function
 
 
-def test_every_entry_of_the_selection_names_a_test(suite):
-    assert stale_entries(suite.all) == [], "correct them, or run: python -m tests.prune"
+def test_marks_select_single_cases(tmp_path):
+    cases = '@pytest.mark.parametrize("x", ["a", "ab", "[c]"])'
+    (tmp_path / "test_marks.py").write_text(
+        f'import pytest\n@pytest.mark.slow_cases("a")\n{cases}\ndef test_slow(x): pass\n'
+        f'@pytest.mark.ci_cases("a*")\n@pytest.mark.quick_cases("ab", "[c]")\n{cases}\n'
+        "def test_kept(x): pass\n"
+    )
 
+    def selected(marks):
+        words = "--disable-plugin-autoload", "-p", "tests.selection", "--collect-only", "-m", marks
+        return re.findall(r"(?m)^test_marks.py::test_(.*)", run_pytest(tmp_path, *words).stdout)
 
-def test_pruning_removes_only_stale_entries(tmp_path, monkeypatch):
-    lists, cases, seconds = (tmp_path / name for name in ("lists", "cases", "seconds"))
-    kept = 'quick = []\ndepend_on_clocks = []\nexhaustive = [\n  # why\n  "a.py::f*",\n'
-    lists.write_text(kept + '  "b.py",\n]\n')
-    cases.write_text("a.py::f\n  [x[0]]\n  [y]\nb.py::g\n  [z]\n")
-    monkeypatch.setattr(selection, "LISTS", lists)
-    monkeypatch.setattr(selection, "SELECTION", tomllib.loads(lists.read_text()))
-    monkeypatch.setattr(selection, "CASES", cases)
-    monkeypatch.setattr(selection, "SLOW_CASES", {*selection.read_cases(cases)})
-    monkeypatch.setattr(durations, "FILE", seconds)
-    used = {"a.py::f": 2, "c.py::h[x]": 4}
-    monkeypatch.setattr(durations, "STORED", used | {"b.py::g": 3, "c.py::h": 5, "c.py::h[y]": 6})
-    prune(["tests/a.py::f[x[0]]", "tests/a.py::f[new]", "tests/c.py::h[x]"])
-    assert lists.read_text() == kept + "]\n"
-    assert cases.read_text() == "a.py::f\n  [x[0]]\n"
-    assert json.loads(seconds.read_text()) == used
-
-
-def test_pruning_keeps_the_entries_of_a_module_without_its_extra(tmp_path):
-    folder = tmp_path / "tests"
-    folder.mkdir()
-    for name in ("prune.py", "selection.py", "durations.py"):
-        shutil.copy(ROOT / "tests" / name, folder)
-    lists = 'quick = []\ndepend_on_clocks = []\nexhaustive = [\n  "test_b*::test_g",\n'
-    files = {
-        "__init__.py": "",
-        "test_a.py": "def test_new(): ...",
-        "test_b.py": "import pytest\npytest.importorskip('absent_extra')",
-        "selection.toml": lists + '  "test_a.py::test_old",\n]\n',
-        "slow_cases.txt": "test_a.py::test_old\n  [x]\ntest_b.py::test_f\n  [x]\n",
-        "durations.json": '{"test_a.py::test_old": 1, "test_b.py::test_f": 2}',
-    }
-    for name, text in files.items():
-        (folder / name).write_text(text)
-    environment = os.environ | {"PYTEST_ADDOPTS": "--disable-plugin-autoload -p tests.selection"}
-    subprocess.run([sys.executable, "-m", "tests.prune"], cwd=tmp_path, env=environment, check=True)
-    assert (folder / "selection.toml").read_text() == lists + "]\n"
-    assert (folder / "slow_cases.txt").read_text() == "test_b.py::test_f\n  [x]\n"
-    assert json.loads((folder / "durations.json").read_text()) == {"test_b.py::test_f": 2}
+    assert selected("exhaustive") == ["slow[a]", "kept[[c]]"]
+    assert selected("quick") == ["kept[ab]"]
 
 
 @pytest.mark.parametrize(
@@ -186,6 +163,7 @@ def test():
 """
 
 
+@pytest.mark.exhaustive
 def test_a_worker_has_the_fast_allocator_and_its_commands_have_the_usual_one(tmp_path):
     if sys.platform != "linux" or not find_library("tcmalloc_minimal"):
         pytest.skip("needs bash .ci/system_packages")

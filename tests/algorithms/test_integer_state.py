@@ -81,6 +81,7 @@ def test_means_of_integers_are_those_of_python(dtype):
     assert mean.tolist() == [(3 + int(counts[1, 0])) // 4]
 
 
+@pytest.mark.exhaustive
 def test_replicas_of_a_keras_model_draw_their_own_dropout(monkeypatch):
     monkeypatch.setenv("KERAS_BACKEND", "jax")
     keras = pytest.importorskip("keras")

@@ -326,6 +326,7 @@ class Watched(DiLoCo):
         return super().rule(setup, replicas)._replace(metrics=metrics)
 
 
+@pytest.mark.exhaustive
 def test_replicas_with_own_data_follow_a_scheduled_outer_optimizer_and_log_their_metric():
     """Each batch of a replica has all its examples: the 4 of one, and twice the 2 of the other."""
     clients = [(X[:4], Y[:4]), (X[4:6], Y[4:6])]

@@ -30,6 +30,7 @@ def stated_bytes(training):
         return training.functions.extra_metrics(1, training.functions.init())["bytes_sent"]
 
 
+@pytest.mark.ci_cases("mean")
 @pytest.mark.parametrize(
     ("algorithm", "heads"),
     [

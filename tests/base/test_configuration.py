@@ -41,6 +41,8 @@ from research.experiment import (
     TransformerConfig,
 )
 
+pytestmark = pytest.mark.quick_cases
+
 EXPERIMENTS = [
     Experiment(),
     Experiment(

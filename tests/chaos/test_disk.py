@@ -25,6 +25,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "-l", str(folder)], check=True)
 
 
+@pytest.mark.exhaustive
 def test_a_full_disk_ends_the_run_without_losing_steps(
     elastic: Any, small_disk: Path, undisturbed: list[float]
 ) -> None:
@@ -46,6 +47,7 @@ def test_a_full_disk_ends_the_run_without_losing_steps(
     assert steps >= 30
 
 
+@pytest.mark.exhaustive
 def test_a_kill_during_a_save_does_not_change_losses(
     elastic: Any, undisturbed: list[float]
 ) -> None:
@@ -62,6 +64,7 @@ def test_a_kill_during_a_save_does_not_change_losses(
     assert len(run.generations()) == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("damaged", ["checkpoint", "snapshot"])
 def test_damaged_files_are_skipped_with_a_warning(
     elastic: Any, undisturbed: list[float], damaged: str

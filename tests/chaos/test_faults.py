@@ -28,6 +28,7 @@ def is_running(pid: int) -> bool:
         return False
 
 
+@pytest.mark.exhaustive
 def test_killed_and_hung_processes_do_not_change_losses_on_the_same_mesh(
     elastic: Any, undisturbed: list[float]
 ) -> None:
@@ -69,6 +70,7 @@ def test_timed_snapshots_do_not_change_losses(elastic: Any, undisturbed: list[fl
     assert not run.memory().exists()
 
 
+@pytest.mark.exhaustive
 def test_a_smaller_mesh_continues_and_a_killed_supervisor_loses_no_step(
     elastic: Any, undisturbed: list[float]
 ) -> None:
@@ -90,6 +92,7 @@ def test_a_smaller_mesh_continues_and_a_killed_supervisor_loses_no_step(
     assert resumed.losses() == pytest.approx(undisturbed, **TOLERANCES)
 
 
+@pytest.mark.exhaustive
 def test_sigterm_saves_at_one_step_and_asks_for_a_restart(elastic: Any) -> None:
     """SIGTERM reaches every process of the job, as under SLURM."""
     sharded = "--mesh.data", 1, "--mesh.fsdp", -1

@@ -103,6 +103,7 @@ def close_to(losses: list[float]) -> Any:
     return pytest.approx(losses, rel=TOLERANCE, abs=TOLERANCE)
 
 
+@pytest.mark.exhaustive
 def test_a_host_returns_when_its_connection_is_restored(
     hosts: Hosts, small_config: Path, tmp_path: Path, undisturbed_shards: list[float]
 ) -> None:
@@ -120,6 +121,7 @@ def test_a_host_returns_when_its_connection_is_restored(
     assert second["cause"] == "more processes" and third["hosts"] == ["a", "b", "c"]
 
 
+@pytest.mark.exhaustive
 def test_a_host_that_dies_with_its_memory_costs_no_shard(
     hosts: Hosts, small_config: Path, tmp_path: Path, undisturbed_shards: list[float]
 ) -> None:
@@ -138,6 +140,7 @@ def test_a_host_that_dies_with_its_memory_costs_no_shard(
     assert sorted(third["hosts"]) == ["a", "b", "c"]
 
 
+@pytest.mark.exhaustive
 def test_a_host_that_leaves_costs_no_step(
     hosts: Hosts, small_config: Path, tmp_path: Path, undisturbed_shards: list[float]
 ) -> None:
@@ -153,6 +156,7 @@ def test_a_host_that_leaves_costs_no_step(
     assert second["restored"] == first["step"]
 
 
+@pytest.mark.exhaustive
 def test_the_rendezvous_host_can_die_and_return(
     hosts: Hosts, small_config: Path, tmp_path: Path, undisturbed_shards: list[float]
 ) -> None:

@@ -20,6 +20,7 @@ TOLERANCES = {"rel": 1e-2, "abs": 2e-3}
 """For several meshes. They sum in different orders, and the differences grow with the steps."""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(0)
 def test_many_faults_at_random_times(elastic: Any) -> None:
     """Sends SIGKILL and SIGSTOP to workers, standby workers and coordination services. If all

@@ -91,6 +91,7 @@ COMPRESSED = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", CODECS)
 def test_two_replicas_of_a_device_compress_the_heads_of_stacked_layers(
     name: str, run_on_replicas: Any
@@ -111,6 +112,7 @@ def test_two_replicas_of_a_device_compress_the_heads_of_stacked_layers(
     np.testing.assert_array_equal(result, np.broadcast_to(result[0], result.shape))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", COMPRESSED)
 def test_all_replicas_get_the_same_result(name: str, run: Any) -> None:
     results, _ = run(COMPRESSED[name], TREES[:2])
@@ -118,6 +120,7 @@ def test_all_replicas_get_the_same_result(name: str, run: Any) -> None:
         np.testing.assert_array_equal(leaf, np.broadcast_to(leaf[0], leaf.shape))
 
 
+@pytest.mark.ci_cases("sign")
 @pytest.mark.parametrize("name", [n for n in COMPRESSED if n != "qsgd"])
 def test_error_feedback_loses_nothing(name: str, run: Any) -> None:
     """For any compression, Σ_t results = Σ_t means - (mean_r e_r + d)."""
@@ -139,6 +142,7 @@ def test_error_feedback_loses_nothing(name: str, run: Any) -> None:
     assert_close(result, expected)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("name", "error"), [("bfloat16", 2**-7), ("int8", 0.02), ("qsgd", 0.2)])
 def test_a_compressed_mean_is_close_to_the_mean(name: str, error: float, run: Any) -> None:
     """Errors are relative to the largest entry. bfloat16 rounds twice by 2^-9, int8 by 1/254, and
@@ -199,6 +203,7 @@ def test_top_k_follows_algorithm_1_of_the_paper(run: Any) -> None:
 # PowerSGD -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases("shape2")
 @pytest.mark.parametrize("shape", [(6, 20), (20, 6), (12, 12)])
 def test_full_rank_powersgd_is_the_mean(shape: tuple[int, int], run_on_replicas: Any) -> None:
     rank = min(shape)

@@ -137,6 +137,7 @@ def nearest_of(count):
 LOW_BITS = {f"{bits} bits": (LowBit(bits), nearest_of(2**bits)) for bits in (2, 5, 8)}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", COMPRESSORS | LOW_BITS)
 def test_quantized_means_follow_the_two_steps_of_one_bit_adam(name):
     """With a step of zeros, entries that are always zero, and a replica that has failed."""

@@ -29,6 +29,7 @@ def inspect_config(name, topology, options):
     return compiled(experiment, topology)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("experts", [8, 64])
 @pytest.mark.parametrize("topology", ["h200:1", "a100:1", "h200:4", "v5e:2x2"])
 def test_experts_compute_little_more_than_the_chosen_rows(topology, experts):
@@ -42,12 +43,14 @@ def test_experts_compute_little_more_than_the_chosen_rows(topology, experts):
         assert each.kind != "ragged-all-to-all" or each.ratio == pytest.approx(1)
 
 
+@pytest.mark.exhaustive
 def test_cudnn_and_mosaic_are_compiled_for_an_h100():
     model = replace(MODEL, experts=4, expert_kernel="pallas")  # an error if it does not apply
     found = compiled(Experiment(model, TextConfig(context=128, batch=8)), "h100:1")
     assert found.attention == "cudnn" and found.flops >= found.model_flops
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("topology", ["v5e:2x2", "v6e:2x2"])
 def test_a_tpu_keeps_no_scores_and_computes_only_visible_blocks(topology):
     model = replace(MODEL, positions="rotary", window=1024, separator=0)

@@ -29,6 +29,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "topology", "matmuls", "seconds", "gigabytes"),
     [
@@ -50,6 +51,7 @@ def test_a_config_stays_close_to_the_time_of_its_matmuls(
         assert each.ratio == pytest.approx(1, abs=0.01)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "mesh",
     [
@@ -100,6 +102,7 @@ def test_the_largest_messages_are_those_of_theory(
             assert each.ratio == pytest.approx(1, abs=0.01), each
 
 
+@pytest.mark.exhaustive
 def test_adapters_on_some_frozen_matrices_compile_in_a_loop_over_microbatches() -> None:
     experiment = Experiment(
         replace(MODEL, normalization="rms", remat="full"),
@@ -125,6 +128,7 @@ def test_unrolled_layers_are_recomputed_too() -> None:
     assert unrolled.flops == looped.flops
 
 
+@pytest.mark.slow_cases("diloco-vmap")
 @pytest.mark.parametrize(
     ("mesh", "algorithm", "changes"),
     [

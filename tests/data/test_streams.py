@@ -82,6 +82,7 @@ def inputs_of(batches, start=0, steps=None):
     return np.concatenate(found)
 
 
+@pytest.mark.slow_cases("batches of grain")
 @pytest.mark.parametrize("make", KINDS)
 def test_each_epoch_has_each_example_once_and_a_resume_is_exact(make, capsys):
     options = {"epochs": 2, "transform": noisy}
@@ -206,6 +207,7 @@ def numbers_in(source):
 DECODED = {"transform": decoded, "evaluation_transform": decoded}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("make", "options"),
     [
@@ -231,6 +233,7 @@ def test_a_stream_that_repeats_never_trains_on_held_out_examples(make, options):
     np.testing.assert_array_equal(of_host["inputs"], trained[140:160])
 
 
+@pytest.mark.exhaustive
 def test_a_run_counts_the_held_out_examples_that_it_skips(tmp_path):
     given = experiment(tmp_path, cycle(4), steps=2)
     given = given.replace({"data.validation": 0.1, "run.accept": ("leaked-validation",)})
@@ -240,6 +243,7 @@ def test_a_run_counts_the_held_out_examples_that_it_skips(tmp_path):
     assert [*run.metrics["held_out_skipped"]] == [places[n] - n for n in (7, 15, 23, 31)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "make",
     [

@@ -105,6 +105,7 @@ def test_threads_read_a_waiting_source_unless_they_would_change_it(tmp_path):
         assert own_dataset(source, (X, Y)).train._source.threads == "harm"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("workers", [(4, 0), pytest.param((None, 2), marks=pytest.mark.long)])
 def test_workers_give_the_same_bits_and_name_a_failing_example(workers):
     def transform(pair, generator):  # processes get it by value, and need no import of this file
@@ -178,6 +179,7 @@ def test_images_go_to_the_device_as_bytes_and_keep_their_bits(photos, kind, monk
     jax.tree.map(np.testing.assert_array_equal, batch, setup.training.batches.rows(0, range(8)))
 
 
+@pytest.mark.exhaustive
 def test_a_run_that_waits_for_data_names_the_option(tmp_path, capfd, monkeypatch):
     monkeypatch.setattr(hooks, "NOTABLE_SECONDS", (0.1, 0.001))
     run = research.RunConfig(directory=str(tmp_path), steps=14, tensorboard=False, data_threads=1)
@@ -187,6 +189,7 @@ def test_a_run_that_waits_for_data_names_the_option(tmp_path, capfd, monkeypatch
     assert "--run.data-threads 8" in line
 
 
+@pytest.mark.slow_cases("DPSGD")
 @pytest.mark.parametrize(
     "algorithm",
     [DPSGD(), FedAvg(partition=IID(num_clients=2), clients_per_round=2), DeepEnsemble(members=2)],

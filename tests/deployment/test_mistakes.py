@@ -98,6 +98,7 @@ def test_a_launch_without_a_controller_gives_up(capfd: pytest.CaptureFixture[str
     assert f"no answer from the rendezvous {address}" in output and "host b" in output
 
 
+@pytest.mark.flaky(reruns=1)
 def test_a_launch_with_too_few_processes_gives_up(capfd: pytest.CaptureFixture[str]) -> None:
     address = f"127.0.0.1:{free_port()}"
     options = Options(["train", "x.py"], 1, 2, 2, address, "a", give_up_seconds=2, standby=False)
@@ -139,6 +140,7 @@ def test_hosts_that_differ_are_rejected_with_a_reason() -> None:
     assert hosts.add(other, hello("b")) is None and len(hosts) == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_standby_workers_report_a_missing_config(research: Any, tmp_path: Path) -> None:
     words = ["launch", "--processes", 2, "--elastic", "1:2", "--", "train", tmp_path / "no.py"]

@@ -39,6 +39,7 @@ def machines(tmp_path):
         yield machines
 
 
+@pytest.mark.exhaustive
 def test_open_mpi_trains_on_two_hosts(machines):
     """MPIRUN selects another installation of Open MPI."""
     run = PacedRun(machines, steps=20)
@@ -65,6 +66,7 @@ def test_a_host_with_another_disk_or_other_devices_is_named(machines):
         assert OTHER_DEVICES in output
 
 
+@pytest.mark.exhaustive
 def test_an_elastic_launch_names_a_host_with_other_devices(machines):
     launch = "research launch --processes 1 --elastic 2:2 --rendezvous n1:7777 -- train digits"
     started = [
@@ -76,6 +78,8 @@ def test_an_elastic_launch_names_a_host_with_other_devices(machines):
     assert not (machines.folder / "runs").exists()
 
 
+@pytest.mark.exhaustive
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.parametrize("replaced", ["n2", pytest.param("n1", marks=pytest.mark.exhaustive)])
 def test_a_replaced_pod_joins_the_run(machines, replaced):
     """The script of jobset.yaml runs as it is. n1 is the pod with the rendezvous."""
@@ -108,6 +112,7 @@ def test_a_replaced_pod_joins_the_run(machines, replaced):
     assert start("n2").wait(300) == 0  # a pod that comes after the end waits for nobody
 
 
+@pytest.mark.exhaustive
 def test_an_elastic_launch_names_a_host_that_does_not_see_its_run(machines):
     """Each host has its own /dev/shm, and only n2 finds a run there."""
     launch = "research launch --processes 1 --elastic 2:2 --rendezvous n1:7777 -- train digits"

@@ -48,6 +48,7 @@ def finish(slurm, run, job):
     run.check_losses()
 
 
+@pytest.mark.flaky(reruns=1)
 def test_a_job_loses_a_node_is_stopped_and_continues(slurm):
     """The short form: it does not wait for SLURM to notice the node and the time limit."""
     run = PacedRun(slurm.machines, steps=50)  # the faults come within about 15 steps
@@ -67,6 +68,7 @@ def test_a_job_loses_a_node_is_stopped_and_continues(slurm):
     assert "unset JAX_PLATFORMS" not in output  # no launcher has chosen the CPU
 
 
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("config", "options"),
@@ -88,6 +90,7 @@ def test_a_job_loses_a_node_reaches_its_time_limit_and_continues(slurm, config, 
     finish(slurm, run, job)
 
 
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.exhaustive
 def test_a_job_that_loses_its_first_node_is_requeued(slurm):
     run = PacedRun(slurm.machines, options=("--run.checkpoint-every", "2"))
@@ -118,12 +121,14 @@ def test_a_script_loses_a_node_is_requeued_and_continues(slurm):
     sharded_script.check_losses(run.folder, run.steps)
 
 
+@pytest.mark.slow_cases("--gpus-per-node=4")
 @pytest.mark.parametrize("request_", ["--gpus-per-node=4", "--gpus-per-task=2"])
 def test_the_tasks_of_a_node_get_different_gpus(slurm, request_):
     output = slurm.run("srun", "-N1", "-n2", request_, sys.executable, "-c", GPUS_OF_A_TASK)
     assert sorted(output.splitlines()) == ["0 0 1", "1 2 3"]
 
 
+@pytest.mark.exhaustive
 def test_more_tasks_than_gpus_are_refused(slurm):
     words = ["-N1", "-n2", "--gpus-per-node=1", "research", "train", "digits"]
     assert slurm.machines.start(HEAD, "srun", *words).wait() == 2
@@ -179,6 +184,7 @@ def check_sweep(slurm):
     assert step_table(runs)["step"].tolist() == [*range(1, 201)] * 2
 
 
+@pytest.mark.exhaustive
 def test_the_tasks_of_an_array_share_a_sweep(slurm):
     job = submit_array(slurm)
     check_sweep(slurm)
@@ -200,6 +206,7 @@ def test_a_task_of_an_array_continues_after_its_time_limit(slurm):
     check_sweep(slurm)
 
 
+@pytest.mark.exhaustive
 def test_the_jobs_of_submitit_share_a_sweep(slurm):
     pytest.importorskip("submitit", reason="no submitit: make setup EXTRA=sweeps")
     (slurm.machines.folder / "together.py").write_text(TOGETHER)

@@ -48,6 +48,7 @@ experiment = Experiment(
 """
 
 
+@pytest.mark.exhaustive
 def test_one_command_starts_and_continues_a_run(tmp_path, research, losses, capfd):
     """The run folder cannot keep these data, so a new process takes them from the config."""
     config, run = tmp_path / "waves.py", tmp_path / "run"

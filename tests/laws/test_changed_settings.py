@@ -330,6 +330,7 @@ def test_a_refusal_names_the_setting(runs, tmp_path):
         research.resume(run, target="z", steps=4)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "change",
     [

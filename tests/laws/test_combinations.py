@@ -42,6 +42,7 @@ def refused(d):
         return refusal(d)
 
 
+@pytest.mark.exhaustive
 def test_an_objective_evaluates_adapters_on_stages_and_two_axes_of_examples(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     d = draw(0, 85) | {"model": "lora-blocks", "goal": "objective"}
@@ -50,6 +51,7 @@ def test_an_objective_evaluates_adapters_on_stages_and_two_axes_of_examples(tmp_
     assert found == pytest.approx(alone, rel=1e-5)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "index",
     [pytest.param(n, marks=[pytest.mark.exhaustive] * (n not in IN_CI)) for n in range(100)],
@@ -91,6 +93,7 @@ FEATURES = {
 NAMES = {"async": "async-sgd", "ensemble": "deep-ensemble", "streaming": "streaming-diloco"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", ["diloco", "async", "fedavg", "ensemble"])
 def test_stages_with_zero_1_are_accepted_by_algorithms_with_several_models(algorithm):
     d = PLAIN | {"algorithm": algorithm, "mesh": ["stage", "fsdp"], "schedule": "1f1b", "zero": 1}

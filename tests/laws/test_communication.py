@@ -29,6 +29,8 @@ from tests.laws.models import MODELS, SMALL
 from tests.laws.run import Run
 from tests.laws.sent import SCALARS, Sent, all_collectives, over_replica, sent_over_replica
 
+pytestmark = pytest.mark.quick_cases
+
 STAGES = MeshConfig(replica=2, stage=2, data=2)
 
 
@@ -49,11 +51,28 @@ def assert_sends_what_is_stated(run: Run) -> None:
     assert sent_over_replica(run.trained_program(), run.mesh) == stated
 
 
+@pytest.mark.slow_cases(
+    "diloco-replica8",
+    "diloco-replica2-stage2-data2",
+    "gradient-averaging-replica8",
+    "gradient-averaging-replica2-stage2-data2",
+    "sign-replica8",
+    "sign-replica2-stage2-data2",
+)
 @over_places(REPLICATED | only(ENSEMBLES, "batch-ensemble"))
 def test_every_message_is_stated(row: Row, place: str, shared_run: Run) -> None:
     assert_sends_what_is_stated(shared_run)
 
 
+@pytest.mark.ci_cases(
+    "async-sgd-replica2-fsdp2-tensor2",
+    "async-easgd-replica2-fsdp2-tensor2",
+    "backup-workers-replica2-fsdp2-tensor2",
+    "fedavg-replica4-tensor2",
+    "scaffold-replica4-tensor2",
+    "secure-dp-sgd-replica4-tensor2",
+    "snapshot-ensemble-replica4-tensor2",
+)
 @over_places(ASYNCHRONOUS | FEDERATED | only(ENSEMBLES, "snapshot-ensemble"))
 def test_the_bytes_over_replica_are_stated(row: Row, place: str) -> None:
     """As `research inspect` compares them. XLA may send small arrays in a message over other axes
@@ -73,6 +92,7 @@ def test_the_bytes_over_replica_are_stated(row: Row, place: str) -> None:
         )
 
 
+@pytest.mark.ci_cases("deep-ensemble-replica2-fsdp2-tensor2")
 @over_places(only(ENSEMBLES, "deep-ensemble"))
 def test_members_that_share_nothing_send_nothing(row: Row, place: str, shared_run: Run) -> None:
     """Not even a scalar over `replica`; and where every member has one device, nothing at all."""
@@ -83,6 +103,7 @@ def test_members_that_share_nothing_send_nothing(row: Row, place: str, shared_ru
     assert alone == (not all_collectives(step))
 
 
+@pytest.mark.exhaustive
 @over_places(ENSEMBLES)
 def test_a_prediction_of_an_ensemble_is_one_message(row: Row, place: str, shared_run: Run) -> None:
     run = shared_run
@@ -97,6 +118,7 @@ def test_a_prediction_of_an_ensemble_is_one_message(row: Row, place: str, shared
 # Fragments and stages -------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("exchange", [Mean(), Int8(), LowBit(3), Median(byzantine=0)])
 def test_fragments_of_layers_never_leave_their_stages(exchange: Any) -> None:
     """Four layers on two stages: a fragment has one layer of each."""
@@ -105,6 +127,7 @@ def test_fragments_of_layers_never_leave_their_stages(exchange: Any) -> None:
     assert_sends_what_is_stated(Run(case, STAGES, algorithm, microbatches=2))
 
 
+@pytest.mark.exhaustive
 def test_fragments_that_stages_do_not_hold_give_the_losses_of_one_device() -> None:
     case, algorithm = SMALL["text"], StreamingDiLoCo(replicas=2, period=2)
     alone, staged = Run(case, None, algorithm), Run(case, STAGES, algorithm, microbatches=2)
@@ -121,6 +144,7 @@ own keep parameters, momentum and (here) the last gradients. If the server colle
 also keep the parameters that they started with."""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_the_arrays_that_a_simulated_server_sends(name: str) -> None:
     """However many workers there are."""
@@ -131,6 +155,7 @@ def test_the_arrays_that_a_simulated_server_sends(name: str) -> None:
     assert sent_over_replica(run.program(), run.mesh) == wanted
 
 
+@pytest.mark.exhaustive
 def test_a_snapshot_ensemble_sends_parameters_and_gradients_of_one_member() -> None:
     run = Run(SMALL["table"], MeshConfig(replica=4), ENSEMBLES["snapshot-ensemble"].algorithm)
     parameters = jax.tree.leaves(run.functions.single.abstract_state.parameters)
@@ -138,6 +163,7 @@ def test_a_snapshot_ensemble_sends_parameters_and_gradients_of_one_member() -> N
     assert sent_over_replica(run.program(), run.mesh) == wanted
 
 
+@pytest.mark.exhaustive
 def test_the_bytes_that_are_logged_are_those_of_the_model() -> None:
     """By hand: 4 bytes a parameter, of which a ring of n sends 2 · (n-1)/n."""
     algorithm = PostLocalSGD(replicas=4, period=3, first_local_step=2)

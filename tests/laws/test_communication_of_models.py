@@ -85,6 +85,9 @@ def assert_as_stated(rows: list[Traffic]) -> None:
             )
 
 
+@pytest.mark.ci_cases(
+    "chunks-stage4-data2", "1f1b-stage2-fsdp4", "shared-head-stage2-fsdp4", "ring-context4-data2"
+)
 @pytest.mark.parametrize("name", ROWS)
 def test_the_compiled_step_sends_what_theory_states(name: str) -> None:
     found, step = of_row(name)
@@ -96,6 +99,7 @@ def test_the_compiled_step_sends_what_theory_states(name: str) -> None:
         assert step.ticks.schedule.skips_idle == ("lockstep" not in name)
 
 
+@pytest.mark.exhaustive
 def test_fully_sharded_is_gathers_and_scatters_and_nothing_else_of_that_size() -> None:
     found, step = of_row("fsdp8-recomputed")
     leaves = jax.tree.leaves(step.functions.abstract_state.parameters)
@@ -109,6 +113,7 @@ def test_fully_sharded_is_gathers_and_scatters_and_nothing_else_of_that_size() -
     assert scattered == whole
 
 
+@pytest.mark.exhaustive
 def test_replicated_gradients_are_reduced_together() -> None:
     """Norms and biases of a layer, and what is no layer's, in one call each: not one by one."""
     found, _ = of_row("data8")
@@ -143,6 +148,7 @@ def stray_second_gather(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocks, "gather_module", twice)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("stray", [stray_gather, stray_second_gather])
 def test_a_stray_all_gather_breaks_the_law(
     stray: Callable[[Any], None], monkeypatch: pytest.MonkeyPatch

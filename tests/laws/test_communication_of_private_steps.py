@@ -37,6 +37,7 @@ def sent(run: Run) -> list[Collective]:
     return collectives(run.program(), dict(run.mesh.shape))
 
 
+@pytest.mark.ci_cases("data8-in-turn")
 @pytest.mark.parametrize("name", PLACES)
 def test_a_private_step_sends_what_the_plain_one_sends(name: str) -> None:
     """Or less: bytes by kind and axes. Gradients go over `data` once, after all microbatches."""

@@ -23,6 +23,7 @@ TOPOLOGIES = {"h200:8": "jax_plugins", "v5e:2x4": "libtpu"}
 """Devices, and the package of the compiler for them."""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @over_algorithms(REPLICATED)
 def test_the_step_compiled_for_accelerators_sends_what_is_stated(row: Row, topology: str) -> None:

@@ -47,6 +47,7 @@ def test_all_leave_the_same_folder(parent, tmp_path):
     assert content(research.train) == content(by_hand) == content(with_ray)
 
 
+@pytest.mark.exhaustive
 def test_workers_continue_at_the_example_of_a_branch(parent, tmp_path):
     settings = {"steps": 4, "batch": 16}
     plain = research.branch(parent, skip_batches=1, directory=tmp_path / "plain", **settings)
@@ -54,12 +55,14 @@ def test_workers_continue_at_the_example_of_a_branch(parent, tmp_path):
     assert found.metrics["loss"].tolist() == plain.metrics["loss"].tolist()
 
 
+@pytest.mark.exhaustive
 def test_a_stepper_takes_the_settings_of_its_parents_next_step(tmp_path):
     run = research.resume(research.train(EXPERIMENT, directory=tmp_path), steps=4, learning_rate=1)
     stepper = research.Stepper(research.load(run, step=2))
     assert [stepper.step()["loss"] for _ in range(2)] == run.metrics["loss"][2:].tolist()
 
 
+@pytest.mark.exhaustive
 def test_a_stepper_takes_the_position_of_a_stream(tmp_path):
     data = research.ArraysConfig(lambda: zip(X, Y, strict=True), validation=(X, Y), batch=8)
     first = research.Stepper(EXPERIMENT, algorithm="synchronous", data=data)
@@ -92,6 +95,7 @@ def test_a_signal_after_the_last_step_still_stops_the_program(tmp_path, monkeypa
         research.train(EXPERIMENT, directory=tmp_path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("seed", "count"), [(0, 8), pytest.param(1, None, marks=pytest.mark.exhaustive)]
 )

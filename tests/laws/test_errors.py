@@ -16,6 +16,8 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.tools.cli.options import override
 
+pytestmark = pytest.mark.quick_cases
+
 Mistake = Callable[..., str]
 
 
@@ -212,6 +214,7 @@ def test_a_mistake_on_the_command_line(
     assert not folder.exists()  # no folder is left that nothing ran in
 
 
+@pytest.mark.ci_cases("synchronous", "diloco", "async-sgd", "fedavg", "dp-sgd", "deep-ensemble")
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_setting_that_an_algorithm_does_not_read_is_an_unknown_option(name: str) -> None:
     """Instead of a check for every senseless combination: every setting that only others have."""

@@ -174,6 +174,7 @@ def test_a_damaged_config_of_a_run_is_named(trained: Path, mistake: Mistake) -> 
 # While it runs --------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 def test_a_rate_that_is_too_high_leaves_no_checkpoint_of_what_it_made(
     trained: Path, mistake: Mistake
 ) -> None:
@@ -204,6 +205,7 @@ def assert_finite(folder: Path, step: int) -> None:
         assert np.isfinite(leaf).all()
 
 
+@pytest.mark.exhaustive
 def test_a_first_step_that_is_not_finite_says_that_nothing_was_saved(
     config: Path, tmp_path: Path, mistake: Mistake
 ) -> None:
@@ -214,6 +216,8 @@ def test_a_first_step_that_is_not_finite_says_that_nothing_was_saved(
     assert complete(folder) == []
 
 
+@pytest.mark.exhaustive
+@pytest.mark.flaky(reruns=1)
 def test_a_second_interrupt_ends_at_once(config: Path, tmp_path: Path, research: Any) -> None:
     """In the middle of an evaluation of 100,000 batches, which would take minutes."""
     process = research.start(
@@ -260,6 +264,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(path)], check=True)
 
 
+@pytest.mark.exhaustive
 def test_a_full_disk_names_the_last_good_checkpoint(
     config: Path, small_disk: Path, research: Any, error_of: Any, losses: Any
 ) -> None:

@@ -18,6 +18,8 @@ from tests.laws.run import OF_LARGEST, RELATIVE, Run, largest_error, on_one_devi
 from tests.laws.test_communication_of_models import assert_as_stated
 from tests.laws.test_layout_of_models import assert_equal_traces
 
+pytestmark = pytest.mark.exhaustive
+
 FEW_LOGITS = 5 * 80
 """Logits of 5 tokens, so that every device has several chunks."""
 

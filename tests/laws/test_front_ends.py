@@ -154,6 +154,7 @@ def test_both_front_ends_have_the_same_shardings_and_collectives(network, mesh, 
     assert_alike(in_a_run(*case), in_the_library(*case))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("network", "schedule"), [(Scanned, "interleaved"), exhaustive(Network, "1f1b")]
 )

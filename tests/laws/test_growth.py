@@ -95,6 +95,7 @@ def test_fsdp_sends_three_times_the_weights_whatever_the_devices_and_the_chunks(
     assert many.flops == pytest.approx(6 * ROWS * TOKENS * (BYTES / 4 - WORDS * WIDTH))
 
 
+@pytest.mark.exhaustive
 def test_the_law_notices_examples_that_leave_their_devices(monkeypatch):
     monkeypatch.setattr(step, "with_local_examples", lambda batch, program, warns: program)
     assert cost_of(language_model, {"fsdp": 8}).payload > 3 * BYTES
@@ -176,6 +177,7 @@ def assert_no_growth_of(program, monkeypatch):
     assert_no_growth(*(cost_of(loss, mesh, **options) for mesh in meshes))
 
 
+@pytest.mark.slow_cases("1")
 @pytest.mark.parametrize(
     "number", [1, 5, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in (0, 2, 3, 4))]
 )

@@ -35,6 +35,15 @@ def side_by_side(algorithm: Algorithm) -> Algorithm:
     return replace(algorithm, **{"schedule": "vmap"} if has_schedule else {})
 
 
+@pytest.mark.ci_cases(
+    "synchronous-data2-fsdp2-tensor2",
+    "diloco-replica2-fsdp2-tensor2",
+    "async-sgd-replica2-fsdp2-tensor2",
+    "deep-ensemble-replica2-fsdp2-tensor2",
+    "fedavg-replica4-tensor2",
+    "dp-sgd-data2-fsdp2-tensor2",
+)
+@pytest.mark.quick_cases
 @over_places()
 def test_an_algorithm_computes_the_same_on_a_mesh_and_on_one_device(
     row: Row, place: str, shared_run: Run
@@ -77,6 +86,7 @@ def assert_equal_on_one_device(row: Row, here: Run) -> None:
 # Several processes ----------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_four_processes_learn_what_one_process_and_one_device_learn(
     config: Path, tmp_path: Path, research: Any, losses: Callable[[Path], dict[int, float]]
@@ -99,6 +109,7 @@ def test_four_processes_learn_what_one_process_and_one_device_learn(
     assert (environment["processes"], environment["devices"]) == (4, 8)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 @pytest.mark.parametrize(
     "options",

@@ -40,6 +40,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("name", "where"), [(n, where) for n in ADDED for where in ADDED[n]])
 def test_a_family_computes_the_same_on_its_other_axes(name, where, tmp_path):
     row, place = EXAMPLES[name], OTHER_PLACES[where]

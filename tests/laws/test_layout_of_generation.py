@@ -27,6 +27,7 @@ def text(name: str, mesh: str | None) -> np.ndarray:
         return np.concatenate(list(new), axis=1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "mesh"),
     [

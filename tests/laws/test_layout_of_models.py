@@ -1,7 +1,6 @@
 """Law 1 for one model of every kind: every mesh has the losses and gradients of one device."""
 
 from collections.abc import Iterator
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +13,6 @@ from research.models.experts import routing
 from research.parallel.spmd.layout import LAYOUT
 from tests.laws.models import MESHES, MODELS, PIPELINES, REFUSED_AXES, Case, Pipeline, accepts, deep
 from tests.laws.run import OF_LARGEST, RELATIVE, Run, Step, largest_error, on_one_device
-from tests.selection import is_exhaustive
 
 # An activation on the other side of a kink changes a gradient by its own share of it. A mistake in
 # the layout does so in every batch: one of four has to hold the usual tolerance, and all this one.
@@ -40,6 +38,7 @@ def assert_equal_traces(trace: list[Step], expected: list[Step], kinked: bool = 
         assert max(errors)[0] <= OF_LARGEST, errors
 
 
+@pytest.mark.slow_cases("resnet-group-context", "resnet-group-expert")
 @pytest.mark.parametrize(
     ("name", "axis"), [(name, axis) for name, axes in REFUSED_AXES.items() for axis in axes]
 )
@@ -48,6 +47,8 @@ def test_a_model_refuses_an_axis_that_it_cannot_use(name: str, axis: str) -> Non
         Run(MODELS[name], MeshConfig(**{"data": 1, axis: 2}))
 
 
+@pytest.mark.ci_cases("llama-context2-fsdp2-tensor2", "mixture-data2-expert4", "cnn-fsdp8")
+@pytest.mark.quick_cases("llama-context2-fsdp2-tensor2", "mixture-data2-expert4")
 @pytest.mark.parametrize(("name", "mesh"), ON_MESHES)
 def test_losses_and_gradients_equal_those_of_one_device(name: str, mesh: str) -> None:
     case = MODELS[name]
@@ -68,6 +69,7 @@ def test_losses_and_gradients_equal_those_of_one_device(name: str, mesh: str) ->
     assert totals["targets"] == len(held_out) * held_out[0]["targets"].size
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize("name", ["gpt2", "mlp"])
 def test_a_seed_initializes_the_same_on_every_mesh(name: str, mesh: str) -> None:
@@ -82,6 +84,7 @@ def test_a_seed_initializes_the_same_on_every_mesh(name: str, mesh: str) -> None
         np.testing.assert_allclose(leaf, other, rtol=1e-6, atol=1e-9)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("layers", [2, 4])
 @pytest.mark.parametrize("name", ["mixture", "mixture-dropless"])
 def test_no_choice_of_experts_depends_on_rounding(
@@ -107,6 +110,7 @@ def test_no_choice_of_experts_depends_on_rounding(
     assert min(gaps) > 30 * 2**-24
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["gpt2", "llama"])
 @pytest.mark.parametrize("method", ["all_to_all"])
 def test_gathered_keys_and_values_give_the_same(name: str, method: str) -> None:
@@ -118,6 +122,7 @@ def test_gathered_keys_and_values_give_the_same(name: str, method: str) -> None:
     assert run.totals()["targets"] == expected.totals["targets"]
 
 
+@pytest.mark.exhaustive
 def test_one_head_of_keys_for_four_devices_stays_whole() -> None:
     case = MODELS["llama"].with_model(key_value_heads=1)
     run = Run(case, MeshConfig(data=2, tensor=4))
@@ -134,6 +139,7 @@ def test_one_head_of_keys_for_four_devices_stays_whole() -> None:
 # Microbatches and pipelines -------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["gpt2", "mlp", "mixture"])
 @pytest.mark.parametrize("mesh", [MeshConfig(data=2), MeshConfig(data=1, fsdp=2)])
 def test_microbatches_add_up_to_the_whole_batch(name: str, mesh: MeshConfig) -> None:
@@ -144,12 +150,14 @@ def test_microbatches_add_up_to_the_whole_batch(name: str, mesh: MeshConfig) -> 
     assert_equal_traces(parts.trace(expected.initial, 2), expected.trace[:2])
 
 
+@pytest.mark.exhaustive
 def test_microbatches_add_up_above_frozen_weights() -> None:
     expected = on_one_device(MODELS["llama-lora"])
     parts = Run(MODELS["llama-lora"], MeshConfig(data=2), microbatches=4)
     assert_equal_traces(parts.trace(expected.initial, 2), expected.trace[:2])
 
 
+@pytest.mark.exhaustive
 def test_microbatches_add_up_where_the_sequence_is_split() -> None:
     """The loop over them is written for one `data` part: the ring goes round inside it."""
     expected = on_one_device(MODELS["gpt2"])
@@ -157,11 +165,14 @@ def test_microbatches_add_up_where_the_sequence_is_split() -> None:
     assert_equal_traces(parts.trace(expected.initial, 2), expected.trace[:2])
 
 
+@pytest.mark.ci_cases("llama-gpipe-stage4-data2")
+@pytest.mark.quick_cases
 @pytest.mark.parametrize(("name", "pipeline"), IN_PIPELINES)
 def test_a_pipeline_learns_what_one_device_learns(name: str, pipeline: str) -> None:
     assert_pipeline_learns(deep(name), PIPELINES[pipeline])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("pipeline", ["gpipe-stage4-data2", "1f1b-stage4-data2"])
 def test_stages_can_have_different_numbers_of_tokens(pipeline: str) -> None:
     assert_pipeline_learns(deep("gpt2").with_data(context=18), PIPELINES[pipeline])
@@ -185,6 +196,7 @@ def assert_pipeline_learns(case: Case, chosen: Pipeline) -> None:
     assert run.totals()["loss"] == pytest.approx(expected.totals["loss"], rel=RELATIVE)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "mesh"),
     [
@@ -209,16 +221,23 @@ def test_bfloat16_computes_over_float32_parameters(name: str, mesh: str) -> None
 # The combinations that CI does not compile ----------------------------------------------------
 
 
-def left_out(test: Any, cases: list[tuple[str, str]]) -> list[tuple[str, str]]:
-    function = f"tests/laws/test_layout_of_models.py::{test.__name__}"
-    return [case for case in cases if is_exhaustive(f"{function}[{'-'.join(case)}]")]
-
-
-@pytest.mark.parametrize(
-    ("name", "place"),
-    left_out(test_losses_and_gradients_equal_those_of_one_device, ON_MESHES)
-    + left_out(test_a_pipeline_learns_what_one_device_learns, IN_PIPELINES),
+@pytest.mark.ci_cases(
+    "gpt2-context2-fsdp2-tensor2",
+    "gemma-context2-fsdp2-tensor2",
+    "mixture-expert2-fsdp2-tensor2",
+    "mixture-dropless-data2-expert4",
+    "mlp-data2-fsdp2-tensor2",
+    "resnet-group-fsdp8",
+    "resnet-batch-data8",
+    "linear-data8",
+    "lstm-fsdp8",
+    "gpt2-interleaved-stage2-data2-tensor2",
+    "gpt2-1f1b-stage2-data2-context2",
+    "llama-lora-1f1b-stage2-fsdp2-tensor2",
+    "mixture-1f1b-stage2-data2-expert2",
+    "mixture-dropless-gpipe-stage2-data2-expert2",
 )
+@pytest.mark.parametrize(("name", "place"), ON_MESHES + IN_PIPELINES)
 def test_a_traced_step_keeps_the_shapes_of_its_state(name: str, place: str) -> None:
     """Tracing finds shapes that do not divide, unbound axes and wrong types."""
     if place in MESHES:

@@ -62,6 +62,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.ci_cases("schedule-free")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_losses_on_a_mesh_equal_those_on_one_device(name: str) -> None:
     model = MLPConfig(widths=(64, 64), activation="tanh")

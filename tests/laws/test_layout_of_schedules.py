@@ -26,6 +26,7 @@ from tests.parallel.pipelines.test_orders import RandomOrder
 RARELY = pytest.mark.exhaustive
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("model", "axis", "seed"),
     [
@@ -75,6 +76,7 @@ def weights_last(stage, stages, microbatches):
 """
 
 
+@pytest.mark.exhaustive
 def test_a_resume_can_change_the_schedule_also_to_one_in_a_file(tmp_path):
     (file := tmp_path / "my_order.py").write_text(OWN)
     run = research.train(BASE, steps=1, directory=str(tmp_path / "run"), **STAGED)
@@ -145,6 +147,7 @@ class WithStatistics:
         return Scanned() if self.form == "scan" else Network(container, rngs)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("form", "pipeline"),
     [
@@ -197,6 +200,7 @@ def squares(model, batch, context):
     return (model(batch["inputs"]) ** 2).mean(axis=1).sum(), len(batch["inputs"]), {}
 
 
+@pytest.mark.exhaustive
 def test_stages_apply_the_weights_of_examples_to_an_objective():
     data = research.ArraysConfig(train={"inputs": X, "weights": abs(X[:, 0])}, batch=16)
     stated = {"objective": squares, "independent_examples": True}
@@ -209,12 +213,14 @@ def contrastive(model, batch, context):
     return losses.sum(), len(losses), {}
 
 
+@pytest.mark.exhaustive
 def test_an_objective_can_compare_the_examples_of_a_microbatch():
     stated = {"objective": contrastive, "loss_by_microbatch": True}
     staged = losses_of(**stated, **STAGED | {"mesh": {"stage": 2, "data": 2}})
     assert staged == pytest.approx(losses_of(**stated), rel=RELATIVE)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", ["list", "Blocks"])
 def test_large_layers_run_without_a_scan_with_the_same_losses(form, monkeypatch):
     monkeypatch.setattr("research.parallel.pipelines.layer_scan.LARGE_ACTIVATIONS", 1)
@@ -222,6 +228,7 @@ def test_large_layers_run_without_a_scan_with_the_same_losses(form, monkeypatch)
     assert losses_of(form=form, **STAGED) == pytest.approx(losses_of(), rel=RELATIVE)
 
 
+@pytest.mark.exhaustive
 def test_a_batch_ensemble_has_the_same_losses_on_stages_and_resumes_without_them(tmp_path):
     model, ensemble = MLPConfig(widths=(WIDTH,) * 4), BatchEnsemble(members=2)
     experiment = BASE.replace(model=model, algorithm=ensemble)
@@ -239,6 +246,7 @@ def noisy(model, batch, context):
     return squares(model, {"inputs": batch["inputs"] + noise}, context)
 
 
+@pytest.mark.exhaustive
 def test_the_noise_of_an_objective_does_not_force_stages_into_lockstep(capsys):
     forget_printed()
     place = STAGED | {"mesh": {"stage": 2, "data": 2}}

@@ -192,6 +192,7 @@ class Wide:
         return model
 
 
+@pytest.mark.exhaustive
 def test_the_initialization_of_stages_with_zero_1_gathers_no_stack():
     data = research.TextConfig(source=__file__, context=4, batch=8)
     settings = on("tower", stage=4, fsdp=2) | {"zero": 1, "microbatches": 4}
@@ -202,6 +203,7 @@ def test_the_initialization_of_stages_with_zero_1_gathers_no_stack():
         assert f"f32[{LAYERS},16,64]" not in start.lower().compile().as_text()
 
 
+@pytest.mark.exhaustive
 def test_the_search_for_a_nan_keeps_no_copy_of_the_weights():
     data = research.TextConfig(source=__file__, context=4, batch=8)
     stepper = research.Stepper(research.Experiment(Model(32), data).replace(on()))
@@ -216,6 +218,7 @@ def test_the_search_for_a_nan_keeps_no_copy_of_the_weights():
         assert probe.first_not_finite(stepper.state, batch, after).layer is None
 
 
+@pytest.mark.exhaustive
 def test_scoring_needs_no_more_memory_than_a_step_with_microbatches(tmp_path):
     instance = pytest.importorskip("lm_eval.api.instance")
     (tmp_path / "text.txt").write_text("abc\n" * 4000)

@@ -169,6 +169,7 @@ def cases(in_ci, *others):
     return [*in_ci, *rest]
 
 
+@pytest.mark.slow_cases("tree_as_mask-rounds-zero")
 @pytest.mark.parametrize(
     ("function", "layout"),
     cases(
@@ -186,6 +187,7 @@ def test_an_optimizer_updates_as_optax_does_on_the_own_tree(function, layout):
     assert layout == "scan" or len(whole) == 2 * (layout == "slice")  # Adam of layer 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("factors", "layout"),
     cases(
@@ -225,6 +227,7 @@ class Subclass(ScheduledOptimizer):
         )
 
 
+@pytest.mark.exhaustive
 def test_a_subclass_of_our_optimizers_sees_single_layers():
     optimizer = Subclass(learning_rate=10, schedule="constant", clip=None)
     assert_updates_of(optimizer.transformation(10.0), optimizer, "scan")
@@ -234,6 +237,7 @@ def lookahead():
     return optax.lookahead(optax.sgd(0.1), sync_period=2, slow_step_size=0.25)
 
 
+@pytest.mark.exhaustive
 def test_lookahead_keeps_a_share_of_its_fast_steps():
     def synchronized(updates, steps, _):  # the second step returns to w + (u₁ + u₂) / 4
         change = jax.tree.map(lambda u, v: (u + v) / 4 - v, updates, steps) if steps else updates
@@ -243,6 +247,7 @@ def test_lookahead_keeps_a_share_of_its_fast_steps():
     assert_updates_of(expected, lookahead, "scan")
 
 
+@pytest.mark.exhaustive
 def test_a_schedule_free_optimizer_evaluates_the_average_of_only_its_layers():
     settings = {"learning_rate": 0.1, "schedule": "constant", "clip": None}
     optimizer = research.Optax(name="schedule_free_adamw", rate_factors={"layers/1": 0}, **settings)
@@ -329,6 +334,7 @@ SETTINGS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "layout"),
     cases(
@@ -360,6 +366,7 @@ def test_the_summary_has_the_names_of_the_module():
     assert lines["blocks"] == "4 blocks of layers[1:5] run in a scan"
 
 
+@pytest.mark.exhaustive
 def test_a_stack_with_batch_norm_starts_from_a_run(tmp_path):
     experiment = BASE.replace(model=Model("normalized"))
     run = research.train(experiment, steps=1, directory=str(tmp_path / "run"))
@@ -371,6 +378,7 @@ def test_a_stack_with_batch_norm_starts_from_a_run(tmp_path):
     jax.tree.map(np.testing.assert_array_equal, nnx.state(stacked), nnx.state(plain))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("optimizer", "form"),
     cases(

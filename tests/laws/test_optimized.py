@@ -24,6 +24,7 @@ def test_the_cases_have_every_axis():
     assert {axis for name in CASES for axis in name.split("-")} == set(AXES)
 
 
+@pytest.mark.ci_cases("replica-stage-data")
 @pytest.mark.parametrize("axes", CASES)
 def test_a_mesh_computes_what_one_device_does_and_resumes_exactly(axes, optimized, tmp_path):
     case, row = CASES[axes]

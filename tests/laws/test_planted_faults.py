@@ -51,6 +51,7 @@ def plant(monkeypatch):
     return wrap
 
 
+@pytest.mark.quick_cases
 @pytest.mark.parametrize("factor", [1.001, np.nan])
 def test_the_layout_law_catches_gradients_that_depend_on_the_mesh(factor, plant):
     def scaled(result):
@@ -64,6 +65,7 @@ def test_the_layout_law_catches_gradients_that_depend_on_the_mesh(factor, plant)
         test_layout.assert_equal_on_one_device(SYNCHRONOUS, SYNCHRONOUS.run(SYNCHRONOUS.places[0]))
 
 
+@pytest.mark.quick_cases
 @pytest.mark.parametrize("kinked", [False, True])
 def test_the_layout_law_catches_a_nan_that_no_loss_shows(kinked):
     def step(gradient):
@@ -76,6 +78,7 @@ def test_the_layout_law_catches_a_nan_that_no_loss_shows(kinked):
         assert_equal_traces([step(1.0), step(np.nan)], sound, kinked)
 
 
+@pytest.mark.quick_cases
 @pytest.mark.parametrize("dtype", [np.float32, jnp.bfloat16])
 @pytest.mark.parametrize("pair", [(np.nan, 1), (1, np.nan), (np.nan, np.nan), (1, np.inf)], ids=str)
 def test_an_array_that_is_not_finite_has_an_infinite_error(pair, dtype):
@@ -83,6 +86,7 @@ def test_an_array_that_is_not_finite_has_an_infinite_error(pair, dtype):
     assert largest_error(*trees) == (np.inf, "['b']")
 
 
+@pytest.mark.quick_cases
 def test_the_resume_law_catches_an_optimizer_state_that_is_lost(plant, tmp_path):
     def forgetful(result):
         step, state = result
@@ -96,6 +100,7 @@ def test_the_resume_law_catches_an_optimizer_state_that_is_lost(plant, tmp_path)
         )
 
 
+@pytest.mark.exhaustive
 def test_the_replica_law_catches_models_that_swap_their_results_side_by_side(plant):
     def swapped(mapped):
         return lambda *stacked: jax.tree.map(lambda leaf: leaf[::-1], mapped(*stacked))
@@ -105,6 +110,7 @@ def test_the_replica_law_catches_models_that_swap_their_results_side_by_side(pla
         test_replica.test_a_schedule_changes_nothing(DILOCO)
 
 
+@pytest.mark.exhaustive
 def test_the_communication_law_catches_a_message_that_changes_no_result(monkeypatch):
     sound = Replicas.sum
 
@@ -117,6 +123,7 @@ def test_the_communication_law_catches_a_message_that_changes_no_result(monkeypa
         test_communication.assert_sends_what_is_stated(DILOCO.run(DILOCO.places[0]))
 
 
+@pytest.mark.quick_cases
 def test_the_sensitivity_law_catches_a_clip_that_is_a_little_too_wide(plant):
     plant(clipping, "clip_factors", lambda clip: clip._replace(factors=1.001 * clip.factors))
     with pytest.raises(AssertionError, match=r"0\.500\d* <="):
@@ -125,6 +132,7 @@ def test_the_sensitivity_law_catches_a_clip_that_is_a_little_too_wide(plant):
         )
 
 
+@pytest.mark.quick_cases
 def test_the_error_law_catches_a_traceback(monkeypatch, config, tmp_path, mistake):
     sound = Experiment.check
 
@@ -142,6 +150,7 @@ def test_the_error_law_catches_a_traceback(monkeypatch, config, tmp_path, mistak
         test_errors.test_a_mistake_on_the_command_line(words, sentence, config, tmp_path, mistake)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long  # `make test` has no compiler for GPUs
 @test_precision.pytestmark
 def test_the_precision_law_catches_a_lookup_in_bfloat16(monkeypatch):
@@ -150,6 +159,7 @@ def test_the_precision_law_catches_a_lookup_in_bfloat16(monkeypatch):
         test_precision.test_a_model_on_one_gpu_sums_in_float32("lstm")
 
 
+@pytest.mark.exhaustive
 def test_the_structure_law_catches_a_list_that_is_taken_for_a_stack_by_its_name(monkeypatch):
     sound = learner.Learner.descriptions.func
     by_name = property(lambda model: {name: without_model(name) for name in sound(model)})
@@ -159,6 +169,7 @@ def test_the_structure_law_catches_a_list_that_is_taken_for_a_stack_by_its_name(
         test_structure.test_losses_and_bytes_are_those_of_a_plain_list("powersgd", "renamed")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long  # `make test` does not run this law
 def test_the_memory_law_catches_an_initialization_of_whole_stacks(plant, tmp_path, monkeypatch):
     experiment = test_memory.experiment_of("own-stage", tmp_path, monkeypatch)
@@ -175,6 +186,7 @@ def test_the_memory_law_catches_an_initialization_of_whole_stacks(plant, tmp_pat
         test_memory.assert_within_the_limit("own-stage", phases)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long  # `make test` does not run this law
 def test_the_entry_law_catches_a_stepper_that_forgets_a_file(plant, tmp_path):
     parent = train(test_entry.EXPERIMENT, directory=tmp_path / "parent")

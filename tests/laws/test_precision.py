@@ -58,6 +58,7 @@ def assert_no_long_sum_in_16_bits(case, mesh=None, algorithm=None, microbatches=
     assert not found, "\n".join(found)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", CASES)
 def test_a_model_on_one_gpu_sums_in_float32(name):
     assert_no_long_sum_in_16_bits(CASES[name])
@@ -77,6 +78,7 @@ def test_an_unedited_model_in_mixed_precision_sums_in_float32(mesh):
     assert_no_long_sum_in_16_bits(case, mesh, microbatches=mesh.stage)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_an_algorithm_sums_in_float32(name):
     algorithm = EXAMPLES[name].with_models(2)
@@ -84,6 +86,7 @@ def test_an_algorithm_sums_in_float32(name):
     assert_no_long_sum_in_16_bits(case, algorithm=algorithm)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "place"),
     [

@@ -107,6 +107,7 @@ def assert_same(draws, found, expected):
         assert largest_error(result, right) < TOLERANCE, drawn
 
 
+@pytest.mark.slow_cases("head-1")
 @pytest.mark.parametrize("seed", seeds(in_ci=2))
 @pytest.mark.parametrize("kind", ["attention", "head"])
 def test_kernels_change_no_result(kind, seed, monkeypatch):
@@ -134,6 +135,7 @@ def is_quick_and_exact(drawn):
     return not re.search(r"gamma|beta|dirichlet|poisson|\.t\(|\.min|\.max|batch_norm", str(drawn))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", seeds(in_ci=1))
 def test_microbatches_change_no_result(seed):
     endless = (random_losses.draw(seed, number) for number in itertools.count())

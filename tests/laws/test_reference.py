@@ -75,6 +75,8 @@ def plain_results(name, specification, state, batch, fixed_noise):
     return value, gradients, nnx.to_pure_dict(parameters), nnx.to_pure_dict(buffers), outputs
 
 
+@pytest.mark.ci_cases("resnet")
+@pytest.mark.quick_cases
 @pytest.mark.parametrize("name", TABLE)
 def test_a_step_and_a_prediction_equal_those_of_plain_flax(name, fixed_noise):
     setup = on_one_device(experiment(name))
@@ -99,6 +101,8 @@ def test_a_step_and_a_prediction_equal_those_of_plain_flax(name, fixed_noise):
     assert changed == TABLE[name].has_statistics
 
 
+@pytest.mark.slow_cases("flag")
+@pytest.mark.quick_cases
 @pytest.mark.parametrize(
     ("name", "owner", "function", "fault"),
     [
@@ -118,6 +122,7 @@ def test_the_law_catches_a_planted_fault(name, owner, function, fault, monkeypat
         test_a_step_and_a_prediction_equal_those_of_plain_flax(name, fixed_noise)
 
 
+@pytest.mark.ci_cases("tagger")
 @pytest.mark.parametrize(
     "name",
     [
@@ -145,6 +150,7 @@ def test_a_model_trains_resumes_evaluates_and_loads(name, tmp_path):
         assert loss == pytest.approx(float(expected), rel=ROUNDING)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["list-gpt", "scan-gpt"])
 def test_a_sample_is_that_of_a_plain_loop(name, tmp_path, monkeypatch):
     use_one_device(monkeypatch)
@@ -193,6 +199,16 @@ def test_a_family_refuses_a_model(name, family):
         on_one_device(experiment(name, algorithm=FAMILIES[family]))
 
 
+@pytest.mark.ci_cases(
+    "tagger-federated",
+    "vit-asynchronous",
+    "resnet-replicated",
+    "fine-tuned-ensemble",
+    "bfloat16-private",
+    "linen-replicated",
+    "vae-federated",
+    "diffusion-private",
+)
 @pytest.mark.parametrize(("name", "family"), [pair for pair in PAIRS if pair not in IN_CI])
 def test_a_step_keeps_the_shapes_of_the_state_in_every_family(name, family):
     setup = on_one_device(experiment(name, algorithm=FAMILIES[family]))
@@ -204,6 +220,7 @@ def test_a_step_keeps_the_shapes_of_the_state_in_every_family(name, family):
     assert without_shardings(after) == without_shardings(functions.abstract_state)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "family"),
     [pytest.param(*pair, marks=[] if pair in IN_CI else pytest.mark.exhaustive) for pair in PAIRS],

@@ -22,6 +22,8 @@ from research.parallel.library.placing.placed_copies import PlacedCopies
 from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep
 from research.parallel.steps import gradient, modules, scalars
 
+pytestmark = pytest.mark.quick_cases
+
 EQUINOX = SimpleNamespace(
     jit=eqx.filter_jit, grad=eqx.filter_grad, value_and_grad=eqx.filter_value_and_grad
 )

@@ -22,6 +22,8 @@ WITH_SCHEDULES = {
 }
 
 
+@pytest.mark.ci_cases("diloco")
+@pytest.mark.quick_cases
 @over_algorithms(WITH_SCHEDULES)
 def test_a_schedule_changes_nothing(row: Row) -> None:
     """With two models a device, every choice of `--algorithm.schedule auto` equals one a device."""
@@ -66,6 +68,7 @@ def in_two_processes(
     return one, two
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 @pytest.mark.parametrize(
     "algorithm",
@@ -82,6 +85,7 @@ def test_two_processes_hold_the_models_of_one(
     in_two_processes(words, config, tmp_path, research, losses)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 @pytest.mark.parametrize("axis", ["replica", "data"])
 def test_two_processes_hold_the_members_of_one_ensemble(

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import jax
 import numpy as np
+import pytest
 
 from research.data import Batches, TextConfig
 from research.parallel.spmd.layout import batch_sharding, rows_of_this_process
@@ -15,7 +16,19 @@ from research.tools.checks.laws import compare_resumed
 from tests.laws.algorithms import Row, over_algorithms
 from tests.laws.run import Run
 
+pytestmark = pytest.mark.quick_cases
 
+
+@pytest.mark.ci_cases(
+    "synchronous",
+    "diloco",
+    "streaming-diloco",
+    "async-sgd",
+    "deep-ensemble",
+    "fedavg",
+    "dp-sgd",
+    "dp-ftrl",
+)
 @over_algorithms()
 def test_an_algorithm_continues_bit_for_bit_from_a_checkpoint(
     row: Row, shared_run: Run, tmp_path: Path

@@ -30,6 +30,7 @@ experiment = Experiment(
 MESH = ["--cpu-devices", 4, "--mesh.replica", 2, "--mesh.tensor", 2, "--mesh.data", 1]
 
 
+@pytest.mark.exhaustive
 def test_members_are_resumed_bit_for_bit_and_on_another_mesh(
     tmp_path: Path, research: Any, resumed: Any, metrics: Any, losses: Losses
 ) -> None:

@@ -10,6 +10,8 @@ import pytest
 from tests.laws.run import RELATIVE
 from tests.laws.run_folders import Losses, assert_same_checkpoint
 
+pytestmark = pytest.mark.exhaustive
+
 CONFIG = """
 from research.algorithms import *
 from research.experiment import *

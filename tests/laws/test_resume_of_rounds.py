@@ -33,6 +33,7 @@ SERVER = ["--algorithm.server-optimizer", "adam"]
 SERVER += ["--algorithm.server-optimizer.learning-rate", 0.01]
 
 
+@pytest.mark.exhaustive
 def test_rounds_are_resumed_bit_for_bit_and_on_another_mesh(
     tmp_path: Path, research: Any, resumed: Any, metrics: Any, losses: Losses
 ) -> None:
@@ -70,6 +71,7 @@ def test_rounds_are_resumed_bit_for_bit_and_on_another_mesh(
     assert "the clients have other examples than when" in moved.stderr
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "algorithm", ["fedrep --algorithm.client-storage host", "fedbuff"], ids=["fedrep", "fedbuff"]
 )

@@ -71,6 +71,7 @@ def test_kills_at_random_moments_change_no_bit(
     assert last["learning_rate"] == wanted["learning_rate"]
 
 
+@pytest.mark.exhaustive
 def test_a_kill_in_the_middle_of_a_save_changes_no_bit(
     undisturbed: Path, config: Path, tmp_path: Path, research: Any, until: Any, losses: Losses
 ) -> None:
@@ -94,6 +95,7 @@ def test_a_kill_in_the_middle_of_a_save_changes_no_bit(
     assert not unfinished()
 
 
+@pytest.mark.exhaustive
 def test_a_damaged_checkpoint_is_passed_over_for_the_one_before(
     undisturbed: Path, tmp_path: Path, research: Any, losses: Losses
 ) -> None:
@@ -117,6 +119,7 @@ def test_a_damaged_checkpoint_is_passed_over_for_the_one_before(
     assert complete(folder) == complete(undisturbed)
 
 
+@pytest.mark.exhaustive
 def test_another_mesh_goes_on_within_the_layout_tolerance(
     undisturbed: Path, tmp_path: Path, research: Any, losses: Losses
 ) -> None:
@@ -137,6 +140,7 @@ PIPELINE = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_a_pipeline_is_resumed_bit_for_bit_and_by_other_schedules_and_meshes(
     config: Path, tmp_path: Path, research: Any, resumed: Any, losses: Losses
 ) -> None:
@@ -179,6 +183,7 @@ WORKERS = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_replicas_that_differ_are_resumed_bit_for_bit_and_on_other_meshes(
     config: Path, tmp_path: Path, research: Any, resumed: Any, metrics: Any, losses: Losses
 ) -> None:
@@ -201,6 +206,7 @@ def test_replicas_that_differ_are_resumed_bit_for_bit_and_on_other_meshes(
         assert losses(other) == pytest.approx(losses(whole), rel=RELATIVE)
 
 
+@pytest.mark.exhaustive
 def test_a_server_is_resumed_bit_for_bit_and_on_another_mesh(
     config: Path, tmp_path: Path, research: Any, resumed: Any, metrics: Any, losses: Losses
 ) -> None:
@@ -223,6 +229,7 @@ def test_a_server_is_resumed_bit_for_bit_and_on_another_mesh(
     research("export", other, "--to", tmp_path / "exported")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_another_number_of_processes_goes_on_within_the_layout_tolerance(
     undisturbed: Path, tmp_path: Path, research: Any, losses: Losses
@@ -246,6 +253,7 @@ def half_way(undisturbed: Path, tmp_path: Path) -> Path:
     return folder
 
 
+@pytest.mark.exhaustive
 def test_a_termination_saves_and_says_how_to_go_on(
     undisturbed: Path,
     config: Path,
@@ -272,6 +280,7 @@ def test_a_termination_saves_and_says_how_to_go_on(
     assert_same_checkpoint(folder, undisturbed, STEPS)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_a_signal_to_several_processes_saves_at_one_step(
     config: Path, tmp_path: Path, research: Any, until: Any, metrics: Any, losses: Losses
@@ -294,6 +303,7 @@ def test_a_signal_to_several_processes_saves_at_one_step(
     assert_same_checkpoint(folder, other, end)
 
 
+@pytest.mark.exhaustive
 def test_a_finished_run_says_so(undisturbed: Path, research: Any) -> None:
     before = {p: p.stat().st_mtime_ns for p in undisturbed.rglob("*") if p.name != ".lock"}
     done = research("resume", undisturbed, "--cpu-devices", 2)

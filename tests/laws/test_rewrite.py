@@ -13,6 +13,7 @@ from tests.laws.random_programs import Program, draw, judge, judge_library, smal
 DRAWS_IN_A_TEST = 20
 
 
+@pytest.mark.ci_cases("inject+hash+booleans+key+maximum+flag+counter 1f1b+lockstep first_frozen 3")
 @pytest.mark.parametrize(
     "program",
     [
@@ -38,6 +39,7 @@ def test_idioms_that_were_rewritten_wrongly_are_right(program):
     assert verdict == "right", detail
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "program",
     [
@@ -52,11 +54,13 @@ def test_the_idioms_of_patterns_get_their_kernels(program):
     assert verdict == "right" and all(words in detail for words in PATTERNS.values()), detail
 
 
+@pytest.mark.exhaustive
 def test_attention_as_it_is_written_runs_in_blocks_on_stages():
     verdict, detail = judge(Program.parse("long 1f1b sgd 2"))
     assert verdict == "right" and "runs blockwise, with its own operations" in detail, detail
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("seed", "count"),
     [
@@ -92,6 +96,7 @@ def test_a_metric_with_an_infinite_derivative_spoils_no_gradient_of_the_library(
     assert verdict == "right", detail
 
 
+@pytest.mark.exhaustive
 def test_the_law_catches_a_dummy_pass_that_adds_its_gradient(monkeypatch):
     add = executor._Stage._added
 
@@ -111,6 +116,7 @@ def test_a_fault_is_shrunk_to_the_words_that_it_needs():
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("seed", "count"),
     [(0, 2), *(pytest.param(seed, 50, marks=pytest.mark.exhaustive) for seed in range(1, 11))],

@@ -115,6 +115,8 @@ def random_rows(run: Run, unused: int) -> Batch:
     return {"inputs": inputs, "targets": targets, "weights": weights}
 
 
+@pytest.mark.ci_cases("data2-per-example")
+@pytest.mark.quick_cases
 @pytest.mark.parametrize("name", PLACES)
 def test_one_example_changes_the_sum_by_no_more_than_the_bound(name: str) -> None:
     run, clipped_sum = private_run(PLACES[name])
@@ -183,6 +185,8 @@ def test_one_example_changes_all_sums_by_no_more_than_its_passes() -> None:
     assert np.linalg.norm(matrix(groups + 4) @ difference) > 3**0.5 * C * ROUNDING
 
 
+@pytest.mark.ci_cases("replica2")
+@pytest.mark.quick_cases
 @pytest.mark.parametrize(
     "mesh",
     [MeshConfig(data=1), MeshConfig(replica=2), MeshConfig(replica=4, tensor=2)],

@@ -246,6 +246,7 @@ def movements(kind, folder, algorithm=PRIVATE, rows=COUNT + 28):
     return first, moved
 
 
+@pytest.mark.ci_cases("persons-of-a-table", "arrays", "conversations")
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_unit_of_a_file_moves_the_sum_by_no_more_than_the_bound(kind, tmp_path):
     first, moved = movements(kind, tmp_path)

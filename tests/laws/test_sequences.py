@@ -23,6 +23,7 @@ def sequence(world):
     sequence.teardown()
 
 
+@pytest.mark.exhaustive
 def test_a_few_sequences_keep_one_history(world):
     check_sequences(world, seed=0, count=2)
 

@@ -3,6 +3,7 @@
 import re
 
 import jax
+import pytest
 
 from research.experiment import MeshConfig
 from tests.laws.models import MODELS
@@ -34,6 +35,7 @@ def test_fsdp_holds_an_eighth_of_every_large_array_from_the_start() -> None:
     assert not shapes & inside
 
 
+@pytest.mark.exhaustive
 def test_fsdp_still_holds_an_eighth_after_a_step() -> None:
     run = Run(MODELS["gpt2"], FSDP)
     run.trace(on_one_device(MODELS["gpt2"]).initial, 1)

@@ -35,6 +35,7 @@ def trials_of(tmp_path_factory):
         yield trials_of
 
 
+@pytest.mark.ci_cases("train", "snapshots", "bucket", "loop")
 @pytest.mark.parametrize("scenario", ON_ONE_HOST)
 def test_a_sample_of_faults_costs_nothing(scenario, trials_of):
     trials = trials_of(scenario)

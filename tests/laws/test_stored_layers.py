@@ -106,6 +106,7 @@ def kernels(count):
     return [np.asarray(layer.linear.kernel[...]) for layer in module.layers]
 
 
+@pytest.mark.ci_cases("zb-v")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_stage_holds_its_layers_and_sends_no_weights(layout):
     count, settings, owned = LAYOUTS[layout]
@@ -121,6 +122,7 @@ def test_a_stage_holds_its_layers_and_sends_no_weights(layout):
     assert messages and not [line for line in messages if f"{WIDTH},{WIDTH}]" in line]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("form", "layout", "other"),
     [
@@ -160,6 +162,7 @@ def test_all_readers_get_the_layers_of_one_device(form, layout, other, tmp_path,
     assert_close(arrays(started.save(tmp_path / "saved").module), expected)
 
 
+@pytest.mark.exhaustive
 def test_a_copied_checkpoint_gives_some_layers_of_a_stack_or_is_refused(tmp_path):
     experiment = BASE.replace(model=Model("list", 4), **LAYOUTS["zb-v"][1])
     run = research.Stepper(experiment).save(tmp_path / "run")
@@ -171,6 +174,7 @@ def test_a_copied_checkpoint_gives_some_layers_of_a_stack_or_is_refused(tmp_path
         research.Stepper(BASE, initialize_from=copy)  # has 5 layers
 
 
+@pytest.mark.exhaustive
 def test_a_stepper_takes_the_state_of_one_with_another_schedule(capsys):
     first, second = (
         research.Stepper(BASE, model=Model("list", 4), seed=seed, **LAYOUTS[layout][1])
@@ -185,6 +189,7 @@ def test_a_stepper_takes_the_state_of_one_with_another_schedule(capsys):
         second.state = jax.device_get(first.state)
 
 
+@pytest.mark.exhaustive
 def test_a_branch_with_another_algorithm_gets_the_weights_and_the_moments(tmp_path):
     diloco, found = research.algorithms.DiLoCo(replicas=2, period=2), []
     for name, settings in {"plain": {}, "staged": LAYOUTS["both"][1]}.items():
@@ -207,6 +212,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "name",
     [pytest.param(n, marks=[pytest.mark.exhaustive] * (n != "muon")) for n in OPTIMIZERS],

@@ -106,6 +106,8 @@ def trained(algorithm, form):
     return [step["loss"] for step in steps], [step["bytes_sent"] for step in steps]
 
 
+@pytest.mark.ci_cases("powersgd-staged")
+@pytest.mark.quick_cases
 @pytest.mark.parametrize(
     ("algorithm", "form"),
     [
@@ -124,12 +126,14 @@ def test_losses_and_bytes_are_those_of_a_plain_list(algorithm, form):
     assert losses == pytest.approx(expected, rel=RELATIVE)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", ["renamed", "scan", "Blocks"])
 def test_powersgd_sends_two_factors_of_every_matrix(form):
     factors, biases = 2 * (LAYERS * 2 * WIDTH + WIDTH + 8), LAYERS * WIDTH + 8
     assert trained("powersgd", form)[1][0] == 4 * (factors + biases)
 
 
+@pytest.mark.exhaustive
 def test_a_resume_into_stages_keeps_the_state_of_the_exchange(tmp_path):
     """Uses as many replicas as layers, so that shapes do not tell their dimensions apart."""
     algorithm = GradientAveraging(replicas=LAYERS, exchange=PowerSGD(2))
@@ -146,6 +150,7 @@ def parent(tmp_path_factory):
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("change", "stages"),
     [
@@ -162,6 +167,7 @@ def test_a_branch_into_stages_keeps_the_state_of_adam(change, stages, parent, tm
     assert list(staged.metrics["loss"]) == pytest.approx(list(plain.metrics["loss"]), rel=RELATIVE)
 
 
+@pytest.mark.exhaustive
 def test_a_branch_warns_if_it_drops_the_state_of_the_optimizer(parent, tmp_path, capsys):
     research.branch(parent, steps=3, optimizer=BASE.optimizer, directory=str(tmp_path / "run"))
     assert "note: this branch drops the state of the parent's optimizer" in capsys.readouterr().err
@@ -176,6 +182,7 @@ def losses_of(**settings):
     return [stepper.step()["loss"] for _ in range(4)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("algorithm", "form"),
     [("synchronous", "interleaved"), ("synchronous", "Blocks"), (CLIENTS, "scan")],
@@ -238,6 +245,7 @@ def updated(optimizer, **settings):
     return np.concatenate([*map(np.ravel, parameters)]), program.as_text(), state.optimizer
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("function", "stages"),
     [
@@ -279,6 +287,7 @@ def named_stacks():
     return optax.partition({"trained": optax.sgd(0.1), "frozen": optax.set_to_zero()}, labels)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("function", [adam_for_stacks, named_stacks])
 def test_an_optimizer_may_name_the_stacks(function):
     assert np.sum(updated(function, **STAGED)[0] == 0) == LAYERS * WIDTH  # biases begin at 0
@@ -287,6 +296,7 @@ def test_an_optimizer_may_name_the_stacks(function):
 NOVOGRAD = research.Optax(name="novograd", learning_rate=0.1, schedule="constant", microbatches=2)
 
 
+@pytest.mark.exhaustive
 def test_a_resume_into_stages_keeps_the_norm_of_each_layer(tmp_path):
     run = research.train(BASE, optimizer=NOVOGRAD, keep_every=2, directory=str(tmp_path / "run"))
     staged = research.branch(run, step=2, directory=str(tmp_path / "staged"), **STAGED)

@@ -19,6 +19,8 @@ from tests.laws.models import SMALL
 from tests.laws.run import Run
 from tests.laws.test_communication_of_models import assert_as_stated
 
+pytestmark = pytest.mark.exhaustive
+
 OPTIMIZERS: dict[str, ScheduledOptimizer] = {
     "muon": Muon(learning_rate=0.01, schedule="constant", weight_decay=0.1),
     "soap": SOAP(learning_rate=0.01, schedule="constant", period=1),

@@ -24,6 +24,7 @@ GIVEN = {
 }
 
 
+@pytest.mark.slow_cases("no target")
 @pytest.mark.parametrize("case", GIVEN.values(), ids=GIVEN)
 def test_a_step_has_the_results_of_plain_jax(case):
     assert difference(case) is None

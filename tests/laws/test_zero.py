@@ -89,6 +89,7 @@ def rarely(*values):
     return pytest.param(*values, marks=pytest.mark.exhaustive)
 
 
+@pytest.mark.ci_cases("own-mesh3-2-1")
 @pytest.mark.parametrize(
     ("name", "mesh", "zero", "microbatches"),
     [
@@ -121,6 +122,7 @@ def test_a_stage_keeps_the_laws_with_the_bytes_of_data_parallelism(name, mesh, z
         assert not [row for row in rows if "theory" in row.note or "no formula" in row.note]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("zero", "mesh"), [(2, THREE), rarely(1, FSDP)])
 def test_large_layers_are_gathered_one_by_one_with_the_same_result(zero, mesh, monkeypatch):
     monkeypatch.setattr("research.parallel.spmd.fsdp.LARGE_LAYER", 1)
@@ -130,6 +132,7 @@ def test_large_layers_are_gathered_one_by_one_with_the_same_result(zero, mesh, m
     assert gathered.ratio == pytest.approx(1, abs=0.01)
 
 
+@pytest.mark.exhaustive
 def test_batch_statistics_are_those_of_whole_microbatches():
     case = CASES["own-batch"]
     alone, run = Run(case, microbatches=2), Run(case, FSDP, microbatches=2, zero=2)
@@ -141,6 +144,7 @@ def test_batch_statistics_are_those_of_whole_microbatches():
     assert "each microbatch reduces its gradients" in describe_zero(run.setup)
 
 
+@pytest.mark.ci_cases("2-1-4-16")
 @pytest.mark.parametrize(
     ("zero", "microbatches", "whole", "sharded"),
     [(1, 1, 4, 12), (1, 2, 8, 8), (2, 1, 4, 16), (2, 2, 8, 12)],
@@ -161,6 +165,7 @@ def test_stage_1_stores_whole_parameters_and_a_part_of_the_optimizer():
     assert bytes_per_device(state.optimizer) < 0.26 * bytes_per_device(whole.optimizer)
 
 
+@pytest.mark.exhaustive
 def test_stage_1_rounds_only_the_parameters_that_the_model_would_round():
     case = Case(Built(Mixed), IMAGES)
     run, plain = Run(case, FSDP, zero=1), Run(case, MeshConfig(data=4))
@@ -187,6 +192,7 @@ class Deep(nnx.Module):
         return self.layers(images.reshape(len(images), -1))[:, :10]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.skipif(find_spec("jax_plugins") is None, reason="needs make setup EXTRA=cuda13")
 @pytest.mark.parametrize("name", ["own", rarely("transformer")])
@@ -219,6 +225,7 @@ def test_gpus_gather_all_matrices_of_a_llama_in_bfloat16():
     assert [kernel.dtype for kernel in kernels] == [jnp.bfloat16] * 7
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.skipif(find_spec("jax_plugins") is None, reason="needs make setup EXTRA=cuda13")
 def test_stage_2_has_the_memory_of_the_papers_table():
@@ -264,6 +271,7 @@ experiment = research.Experiment(
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("zero", "processes"),
     [(1, 1), (2, 1), *(pytest.param(zero, 2, marks=SEVERAL) for zero in (1, 2))],
@@ -287,6 +295,7 @@ def test_after_step_and_skipped_steps_are_those_of_one_device(zero, processes, t
     np.testing.assert_allclose(figures(run), alone, rtol=RELATIVE)
 
 
+@pytest.mark.exhaustive
 def test_a_run_resumes_on_other_meshes_and_stages(tmp_path):
     def losses(run):
         return [record["loss"] for record in read(run / "metrics.jsonl") if "loss" in record]
@@ -311,6 +320,7 @@ def test_what_cannot_work_is_refused_or_said():
     assert "shards nothing" in describe_zero(Run(CASES["own"], zero=1).setup)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("mesh", "zero", "microbatches"),
     [

@@ -24,6 +24,7 @@ FAMILIES = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("family", FAMILIES)
 def test_an_evaluation_needs_no_more_memory_than_a_step(family, fit):
     optimizer = SGD(microbatches=1 if family == "private" else 2)
@@ -39,6 +40,7 @@ def test_an_evaluation_needs_no_more_memory_than_a_step(family, fit):
         assert memory(evaluate.lower(functions.abstract_state, batch)) <= memory(training.lower())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mesh", [MeshConfig(), MeshConfig(data=2, context=2, tensor=2)], ids=str)
 def test_chunks_give_the_sums_of_each_example(mesh, fit):
     def sums(model):
@@ -58,6 +60,7 @@ def test_a_limit_counts_whole_batches(fit):
     assert [len(batch["inputs"]) for batch in batches] == [2] * 8
 
 
+@pytest.mark.ci_cases("replicated")
 @pytest.mark.parametrize("family", ["replicated", "federated", "ensemble"])
 def test_a_family_predicts_with_the_moving_average_of_its_weights(family, fit):
     inputs = np.random.default_rng(0).normal(size=(16, 2)).astype(np.float32)

@@ -181,6 +181,56 @@ REFUSED = {
 """The exceptions, as the documentation lists them."""
 
 
+@pytest.mark.slow_cases(
+    "synchronous-LoRA",
+    "synchronous-microbatches",
+    "synchronous-skipping bad batches",
+    "synchronous-`after_step`",
+    "synchronous-objectives that take turns",
+    "replicas-pretrained start",
+    "replicas-microbatches",
+    "replicas-example weights",
+    "replicas-skipping bad batches",
+    "replicas-`objective`",
+    "replicas-objectives that take turns",
+    "backup workers-pretrained start",
+    "backup workers-LoRA",
+    "backup workers-`objective`",
+    "backup workers-objectives that take turns",
+    "servers of gradients-LoRA",
+    "servers of gradients-microbatches",
+    "servers of gradients-skipping bad batches",
+    "servers of gradients-`objective`",
+    "servers of gradients-`after_step`",
+    "servers of local steps-pretrained start",
+    "servers of local steps-microbatches",
+    "servers of local steps-example weights",
+    "servers of local steps-`objective`",
+    "federated-LoRA",
+    "federated-microbatches",
+    "federated-`objective`",
+    "federated-`after_step`",
+    "private-pretrained start",
+    "private-microbatches",
+    "private-example weights",
+    "private-skipping bad batches",
+    "private-`after_step`",
+    "deep ensemble-pretrained start",
+    "deep ensemble-LoRA",
+    "deep ensemble-example weights",
+    "deep ensemble-skipping bad batches",
+    "deep ensemble-`objective`",
+    "deep ensemble-objectives that take turns",
+    "batch ensemble-example weights",
+    "batch ensemble-moving average",
+    "batch ensemble-`objective`",
+    "batch ensemble-`after_step`",
+    "snapshot ensemble-pretrained start",
+    "snapshot ensemble-LoRA",
+    "snapshot ensemble-microbatches",
+    "snapshot ensemble-skipping bad batches",
+    "snapshot ensemble-`after_step`",
+)
 @pytest.mark.parametrize("feature", FEATURES)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_family_has_a_feature_or_refuses_it(family, feature):
@@ -199,6 +249,17 @@ def test_the_documentation_has_this_table():
     assert table in page.strip().split("\n\n"), table
 
 
+@pytest.mark.ci_cases(
+    "synchronous",
+    "easgd",
+    "async-sgd",
+    "deep-ensemble",
+    "batch-ensemble",
+    "snapshot-ensemble",
+    "fedper",
+    "ditto",
+    "ifca",
+)
 @pytest.mark.parametrize(
     "name", {type(row.algorithm): name for name, row in ALGORITHMS.items()}.values()
 )

@@ -141,6 +141,7 @@ STREAMS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("habit", STREAMS)
 def test_a_stream_that_linen_splits_gives_each_example_its_own_numbers(habit):
     for outputs in outputs_in_both_modes(STREAMS[habit]):

@@ -105,6 +105,7 @@ def with_dropout(rngs):
     return nnx.Sequential(nnx.Dropout(0.5, rngs=rngs), nnx.Linear(4, 2, rngs=rngs))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("build", [with_dropout, Noisy])
 def test_random_numbers_do_not_depend_on_the_mesh(build, fit):
     optimizer = SGD(microbatches=2)
@@ -129,6 +130,7 @@ def test_dropout_keeps_its_rate_and_differs_between_layers_examples_and_steps():
     assert np.mean(shares, axis=1) == pytest.approx([1 / 4, 1 / 16, 1 / 16], abs=0.02)
 
 
+@pytest.mark.exhaustive
 def test_each_stream_and_each_batch_of_an_evaluation_has_its_own_noise(fit):
     class Difference(nnx.Module):
         def __init__(self, rngs):
@@ -148,6 +150,7 @@ class LinenNorm(linen.Module):
         return linen.BatchNorm(not train, momentum=0.0)(x)
 
 
+@pytest.mark.ci_cases("<lambda>0-1")
 @pytest.mark.parametrize("microbatches", [1, 8])
 @pytest.mark.parametrize(
     "build", [lambda rngs: nnx.BatchNorm(4, momentum=0.0, rngs=rngs), lambda _: LinenNorm()]
@@ -183,6 +186,7 @@ class Attentive(nnx.Module):
         return x
 
 
+@pytest.mark.exhaustive
 def test_dropout_of_attention_is_the_same_in_a_pipeline(fit):
     sequences = (X.reshape(16, 4, 2),) * 2
     plain = fit(Attentive, sequences, optimizer=SGD())
@@ -196,6 +200,7 @@ def test_dropout_of_attention_is_the_same_in_a_pipeline(fit):
     assert staged.losses == pytest.approx(plain.losses, rel=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_dropout_of_attention_keeps_its_rate():
     layer = nnx.MultiHeadAttention(1, 1, dropout_rate=0.25, decode=False, rngs=nnx.Rngs(0))
     outputs, _ = forward(layer, jnp.ones((10_000, 1, 1)), train=True)  # one weight each

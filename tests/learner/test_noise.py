@@ -8,6 +8,8 @@ from flax import nnx
 
 from research import SGD, MeshConfig
 
+pytestmark = pytest.mark.exhaustive
+
 X = np.random.default_rng(0).normal(size=(12, 5)).astype(np.float32)
 
 

@@ -92,6 +92,7 @@ def fit_config(name, steps=STEPS, **parts):
     return Fit(replace(experiment.model, width=8), IMAGES, steps=steps, **parts)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", TRAINED)
 def test_a_config_equals_a_plain_loop_on_one_device_and_on_four(name):
     experiment, alone = config(name), fit_config(name)
@@ -108,6 +109,7 @@ def test_a_config_equals_a_plain_loop_on_one_device_and_on_four(name):
     assert split.evaluate() == pytest.approx(alone.evaluate(), rel=1e-4)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["gan", "self_distillation"])
 def test_one_replica_of_diloco_with_a_plain_outer_step_is_synchronous_training(name):
     diloco = algorithms.DiLoCo(replicas=1, period=2, outer_learning_rate=1.0, outer_momentum=0.0)
@@ -173,6 +175,7 @@ def is_param(node):
     return isinstance(node, nnx.Param)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("mesh", "microbatches"),
     [(MeshConfig(data=2), 2), (MeshConfig(data=2, stage=2), 2)],
@@ -219,6 +222,7 @@ def test_stages_inside_replicas_read_buffers_and_the_step(fit):
         assert "collective_permute" in run.training.lower().as_text()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "mesh",
     [
@@ -262,6 +266,7 @@ FAMILIES = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("family", FAMILIES)
 def test_an_objective_equals_the_same_loss_in_other_families(family, fit):
     parts = {"algorithm": FAMILIES[family], "optimizer": SGD(0.1, "constant"), "steps": 2}
@@ -271,6 +276,7 @@ def test_an_objective_equals_the_same_loss_in_other_families(family, fit):
     assert found.evaluate()["loss"] == pytest.approx(expected.evaluate()["loss"], rel=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_an_ensemble_trains_as_with_a_loss_and_evaluates_the_mean_of_its_members(fit):
     parts = {"algorithm": algorithms.DeepEnsemble(members=2), "optimizer": SGD(0.1, "constant")}
     found = fit(linear, (X, X), objective=squares, **parts)
@@ -292,6 +298,7 @@ def test_weights_of_the_data_are_applied_once_or_refused(fit):
         fit(linear, data, objective=squares)
 
 
+@pytest.mark.exhaustive
 def test_evaluation_has_no_padding_and_no_dropout(fit):
     def centered(model, batch, context):
         x = model(batch["inputs"])
@@ -307,6 +314,7 @@ def test_evaluation_has_no_padding_and_no_dropout(fit):
     assert run.metrics[0]["trains"] == 1
 
 
+@pytest.mark.exhaustive
 def test_linen_gets_its_streams_from_the_context(fit):
     def build(rngs):
         dropout = linen.vmap(linen.Dropout, split_rngs={"dropout": True, "params": False})
@@ -332,6 +340,7 @@ def follow(model, context):
     model.teacher[...] = (model.teacher[...] + model.kernel[...]) / 2
 
 
+@pytest.mark.ci_cases("synchronous")
 @pytest.mark.parametrize(
     ("algorithm", "updates"),
     [
@@ -423,6 +432,7 @@ def test_settings_that_do_not_fit_are_refused(parts, sentence, fit):
 # What the path of a loss would lose in silence ----------------------------------------------------
 
 
+@pytest.mark.slow_cases("True")
 @pytest.mark.parametrize("is_random", [False, True])
 def test_microbatches_of_a_loss_that_compares_examples_are_announced(is_random, fit, capsys):
     def pairs(outputs, batch):
@@ -491,6 +501,7 @@ def test_a_complex_parameter_descends_like_its_two_parts(fit):
 # Run folders --------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 def test_turns_are_stored_resumed_evaluated_and_loaded(tmp_path):
     gan = config("gan")
     turns = gan.objective[0], replace(gan.objective[1], optimizer=Adam(0.01, "constant"), steps=2)
@@ -533,6 +544,7 @@ class Linear:
         return linear(rngs)
 
 
+@pytest.mark.exhaustive
 def test_an_evaluation_logs_numbers_images_and_texts(tmp_path):
     folder = research.train(watched(tmp_path / "run", look, keep_best="max:late"))
     run = research.load(folder)
@@ -561,6 +573,7 @@ def test_other_results_are_refused(value):
         as_result(value, "it")
 
 
+@pytest.mark.exhaustive
 def test_a_failure_at_an_evaluation_loses_no_step(tmp_path):
     with pytest.raises(UserError, match=r"test_objective.py:\d+\) fails.*step 1 is saved"):
         research.train(watched(tmp_path / "run", follow, tensorboard=False))

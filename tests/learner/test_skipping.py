@@ -45,6 +45,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow_cases("FedAvg-int-int")
 @pytest.mark.parametrize(("algorithm", "steps", "count"), CASES, ids=lambda x: type(x).__name__)
 def test_a_bad_example_costs_one_batch_for_each_model(algorithm, steps, count, fit):
     inputs = X.copy()

@@ -26,6 +26,7 @@ def losses_of(parameters, inputs, labels):
     return np.asarray(optax.softmax_cross_entropy_with_integer_labels(logits, labels))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("label", "loss"), [(-100, None), (-1, None), (-2, CrossEntropy(-2))])
 def test_nearly_all_labels_may_be_ignored(label, loss, fit):
     run = fit(linear, (X, np.where(np.arange(200) < 3, Y, label)), steps=5, loss=loss)
@@ -72,6 +73,7 @@ WEIGHTED = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", WEIGHTED)
 def test_an_example_without_weight_changes_nothing(name, fit):
     weights = np.float32([0, 1, 3, 0.5] * 50)
@@ -97,6 +99,7 @@ def clipped_gradient(run, weight):
         return functions.jit(functions.clipped_sum)(*arguments).gradients
 
 
+@pytest.mark.slow_cases("ghost")
 @pytest.mark.parametrize("method", ["ghost", "per_example"])
 def test_a_weight_acts_before_clipping(method, fit):
     algorithm = DPSGD(noise_multiplier=2.0, clip_norm=50.0, norm_method=method)
@@ -112,6 +115,7 @@ def frozen_by_optax(steps):
     return optax.partition({"head": optax.sgd(1.0), "body": optax.set_to_zero()}, labels)
 
 
+@pytest.mark.slow_cases("optimizer0-ghost", "optimizer0-per_example")
 @pytest.mark.parametrize("method", ["ghost", "per_example"])
 @pytest.mark.parametrize("optimizer", [SGD(rate_factors={"output": 1, "*": 0}), frozen_by_optax])
 def test_frozen_parameters_use_nothing_of_the_clipping_norm(optimizer, method, fit):
@@ -132,6 +136,7 @@ def test_a_short_last_batch_is_evaluated_as_it_is(fit):
     assert run.evaluate()["loss"] == pytest.approx(float(expected), rel=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_a_client_with_less_than_a_batch_trains(fit):
     algorithm = FedAvg(Natural(), clients_per_round=1)
     run = fit(linear, {"small": (X[:4], Y[:4])}, loss=spread, algorithm=algorithm)
@@ -142,6 +147,7 @@ def test_a_client_with_less_than_a_batch_trains(fit):
     )
 
 
+@pytest.mark.slow_cases("fedavg")
 @pytest.mark.parametrize("name", ["synchronous", "fedavg"])
 def test_a_loss_gets_parameters_and_a_key(name, fit):
     def penalized(outputs, batch, key, parameters):

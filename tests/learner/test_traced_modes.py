@@ -122,6 +122,7 @@ SET = {
 }
 
 
+@pytest.mark.ci_cases("options")
 @pytest.mark.parametrize("case", SET)
 def test_only_training_has_dropout(case, fit, capsys):
     build, parts, line = SET[case]
@@ -160,6 +161,7 @@ def test_a_wrong_mode_that_a_run_cannot_set_is_refused(case, fit):
         check_module(fit(build, (X, X), steps=0, **parts).learner)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", ALLOWED)
 def test_an_intended_mode_passes(case, fit, capsys):
     build, parts = ALLOWED[case]

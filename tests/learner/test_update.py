@@ -33,6 +33,7 @@ def clear_bias(model, context):
     model.head.bias[...] = 0 * model.head.bias[...]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("zero", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_zero_only_places_the_arrays_of_a_family(family, zero):
@@ -58,6 +59,7 @@ def second(model, batch, context):
     return first(model, batch, context)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", ["synchronous", DeepEnsemble(members=2)], ids=["one", "two"])
 def test_a_frozen_layer_stays_also_if_the_optimizer_of_a_turn_decays_it(algorithm):
     decaying = research.AdamW(weight_decay=0.1)

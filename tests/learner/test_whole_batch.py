@@ -51,6 +51,7 @@ def assert_same_step(divided, whole):
         np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-5)  # rounding of float32
 
 
+@pytest.mark.ci_cases("model0-loss0-settings0")
 @pytest.mark.parametrize(
     ("model", "loss", "settings"),
     [
@@ -101,6 +102,7 @@ def largest(outputs, batch, weights=1):
     return jax.lax.top_k(weights * outputs[:, 0, 0], 5)[0].sum(), 5, {}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "settings",
     [

@@ -12,6 +12,8 @@ from research.models import Specification, TransformerConfig
 from research.models.wrapping.any_module import Structure
 from research.parallel.spmd.mesh import MeshConfig
 
+pytestmark = pytest.mark.quick_cases
+
 WIDE = 37
 
 

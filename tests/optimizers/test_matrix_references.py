@@ -39,6 +39,7 @@ def test_a_preconditioner_has_full_precision_on_every_device(scale_by):
     assert {each.params["precision"] for each in matmuls[2:]} == {(jax.lax.Precision.HIGHEST,) * 2}
 
 
+@pytest.mark.exhaustive
 def test_muon_is_that_of_pytorch_once_the_correction_of_its_bias_has_decayed():
     torch = pytest.importorskip("torch")
     gradients, w = [*np.zeros((30, 6, 6)), *GRADIENTS], torch.tensor(START)

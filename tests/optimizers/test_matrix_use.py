@@ -86,6 +86,7 @@ def found_in(module, inputs):
 TOKENS = np.zeros((2, 5), np.int32)
 
 
+@pytest.mark.slow_cases("False-False", "True-False")
 @pytest.mark.parametrize("tied", [False, True])
 @pytest.mark.parametrize("scanned", [False, True])
 def test_a_gpt_has_matrices_only_in_its_blocks(scanned, tied):
@@ -165,6 +166,7 @@ def own_muon(steps):
     return optax.contrib.muon(0.1, muon_weight_dimension_numbers=matrix_dimensions)
 
 
+@pytest.mark.slow_cases("optimizer1")
 @pytest.mark.parametrize(
     "optimizer", [SOAP(), Shampoo(), Optax(name="muon"), OwnOptimizer(function=own_muon)]
 )
@@ -216,6 +218,7 @@ KERNELS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", KERNELS)
 def test_the_matrices_of_models_in_the_style_of_tutorials(name):
     forms = prepare(flax_table.experiment(name, optimizer=Muon())).training.setup.optimizer.matrices

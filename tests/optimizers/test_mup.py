@@ -70,6 +70,7 @@ PAPERS = {
 }
 
 
+@pytest.mark.slow_cases("sgd-False")
 @pytest.mark.parametrize(("optimizer", "tied"), [(adamw, True), (sgd, False)])
 def test_a_plain_model_learns_like_one_with_the_multipliers_of_the_papers(optimizer, tied):
     base, weights = init(4, 1, tied), init(4 * WIDTH, DEPTH, tied)

@@ -60,10 +60,12 @@ def test_the_learning_rate_in_the_state_is_logged() -> None:
     assert logged(here) == pytest.approx([0.1, 0.099, 0.098])
 
 
+@pytest.mark.exhaustive
 def test_a_hidden_learning_rate_is_left_out() -> None:
     assert logged(run(OwnOptimizer(function=lambda: optax.sgd(0.1))), 1) == [None]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("algorithm", "case"),
     [
@@ -112,6 +114,7 @@ def test_an_experiment_accepts_a_function_but_no_finished_optimizer() -> None:
         OwnOptimizer(function=lambda steps: 0.1).build(10)
 
 
+@pytest.mark.exhaustive
 def test_an_optimizer_that_reads_the_loss_gets_it_from_synchronous_training() -> None:
     function = OwnOptimizer(function=lambda: optax.contrib.momo(1.0))
     here = run(function)
@@ -202,6 +205,7 @@ def test_an_update_of_muon_is_orthogonal_in_every_layer() -> None:
 # Schedule-free --------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 def test_a_schedule_free_optimizer_evaluates_the_average_of_its_iterates() -> None:
     """Without a warm-up, all iterates z of SGD have the same weight in x."""
     config = Optax(name="schedule_free_sgd", learning_rate=0.5, schedule="constant", clip=None)

@@ -4,6 +4,7 @@ The tolerances allow for rounding in six steps in float32, with numbers near 1.
 """
 
 import numpy as np
+import pytest
 
 import research
 from research import SGD
@@ -25,6 +26,7 @@ def test_batch_ensemble_trains_all_parts_like_edward2():
         assert_differs("batch-ensemble", first, case["outputs"][name])
 
 
+@pytest.mark.exhaustive
 def test_a_deep_ensemble_has_the_scores_of_uncertainty_baselines(tmp_path):
     case = numbers("deep-ensemble")
     test = np.float32(case["test_inputs"]), np.array(case["test_targets"])

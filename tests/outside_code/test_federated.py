@@ -111,6 +111,7 @@ IN_CI = {
 """Each comparison compiles a round, so CI has one for each experiment, and not all variants."""
 
 
+@pytest.mark.ci_cases("fedprox")
 @pytest.mark.parametrize(
     "name",
     [pytest.param(n, marks=() if n in IN_CI else pytest.mark.exhaustive) for n in NEIGHBORS],

@@ -41,6 +41,7 @@ def stepper_of(experiment, case, devices=1, **settings):
     return stepper
 
 
+@pytest.mark.exhaustive
 def test_the_optimizer_of_goyal_trains_like_pycls():
     case = numbers("sgd")
     stepper = stepper_of("goyal_2017", case, devices=2)

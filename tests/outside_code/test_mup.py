@@ -39,6 +39,7 @@ def losses(experiment, case, multipliers):
 SETTINGS = {"learning_rate": 0.05, "weight_decay": 0.5, "schedule": "constant", "clip": None}
 
 
+@pytest.mark.slow_cases("mup.sgd-optimizer1")
 @pytest.mark.parametrize(
     ("name", "optimizer"),
     [("mup", research.AdamW(**SETTINGS)), ("mup.sgd", research.SGD(momentum=0.9, **SETTINGS))],
@@ -52,6 +53,7 @@ def test_a_perceptron_has_the_losses_of_the_package_mup(name, optimizer):
         assert_differs(name, losses(plain, case, multipliers), case["losses"])
 
 
+@pytest.mark.exhaustive
 def test_our_transformer_has_the_losses_of_completep():
     # The base model's heads have the width 1, at which our scale of attention is the authors' 1/d.
     experiment = Experiment(

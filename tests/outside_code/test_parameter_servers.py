@@ -34,6 +34,7 @@ def trained(case, method, settings):
     return dict(by_name(stepper.state.parameters))
 
 
+@pytest.mark.ci_cases("dc-asgd")
 @pytest.mark.parametrize("name", NEIGHBORS)
 def test_the_server_ends_as_in_the_outside_code(name):
     case = numbers(name)

@@ -94,6 +94,7 @@ NEIGHBORS = {
 }
 
 
+@pytest.mark.ci_cases("gradient-averaging-False")
 @pytest.mark.parametrize("spread", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
 @pytest.mark.parametrize("name", NEIGHBORS)
 def test_replicas_end_as_in_the_outside_code(name, spread):

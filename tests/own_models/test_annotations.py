@@ -69,6 +69,7 @@ SPLIT = {
 }
 
 
+@pytest.mark.slow_cases("mesh names", "Linen", "logical Linen")
 @pytest.mark.parametrize("kind", SPLIT)
 def test_a_split_model_equals_plain_flax(kind):
     model, sharding = SPLIT[kind]
@@ -89,6 +90,7 @@ def test_fsdp_takes_a_free_dimension_unless_the_model_places_it():
     assert stated["embed.embedding"] == ("fsdp", None)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("metadata", [{}, {nnx.PARTITION_NAME: "layers"}], ids=str)
 def test_a_scan_keeps_the_annotations_of_its_layers(metadata):
     class Scanned(Net):

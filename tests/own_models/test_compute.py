@@ -42,6 +42,7 @@ def matmuls(model, blocks, compute):
     return [each for each in equations_of(traced.jaxpr) if each.primitive.name == "dot_general"]
 
 
+@pytest.mark.exhaustive
 def test_a_scan_with_remat_on_a_mesh_equals_plain_flax():
     config, batch, compute = gpt.GPTConfig(dropout=0.0), token_batch(), ComputeConfig(remat="full")
     mesh = {"fsdp": 2, "tensor": 2}
@@ -50,6 +51,7 @@ def test_a_scan_with_remat_on_a_mesh_equals_plain_flax():
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("blocks",)))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["linen", *map(exhaustive, ("list", "blocks", "scan"))])
 def test_a_scan_keeps_dropout_and_evaluation(name):
     (model, blocks), batch = MODELS[name], token_batch()
@@ -59,6 +61,7 @@ def test_a_scan_keeps_dropout_and_evaluation(name):
     assert result.evaluated == pytest.approx(expected.evaluated, rel=2e-5)
 
 
+@pytest.mark.exhaustive
 def test_a_scan_updates_the_statistics_of_each_block():
     def make(rngs):
         def run(model, x, *_):
@@ -84,6 +87,7 @@ def test_a_scan_has_the_matmuls_of_one_block():
     assert len(matmuls(*MODELS["list"], ComputeConfig(remat="none"))) == 3 * (8 + 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", MODELS)
 def test_full_remat_repeats_matmuls(name):
     saved, full = (matmuls(*MODELS[name], ComputeConfig(remat=r)) for r in ("dots", "full"))
@@ -97,6 +101,7 @@ def test_mixed_precision_reaches_every_matmul(name):
     assert types and all(jnp.bfloat16 in operands for operands in types)
 
 
+@pytest.mark.exhaustive
 def test_mixed_precision_rounds_gradients_of_float32_parameters():
     model, batch = MODELS["linen"][0], token_batch()
     result, expected = (step_of(learner_of(model, compute=c), batch) for c in (MIXED, None))

@@ -76,6 +76,7 @@ OF_RANDOM_NUMBERS = {
 }
 
 
+@pytest.mark.ci_cases("a cache")
 @pytest.mark.parametrize("name", OF_CONSTANTS | OF_RANDOM_NUMBERS)
 def test_the_module_is_that_of_plain_flax(name):
     make, traced = partial(Net, (OF_CONSTANTS | OF_RANDOM_NUMBERS)[name]), []
@@ -146,6 +147,7 @@ class StateSpace(linen.Module):
         return linen.Embed(N, N)(tokens) * decay + self.eigenvalues
 
 
+@pytest.mark.exhaustive
 def test_a_linen_module_can_keep_arrays_in_its_fields():
     learner = learner_of(Built(lambda rngs: StateSpace(jnp.linalg.eigvalsh(symmetric()))))
     state = learner.init()

@@ -61,6 +61,7 @@ class Convolutions(linen.Module):
         return embed.attend(blocks(name="blocks")(embed(tokens), None)[0])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("stages", [1, 2])
 def test_convolutions_in_a_scan_are_split_by_their_hidden_channels(stages):
     setup = setup_of(Built(lambda _: Convolutions()), {"tensor": 2, "stage": stages})
@@ -107,6 +108,7 @@ def test_annotations_and_rules_stay_as_they_are():
     assert split(setup) == {"blocks.0.up": -2}
 
 
+@pytest.mark.exhaustive
 def test_rules_that_leave_most_weights_whole_are_warned_of(capfd):
     print_inferred(setup_of(gpt.GPTConfig(layers=1), {"tensor": 2}))
     assert "splits only" not in "".join(capfd.readouterr())
@@ -116,6 +118,7 @@ def test_rules_that_leave_most_weights_whole_are_warned_of(capfd):
     assert "splits only 1%" in printed and "first for blocks.0.down.kernel" in printed
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("stages", "in_order", "warns"), [(2, True, False), (3, True, True), (3, False, False)]
 )
@@ -178,6 +181,7 @@ def test_a_block_with_another_dtype_is_left_out():
     assert names_of_lists(make) == ["a[1:3]"]
 
 
+@pytest.mark.exhaustive
 def test_a_scan_takes_the_largest_of_several_lists():
     def make(rngs):
         model = gpt.GPT(config := gpt.GPTConfig(), VOCABULARY, 8, rngs)

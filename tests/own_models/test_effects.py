@@ -132,6 +132,7 @@ LOCKSTEP = STAGES | {"pipeline.skip_idle": False}
 CLIENTS = {"partition": Quantity(num_clients=2), "clients_per_round": 2}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("settings", "algorithm"),
     [
@@ -154,6 +155,7 @@ def test_a_model_prints_on_every_mesh_and_in_every_family(settings, algorithm, c
     assert capfd.readouterr().out.count("seen 8.0") >= 2  # one for each block
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("idiom", "in_blocks", "settings", "message"),
     [
@@ -175,6 +177,7 @@ def test_an_effect_that_cannot_be_kept_is_refused_at_its_line(idiom, in_blocks, 
         stepper_of(Model(idiom, in_blocks), settings).step()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("idiom", "in_blocks", "same", "settings"),
     [
@@ -190,6 +193,7 @@ def test_an_idiom_has_the_loss_of_its_plain_form(idiom, in_blocks, same, setting
     assert loss == pytest.approx(stepper_of(Model(same)).step()["loss"], rel=1e-5)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("settings", [TWICE | {"mesh.data": 2}, exhaustive(STAGES)])
 def test_own_collectives_work_beside_ragged_dot(settings):
     pair = stepper_of(Model("ragged"), settings), stepper_of(Model("twice the gradient"))
@@ -197,6 +201,7 @@ def test_own_collectives_work_beside_ragged_dot(settings):
     assert found == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("layers", "settings"), [(3, LOCKSTEP), exhaustive(2, LOCKSTEP), exhaustive(3, {})]
 )
@@ -244,6 +249,7 @@ def test_a_sorting_model_is_tested_inside_the_trace_of_replicas():
     assert found == [None]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("settings", [TWICE | {"mesh.data": 2}, exhaustive(STAGES)])
 def test_an_evaluation_mixes_the_same_examples_on_every_mesh(settings):
     stepper = stepper_of(Model("centered"), settings)
@@ -269,6 +275,7 @@ class Built:
         return Pooled(rngs) if self.name == "pooled" else Float8()
 
 
+@pytest.mark.exhaustive
 def test_a_head_that_mixes_tokens_is_not_split_by_them():
     tokens = Y.reshape(16, 4)
     data = research.ArraysConfig(train=(tokens, tokens), validation=0.25, batch=4)
@@ -294,6 +301,7 @@ class Float8(linen.Module):
         return dense(3, "head")(x)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "settings",
     [

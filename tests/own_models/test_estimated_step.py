@@ -38,6 +38,7 @@ def test_the_estimate_for_h200_is_within_15_percent_of_our_transformer(unroll):
     assert own.time.total <= 1.15 * ours.time.total
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(find_spec("jax_plugins") is None, reason="needs make setup EXTRA=cuda13")
 def test_a_pipeline_with_random_state_is_inspected_without_its_gpus():
     model = GPTConfig(layers=2, width=16, heads=2, dropout=0.0, dtype="bfloat16")

@@ -92,6 +92,7 @@ def assert_as_without(learner, blocks=None):
 slow = pytest.mark.exhaustive
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("model", "mesh", "axes"),
     [
@@ -106,12 +107,14 @@ def test_the_gradients_are_those_of_one_device(model, mesh, axes):
     assert_as_without(learner_of(model, mesh, axes=axes))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("stages", [pytest.param(1, marks=slow), 2])
 def test_its_blocks_can_be_stacked_and_staged(stages):
     mesh = {"stage": stages} | BOTH
     assert_as_without(learner_of(Model(), mesh, "gpipe", blocks="blocks"), ("blocks",))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mesh", [{"data": 2}, pytest.param(BOTH, marks=slow)])
 def test_it_may_name_data_which_is_manual_in_a_pipeline(mesh):
     learner = learner_of(Model("data"), {"stage": 2} | mesh, "1f1b", blocks="blocks")
@@ -145,6 +148,7 @@ class Heads(linen.Module):
         return (reshard(x, P("fsdp", None, "tp")) if self.is_explicit else x).sum(axis=2)
 
 
+@pytest.mark.slow_cases("module0")
 @pytest.mark.parametrize(
     "module", [Heads(linen.with_partitioning), Heads(linen.with_logical_partitioning)]
 )
@@ -177,6 +181,7 @@ def trained(folder, model, mesh, steps=2, **parts):
     return research.train(replace(experiment, **parts))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("model", "mesh", "parts"),
     [

@@ -10,6 +10,7 @@ from research.runs.planning.inspect import inspect_experiment
 from tests.runs.test_plan_by_compiling import BASE, Config, needs_compiler
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 def test_a_pipeline_with_cudnn_compiles():
     settings = {"compute": {"dtype": "bfloat16"}, "stage": 2, "fsdp": 2, "microbatches": 2}

@@ -23,6 +23,7 @@ from tests.own_models.axes import (
 WIDTH = 16
 
 
+@pytest.mark.slow_cases("True")
 @pytest.mark.parametrize("causal", [True, False])
 def test_attention_equals_that_of_flax(causal):
     ours = SelfAttention(WIDTH, 4, causal=causal, use_bias=True, rngs=nnx.Rngs(0))
@@ -62,6 +63,7 @@ class Net(nnx.Module):
         return self.embed.attend(x)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "settings",
     [
@@ -77,6 +79,7 @@ def test_a_split_sequence_changes_nothing(settings):
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("blocks",)))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "mesh",
     [

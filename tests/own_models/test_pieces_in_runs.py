@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import jax
 import numpy as np
+import pytest
 from flax import nnx
 
 import research
@@ -28,6 +29,7 @@ ALONE = unet.experiment.replace({"optimizer": SGD, "mesh.data": 1}, log_every=1)
 STAGED = ALONE.replace({"mesh.stage": 2, "mesh.data": 2})
 
 
+@pytest.mark.exhaustive
 def test_a_run_on_stages_resumes_on_fsdp_with_the_same_losses(tmp_path):
     reference = research.Stepper(ALONE)
     expected = [reference.step()["loss"] for _ in range(4)]
@@ -39,6 +41,7 @@ def test_a_run_on_stages_resumes_on_fsdp_with_the_same_losses(tmp_path):
     np.testing.assert_allclose(run.metrics["loss"], expected, rtol=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_each_piece_updates_its_own_statistics(capsys):
     def after_a_step(experiment):
         stepper = research.Stepper(experiment, model=NormalizedConfig(), independent_examples=True)

@@ -55,6 +55,7 @@ def parallel_gpt_on_one_device():
     return step_of(learner_of(parallel_gpt.GPTConfig()), token_batch(), evaluates=True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("mesh", "schedule"),
     [
@@ -136,6 +137,7 @@ def at_once(model, x, *arguments):
     return model.encoder.layers(x, *arguments)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("mesh", "schedule"),
     [
@@ -159,6 +161,7 @@ def with_a_penalty(model, x, *arguments):
     return loop(model, x, *arguments) * (1 + 0.01 * squares)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("run", "make"),
     [
@@ -181,6 +184,7 @@ def in_remat(model, x, mask, condition):
     return nnx.remat(loop)(model, x, mask, condition)
 
 
+@pytest.mark.exhaustive
 def test_a_sequential_can_be_named():
     def make(rngs):
         return Classifier(
@@ -214,6 +218,7 @@ class Shift(nnx.Module):
         return x + self.shift[...]
 
 
+@pytest.mark.exhaustive
 def test_the_head_sees_the_noise_that_the_blocks_saw():
     def make(scale):
         def build(rngs):
@@ -294,6 +299,7 @@ def at_once_in_remat(model, x, *arguments):
     return nnx.remat(at_once)(model, x, *arguments)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "run", [collected, *map(exhaustive, (between, numbered, time_first, at_once_in_remat))]
 )
@@ -305,6 +311,7 @@ def test_blocks_on_stages_may_be_called_in_any_way(run):
     assert_same(result, expected.metrics["loss"], expected.gradients)
 
 
+@pytest.mark.exhaustive
 def test_a_loop_over_blocks_on_stages_updates_the_statistics_of_each():
     model = Built(lambda rngs: Classifier(rngs, Blocks, numbered_rows, lambda r, _: Counting(r)))
 

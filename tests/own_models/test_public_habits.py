@@ -71,6 +71,7 @@ class Grouped:
         return InGroups()
 
 
+@pytest.mark.exhaustive
 def test_a_model_that_needs_groups_of_examples_states_their_size():
     with pytest.raises(UserError, match="batch_multiple = n"):
         research.Stepper(experiment_of(Grouped(1), loss=loss))
@@ -112,6 +113,7 @@ class OwnMatmuls(nnx.Module):
         return (narrow(x) @ narrow(self.table[...].T)).astype(jnp.float32)
 
 
+@pytest.mark.exhaustive
 def test_predictions_and_exports_compute_in_bfloat16_like_training(tmp_path):
     settings = {"compute.dtype": "bfloat16", "run.steps": 1, "mesh.data": 1}
     run = research.train(experiment_of(Built(OwnMatmuls)).replace(settings))
@@ -122,6 +124,7 @@ def test_predictions_and_exports_compute_in_bfloat16_like_training(tmp_path):
         np.testing.assert_allclose(logits, expected, atol=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_predictions_and_exports_store_no_scores_of_a_long_sequence(tmp_path):
     length = LONGEST_WHOLE + 128
     tokens = np.random.default_rng(0).integers(VOCABULARY, size=(2, length), dtype=np.int32)
@@ -149,6 +152,7 @@ class WithoutAdapters(nnx.Module):
         return self.embed(tokens) + self.adapters[...].sum(0) + self.ranks[...].sum()
 
 
+@pytest.mark.exhaustive
 def test_a_model_with_empty_arrays_resumes_and_exports(tmp_path):
     run = research.train(experiment_of(Built(WithoutAdapters)), steps=1, mesh={"data": 1})
     run, tokens = research.resume(run, steps=2, mesh={"fsdp": 2}), token_batch()["inputs"]
@@ -172,6 +176,7 @@ class Sorted(nnx.Module):
         return y.reshape(*tokens.shape, VOCABULARY)
 
 
+@pytest.mark.exhaustive
 def test_a_mixture_with_ragged_dot_predicts_and_exports(tmp_path):
     run = research.train(experiment_of(Built(Sorted)), steps=1, mesh={"data": 2})
     tokens, (function, weights) = token_batch(3)["inputs"], exported(run, tmp_path / "model")
@@ -210,6 +215,7 @@ class ScanOfShardMaps(nnx.Module):
         return self.embed.attend(jax.lax.scan(layer, self.embed(tokens), weights)[0])
 
 
+@pytest.mark.exhaustive
 def test_stages_cut_a_scan_on_the_mesh_of_the_model():
     learner = learner_of(Built(ScanOfShardMaps), {"stage": 2}, blocks="layers")
     result, plain = step_of(learner, token_batch()), ScanOfShardMaps(nnx.Rngs(0), has_mesh=False)
@@ -236,6 +242,7 @@ def test_a_lookup_inside_a_scan_gets_a_whole_table_on_stages():
     assert lookups and all(id(each.invars[0]) in whole for each in lookups)
 
 
+@pytest.mark.exhaustive
 def test_an_axis_that_the_mesh_lacks_has_the_index_0():
     result = step_of(learner_of(Built(ScanOfShardMaps), {"fsdp": 2}), token_batch())
     plain = ScanOfShardMaps(nnx.Rngs(0), has_mesh=False)

@@ -67,6 +67,7 @@ def in_plain_linen(module, parameters, batch):
     return jax.device_get(jax.jit(jax.value_and_grad(loss))(parameters))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("style", "schedule"),
     cases(("linen remat", "interleaved"), ("nnx scan with a counter", "1f1b")),
@@ -84,6 +85,7 @@ def on_one_device(style):
     return step_of(staged(style, 0.3), token_batch(), evaluates=True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("style", "schedule"), cases(("linen", "1f1b")))
 def test_dropout_is_that_of_one_device(style, schedule):
     mesh = {"data": 2, "stage": 2, "tensor": 2 if style.startswith("linen") else 1}

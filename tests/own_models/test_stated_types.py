@@ -48,6 +48,7 @@ class WithPositions(linen.Module):
         return linen.Dense(VOCABULARY)(x)
 
 
+@pytest.mark.exhaustive
 def test_variables_in_the_type_of_the_activations_start_and_stay_as_in_float32():
     wide, narrow = learner_of(Built(lambda _: WithPositions())), mixed(lambda _: WithPositions())
     expected, found = ((s.parameters, s.buffers) for s in (wide.init(), narrow.init()))

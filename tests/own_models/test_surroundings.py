@@ -70,6 +70,7 @@ def mapped(axis, keeps_mesh=False, rows="data"):
     return function
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("function", "mesh"),
     [
@@ -189,6 +190,7 @@ class Tied(linen.Module):
         return embed(tokens) @ embed.variables["params"]["embedding"].T
 
 
+@pytest.mark.exhaustive
 def test_a_linen_module_with_rules_reads_its_variables_as_arrays():
     model, batch = Built(lambda _: Tied()), token_batch()
     learner = learner_of(model, {"tensor": 2}, rules={"embedding": ("tensor", None)})
@@ -196,6 +198,7 @@ def test_a_linen_module_with_rules_reads_its_variables_as_arrays():
     assert_same(step_of(learner, batch), expected.metrics["loss"], expected.gradients)
 
 
+@pytest.mark.exhaustive
 def test_a_block_on_stages_may_compute_a_table_while_it_is_traced():
     def scaled(_, x):
         with jax.ensure_compile_time_eval():

@@ -75,12 +75,14 @@ def test_a_split_sequence_changes_nothing(mesh, remat, has_padding):
     assert ("by heads" if mesh["context"] <= 4 else "stays as it is") in line  # it has 4 heads
 
 
+@pytest.mark.exhaustive
 def test_a_run_prints_what_it_has_replaced(capsys):
     research.train(experiment_of(Built(Net)).replace({"mesh.context": 2, "run.steps": 1}))
     output = " ".join(capsys.readouterr().out.split())
     assert output.count("attention runs in blocks, causal, by heads over `context`") == 1
 
 
+@pytest.mark.exhaustive
 def test_a_sequence_that_does_not_divide_is_padded():
     batch = token_batch()
     result = step_of(learner_of(Built(Net), {"context": 3}), batch)
@@ -100,6 +102,7 @@ def test_a_context_mesh_needs_fused_attention():
         learner_of(Built(Net), {"context": 2}, compute=compute)
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 @pytest.mark.parametrize("kernel", ["cudnn", pytest.param("xla", marks=pytest.mark.exhaustive)])
 def test_gpus_share_the_work_of_one_sequence(kernel):

@@ -51,6 +51,7 @@ class Network(nnx.Module):
         return self.embed.attend(x)
 
 
+@pytest.mark.slow_cases("sizes0-List-mesh0-1f1b")
 @pytest.mark.parametrize(
     ("sizes", "container", "mesh", "schedule"),
     [
@@ -88,6 +89,7 @@ def two_views(model, x, *arguments):
     return run(model, x, *arguments) * run(model, x[:, ::-1], *arguments)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("container", [Blocks, exhaustive(nnx.List)])
 def test_two_calls_of_the_blocks_equal_plain_flax(container):
     model = Built(lambda rngs: Classifier(rngs, container, two_views))
@@ -105,6 +107,7 @@ class Repeating(Network):
         return self.embed.attend(x)
 
 
+@pytest.mark.exhaustive
 def test_each_kind_of_block_counts_as_often_as_it_runs():
     def flops(scan):
         model = Built(lambda rngs: Repeating((4,) * 4, nnx.List, rngs))
@@ -116,6 +119,7 @@ def test_each_kind_of_block_counts_as_often_as_it_runs():
     assert flops(scan=True) == flops(scan=False)
 
 
+@pytest.mark.exhaustive
 def test_the_stages_of_our_transformer_read_a_teachers_probabilities():
     model, batch = TransformerConfig(layers=2, width=16, heads=2), token_batch()
     shape = *batch["targets"].shape, VOCABULARY

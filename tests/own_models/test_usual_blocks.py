@@ -93,6 +93,7 @@ def exhaustive(*values):
     return pytest.param(*values, marks=pytest.mark.exhaustive)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("style", "mesh", "schedule"),
     [
@@ -212,6 +213,7 @@ def next_tokens(model, batch, context):
     return losses.sum(), losses.size, {}
 
 
+@pytest.mark.exhaustive
 def test_stages_are_added_and_removed_on_resume(tmp_path):
     arrays = token_batch(32)
     plain = research.Experiment(

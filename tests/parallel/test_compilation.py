@@ -95,6 +95,7 @@ experiment = research.Experiment(
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 @pytest.mark.parametrize("factor", [2, 3], ids=["same", "other"])
 def test_processes_with_their_own_checkouts_train_or_name_the_difference(

@@ -15,6 +15,7 @@ from research.hosts.group.log import forget_printed
 from tests.ports import free_port
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_two_machines_train_and_save(
     config: Path, tmp_path: Path, research: Any, losses: Any

@@ -174,6 +174,8 @@ def sorted_experts(blocks, batch, key):
     return (network(blocks[:1], batch["x"], mixture) ** 2).mean(), ()
 
 
+@pytest.mark.slow_cases("flow_matching")
+@pytest.mark.quick_cases("state_in_a_scan")
 @pytest.mark.parametrize(
     "loss",
     [
@@ -223,6 +225,7 @@ def contrastive(weights, images, texts):
 CLIP = {"blocks": BLOCKS, "text": normal(WIDTH, WIDTH), "temperature": np.float32(1)}
 
 
+@pytest.mark.quick_cases
 def test_a_contrastive_loss_is_exact_in_a_pipeline(capsys):
     found, rows = computed(clip, CLIP, mesh={"fsdp": 2, "stage": 2})
     assert_close(found, plain(clip, CLIP))
@@ -230,6 +233,7 @@ def test_a_contrastive_loss_is_exact_in_a_pipeline(capsys):
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.exhaustive
 def test_a_complex_sum_and_float64_work_on_stages():
     def loss(blocks, batch, key):
         return jnp.abs(jnp.exp(1j * network(blocks, batch["x"])).mean() - 0.6) ** 2
@@ -403,6 +407,7 @@ def each_microbatch_alone(function, count):
     return lambda h: jnp.stack([function(h[m::count]) for m in range(count)], 1).reshape(h.shape)
 
 
+@pytest.mark.ci_cases("batch_norm-")
 @pytest.mark.parametrize(
     ("mixing", "options"),
     [

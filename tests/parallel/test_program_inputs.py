@@ -30,6 +30,7 @@ WITH_OUTER = DILOCO.replace(outer_optimizer=optax.adam)
 OF_OUTER = {"algorithm.outer_optimizer.learning_rate": 0.1}
 
 
+@pytest.mark.slow_cases("experiment1-change1")
 @pytest.mark.parametrize(
     ("experiment", "change"), [(BASE, OTHER), (DILOCO, OTHER | OUTER), (WITH_OUTER, OF_OUTER)]
 )
@@ -119,6 +120,7 @@ WITH_OWN_NUMBER = {
 }
 
 
+@pytest.mark.ci_cases("loss")
 @pytest.mark.parametrize("name", WITH_OWN_NUMBER)
 def test_other_numbers_of_a_user_have_the_same_programs(name):
     texts = set()

@@ -86,6 +86,7 @@ def assert_is_attention(results: Any, arrays: list[jax.Array], tolerance: float)
 FLOAT32 = 1e-5
 
 
+@pytest.mark.ci_cases("(4, 4)-1")
 @pytest.mark.parametrize("parts", [1, 2, 4, 8])
 @pytest.mark.parametrize("heads", [(4, 4), (4, 2), (3, 1)], ids=str)
 def test_outputs_and_gradients_equal_those_of_a_dense_softmax(
@@ -96,6 +97,7 @@ def test_outputs_and_gradients_equal_those_of_a_dense_softmax(
     assert_is_attention(results, arrays, FLOAT32)
 
 
+@pytest.mark.exhaustive
 def test_computing_rows_in_blocks_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ring, "BLOCK", 2)  # a chunk has 4 rows
     arrays = inputs()
@@ -110,6 +112,7 @@ def test_bfloat16_is_summed_in_float32() -> None:
     assert_is_attention(results, arrays, 0.03)
 
 
+@pytest.mark.ci_cases("None-data2-context2-tensor2")
 @pytest.mark.parametrize(
     "config",
     [MeshConfig(data=2, context=2, tensor=2), MeshConfig(data=1, fsdp=2, context=4)],
@@ -180,6 +183,7 @@ def permuted(program: str, trips: int) -> tuple[int, int]:
     return calls, sent
 
 
+@pytest.mark.slow_cases("8")
 @pytest.mark.parametrize("parts", [4, 8])
 def test_only_keys_values_and_their_gradients_are_sent(parts: int) -> None:
     arrays = inputs()
@@ -223,6 +227,7 @@ def temporaries(method: Any, length: int, parts: int) -> int:
     return int(analysis.temp_size_in_bytes)
 
 
+@pytest.mark.exhaustive
 def test_memory_decreases_with_the_number_of_devices() -> None:
     ring_2, ring_4, ring_8 = (temporaries("ring", 8192, parts) for parts in (2, 4, 8))
     assert ring_4 < 0.6 * ring_2 and ring_8 < 0.6 * ring_4
@@ -230,6 +235,7 @@ def test_memory_decreases_with_the_number_of_devices() -> None:
     assert temporaries("ring", 4096, 4) == pytest.approx(ring_8, rel=0.1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("remat", ["none", "full"])
 def test_no_array_of_a_loop_over_layers_grows_with_the_square_of_the_length(remat: Any) -> None:
     """JAX computes what is equal in all layers before their loop, such as masks."""

@@ -94,6 +94,10 @@ def fresh_warnings():
     forget_printed()
 
 
+@pytest.mark.ci_cases(
+    "list-{'fsdp': 2, 'tensor': 2, 'stage': 2}-{'schedule': 'zb-h1'}",
+    "names-{'data': 2, 'fsdp': 2}-{'zero': 1, 'microbatches': 2}",
+)
 @pytest.mark.parametrize(
     ("form", "mesh", "options"),
     [
@@ -216,6 +220,7 @@ def test_blocks_that_each_return_a_penalty_are_of_one_kind(form, mesh, monkeypat
     assert cuts[0].kinds.tolist() == [0] * LAYERS
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", ["list", "rows", "scan"])
 def test_blocks_without_markers_are_of_one_kind_and_send_one_array(form, monkeypatch):
     loss, parameters = partial(language_model, form=form), on_one_device(form)[0]
@@ -285,6 +290,12 @@ FORMULAS = {
 }
 
 
+@pytest.mark.slow_cases(
+    "sum and penalty-{'data': 2}-2",
+    "scaled examples-{'data': 2}-2",
+    "product of means-{'data': 2}-2",
+    "noise-{'data': 2}-2",
+)
 @pytest.mark.parametrize(
     ("name", "mesh", "microbatches"),
     [
@@ -384,6 +395,7 @@ def test_arguments_may_have_names():
     assert sharded.init(jnp.ones, 3).shape == (3,)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("options", [{"static_argnums": 1}, {"static_argnames": "rows"}], ids=str)
 def test_each_static_argument_is_searched_for_hangs(options, monkeypatch):
     searched = []
@@ -484,6 +496,7 @@ def test_leaves_that_are_no_floats_pass_through_and_get_no_gradient():
         assert_close(sharded.value_and_grad(placed, x), expected)
 
 
+@pytest.mark.quick_cases
 def test_a_rule_places_a_parameter_and_derived_rules_complete_it():
     shapes, mesh = jax.eval_shape(init, KEY), {"fsdp": 2, "tensor": 2}
     specs = [
@@ -559,6 +572,7 @@ def two_towers(parameters, tokens, key, form):
     return jnp.mean(left * right)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", [("scan", "list"), ("list", "scan")], ids=str)
 def test_remat_takes_every_list_and_every_scan(form):
     parameters, loss = [init(KEY, form[0]), init(KEY, form[1], 3)], partial(two_towers, form=form)

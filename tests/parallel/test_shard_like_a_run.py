@@ -58,6 +58,7 @@ def test_a_loss_for_explicit_axes_runs_unedited(options, capsys):
     assert "microbatch" not in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 def test_explicit_axes_may_be_named_in_lookups_loops_and_custom_derivatives():
     def loss(weights, tokens, spec=None):
         @jax.checkpoint
@@ -94,6 +95,7 @@ def test_a_rule_may_use_the_names_of_the_users_mesh():
         research.shard(plain, BLOCKS, X, mesh=mesh, rules={"up": ("rows", None)})
 
 
+@pytest.mark.exhaustive
 def test_a_slice_puts_only_its_blocks_on_stages():
     def loss(weights, x):
         return plain(weights["layers"], x)
@@ -123,6 +125,7 @@ def test_blocks_are_found_in_the_flat_names_of_haiku():
     assert sharded.shardings(weights)["net/~/block/mlp"]["up"].spec[1] == "tensor"
 
 
+@pytest.mark.exhaustive
 def test_a_layer_of_haiku_may_consist_of_modules_that_are_numbered_by_kind():
     def loss(weights, x):
         def module(name, number):

@@ -268,6 +268,7 @@ def create_mlp(key):
     return jax.tree.map(lambda w: jax.random.normal(key, w.shape), MLP)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", ["gradient", "loss", "sharded.jit", "init"])
 def test_a_jit_of_the_user_without_placed_arguments_runs_on_the_mesh(form):
     sharded = research.shard(mlp_loss, MLP, X, mesh=MESH)

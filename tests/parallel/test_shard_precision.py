@@ -33,6 +33,7 @@ def residual_network(weights, x):
     return -jax.nn.log_softmax(x).diagonal().mean()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("stored", "dtype", "factor"),
     [

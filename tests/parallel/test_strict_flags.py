@@ -183,6 +183,7 @@ def test_the_flags_change_no_program(name):
 ROUNDED = "float8", "rounded attention", "attention in bfloat16"
 
 
+@pytest.mark.ci_cases("tables", "experts")
 @pytest.mark.parametrize("name", [name for name in CASES if name not in ROUNDED])
 def test_float64_keeps_its_digits(name):
     case = CASES[name]

@@ -82,6 +82,7 @@ def test_a_table_is_gathered_if_xla_would_replicate_more_rows_than_it_has(over_c
     assert sharded.shardings(weights)["table"].spec[split] is not None
 
 
+@pytest.mark.slow_cases("False")
 @pytest.mark.parametrize("remat", [False, True])
 def test_a_step_sends_the_rows_and_has_the_gradient_of_one_device(remat):
     sharded, shapes, ids = shard(plain, 1024, remat=remat)

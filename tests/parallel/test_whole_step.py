@@ -101,6 +101,7 @@ def test_adam_may_make_a_step_of_a_gradient_that_is_only_rounding():
     assert step.check(weights, optimizer.init(weights), X)
 
 
+@pytest.mark.exhaustive
 def test_rounding_in_attention_is_no_fault():
     """The bias of the keys has no gradient, and Adam makes whole steps of rounded signs."""
     attention = linen.MultiHeadDotProductAttention(num_heads=2)

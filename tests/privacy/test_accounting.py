@@ -88,6 +88,7 @@ def test_batches_that_overflow_are_accounted_for() -> None:
     assert epsilon_of(spent, 1e3 * TAIL) == math.inf
 
 
+@pytest.mark.ci_cases("8.0-60000")
 @pytest.mark.parametrize(("epsilon", "expected"), [(0.5, 256), (8.0, 256), (8.0, 60_000)])
 def test_a_plan_spends_its_budget_and_not_more(epsilon: float, expected: int) -> None:
     steps, units = 200, 60_000

@@ -77,6 +77,7 @@ EXPERIMENT = Experiment(
 )
 
 
+@pytest.mark.exhaustive
 def test_memorized_canaries_are_detected_and_noise_hides_them(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -102,6 +102,7 @@ def texts(folder, numbers):
 CLASSES = ("class 0", "class 1")
 
 
+@pytest.mark.slow_cases("labeled_texts-200-settings2-1")
 @pytest.mark.parametrize(
     ("write", "count", "settings", "releases"),
     [
@@ -189,6 +190,7 @@ def test_a_run_with_unprepared_clients_never_gets_a_verdict_from_todays_data(tmp
 # PATE ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases("persons-of-images")
 @pytest.mark.parametrize(
     "kind", ["rows", "persons-of-a-table", "labeled-texts", "arrays", "images", "persons-of-images"]
 )

@@ -49,6 +49,7 @@ def test_noise_is_normal_and_dense() -> None:
         assert abs(np.corrcoef(numbers, np.ravel(other["a"]))[0, 1]) < 5 / np.sqrt(len(numbers))
 
 
+@pytest.mark.slow_cases("spec0")
 @pytest.mark.parametrize("spec", [P("data"), P("fsdp", ("data", "tensor")), P(None, "tensor"), P()])
 def test_noise_is_the_same_on_every_mesh(spec: P) -> None:
     """Shards begin within a block and at its start. Rounding may differ between programs."""

@@ -95,6 +95,7 @@ def test_an_epsilon_for_rows_is_none_for_persons(tmp_path):
     assert judge(old) == (UNKNOWN_UNIT,)
 
 
+@pytest.mark.exhaustive
 def test_a_branch_with_new_persons_is_told_to_begin_again(tmp_path, capsys):
     rows = [f"{i // 2},{i % 7},{'ny'[i % 2]}" for i in range(4000)]
     (tmp_path / "a.csv").write_text("\n".join(["patient,x,ill", *rows]))
@@ -148,6 +149,7 @@ def test_steppers_remember_every_ancestor():
     assert judge(old) == (UNKNOWN_WEIGHTS,)
 
 
+@pytest.mark.exhaustive
 def test_weights_of_unknown_origin_prove_nothing(tmp_path, capsys):
     def started_from(start, **settings):
         return Stepper(PRIVATE, initialize_from=start, **settings).save()
@@ -320,6 +322,7 @@ def test_a_branch_on_new_data_pays_for_the_schema_of_its_parent(tmp_path):
     assert judge(old) == (PRIVATE_PARENT,)
 
 
+@pytest.mark.exhaustive
 def test_a_student_has_the_epsilon_of_its_labels_and_the_past_of_its_teacher():
     members = PLAIN.replace(algorithm=DeepEnsemble(members=2, member_data="disjoint"))
     teacher = Stepper(members).save()

@@ -177,6 +177,7 @@ ALL = [*INTO_PRIVACY, resume, continued_stepper, soft_labels]
 WITHOUT_ORIGIN = {file, federation}
 
 
+@pytest.mark.slow_cases("soft_labels-stepper")
 @pytest.mark.parametrize(
     ("first", "second"), pairs(ALL, INTO_PRIVACY, [(export, branch), (soft_labels, stepper)])
 )

@@ -68,6 +68,7 @@ def test_spellings_of_a_name_are_one_person():
     assert hashes[0] == hashes[1] and hashes[2] == hashes[3] and len(set(hashes)) == 4
 
 
+@pytest.mark.slow_cases("ghost-2")
 @pytest.mark.parametrize(("method", "devices"), [("ghost", 2), ("per_example", 1)])
 def test_the_mean_gradient_of_each_person_is_clipped(method, devices):
     """Against softmax regression in NumPy, with weights of classes."""

@@ -42,6 +42,7 @@ def converted(family: str, **settings):
     return module, research.from_torch(module, torch.ones(1, 16, dtype=torch.long), check=False)
 
 
+@pytest.mark.ci_cases("gpt_neox")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_greedy_tokens_are_those_of_transformers(family, capsys):
     forget_printed()
@@ -55,11 +56,13 @@ def test_greedy_tokens_are_those_of_transformers(family, capsys):
         assert module.generate(row, attention_mask=mask, **options)[0].tolist() == prompt + tokens
 
 
+@pytest.mark.exhaustive
 def test_an_encoder_is_refused_with_its_line_in_pytorch():
     with pytest.raises(UserError, match=r"not causal.*layer.0.attention.*modeling_bert.py:\d+"):
         research.generate(converted("bert")[1], PROMPTS, 1, temperature=0)
 
 
+@pytest.mark.exhaustive
 def test_a_prompt_past_the_learned_positions_is_refused():
     with pytest.raises(UserError, match=r"41 tokens.*shorten"):
         research.generate(converted("gpt2")[1], [[1] * 40], 1, temperature=0)

@@ -12,6 +12,8 @@ import pytest
 
 from tests.releases import listing
 
+pytestmark = pytest.mark.quick_cases
+
 CHANGELOG = (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
 
 

@@ -86,6 +86,7 @@ def evaluate_and_repeat(run):
     return read(run / "metrics.jsonl"), logged
 
 
+@pytest.mark.ci_cases("stages")
 @pytest.mark.parametrize("name", cases(name for name in NAMES if name not in PRIVATE))
 def test_a_run_evaluates_and_continues_as_it_did(copy_of, name):
     records = list(zip(*evaluate_and_repeat(copy_of(name)), strict=True))
@@ -111,6 +112,7 @@ def test_a_branch_repeats_the_steps_of_a_run(copy_of, name, tmp_path):
     assert contents(run) == before
 
 
+@pytest.mark.exhaustive
 def test_a_config_is_that_which_the_first_converter_made(unpacked):
     """`converted.json` has what version 0.12 read from each run, without the default values."""
     expected = json.loads((RELEASE / "converted.json").read_text())

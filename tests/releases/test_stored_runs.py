@@ -93,6 +93,35 @@ def unprepared():
         yield
 
 
+@pytest.mark.ci_cases(
+    "4e17a06e-diloco",
+    "4e17a06e-async-sgd",
+    "4e17a06e-deep-ensemble",
+    "4e17a06e-fedavg",
+    "4e17a06e-dp-sgd",
+    "4e17a06e-csv",
+    "4e17a06e-text",
+    "4e17a06e-staged-interleaved",
+    "4e17a06e-torch",
+    "9f5cc391-dp-sgd",
+    "9f5cc391-own-loss",
+    "095557ba-async-sgd",
+    "095557ba-deep-ensemble",
+    "095557ba-fedavg",
+    "095557ba-dp-sgd",
+    "095557ba-mup-arrays",
+    "095557ba-outer-adam",
+    "363e460d-csv",
+    "3a5eaf52-csv",
+    "4a31950c-staged-zb-v",
+    "e7c29854-scanned-lamb",
+    "ad0cfcf8-listed-powersgd",
+    "df62713a-split-files",
+    "2c258d5-average",
+    "30fb2d6-fedavg",
+    "3891d6e-dp-sgd",
+    "3275e07-text",
+)
 @pytest.mark.parametrize(("release", "name"), RUNS)
 def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsys, request):
     if name == "torch":
@@ -283,6 +312,7 @@ def test_the_state_of_a_deleted_loop_continues_after_its_upgrade_step(name, tmp_
     assert_has_weights(step.unreplicate(state)[0], expected["continued"])
 
 
+@pytest.mark.slow_cases("staged-interleaved")
 @pytest.mark.parametrize("name", STAGED)
 def test_a_run_of_two_stages_evaluates_on_one_device(name, tmp_path):
     expected, run = unpack("4a31950c", tmp_path)[name], tmp_path / "runs" / name
@@ -321,6 +351,7 @@ def test_the_vocabulary_of_an_early_run_is_its_tokenizer(tmp_path):
     assert tokenizer.encode("round and round").tolist() == expected
 
 
+@pytest.mark.slow_cases("3a5eaf52")
 @pytest.mark.parametrize("release", [release for release in FORMATS if release != "3275e07"])
 def test_a_receipt_and_a_model_outlive_their_certificates_and_their_release(
     release, tmp_path, capsys

@@ -95,6 +95,7 @@ def test_a_change_at_the_start_of_an_epoch_never_counts_twice(tmp_path, place, e
         np.testing.assert_array_equal(start("parts"), start("whole"))
 
 
+@pytest.mark.slow_cases("<lambda>1")
 @pytest.mark.filterwarnings("ignore:.*fork")
 @pytest.mark.parametrize(
     "options",

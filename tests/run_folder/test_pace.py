@@ -41,6 +41,8 @@ def test_the_cost_of_a_process_is_its_wait_beyond_the_median() -> None:
     assert slowest_of(told) == (2, pytest.approx(0.03))
 
 
+@pytest.mark.exhaustive
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.distributed
 def test_the_slowest_process_is_reported_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -73,6 +73,7 @@ def test_an_unchanged_branch_has_the_losses_of_its_parent_also_without_it(parent
     assert identity_of_run("new").group != identity_of_run(parent).group
 
 
+@pytest.mark.exhaustive
 def test_the_bytes_of_another_algorithm_count_from_its_first_step():
     """One device sends nothing, and two replicas send the same in each step."""
     start = research.train(EXPERIMENT, mesh=research.MeshConfig(data=1), steps=2)
@@ -87,6 +88,7 @@ def test_a_step_that_was_not_kept_lists_those_that_were(parent, mistake, tmp_pat
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.exhaustive
 def test_skipped_batches_stay_skipped_in_a_resume(parent):
     """Without learning, the loss tells the batch."""
     still = {"learning_rate": 1e-30, "weight_decay": 0.0}
@@ -95,6 +97,7 @@ def test_skipped_batches_stay_skipped_in_a_resume(parent):
     assert column(skipping)[2:] == column(plain)[4:]
 
 
+@pytest.mark.exhaustive
 def test_diloco_takes_over_optimizer_schedule_and_data(parent):
     """One replica without an exchange is synchronous training."""
     run = branch(parent, step=2, algorithm=DiLoCo(replicas=1, period=100))
@@ -104,6 +107,7 @@ def test_diloco_takes_over_optimizer_schedule_and_data(parent):
     np.testing.assert_allclose(load(run, 2).model(X), load(parent, 2).model(X), rtol=1e-6)
 
 
+@pytest.mark.exhaustive
 def test_another_optimizer_begins_at_the_step_of_its_schedule(parent):
     sgd = SGD(
         learning_rate=0.6, momentum=0.0, schedule="linear", final_learning_rate=0.0, clip=None
@@ -130,6 +134,7 @@ def test_weights_with_nan_are_neither_saved_again_nor_called_good(monkeypatch, t
         research.resume(diverged)
 
 
+@pytest.mark.exhaustive
 def test_clients_continue_from_the_weights_and_can_be_resumed(parent):
     fedavg = FedAvg(partition=IID(num_clients=2), clients_per_round=2)
     run = branch(parent, step=4, algorithm=fedavg, optimizer=SGD(learning_rate=0.1), steps=5)
@@ -149,6 +154,7 @@ def write_table(path, shift, names=("no", "yes")):
     return CSVConfig(path=str(path), target="ill", batch=8)
 
 
+@pytest.mark.exhaustive
 def test_new_rows_keep_the_encoding_and_begin_with_their_first_batch(tmp_path):
     first = research.train(EXPERIMENT, data=write_table(tmp_path / "a.csv", 0), steps=2)
     new, still = write_table(tmp_path / "b.csv", 5), {"learning_rate": 1e-30}
@@ -162,6 +168,7 @@ def test_new_rows_keep_the_encoding_and_begin_with_their_first_batch(tmp_path):
     assert research.evaluate(run)["step"] == 3
 
 
+@pytest.mark.exhaustive
 def test_a_private_branch_counts_the_steps_that_it_follows_from(capsys):
     private = research.train(EXPERIMENT, algorithm=DPSGD(epsilon=3.0), steps=4, keep_best="loss")
     run = branch(private, step=2, optimizer=SGD(learning_rate=0.1), keep_best=None)
@@ -172,6 +179,7 @@ def test_a_private_branch_counts_the_steps_that_it_follows_from(capsys):
     assert judge(RunFolder(chosen)) == (CHOSEN_PARENT,)
 
 
+@pytest.mark.exhaustive
 def test_a_branch_is_private_only_on_data_that_its_parent_has_not_seen(parent):
     same = branch(parent, step=4, algorithm=DPSGD(epsilon=3.0))
     assert judge(RunFolder(same)) == (SEEN_BY_PARENT,)
@@ -291,6 +299,7 @@ def test_two_processes_branch_and_start_from_a_run_of_one(tmp_path):
     assert 3 in complete_steps(tmp_path / "two/checkpoints")
 
 
+@pytest.mark.exhaustive
 def test_a_branch_keeps_its_place_in_a_stream():
     def examples():
         yield from zip(X, Y, strict=True)

@@ -95,6 +95,7 @@ def test_a_run_keeps_its_plan_and_chooses_again_on_other_devices(
     )
 
 
+@pytest.mark.exhaustive
 def test_what_the_user_states_stays_also_in_a_timed_run(use_devices, monkeypatch, capsys):
     use_devices(4)
     monkeypatch.setattr(chosen_plan, "TIMED", 2)

@@ -55,6 +55,7 @@ def totals(run, unit="examples"):
 # Budgets ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases("True")
 @pytest.mark.parametrize("is_old", [False, True])
 def test_a_budget_counts_the_batches_that_earlier_steps_had(run, is_old, as_of_version_7):
     """With batches of 32 from step 0, the budget would have ended before the branch begins."""
@@ -81,6 +82,7 @@ def test_a_budget_counts_the_members_that_the_mesh_gives_an_ensemble():
     assert setup.training.setup.steps == setup.experiment.run.steps == 160 // (4 * 4)
 
 
+@pytest.mark.exhaustive
 def test_a_budget_counts_the_rounds_of_a_federated_parent(tmp_path):
     fedavg = FedAvg(partition=IID(num_clients=4), clients_per_round=2)
     run = research.train(BASE, algorithm=fedavg, steps=2, directory=tmp_path / "rounds")
@@ -112,6 +114,7 @@ def sequences(stepper, steps):
     return [*map(tuple, np.concatenate(found).tolist())]
 
 
+@pytest.mark.exhaustive
 def test_no_source_repeats_a_sequence_after_new_weights_a_skip_or_a_new_source(mixed, tmp_path):
     """Each source has 36 sequences. The first two give 18 + 2 + 2 + 4 and 6 + 6 + 6 + 4."""
     seen = sequences(research.Stepper(mixed), 6)
@@ -129,6 +132,7 @@ def test_no_source_repeats_a_sequence_after_new_weights_a_skip_or_a_new_source(m
     assert np.bincount([source for source, _ in last]).tolist() == [4, 4, 4]
 
 
+@pytest.mark.exhaustive
 def test_a_stored_run_keeps_its_batches_and_can_get_new_weights(mixed, as_of_version_7):
     mixed = mixed.replace(weight_schedule={3: (1, 1)})
     whole, run = sequences(research.Stepper(mixed), 12), research.train(mixed)
@@ -158,6 +162,7 @@ def test_a_context_that_joins_other_files_holds_out_other_tokens(mixed, tmp_path
     assert [replace(data, context=n).holds_out_like(data) for n in (6, 7)] == [True, False]
 
 
+@pytest.mark.exhaustive
 def test_each_checkpoint_has_the_context_of_its_steps(mixed):
     run = research.resume(research.train(mixed, steps=2), {"data.context": 3}, steps=3)
     assert RunFolder(run.path).read("data")["shape"] == [3]

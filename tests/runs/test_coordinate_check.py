@@ -32,6 +32,7 @@ def checked(narrow, wide, steps=3):
     return research.coordinate_check(wide, [narrow, wide], steps)
 
 
+@pytest.mark.ci_cases("nnx_recommender")
 @pytest.mark.parametrize("name", MODELS)
 def test_a_model_passes_with_mup(name):
     check = checked(*experiments(MODELS[name]))
@@ -63,6 +64,7 @@ def without_one_factor(weights, plain_sizes):
         yield f"multiplier of {layer}", {x: replace(weights[x], multiplier=1.0) for x in names}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", MODELS)
 def test_a_model_fails_without_any_one_factor(name, monkeypatch):
     narrow, wide = experiments(MODELS[name])
@@ -99,6 +101,7 @@ def test_a_summed_product_is_a_final_score_that_needs_its_multiplier():
     assert without.exponents["aligned"].iloc[-1] == pytest.approx(1, abs=0.05)  # 512 random entries
 
 
+@pytest.mark.exhaustive
 def test_an_ensemble_is_checked_by_its_first_member():
     narrow, wide = experiments(towers(lambda u, v: (u * v).mean(-1)))
     ensemble = research.algorithms.DeepEnsemble(members=2)
@@ -126,6 +129,7 @@ def test_a_layer_that_starts_at_zero_needs_a_second_step():
     assert "cannot decide: head is zero until" in str(checked(*experiments(model), steps=1))
 
 
+@pytest.mark.exhaustive
 def test_our_mixture_of_experts_passes_although_its_tokens_change_their_experts():
     experiment = Experiment(
         model=research.TransformerConfig(layers=1, experts=4),

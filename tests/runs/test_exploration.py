@@ -90,6 +90,7 @@ def test_an_own_step_names_the_line_of_its_largest_message_and_keeps_names_as_te
     assert isinstance(found, Inspection) and len(repr(found)) < 100
 
 
+@pytest.mark.exhaustive
 def test_a_pipelined_model_shows_its_lines_its_passes_and_two_pictures():
     mesh = {"data": 1, "stage": 2, "tensor": 2}  # 4 of the 8 devices
     found = research.inspect(EXPERIMENT, mesh=mesh, microbatches=2, model=Network((0,) * 3))
@@ -102,6 +103,7 @@ def test_a_pipelined_model_shows_its_lines_its_passes_and_two_pictures():
     assert json.loads(json.dumps(found.to_json()))["passes"] == found.passes
 
 
+@pytest.mark.exhaustive
 def test_a_mesh_that_does_not_fit_is_a_row_of_a_comparison():
     meshes = [{"data": 2}, {"data": 3}, {"data": 1, "fsdp": 2}, {"data": 16}, {HOSTILE: 2}]
     comparison = research.inspect(EXPERIMENT, mesh=meshes)
@@ -128,12 +130,14 @@ def test_inspections_before_and_after_a_rule_share_a_picture(tmp_path):
         assert both.width == 2 * one.width
 
 
+@pytest.mark.exhaustive
 def test_a_compared_mesh_keeps_no_axis_of_the_experiment():
     split = EXPERIMENT.replace(mesh={"data": 1, "stage": 2})
     [row] = research.inspect(split, mesh=[{"fsdp": 8}]).table.to_dict("records")
     assert (row["mesh"], row["reason"]) == ("fsdp 8", "")
 
 
+@pytest.mark.exhaustive
 def test_a_run_is_inspected_on_its_mesh_and_its_page_has_the_pictures(tmp_path):
     settings = {"mesh": {"data": 1, "stage": 2}, "microbatches": 2, "steps": 1}
     run = research.train(EXPERIMENT, directory=str(tmp_path / "run"), **settings)
@@ -166,6 +170,7 @@ def test_the_parts_of_a_picture_lie_where_jax_puts_them():
         assert place == tuple(part.start for part in indexes[mesh.devices.flat[number]])
 
 
+@pytest.mark.exhaustive
 def test_a_candidate_has_the_experiment_of_the_commands_options(capsys):
     experiment = research.Experiment.load(Path(__file__).parents[2] / "configs/gpt2_124m.py")
     ranking = research.plan(experiment, hardware="h100", devices=4)
@@ -175,6 +180,7 @@ def test_a_candidate_has_the_experiment_of_the_commands_options(capsys):
     assert ranking._repr_html_().count("<img") == 1 and len(repr(ranking)) < 200
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not find_spec("jax_plugins"), reason="needs the GPU compiler")
 def test_a_candidate_goes_into_the_library():
     [best] = research.plan(EXPERIMENT, hardware="h100", devices=2, compile=1)

@@ -74,6 +74,7 @@ def test_the_callers_compilation_cache_stays(tmp_path, request):
     assert jax.config.values[name] == str(tmp_path / "theirs")
 
 
+@pytest.mark.exhaustive
 def test_a_package_that_reads_its_own_data_resumes(tmp_path, monkeypatch):
     (package := tmp_path / "with_data").mkdir()
     for name, text in {"__init__.py": PACKAGE, "inputs.txt": "30", "outputs.txt": "2"}.items():

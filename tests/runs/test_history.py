@@ -50,6 +50,7 @@ def damage(checkpoint):
     (checkpoint / "default" / "_METADATA").write_text("{}")
 
 
+@pytest.mark.exhaustive
 def test_a_branch_continues_like_its_parent_and_leaves_it_untouched(run, tmp_path, capsys):
     before, new = files_of(run), tmp_path / "new"
     assert main(["resume", str(run), "--run.directory", str(new), "--run.steps", "6"]) == 0
@@ -118,6 +119,7 @@ def test_an_elastic_launch_begins_no_branch(run, tmp_path, mistake):
     assert files_of(run) == before
 
 
+@pytest.mark.exhaustive
 def test_each_checkpoint_is_read_with_its_own_settings(run, capsys):
     def with_activation(name, steps):
         change = with_run(steps=steps, keep_checkpoints=9)
@@ -152,6 +154,7 @@ def test_evaluate_refuses_the_options_without_an_effect(run):
         evaluate(run, with_run(steps=2))
 
 
+@pytest.mark.exhaustive
 def test_a_callback_never_keeps_a_run_from_loading(tmp_path, capsys):
     run = train(replace(experiment_in(tmp_path / "run"), callbacks=(lambda record: None,)))
     with pytest.raises(UserError, match="a callback cannot be imported"):
@@ -185,6 +188,7 @@ def test_metrics_become_a_data_frame(trained):
     assert pandas.DataFrame(load(trained).metrics)["step"].tolist() == [1, 2, 3, 4]
 
 
+@pytest.mark.exhaustive
 def test_a_longer_run_warns_if_its_learning_rate_jumps(run, capsys):
     """A cosine over 4 steps ends at 0.146 of its peak. One over 8 has 0.5 at that step."""
     peak = load(run).experiment.optimizer.learning_rate
@@ -194,6 +198,7 @@ def test_a_longer_run_warns_if_its_learning_rate_jumps(run, capsys):
     assert "learning rate" not in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 def test_a_snapshot_counts_until_the_run_continues_from_an_earlier_step(
     run, tmp_path, monkeypatch, capsys
 ):
@@ -220,6 +225,7 @@ def test_a_snapshot_counts_until_the_run_continues_from_an_earlier_step(
     assert load(run).metrics["step"].tolist() == [*range(1, 10)]
 
 
+@pytest.mark.exhaustive
 def test_a_run_ends_soon_after_a_save_has_failed_in_the_background(tmp_path, monkeypatch):
     def fail(*arguments):
         raise OSError(errno.EIO, "the disk fails")

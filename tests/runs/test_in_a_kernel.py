@@ -88,6 +88,7 @@ def points_of(svg):
     return [[[*map(float, point.split(","))] for point in e.get("points").split()] for e in lines]
 
 
+@pytest.mark.exhaustive
 def test_one_output_has_the_bar_and_all_logged_losses(outputs, folder):
     records = [*map(json.loads, (folder / "runs/a/metrics.jsonl").read_text().splitlines())]
     for name, steps in (("train", 60), ("longer", 80)):
@@ -101,6 +102,7 @@ def test_one_output_has_the_bar_and_all_logged_losses(outputs, folder):
         assert min(fits) < -0.9999
 
 
+@pytest.mark.exhaustive
 def test_outputs_are_small_and_name_no_folder_of_the_machine(outputs, folder):
     for name, cell in outputs.items():
         text = json.dumps(cell)
@@ -110,6 +112,7 @@ def test_outputs_are_small_and_name_no_folder_of_the_machine(outputs, folder):
     assert "'accuracy': " in only(outputs["evaluate"], "execute_result").data["text/plain"]
 
 
+@pytest.mark.exhaustive
 def test_a_run_shows_itself(outputs):
     card = only(outputs["card"], "execute_result").data
     for fact in ("finished at step 60 of 60", "accuracy", "1 cpu device", "learning_rate=0.1"):
@@ -117,6 +120,7 @@ def test_a_run_shows_itself(outputs):
     assert "<img" in card["text/html"]
 
 
+@pytest.mark.exhaustive
 def test_the_stop_button_ends_a_loop_and_leaves_the_run(outputs, folder):
     assert "research.resume('runs/trial0')" in only(outputs["stop"], "error").evalue
     assert "stopped: step" in only(outputs["stop"], "display_data").data["text/plain"]
@@ -124,12 +128,14 @@ def test_the_stop_button_ends_a_loop_and_leaves_the_run(outputs, folder):
     assert not (folder / "runs/trial1").exists()
 
 
+@pytest.mark.exhaustive
 def test_one_kernel_trains_on_1_2_and_4_devices(outputs):
     sizes, losses = json.loads(only(outputs["meshes"], "stream").text)
     assert sizes == [1, 2, 4]
     assert losses == pytest.approx([losses[0]] * 3, rel=1e-4)  # sums in another order
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("cell", "sentence"),
     [

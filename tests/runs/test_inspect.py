@@ -76,6 +76,7 @@ def test_a_step_is_described_in_json(config: Path, research: Any) -> None:
     assert 0.5 < content["flops"] / content["model_flops"] < 1.5
 
 
+@pytest.mark.exhaustive
 def test_the_compilation_for_the_check_of_a_pipeline_is_timed(config, monkeypatch):
     clock = SimpleNamespace(perf_counter=itertools.count(step=10**6).__next__)
     monkeypatch.setattr("research.parallel.compiling.checked_programs.time", clock)
@@ -84,6 +85,7 @@ def test_the_compilation_for_the_check_of_a_pipeline_is_timed(config, monkeypatc
     assert inspection.compiling_seconds // 10**6 == 1
 
 
+@pytest.mark.exhaustive
 def test_a_pipeline_is_drawn_with_its_ticks_and_bubble(config: Path, research: Any) -> None:
     words = ["--mesh.stage", 2, "--optimizer.microbatches", 4, "--data.batch", 8]
     printed = research("inspect", config, *words).stdout
@@ -98,6 +100,7 @@ def test_a_pipeline_is_drawn_with_its_ticks_and_bubble(config: Path, research: A
     assert "each layer runs forward 3 times" in " ".join(again.split())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", ["dc-asgd", "decoupled-diloco", "backup-workers"])
 def test_messages_of_a_server_and_its_workers_follow_the_formulas(
     research: Any, algorithm: str
@@ -126,6 +129,7 @@ CLIENTS: dict[str, Any] = {
 }
 
 
+@pytest.mark.ci_cases("fedavg")
 @pytest.mark.parametrize(
     ("algorithm", "passes", "kinds"),
     [
@@ -180,6 +184,7 @@ class Network:
         return nnx.Sequential(nnx.Linear(30, 16, rngs=rngs), blocks, nnx.Linear(16, 2, rngs=rngs))
 
 
+@pytest.mark.exhaustive
 def test_blocks_of_several_kinds_count_once_each() -> None:
     model, data = Network(shifts=(1, 2, 3, 4)), TableConfig(batch=64)
     found = inspect_experiment(Experiment(model, data, compute=ComputeConfig(scan=True)))
@@ -190,6 +195,7 @@ def test_blocks_of_several_kinds_count_once_each() -> None:
     assert gradients.ratio == pytest.approx(1, abs=0.01)
 
 
+@pytest.mark.exhaustive
 def test_the_loop_of_a_chunked_head_hides_no_results_of_unrolled_layers():
     model = gpt.GPTConfig(layers=1, width=24, dropout=0.0)
     data = TextConfig(context=16, batch=8)
@@ -199,6 +205,7 @@ def test_the_loop_of_a_chunked_head_hides_no_results_of_unrolled_layers():
     assert (1, 16, 4 * 24) in [each.shape for each in found.saved]  # the hidden units of the MLP
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("pipeline", "slots", "hidden"),
     [
@@ -229,6 +236,7 @@ def test_a_step_sends_to_one_of_the_peers_of_gradient_push() -> None:
     assert push.wire == push.expected == 4 * (found.parameters + 1)  # and the weight w
 
 
+@pytest.mark.exhaustive
 def test_clients_can_be_sharded_over_other_axes(research: Any) -> None:
     """Messages of their local steps are counted. The formulas only include those of a round."""
     if "RESEARCH_DATA" not in os.environ:
@@ -242,6 +250,7 @@ def test_clients_can_be_sharded_over_other_axes(research: Any) -> None:
     assert "scan is used here" in content["warnings"][0]
 
 
+@pytest.mark.exhaustive
 def test_inspect_needs_no_data_and_no_devices(
     research: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -259,6 +268,7 @@ def test_inspect_needs_no_data_and_no_devices(
     assert content["flops"] == pytest.approx(of_weights + of_attention, rel=1e-4)
 
 
+@pytest.mark.slow_cases("images")
 @pytest.mark.parametrize(
     "experiment",
     [
@@ -277,6 +287,7 @@ def test_gradients_of_other_models_follow_the_formula(experiment: Experiment) ->
     assert gradients.ratio == pytest.approx(1, abs=0.01)
 
 
+@pytest.mark.exhaustive
 def test_a_large_replicated_parameter_is_a_warning() -> None:
     model = TransformerConfig(layers=1, width=512, heads=8, hidden=1001)
     found = inspect_experiment(Experiment(model, TextConfig(batch=8), mesh=MeshConfig(tensor=8)))
@@ -295,6 +306,7 @@ def test_shapes_are_known_without_the_data(data: Any) -> None:
     assert data.specification() == data.load().specification
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("words", "sentence"),
     [
@@ -312,6 +324,7 @@ def test_a_mistake_is_a_one_line_error(
     assert sentence in done.stderr and len(done.stderr.strip().splitlines()) == 1
 
 
+@pytest.mark.exhaustive
 def test_a_step_is_compiled_for_a_tpu_topology(config: Path, research: Any) -> None:
     words = ["inspect", config, "--json", "--topology", "v5e:2x4", "--mesh.fsdp", 8]
     try:
@@ -325,6 +338,7 @@ def test_a_step_is_compiled_for_a_tpu_topology(config: Path, research: Any) -> N
     assert rows(content)["all-gather", "fsdp"]["ratio"] == pytest.approx(1, abs=0.01)
 
 
+@pytest.mark.exhaustive
 def test_the_time_of_a_step_is_estimated_for_gpus(config: Path, research: Any) -> None:
     words = ["inspect", config, "--topology", "h200:8", "--mesh.fsdp", 8]
     if find_spec("jax_plugins") is None:
@@ -349,6 +363,7 @@ def test_a_model_with_random_state_compiles_for_absent_gpus() -> None:
     assert inspect(gru.experiment, topology="h100:1").platform == "gpu"
 
 
+@pytest.mark.exhaustive
 def test_two_processes_can_compile_for_tpus_at_the_same_time():
     pytest.importorskip("libtpu")
     assert len(devices_of("v5e:2x4")) == 8

@@ -63,6 +63,7 @@ ONE_STEP = {
 """Settings with which a step of each family is one update with all examples."""
 
 
+@pytest.mark.slow_cases("asynchronous", "ensemble")
 @pytest.mark.parametrize("family", ONE_STEP)
 def test_each_family_takes_the_step_of_a_users_loop(family):
     mup = derive_mup(loss, arrays(16), X, base_weights=drawn(None, 4))
@@ -152,6 +153,7 @@ def test_a_stored_run_keeps_its_base_model_and_has_plain_weights(tmp_path):
     assert stepper.step(X)["loss"] == pytest.approx(plain, rel=1e-5)  # float32
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
@@ -263,6 +265,7 @@ CHECKED = {
 """The transformer has a tied embedding, and its heads get wider."""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", CHECKED)
 def test_the_coordinate_check_passes_with_mup_and_fails_without(name):
     model, data, setting, optimizer = CHECKED[name]
@@ -291,6 +294,7 @@ def tied_loss(weights, tokens):
     return optax.softmax_cross_entropy_with_integer_labels(logits, (tokens + 1) % 16).mean()
 
 
+@pytest.mark.exhaustive
 def test_the_coordinate_check_finds_the_layers_of_plain_functions():
     narrow, wide = (
         Experiment.from_loss(tied_loss, partial(tied_weights, width=width), np.arange(16))

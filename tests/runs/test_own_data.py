@@ -41,6 +41,7 @@ def test_a_run_finds_its_arrays_in_its_folder(
     assert metrics["step"] == 3 and metrics["examples"] == 8
 
 
+@pytest.mark.exhaustive
 def test_a_run_asks_for_data_that_its_folder_does_not_keep(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -68,6 +68,7 @@ def own(tmp_path):
     return load_file(tmp_path / "own_keyed.py")
 
 
+@pytest.mark.exhaustive
 def test_a_stepper_restores_a_key_and_keeps_imported_modules(own, tmp_path):
     first = by_hand(
         EXPERIMENT, model=own.Model(), algorithm="synchronous", directory=tmp_path / "a"
@@ -134,6 +135,7 @@ def test_the_processes_of_ray_have_the_trust_of_their_command(is_given, tmp_path
         check_trust(folder)
 
 
+@pytest.mark.exhaustive
 def test_a_random_key_is_exported_and_handed_on(own, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     experiment = EXPERIMENT.replace(algorithm="synchronous", model=own.Seeded(7))
@@ -151,6 +153,7 @@ def test_a_random_key_is_exported_and_handed_on(own, tmp_path, monkeypatch):
         assert jax.random.key_data(child.module.key[...]).tolist() == [0, 7]
 
 
+@pytest.mark.exhaustive
 def test_a_script_with_a_stepper_closes_its_stream_before_python_ends():
     script = """
 import sys, numpy as np, research

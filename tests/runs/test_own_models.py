@@ -30,6 +30,7 @@ WAYS: dict[str, tuple[Algorithm, MeshConfig]] = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", METRICS)
 def test_own_parts_train_in_every_way(name: str, way: str, tmp_path: Path) -> None:

@@ -97,6 +97,7 @@ def with_run(experiment: Experiment, **changes: Any) -> Experiment:
     return replace(experiment, run=replace(experiment.run, **changes))
 
 
+@pytest.mark.exhaustive
 def test_a_run_keeps_the_source_of_its_parts(
     experiment: Experiment, project: Path, tmp_path: Path, capfd: Any
 ) -> None:
@@ -181,6 +182,7 @@ assert load(run).model.step == evaluate(run)["step"] == 2
 """
 
 
+@pytest.mark.exhaustive
 def test_a_class_of_a_notebook_works_in_its_session(tmp_path: Path, mistake: Any) -> None:
     done = subprocess.run(
         [sys.executable, "-c", SESSION],

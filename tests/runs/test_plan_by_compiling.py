@@ -69,6 +69,7 @@ def plan(experiment, devices=1, memory=80e9, **options):
     )
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 def test_neither_of_two_lists_is_named_and_a_stated_remat_stays(capsys):
     experiment = BASE.replace(model=Config(2, 3), compute={"remat": "full"})
@@ -187,6 +188,7 @@ def test_the_first_choice_loses_to_no_setting_of_one_option(shape):
     assert plans[0].time.total <= 1.05 * min(seconds.values())  # formulas pick the few candidates
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 def test_a_model_without_blocks_or_bfloat16_gets_microbatches():
     experiment = BASE.replace(model=Config(is_wide=True), batch_schedule={5: 4096}, batch=2048)
@@ -235,6 +237,7 @@ def test_a_plan_selects_bfloat16_only_on_gpus_with_units_for_it(name, has_units)
     assert ("bfloat16" in planning.plans[0].options) == has_units
 
 
+@pytest.mark.exhaustive
 def test_inspect_names_derived_options_stored_scores_and_the_largest_batch(capsys):
     experiment = BASE.replace(model=Config(2, kernel="xla"), batch_schedule={5: 32, 9: 16})
     experiment = experiment.replace(compute={"remat": "full"}, tensor=2)

@@ -181,6 +181,7 @@ def test_a_restart_deletes_nothing(run, tmp_path):
     assert held == earlier and str(held) == str(earlier) and held.model.step == 4
 
 
+@pytest.mark.slow_cases("1")
 @pytest.mark.parametrize("step", [1, 20])
 def test_ctrl_c_is_no_exception_even_at_the_last_step(step, tmp_path):
     def press(record):

@@ -23,6 +23,7 @@ def slow_evaluation(module, context):
     return {}
 
 
+@pytest.mark.exhaustive
 def test_throughput_leaves_out_the_time_of_evaluations(tmp_path):
     metrics = research.train(experiment(tmp_path / "run", on_evaluation=slow_evaluation)).metrics
     first, second = metrics["seconds"]
@@ -43,6 +44,7 @@ def resumed(tmp_path_factory):
     return records
 
 
+@pytest.mark.exhaustive
 def test_callbacks_get_no_checkpoint_from_before_the_resume(resumed):
     assert [record["step"] for record in resumed if "checkpoint" in record] == [4]
 

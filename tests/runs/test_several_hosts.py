@@ -27,6 +27,7 @@ def on_two_processes(root, meshes, *names):
     return first
 
 
+@pytest.mark.exhaustive
 def test_language_models_evaluate_sample_export_load_and_initialize(tmp_path, monkeypatch):
     use_one_device(monkeypatch)
     expected = unpack("3891d6e", tmp_path)

@@ -115,6 +115,7 @@ def norms_of(arrays):
 CLIENTS = {"partition": Quantity(num_clients=4), "clients_per_round": 2}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -177,6 +178,7 @@ def test_gradients_norms_and_activations_are_those_of_plain_jax():
         stepper.drift()
 
 
+@pytest.mark.exhaustive
 def test_a_loaded_linen_run_shows_its_layers_and_continues():
     stepper = Stepper(EXPERIMENT, model=Model("linen"))
     stepper.step()
@@ -196,6 +198,7 @@ def test_a_loaded_linen_run_shows_its_layers_and_continues():
     assert continued.save().metrics["step"].tolist() == [1, 2]
 
 
+@pytest.mark.exhaustive
 def test_replicas_drift_by_their_gradients_until_they_are_averaged():
     stepper = Stepper(EXPERIMENT, algorithm=DiLoCo(replicas=2, period=2))
     batch, parameters = jax.device_get((stepper.next_batch(), dict(stepper.parameters())))
@@ -212,6 +215,7 @@ def test_replicas_drift_by_their_gradients_until_they_are_averaged():
     assert not stepper.drift().any(axis=None)
 
 
+@pytest.mark.exhaustive
 def test_a_branch_starts_from_the_mean_of_the_replicas():
     """After one step of SGD, that mean has taken the step of the whole batch."""
     stepper = Stepper(EXPERIMENT, algorithm=DiLoCo(replicas=2, period=3))
@@ -232,6 +236,7 @@ def test_a_stepper_with_another_batch_size_continues_at_the_next_example():
         np.testing.assert_array_equal(each.next_batch()["inputs"], expected)
 
 
+@pytest.mark.exhaustive
 def test_clients_drift_by_their_local_steps():
     algorithm = FedAvg(partition=Quantity(num_clients=2), clients_per_round=2, local_steps=1)
     stepper = Stepper(EXPERIMENT, algorithm=algorithm)
@@ -262,6 +267,7 @@ def test_a_step_that_is_not_finite_names_its_layer_and_is_not_taken():
     assert stepper.step()["step"] == 1
 
 
+@pytest.mark.exhaustive
 def test_a_run_repeats_its_steps_to_name_the_layer_that_is_not_finite():
     x = X.copy()
     x[research.prepare(EXPERIMENT).training.batches.indexes(3)[5], :2] = 0, -10  # in step 4
@@ -270,6 +276,7 @@ def test_a_run_repeats_its_steps_to_name_the_layer_that_is_not_finite():
         research.train(EXPERIMENT, model=Model("roots"), data=data, steps=8, checkpoint_every=2)
 
 
+@pytest.mark.exhaustive
 def test_logged_norms_are_those_of_the_steps_and_change_no_loss():
     experiment = EXPERIMENT.replace(log_every=2, checkpoint_every=2)
     run, stepper = research.train(experiment, log_layers=True), Stepper(experiment)
@@ -298,6 +305,7 @@ class Regression:
         return nnx.Linear(30, 1, use_bias=False, rngs=rngs)
 
 
+@pytest.mark.exhaustive
 def test_the_noise_scale_of_a_linear_regression_is_its_dimension_plus_one():
     """For x ~ N(0, I_d) and an error δ of the weights, g = 2·x·xᵀ·δ. So |G|² = 4·|δ|², and
     E|g|² = 4·(d + 2)·|δ|², which gives tr Σ / |G|² = d + 1."""

@@ -107,6 +107,7 @@ def test_a_sweep_trains_variants_and_skips_what_is_finished(tmp_path, capfd):
     assert "sgd: finished already" in capfd.readouterr().out
 
 
+@pytest.mark.exhaustive
 def test_a_failed_process_stands_in_the_table(tmp_path, capfd):
     words = ["sweep", "digits", "--variant", "huge: --data.batch 100000", "--cpu-devices", "1"]
     with pytest.raises(SystemExit, match="1"):
@@ -116,6 +117,7 @@ def test_a_failed_process_stands_in_the_table(tmp_path, capfd):
     assert "batch" in row["error"] and f"huge failed: {row['error']}" in capfd.readouterr().out
 
 
+@pytest.mark.exhaustive
 def test_runs_share_a_process_until_one_fails(tmp_path):
     notes_process = (
         f"import os\nwith open('{tmp_path}/ids', 'a') as f: f.write(f'{{os.getpid()}} ')"
@@ -157,6 +159,7 @@ def note(record):
 """
 
 
+@pytest.mark.exhaustive
 def test_runs_of_own_code_share_a_process_but_no_global_variables(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("own_sweep_method.py").write_text(OWN_METHOD)
@@ -239,6 +242,7 @@ def stop_early(record):
     return record["step"] == 1
 
 
+@pytest.mark.exhaustive
 def test_a_failed_run_is_tried_again_and_one_that_a_callback_has_ended_is_not(
     tmp_path, monkeypatch, capsys
 ):
@@ -259,6 +263,7 @@ def test_a_failed_run_is_tried_again_and_one_that_a_callback_has_ended_is_not(
     assert "restored step" in capsys.readouterr().out
 
 
+@pytest.mark.exhaustive
 def test_an_error_after_the_last_checkpoint_fails_only_that_attempt(tmp_path, monkeypatch):
     def fail(*arguments):
         raise OSError("the cable is loose")
@@ -273,6 +278,7 @@ def test_an_error_after_the_last_checkpoint_fails_only_that_attempt(tmp_path, mo
     assert run_table(tmp_path)["state"].tolist() == ["finished"]
 
 
+@pytest.mark.exhaustive
 def test_the_error_of_a_schedulers_handler_ends_the_sweep(tmp_path):
     def time_is_up(number, frame):
         raise TimeoutError
@@ -287,6 +293,7 @@ def test_the_error_of_a_schedulers_handler_ends_the_sweep(tmp_path):
     assert run_table(tmp_path)["state"].tolist() == ["stopped"]
 
 
+@pytest.mark.exhaustive
 def test_a_run_that_another_copy_trains_is_left_to_it(tmp_path):
     (tmp_path / "a,seed-0").mkdir()
     with open(tmp_path / "a,seed-0" / ".claim", "a") as lock:
@@ -307,6 +314,7 @@ class Own:
 """
 
 
+@pytest.mark.exhaustive
 def test_a_run_is_reused_only_with_its_settings_code_and_data(tmp_path):
     def experiment(bias=True):
         (file := tmp_path / "own_linear.py").write_text(OWN.format(bias))
@@ -328,6 +336,7 @@ def test_a_run_is_reused_only_with_its_settings_code_and_data(tmp_path):
         sweep([experiment()], tmp_path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 def test_the_optuna_study_of_the_manual_prunes_bad_trials(tmp_path, monkeypatch):
     optuna = pytest.importorskip("optuna", reason="no Optuna: make setup EXTRA=sweeps")

@@ -24,6 +24,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.distributed
 def test_processes_wait_for_the_slowest_compilation(

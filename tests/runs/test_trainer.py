@@ -114,6 +114,7 @@ def with_optimizer(experiment, **changes):
     return replace(experiment, optimizer=replace(experiment.optimizer, **changes))
 
 
+@pytest.mark.exhaustive
 def test_the_moving_average_is_that_of_optax_and_survives_a_resume(experiment):
     experiment = with_optimizer(experiment, average_decay=0.8)
     run = resume(train(with_run(steps=4)(experiment)), with_run(steps=10))
@@ -142,6 +143,7 @@ def poisoned(experiment, rows):
     return replace(experiment, data=replace(experiment.data, train=(inputs, Y))), inputs
 
 
+@pytest.mark.exhaustive
 def test_a_run_that_met_a_bad_batch_resumes_and_skips_it(experiment):
     bad = Batches(range(64), 8, seed=0).indexes(2)[0]  # in step 3, and once in the next epoch
     experiment, inputs = poisoned(replace(experiment, model=Own(normalizes=True)), bad)
@@ -221,6 +223,7 @@ def test_the_schedule_moves_on_in_a_skipped_step():
     assert updates == [-1.0, 0.0, 0.0, -0.25]
 
 
+@pytest.mark.slow_cases("algorithm0-setting0-one example decide about a whole step")
 @pytest.mark.parametrize(
     ("algorithm", "setting", "message"),
     [
@@ -275,11 +278,13 @@ def test_two_processes_keep_a_best_step_that_is_sampled_and_exported(
     assert "exported step 12" in capsys.readouterr().out
 
 
+@pytest.mark.exhaustive
 def test_an_earlier_best_checkpoint_is_deleted(experiment):
     run = train(with_run(evaluate_every=5, checkpoint_every=5, keep_checkpoints=1)(experiment))
     assert complete_steps(run / "checkpoints") == [10]
 
 
+@pytest.mark.exhaustive
 def test_the_metric_of_the_best_checkpoint(experiment):
     values = [0.5, float("nan"), 0.9, 0.9, 0.1]
     records = [{"step": step, "validation_accuracy": v} for step, v in enumerate(values)]
@@ -300,6 +305,7 @@ def terminate(record):
         os.kill(os.getpid(), signal.SIGTERM)
 
 
+@pytest.mark.exhaustive
 def test_train_raises_after_a_signal(experiment, tmp_path):
     with pytest.raises(Preempted, match=r"SIGTERM stopped this run at step \d of 10: continue"):
         train(replace(experiment, callbacks=(terminate,)))
@@ -309,6 +315,7 @@ def test_train_raises_after_a_signal(experiment, tmp_path):
     assert load(resume(experiment.run.directory)).model.step == 10
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "algorithm", [None, pytest.param(DeepEnsemble(members=8), marks=pytest.mark.exhaustive)]
 )

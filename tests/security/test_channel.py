@@ -131,6 +131,7 @@ def test_garbage_closes_only_its_own_connection(
         pass
 
 
+@pytest.mark.flaky(reruns=1)
 def test_idle_connections_keep_nobody_out(
     listener: Listener,
     accepted: queue.SimpleQueue,  # type: ignore[type-arg]

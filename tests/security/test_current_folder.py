@@ -62,6 +62,7 @@ def test_a_worker_ignores_the_current_folder(trap: Path, research: Any) -> None:
     assert not trap.exists()
 
 
+@pytest.mark.slow_cases("options0")
 @pytest.mark.distributed
 @pytest.mark.parametrize("options", [["--processes", 2], ["--processes", 1, "--elastic", "1:1"]])
 def test_all_processes_of_a_launch_ignore_it(
@@ -77,6 +78,7 @@ def test_all_processes_of_a_launch_ignore_it(
     assert not trap.exists()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_ray_actors_ignore_it(trap: Path, research: Any, tmp_path: Path) -> None:
     """The actors still find the user's own model, which is in another folder."""

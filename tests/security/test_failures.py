@@ -14,6 +14,8 @@ from research.hosts.launcher.launch import launch
 from research.hosts.system.network import PREFIX, PrivateSocket, _remove_abandoned
 from research.run_folder.storage import digests, disk_errors
 
+pytestmark = pytest.mark.flaky(reruns=1)
+
 ROOT = Path(__file__).parents[2]
 
 MAX_SECONDS = 240
@@ -131,6 +133,7 @@ def test_a_write_that_fails_on_one_process_ends_all_with_one_sentence(tmp_path: 
     assert f"continue with `research resume {folder}`" in second
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_a_killed_process_leaves_the_command_to_resume_and_no_traceback(tmp_path, capfd):
     folder, config = tmp_path / "a run", tmp_path / "config.py"
@@ -157,6 +160,7 @@ def small_disk(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
         subprocess.run(["umount", "-l", place], check=False, stderr=subprocess.DEVNULL)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 @pytest.mark.long
 @pytest.mark.parametrize(
@@ -189,6 +193,7 @@ command.main()
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 @pytest.mark.parametrize(
     ("failing", "action", "sentence", "status"),

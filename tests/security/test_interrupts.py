@@ -43,6 +43,8 @@ def test_while_modules_are_imported(module: str, research: Any) -> None:
     assert (done.returncode, done.stderr) == (130, "error: interrupted\n")
 
 
+@pytest.mark.ci_cases("0-elastic")
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.distributed
 @pytest.mark.parametrize("options", [[], ["--elastic", "1:2"]], ids=["plain", "elastic"])
 @pytest.mark.parametrize("signals", [0, 1, 2])

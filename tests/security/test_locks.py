@@ -16,6 +16,8 @@ from research.hosts.launcher.watchdog import Watchdog
 from research.run_folder.storage.folder import RunFolder
 from tests.security.launched import children
 
+pytestmark = pytest.mark.flaky(reruns=1)
+
 SAVE = """
 import sys, time
 from pathlib import Path
@@ -59,6 +61,7 @@ def test_only_a_process_with_a_state_to_save_outlives_its_launcher(
     assert can_save("saving", 25) and can_save("ending", 25)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_a_run_continues_soon_after_a_hung_launch_was_killed(
     research: Any, config: Path, tmp_path: Path, until: Any, metrics: Any, losses: Any

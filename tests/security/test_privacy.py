@@ -133,6 +133,7 @@ CHANGES: dict[str, Callable[[Experiment], Experiment]] = {
 }
 
 
+@pytest.mark.slow_cases("dp-sgd-adaptive", "dp-ftrl")
 @pytest.mark.parametrize("name", PRIVATE)
 def test_every_change_of_a_run_changes_noise_and_samples(name: str, tmp_path: Path) -> None:
     """Otherwise, the difference of two continuations would reveal sums without noise."""
@@ -244,6 +245,7 @@ def distance_from_generator(noise: np.ndarray) -> float:
 EXACT: dict[str, Any] = {**BUDGET, "exact_noise": True}
 
 
+@pytest.mark.ci_cases("dp-sgd")
 @pytest.mark.parametrize(
     "algorithm",
     [

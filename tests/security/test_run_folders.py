@@ -154,6 +154,7 @@ def test_a_default_folder_that_cannot_be_created_is_an_error(
         create_default_folder("x")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_the_processes_of_a_run_agree_on_its_folder(
     config: Path, tmp_path: Path, research: Any, monkeypatch: pytest.MonkeyPatch

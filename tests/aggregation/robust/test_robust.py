@@ -170,6 +170,7 @@ def test_mixed_updates_are_means_of_their_neighbors() -> None:
 ROBUST = [kind for kind in ROBUST_RULES.values() if kind is not PlainMean]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("size", [1e3, 1e30])
 @pytest.mark.parametrize("kind", ROBUST)
 def test_two_outliers_change_robust_rules_little(kind: Any, size: float) -> None:
@@ -259,6 +260,7 @@ def test_each_attacker_sends_other_noise() -> None:
     assert 100 < noise.std() < 400 and not np.array_equal(noise[0], noise[1])
 
 
+@pytest.mark.exhaustive
 def test_mimic_copies_the_honest_update_farthest_along_the_widest_direction() -> None:
     wide = {name: leaf.copy() for name, leaf in UPDATES.items()}
     wide["w"][:, 2, 3] += 10 * np.arange(COUNT)  # the last honest one is the farthest

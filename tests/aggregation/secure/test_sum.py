@@ -36,6 +36,7 @@ def check(round: object, count: int, drops: dict[int, int]) -> None:
     np.testing.assert_array_equal(outcome.total, total)
 
 
+@pytest.mark.ci_cases("2", "3", "4", "5", "6", "7", "8", "9", "16", "17", "33")
 @pytest.mark.parametrize("count", range(2, 51))
 def test_a_sum_of_any_number(count: int) -> None:
     """The graph is complete for up to 16, 33 and 50 clients, else there are six neighbors.
@@ -49,6 +50,7 @@ def test_a_sum_of_any_number(count: int) -> None:
         check(a_round(count, 4, neighbors=6), count, drops)
 
 
+@pytest.mark.exhaustive
 def test_all_patterns_of_two_dropouts_among_five_clients() -> None:
     """t = 3. None, one or two clients drop out, each at any stage: 1 + 5·5 + 10·5² patterns."""
     round = a_round(5, 3)
@@ -79,6 +81,7 @@ def test_dropouts_down_to_the_threshold(data: st.DataObject, count: int) -> None
     check(a_round(count, threshold), count, dict(zip(order, pattern, strict=True)))
 
 
+@pytest.mark.exhaustive
 @settings(max_examples=15, suppress_health_check=SUPPRESSED)
 @given(data=st.data())
 def test_dropouts_on_a_sparse_graph(data: st.DataObject) -> None:

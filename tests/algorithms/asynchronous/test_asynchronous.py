@@ -86,6 +86,7 @@ def assert_same(tree: Any, expected: Any) -> None:
         np.testing.assert_allclose(leaf, other, **CLOSE)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("optimizer", [PLAIN, ADAM], ids=["sgd", "adamw"])
 @pytest.mark.parametrize("kind", [AsyncSGD, StalenessAwareSGD, DelayCompensatedSGD])
 def test_one_worker_is_synchronous_training(kind: Any, optimizer: Optimizer) -> None:
@@ -106,6 +107,7 @@ STALE = {
 }
 
 
+@pytest.mark.ci_cases("dc-asgd")
 @pytest.mark.parametrize("name", STALE)
 def test_stale_gradients_follow_the_equations_of_the_papers(name: str) -> None:
     """Compares three workers of equal speed with NumPy. Gradients are 2 updates late."""
@@ -144,6 +146,7 @@ def test_stale_gradients_follow_the_equations_of_the_papers(name: str) -> None:
         assert max(np.abs(a - b).max() for a, b in pairs) > 1e-3
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("optimizer", [PLAIN, ADAM], ids=["sgd", "adamw"])
 def test_no_backup_workers_is_synchronous_training(optimizer: Optimizer) -> None:
     algorithm = BackupWorkers(workers=4, backup=0, durations=EXPONENTIAL)
@@ -254,12 +257,14 @@ ALGORITHMS: dict[str, AsynchronousAlgorithm] = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_every_algorithm_learns(name: str) -> None:
     """The loss falls from ln 2 = 0.69 to less than a fifth of that."""
     assert final_loss(ALGORITHMS[name], seed=0, rate=0.1) < 0.14
 
 
+@pytest.mark.exhaustive
 def test_compensation_allows_a_larger_learning_rate() -> None:
     """Final losses on digits with learning rate 0.2, for seeds 0 to 4. 8 workers of equal speed:
     1.06 (0.88 to 1.16) without compensation, and 0.19 (0.14 to 0.25) with it. One worker: 0.08. At

@@ -77,6 +77,7 @@ def test_members_train_by_the_equations_of_the_paper() -> None:
         np.testing.assert_allclose(leaf, expected, **CLOSE)
 
 
+@pytest.mark.exhaustive
 def test_factors_of_a_convolution_apply_to_its_channels() -> None:
     model = CNNConfig(kind="lenet").build(Specification((8, 8, 1), 10), nnx.Rngs(0))
     parameters = nnx.to_pure_dict(nnx.state(model, nnx.Param))

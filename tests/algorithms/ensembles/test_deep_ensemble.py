@@ -102,6 +102,7 @@ def assert_same(tree: Any, expected: Any) -> None:
         np.testing.assert_allclose(leaf, other, **CLOSE)
 
 
+@pytest.mark.ci_cases("unroll")
 @pytest.mark.parametrize("schedule", ["scan", "unroll", "vmap"])
 def test_every_member_trains_like_a_single_model(schedule: Any) -> None:
     """Each member clips its gradient by the norm of this gradient, in all of these steps."""
@@ -120,6 +121,7 @@ def test_every_member_trains_like_a_single_model(schedule: Any) -> None:
         assert record["loss_highest"] == pytest.approx(max(of_step), rel=2e-5)
 
 
+@pytest.mark.exhaustive
 def test_member_0_is_the_single_model_of_the_same_seed() -> None:
     """Member 0 has the same initialization and dropout. Those of other members differ."""
     model = replace(MODEL, dropout=0.3)
@@ -133,6 +135,7 @@ def test_member_0_is_the_single_model_of_the_same_seed() -> None:
     assert min(np.abs(kernel[a] - kernel[b]).max() for a, b in ((0, 1), (0, 2), (1, 2))) > 0.1
 
 
+@pytest.mark.exhaustive
 def test_a_member_that_diverges_is_frozen_and_left_out() -> None:
     """The member keeps its last finite parameters, and does not affect the others."""
     data = [{name: leaf.copy() for name, leaf in batch.items()} for batch in batches()]
@@ -170,6 +173,7 @@ def test_a_run_without_active_members_stops_with_the_reason() -> None:
 # Hyperparameters of members -----------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "optimizer",
     [ADAM, replace(ADAM, weight_decay=0.0), SGD(learning_rate=0.2, schedule="constant")],
@@ -191,6 +195,7 @@ def test_members_can_have_different_learning_rates_and_weight_decays(optimizer: 
     assert records[2]["learning_rate"] == pytest.approx(float(schedule(2)) * mean, rel=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_members_can_have_different_weight_decays_with_any_optax_optimizer() -> None:
     optimizer = Optax(learning_rate=0.02, name="nadamw")
     algorithm = DeepEnsemble(members=M, weight_decays=(0.0, 0.1, 0.3))
@@ -202,6 +207,7 @@ def test_members_can_have_different_weight_decays_with_any_optax_optimizer() -> 
     assert_same(member_of(state, 2).parameters, expected)
 
 
+@pytest.mark.exhaustive
 def test_members_can_have_different_dropout_rates() -> None:
     """Each member trains like a single model with its dropout rate, which may be 0."""
     functions = ensemble(DeepEnsemble(dropouts=(0.3, 0.0, 0.6)))
@@ -212,6 +218,7 @@ def test_members_can_have_different_dropout_rates() -> None:
         assert_same(member_of(state, member).parameters, expected)
 
 
+@pytest.mark.exhaustive
 def test_a_narrow_member_trains_like_a_narrow_model() -> None:
     """The first units of the member train like a model of that width, and the others stay 0."""
     functions = ensemble(DeepEnsemble(widths=(8, 5, 3)))
@@ -241,6 +248,7 @@ def test_a_narrow_member_trains_like_a_narrow_model() -> None:
 # Combined predictions -----------------------------------------------------------------------------
 
 
+@pytest.mark.ci_cases("mean-1")
 @pytest.mark.parametrize(("name", "replica"), [("mean", 1), ("product", 3), ("majority", 1)])
 def test_evaluation_uses_the_combined_prediction(name: CombinationName, replica: int) -> None:
     here = setup(mesh=MeshConfig(replica=replica, data=1))

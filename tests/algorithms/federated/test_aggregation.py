@@ -110,6 +110,7 @@ class MeanOfAll(Stage):
         return StageFunctions("weighted", "all", "result", apply, init=lambda like: jnp.zeros(()))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("kind", "devices", "width"), [(Scaffold, 1, 3), (FedAvg, 2, 1)])
 def test_a_mean_of_stacked_updates_equals_the_plain_mean(
     kind: Any, devices: int, width: int
@@ -150,6 +151,7 @@ def test_updates_are_checked_to_be_finite_before_they_are_quantized() -> None:
 # Robust rules, and attacks ------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases("2")
 @pytest.mark.parametrize("devices", [1, 2])
 def test_the_server_uses_the_result_of_a_robust_rule(devices: int) -> None:
     updates = client_updates(ALL_CLIENTS)
@@ -174,6 +176,7 @@ def test_a_chain_of_several_stages_equals_numpy() -> None:
     assert run(algorithm, rounds=1, devices=2)[1][0]["byzantine"] == 2
 
 
+@pytest.mark.exhaustive
 def test_clients_send_the_momentum_of_their_updates() -> None:
     """m_k ← β·m_k + (1 - β)·Δ_k for the clients of a round. The server uses the median of m_k."""
     beta, algorithm = 0.6, replace(UNIFORM, clients_per_round=4)
@@ -193,6 +196,7 @@ def test_clients_send_the_momentum_of_their_updates() -> None:
     np.testing.assert_allclose(as_vector(state.parameters), w, **TOLERANCE)
 
 
+@pytest.mark.exhaustive
 def test_an_attack_on_a_mean_does_not_change_its_weights() -> None:
     attack = IPM(count=2, strength=2.0)
     algorithm = replace(FEDAVG, clients_per_round=CLIENTS, attack=attack)
@@ -220,6 +224,7 @@ def test_a_robust_rule_gets_the_means_of_secure_groups() -> None:
     assert extra_metrics["bytes_sent"] == CLIENTS * 2 * 4 * 18
 
 
+@pytest.mark.exhaustive
 def test_groups_can_be_divided_into_larger_groups() -> None:
     """With equal weights, the mean of all groups is the mean of all clients."""
     stages = (Clip(10.0), SecureSum(groups=2), Bucketing(groups=1), Median(byzantine=0))

@@ -61,6 +61,7 @@ def expected_state(algorithm: AgnosticFedAvg, rounds: int) -> tuple[np.ndarray, 
     return w, mixture
 
 
+@pytest.mark.slow_cases("examples")
 @pytest.mark.parametrize("weighting", ["uniform", "examples"])
 def test_rounds_equal_the_equations(weighting: Any) -> None:
     algorithm = replace(AGNOSTIC, weighting=weighting)
@@ -71,6 +72,7 @@ def test_rounds_equal_the_equations(weighting: Any) -> None:
     np.testing.assert_allclose(as_vector(state.parameters), w, **TOLERANCE)
 
 
+@pytest.mark.exhaustive
 def test_the_worst_client_has_a_lower_loss() -> None:
     worst = []
     for rate in (0.0, 0.02):

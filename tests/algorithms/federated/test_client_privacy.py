@@ -76,6 +76,7 @@ def test_a_round_equals_the_equation_of_mcmahan_2018() -> None:
     assert accounting.spent(state.stages["noise"]) == [(Event(0.0, np.float32(Q)), 1)]
 
 
+@pytest.mark.exhaustive
 def test_rounds_are_the_same_on_any_number_of_devices() -> None:
     """Cohorts and noise are equal. Sums differ by rounding, because their order differs."""
     on_one_device, _ = run(private(noise=0.5), 4)

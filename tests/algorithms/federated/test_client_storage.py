@@ -63,6 +63,7 @@ def functions_for(algorithm: Any, clients: int) -> Any:
     return algorithm.build(run_setup._replace(data=data)).functions
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("devices", [1, 3])
 @pytest.mark.parametrize("algorithm", [SCAFFOLD, FEDPER, DITTO, PFEDME], ids=name)
 def test_rounds_with_host_storage_equal_those_with_device_storage(
@@ -77,6 +78,7 @@ def test_rounds_with_host_storage_equal_those_with_device_storage(
     assert bool(metrics) == (algorithm != SCAFFOLD)  # SCAFFOLD has no personal models
 
 
+@pytest.mark.ci_cases("host-Scaffold")
 @pytest.mark.parametrize("algorithm", [SCAFFOLD, DITTO], ids=name)
 @pytest.mark.parametrize("later_storage", ["host", "device"])
 def test_rounds_are_resumed_bit_for_bit(algorithm: Any, later_storage: Any, tmp_path: Path) -> None:
@@ -101,6 +103,7 @@ def test_rounds_are_resumed_bit_for_bit(algorithm: Any, later_storage: Any, tmp_
     jax.tree.map(np.testing.assert_array_equal, jax.device_get(resumed), jax.device_get(state))
 
 
+@pytest.mark.exhaustive
 def test_a_snapshot_in_memory_has_the_client_states(tmp_path: Path) -> None:
     federated = training(on_host(DITTO))
     functions = federated.functions
@@ -114,6 +117,7 @@ def test_a_snapshot_in_memory_has_the_client_states(tmp_path: Path) -> None:
     jax.tree.map(np.testing.assert_array_equal, jax.device_get(restored), before)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("storage", ["host", "device"])
 def test_a_larger_population_needs_memory_for_its_client_states_only(storage: Any) -> None:
     """The compiled round needs more memory for the client states only, and with host storage
@@ -132,6 +136,7 @@ def test_a_larger_population_needs_memory_for_its_client_states_only(storage: An
     assert memory[1].temp_size_in_bytes - memory[0].temp_size_in_bytes < 1024
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(
     not Path("/proc/self/statm").exists(), reason="reads memory from /proc, which only Linux has"
 )

@@ -67,6 +67,7 @@ def expected_run(algorithm: FedBuff, rounds: int = ROUNDS) -> tuple[np.ndarray, 
     return w, staleness
 
 
+@pytest.mark.ci_cases("5-1")
 @pytest.mark.parametrize("devices", [1, 3])
 @pytest.mark.parametrize("slots", [2, 5, 9])
 def test_rounds_equal_the_algorithm(slots: int, devices: int) -> None:
@@ -79,6 +80,7 @@ def test_rounds_equal_the_algorithm(slots: int, devices: int) -> None:
     assert max(expected_staleness) > (0 if slots == 2 else 1)
 
 
+@pytest.mark.exhaustive
 def test_with_one_client_at_a_time_it_is_fedavg() -> None:
     """The staleness is always 0."""
     state, staleness = run(replace(FEDBUFF, clients_per_round=1, concurrent_clients=1))
@@ -112,6 +114,7 @@ def test_virtual_time_and_staleness_are_logged() -> None:
     assert metrics[0]["staleness_maximum"] == 0 < metrics[2]["staleness_mean"]
 
 
+@pytest.mark.exhaustive
 def test_slots_whose_client_fails_continue() -> None:
     """A client that does not answer has no weight. Its slot receives parameters like the others."""
     settings = {"clients_per_round": CLIENTS, "concurrent_clients": CLIENTS}

@@ -20,6 +20,7 @@ from tests.algorithms.federated.tiny import (
 ALPHA, ROUNDS = 0.3, 4
 
 
+@pytest.mark.slow_cases("all-steps")
 @pytest.mark.parametrize("local_steps", [2, None], ids=["equal-steps", "all-steps"])
 def test_rounds_equal_the_equations(local_steps: int | None) -> None:
     """Δ is the paper's 1/(η_l·K·|S|)·Σ_i (x - y_i) if all clients take K steps. Otherwise K is the

@@ -91,6 +91,9 @@ def expected_parameters(algorithm: Any, rounds: int = 4, momentum: float = 0.0) 
     return w
 
 
+@pytest.mark.ci_cases(
+    "FedAvg-examples-float-0.0", "FedProx-examples-float-0.0", "FedNova-examples-float-0.5"
+)
 @pytest.mark.parametrize(
     ("algorithm", "momentum"),
     [
@@ -129,6 +132,7 @@ def test_fedprox_without_mu_is_fedavg() -> None:
     jax.tree.map(np.testing.assert_array_equal, same, run(FEDAVG)[0])
 
 
+@pytest.mark.exhaustive
 def test_the_server_may_have_any_optimizer() -> None:
     """The first step of FedAdam (Reddi 2021) is the learning rate times the sign of the mean
     update."""
@@ -215,6 +219,7 @@ def test_clients_that_fail_keep_their_state() -> None:
 # Law 3: results do not depend on the mesh ---------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", [FedAvg, Scaffold, MimeLite, FedNova])
 @pytest.mark.parametrize(("devices", "schedule", "width"), [(1, "chunk", 3), (2, "vmap", None)])
 def test_rounds_do_not_depend_on_devices_or_schedule(
@@ -264,6 +269,7 @@ def test_auto_compares_three_schedules() -> None:
     assert list(algorithm.schedules(3)) == ["scan", "vmap"] and not FEDAVG.schedules(3)
 
 
+@pytest.mark.exhaustive
 def test_a_local_step_updates_parameters_in_place() -> None:
     """The compiled loop over local steps copies no matrix, not even those that the backward pass
     reads."""

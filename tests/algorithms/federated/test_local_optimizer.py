@@ -50,6 +50,7 @@ def accumulating() -> optax.MultiSteps:
     return optax.MultiSteps(optax.sgd(0.1), 3)
 
 
+@pytest.mark.slow_cases("injected")
 @pytest.mark.parametrize("function", [plain, injected])
 def test_all_local_steps_have_the_rate_of_their_round(
     function: Callable[[], Any], capsys: pytest.CaptureFixture[str]

@@ -90,6 +90,7 @@ def proximal_points(w, weight):
     return np.linalg.solve(HESSIANS + weight * np.eye(3), right[..., None])[..., 0]
 
 
+@pytest.mark.slow_cases("scaffold")
 @pytest.mark.parametrize(
     "algorithm", [Scaffold(**PARTIAL), FedDyn(**PARTIAL, alpha=2.0)], ids=["scaffold", "feddyn"]
 )
@@ -97,6 +98,7 @@ def test_unequal_clients_of_which_half_take_part_reach_the_optimum(algorithm):
     np.testing.assert_allclose(reached(algorithm, 0.02), OPTIMUM, atol=ROUNDING)
 
 
+@pytest.mark.slow_cases("0.0")
 @pytest.mark.parametrize("mu", [0.0, 1.5])
 def test_fedavg_and_fedprox_drift_as_far_as_their_closed_form(mu):
     regularized = HESSIANS + mu * np.eye(3)
@@ -106,6 +108,7 @@ def test_fedavg_and_fedprox_drift_as_far_as_their_closed_form(mu):
     np.testing.assert_allclose(reached(algorithm, rounds=60), expected, atol=ROUNDING)
 
 
+@pytest.mark.slow_cases("mimelite")
 @pytest.mark.parametrize(
     "algorithm",
     [MimeLite(**ALL, momentum=0.5), FedCM(**ALL, alpha=0.5)],
@@ -123,6 +126,7 @@ def test_fednova_does_not_favor_clients_with_more_steps():
     assert np.linalg.norm(found - OPTIMUM) < 0.1 * np.linalg.norm(favored - OPTIMUM)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", [FedPer, FedRep])
 def test_personal_biases_give_the_regression_with_an_intercept_for_each_client(kind):
     y = Y + np.float32(OWNER)
@@ -132,6 +136,7 @@ def test_personal_biases_give_the_regression_with_an_intercept_for_each_client(k
     np.testing.assert_allclose(found, expected, atol=ROUNDING)
 
 
+@pytest.mark.exhaustive
 def test_ditto_reaches_the_proximal_points_of_the_optimum():
     state, _ = trained(Ditto(**ALL, proximal_weight=0.7), rounds=150)
     np.testing.assert_allclose(as_vector(state.parameters), OPTIMUM, atol=ROUNDING)
@@ -148,6 +153,7 @@ def test_pfedme_minimizes_the_moreau_envelopes():
     np.testing.assert_allclose(as_matrix(state.clients, 4), personal, atol=ROUNDING)
 
 
+@pytest.mark.exhaustive
 def test_pfedme_can_continue_each_search_from_the_last_one_of_its_round():
     w = np.zeros(3)
     for _ in range(3):
@@ -168,6 +174,7 @@ def test_q_fedavg_minimizes_the_powers_of_the_losses():
     np.testing.assert_allclose(found, expected, atol=1e-3)  # SciPy's numerical gradients
 
 
+@pytest.mark.exhaustive
 def test_agnostic_learning_minimizes_the_highest_loss():
     below = {"type": "ineq", "fun": lambda point: point[3] - losses(point[:3])}
     lowest = minimize(lambda point: point[3], [0, 0, 0, 100], constraints=below, tol=1e-10).fun
@@ -184,6 +191,7 @@ def test_ifca_finds_the_model_of_each_cluster():
     np.testing.assert_allclose(found[np.argsort(-found[:, 0])], models, atol=ROUNDING)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", [Scaffold, QFedAvg])
 def test_rounds_with_a_learning_rate_of_zero_lose_no_client(kind):
     falling = {"schedule": "linear", "decay_steps": 1, "final_learning_rate": 0.0}

@@ -126,6 +126,7 @@ def expected_models(algorithm: Any, rounds: int = 4) -> tuple[np.ndarray, np.nda
     return (models if kind is IFCA else w), personal
 
 
+@pytest.mark.ci_cases("FedPer", "PFedMe")
 @pytest.mark.parametrize("algorithm", ALL, ids=name)
 def test_rounds_equal_the_equations(algorithm: Any) -> None:
     state, _ = run(algorithm)
@@ -144,6 +145,7 @@ def test_rounds_equal_the_equations(algorithm: Any) -> None:
 # Special cases ------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("algorithm", "local", "like"),
     [
@@ -169,6 +171,7 @@ def test_special_cases_equal_fedavg(algorithm: Any, local: Any, like: Any) -> No
     )
 
 
+@pytest.mark.exhaustive
 def test_ditto_with_lambda_zero_trains_clients_alone() -> None:
     """Clients that never take part keep the initial parameters."""
     algorithm = replace(DITTO, proximal_weight=0.0, sampling="fixed")
@@ -185,6 +188,7 @@ def test_ditto_with_lambda_zero_trains_clients_alone() -> None:
     )
 
 
+@pytest.mark.exhaustive
 def test_ifca_separates_clients_with_different_labels() -> None:
     """Half of the clients have swapped labels. Each half chooses its own model."""
     algorithm = replace(CLUSTERS, clusters=2, clients_per_round=CLIENTS, sampling="fixed")
@@ -209,6 +213,7 @@ def test_ifca_separates_clients_with_different_labels() -> None:
 # Devices and communication ------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", [*ALL, AGNOSTIC], ids=name)
 @pytest.mark.parametrize(("devices", "schedule", "width"), [(1, "chunk", 3), (2, "vmap", None)])
 def test_rounds_do_not_depend_on_devices_or_schedule(
@@ -221,6 +226,7 @@ def test_rounds_do_not_depend_on_devices_or_schedule(
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, **TOLERANCE), state, expected)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -251,6 +257,7 @@ def test_the_model_of_a_client_may_be_split(algorithm: Any) -> None:
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-5), *results)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", [*ALL, AGNOSTIC], ids=name)
 def test_rounds_are_resumed_bit_for_bit(algorithm: Any, tmp_path: Path) -> None:
     """Law 2: a checkpoint has the heads, the personal models and the models of clusters."""
@@ -313,6 +320,7 @@ def train_and_evaluate(algorithm: Any, devices: int = 1) -> tuple[Any, dict[str,
 evaluated_trainings: dict[str, Any] = {}
 
 
+@pytest.mark.ci_cases("Ditto-2")
 @pytest.mark.parametrize("devices", [1, 2])
 @pytest.mark.parametrize("algorithm", [FEDPER, DITTO, PFEDME, CLUSTERS], ids=name)
 def test_every_client_is_evaluated_with_its_own_model(algorithm: Any, devices: int) -> None:

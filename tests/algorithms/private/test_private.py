@@ -170,6 +170,7 @@ def test_noise_of_dp_ftrl_has_the_covariance_of_the_matrix() -> None:
     assert expected[1, 0] < -0.5  # a step cancels most of the previous noise
 
 
+@pytest.mark.exhaustive
 def test_correlated_noise_is_the_same_on_every_mesh() -> None:
     model, specification = MLPConfig(widths=(16,)), Specification((10,), 4)
     rows = batch_for(specification)
@@ -252,6 +253,7 @@ class Strided:
         return Network(layers, "pytorch", specification, rngs)
 
 
+@pytest.mark.ci_cases("whole-strides")
 @pytest.mark.parametrize(
     ("model", "specification"),
     [
@@ -309,6 +311,7 @@ def test_resolve_sets_the_noise_once_and_no_seed() -> None:
     assert given.resolve(setup()) == given
 
 
+@pytest.mark.slow_cases("dp-sgd")
 @pytest.mark.parametrize(
     ("algorithm", "kind"),
     [(DPSGD(delta=1e-4, seed=1), PoissonBatches), (DPFTRL(delta=1e-4, seed=1), CyclicBatches)],

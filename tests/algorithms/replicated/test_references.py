@@ -86,6 +86,7 @@ def test_deep_gradient_compression_clips_first_warms_up_and_sends_vectors_whole(
     assert_all_replicas_have(train(algorithm, SGD(0.1, schedule="constant", clip=1.0)), w)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "algorithm",
     [GradientAveraging(2, exchange=Sign()), GradientAveraging(2, exchange=PowerSGD(1)), DeMo(2)],
@@ -119,6 +120,7 @@ def test_signs_of_steps_are_ef_signsgd():
     assert_all_replicas_have(train(algorithm, SGD(0.1, "linear", momentum=0.9, clip=None)), w)
 
 
+@pytest.mark.exhaustive
 def test_adasum_combines_the_steps_of_adam_and_moves_a_dropped_replica_too():
     torch = pytest.importorskip("torch")
     x = X.copy()

@@ -81,6 +81,7 @@ def assert_same_training(replicas: Any, model: Any) -> None:
         np.testing.assert_allclose(leaf, other, **CLOSE)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -98,6 +99,7 @@ def test_one_replica_is_synchronous_training(algorithm: Algorithm) -> None:
         assert replica[0][-1][name] == pytest.approx(model[0][-1][name], rel=1e-4)
 
 
+@pytest.mark.ci_cases("GradientAveraging-AdamW1")
 @pytest.mark.parametrize(
     ("algorithm", "optimizer"),
     [
@@ -116,6 +118,7 @@ def test_averaging_in_every_step_is_synchronous_training(
     assert_same_training(replicas, train(Synchronous(), MeshConfig(data=4), optimizer))
 
 
+@pytest.mark.exhaustive
 def test_the_distance_before_an_exchange_includes_the_last_update() -> None:
     def first_step(period: int) -> dict[str, float]:
         experiment = research.Experiment(research.LinearConfig(), research.ImagesConfig("digits"))
@@ -211,6 +214,7 @@ def test_a_gradient_that_is_not_finite_is_seen_in_the_loss() -> None:
     assert np.isfinite(metrics[2]["loss"]) and not np.isfinite(metrics[3]["loss"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mesh", [FOUR_DEVICES, MeshConfig(replica=2)])
 @pytest.mark.parametrize(
     "algorithm",

@@ -34,6 +34,7 @@ def run(algorithm: ReplicatedAlgorithm) -> list[Any]:
     return [w for w, _ in train(algorithm, copy_to_replicas(START, COUNT), CHANGES)]
 
 
+@pytest.mark.slow_cases("exchange1")
 @pytest.mark.parametrize("exchange", [Mean(), Int8()])
 def test_one_fragment_without_overlap_or_mixing_is_diloco(exchange: Exchange) -> None:
     one = StreamingDiLoCo(period=4, fragments=1, overlap=0, mixing=0.0, exchange=exchange)

@@ -94,6 +94,7 @@ def evaluate(module, context):
 """
 
 
+@pytest.mark.exhaustive
 def test_a_run_keeps_a_module_that_its_first_evaluation_loads(project, tmp_path):
     (project / "zoo/evaluation.py").write_text(EVALUATION)
     function = importlib.import_module("zoo.evaluation").evaluate

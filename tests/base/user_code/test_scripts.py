@@ -202,6 +202,7 @@ print("loss", evaluate(resume(train(Experiment(model=Own(), data=data, run=run))
 """
 
 
+@pytest.mark.exhaustive
 def test_a_script_that_trains_and_evaluates_trains_once(tmp_path, research):
     (tmp_path / "study.py").write_text(STUDY)
     command = [sys.executable, "study.py"]

@@ -76,6 +76,7 @@ def test_data_that_does_not_fit_the_attack_is_an_error() -> None:
         flip_labels(text, IS_BYZANTINE)
 
 
+@pytest.mark.exhaustive
 def test_a_backdoor_succeeds_without_a_loss_of_accuracy() -> None:
     attack = Backdoor(count=3, target=3, strength=3.0)
     run = prepare(

@@ -147,6 +147,7 @@ def marks_in(data, split):
     return {f"{y * scale.deviation + scale.mean:.0f}" for y in rows["targets"].ravel()}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("held_out", [("test",), ("validation",), ("validation", "test")])
 def test_every_kind_of_data_keeps_the_files_apart(held_out, tmp_path):
     write_splits(tmp_path, ["train", *held_out])

@@ -57,6 +57,7 @@ def test_variants(tmp_path: Path, content: str | bytes) -> None:
     assert values(read(tmp_path, content)) == EXPECTED
 
 
+@pytest.mark.quick_cases
 def test_options(tmp_path: Path) -> None:
     latin = ROWS.encode("cp1252")
     assert values(read(tmp_path, latin, encoding="cp1252")) == EXPECTED

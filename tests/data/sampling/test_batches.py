@@ -137,6 +137,7 @@ def test_closing_the_iterator_ends_its_thread():
     assert not thread.is_alive()
 
 
+@pytest.mark.exhaustive
 def test_a_process_that_fails_with_an_open_iterator_still_exits():
     program = (
         "import numpy as np\n"

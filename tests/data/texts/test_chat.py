@@ -82,6 +82,7 @@ def test_only_answers_count_and_none_is_lost(config: ChatConfig) -> None:
     assert len(data.train) < 40
 
 
+@pytest.mark.exhaustive
 def test_a_model_learns_the_answers(config: ChatConfig, tmp_path: Path) -> None:
     run = RunConfig(steps=30, directory=str(tmp_path / "run"), sample_tokens=0, tensorboard=False)
     model = TransformerConfig(layers=1, width=32, heads=2, positions="rotary")
@@ -169,6 +170,7 @@ def test_a_sequence_belongs_to_one_client(option, config: ChatConfig, tmp_path: 
     assert not any(coupling.crosses_clients for coupling in data.couplings)
 
 
+@pytest.mark.exhaustive
 def test_packing_does_not_change_the_loss(config: ChatConfig, tmp_path: Path) -> None:
     """Each turn begins with the same token, so this separator would hide every question."""
     model = TransformerConfig(layers=1, width=16, heads=2, initial_deviation=0.5)
@@ -191,6 +193,7 @@ def test_packing_does_not_change_the_loss(config: ChatConfig, tmp_path: Path) ->
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)  # float32 sums in another order
 
 
+@pytest.mark.exhaustive
 def test_fedavg_learns_from_conversations(config: ChatConfig, tmp_path: Path) -> None:
     rows = [{"messages": conversation(number, 1), "user": number % 8} for number in range(64)]
     data = replace(config, source=write(tmp_path / "users.jsonl", rows), client="user")
@@ -205,6 +208,7 @@ def test_fedavg_learns_from_conversations(config: ChatConfig, tmp_path: Path) ->
     assert evaluate(train(experiment))["loss"] < 4.5  # log 300 = 5.7 at the beginning
 
 
+@pytest.mark.exhaustive
 def test_a_run_keeps_its_template(config, tmp_path):
     from transformers import AutoTokenizer
 

@@ -131,12 +131,14 @@ def test_plain_text_has_the_tokens_of_transformers(tokenizers):
     assert ours.encode(text).tolist() == theirs(text).input_ids
 
 
+@pytest.mark.exhaustive
 def test_a_very_long_line_has_the_tokens_of_the_whole(tokenizers):
     ours, theirs = tokenizers
     text = "it's naïve,  12 of them " * 50_000
     assert ours.encode(text).tolist() == theirs(text).input_ids
 
 
+@pytest.mark.exhaustive
 def test_documents_of_gpt2_end_with_its_token(tmp_path):
     def refusals(config):
         return [note for note in config.load().notes if isinstance(note, Undecided)]

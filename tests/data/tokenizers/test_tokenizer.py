@@ -75,6 +75,7 @@ def test_a_byte_pair_vocabulary_includes_all_bytes():
         SubwordTokenizer.of_text(TEXT, 100)
 
 
+@pytest.mark.exhaustive
 def test_byte_pairs_are_the_same_in_every_process(tmp_path):
     # Each host may learn the byte pairs separately, so the results must be equal.
     program = (

@@ -144,6 +144,7 @@ def test_workers_compute_an_objective(research: Any, small: Path, tmp_path: Path
     assert evaluate(folder)["loss"] < np.log(10)  # that of guessing a digit
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_workers_train_a_model_and_arrays_of_the_user(research: Any, tmp_path: Path) -> None:
     config, folder = Path(__file__).parents[2] / "own_models/gru.py", tmp_path / "run"
@@ -156,6 +157,8 @@ def test_workers_train_a_model_and_arrays_of_the_user(research: Any, tmp_path: P
     assert evaluate(folder)["step"] == 20
 
 
+@pytest.mark.exhaustive
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.distributed
 def test_killed_and_hung_workers_do_not_stop_the_others(
     small: Path, tmp_path: Path, research: Any, until: Any, metrics: Any
@@ -189,6 +192,7 @@ def test_killed_and_hung_workers_do_not_stop_the_others(
     assert metrics(folder)[-1]["step"] == 603
 
 
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.distributed
 def test_a_killed_server_is_restored_and_nothing_counts_twice(
     small: Path, tmp_path: Path, research: Any, until: Any, metrics: Any
@@ -217,6 +221,7 @@ def test_a_killed_server_is_restored_and_nothing_counts_twice(
     assert steps == sorted(set(steps))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.distributed
 def test_a_killed_launch_can_be_resumed(

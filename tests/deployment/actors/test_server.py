@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -238,6 +239,7 @@ def test_every_step_counts_once_if_messages_arrive_twice_late_or_never(
         assert sum(server.model.merged) == server.counts["applied"]
 
 
+@pytest.mark.exhaustive
 def test_a_restored_server_continues_with_the_saved_arrays(bench: Any) -> None:
     """Two halves with a checkpoint between them equal one run with the same leases."""
     algorithm = DelayCompensatedSGD(workers=2, compensation_decay=0.9)

@@ -58,6 +58,7 @@ def resume(folder, **settings):
     launcher.resume(folder.path, lambda saved: saved.replace(steps=10, **settings), Options(), None)
 
 
+@pytest.mark.slow_cases("False")
 @pytest.mark.parametrize("has_begun", [False, True])
 def test_the_server_leaves_a_folder_that_has_taken_its_path(has_begun, folder, monkeypatch):
     run, before = InThisProcess.run, {}
@@ -75,6 +76,7 @@ def test_the_server_leaves_a_folder_that_has_taken_its_path(has_begun, folder, m
     assert files_of(folder.path) == before
 
 
+@pytest.mark.exhaustive
 def test_a_resume_keeps_the_best_step_saves_by_time_and_stores_its_changes_once(folder):
     resume(folder, checkpoint_minutes=1e-9)
     assert complete_steps(folder.checkpoints) == [2, 4, 9, 10]  # 4 was its first end
@@ -92,6 +94,7 @@ def test_a_refused_change_is_not_stored(folder, settings):
     assert {file.name: file.read_text() for file in folder.path.glob("*.json")} == before
 
 
+@pytest.mark.exhaustive
 def test_a_signal_to_the_launcher_ends_an_evaluation_of_the_server(folder, monkeypatch, metrics):
     """Signals end an evaluation and its repetition, in the middle of the run and at its end."""
 

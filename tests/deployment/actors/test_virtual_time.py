@@ -62,6 +62,7 @@ def events_of(functions: Any, steps: int) -> list[tuple[int, float, bool]]:
     return [(w, s, True) for w, s in zip(workers, seconds, strict=True)]
 
 
+@pytest.mark.ci_cases("staleness-aware-sgd")
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_real_pushes_equal_the_simulation_bit_for_bit(
     name: str, bench: Any, known_queue: Any

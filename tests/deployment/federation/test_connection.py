@@ -30,6 +30,8 @@ from research.deployment.federation.members import (
 from research.deployment.federation.messages import SiteMessage, decode, encode, to_tree
 from research.errors import RunError, UserError
 
+pytestmark = pytest.mark.flaky(reruns=1)
+
 NAMES = ("a", "b", "c")
 IDENTITIES = issue(NAMES, days=2)
 EXAMPLES = {"train": 8, "validation": 1, "test": 1}

@@ -147,6 +147,7 @@ def deploy(
     return DeployedTraining(simulated, sites, folder, 1.0, secure), sites, setup.mesh
 
 
+@pytest.mark.ci_cases("secure-sum")
 @pytest.mark.usefixtures("optimized")
 @pytest.mark.parametrize(
     "name",
@@ -175,6 +176,7 @@ def test_sites_give_the_bits_of_the_simulation(name: str, tables: Any, tmp_path:
     assert its_evaluation == pytest.approx(evaluation, rel=1e-6)  # sums in another order
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("optimized")
 @pytest.mark.parametrize("name", ["secure-sum", "scaffold", "secure-dp-sgd"])
 def test_frozen_parameters_arrive_once_and_never_leave(name, tables, tmp_path):
@@ -208,6 +210,7 @@ experiment = dataclasses.replace(experiment, objective=noisy, independent_exampl
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.usefixtures("optimized")
 def test_sites_compute_an_objective_as_the_simulation_does(tables: Any, tmp_path: Path) -> None:
@@ -222,6 +225,7 @@ def test_sites_compute_an_objective_as_the_simulation_does(tables: Any, tmp_path
     assert its_evaluation == pytest.approx(evaluation, rel=1e-6)  # sums in another order
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "fine_tuning_steps"), [("fedper", 0), ("ifca", 2)])
 def test_a_site_keeps_the_personal_model_that_was_tested(
@@ -258,6 +262,7 @@ def test_a_site_keeps_the_personal_model_that_was_tested(
     np.testing.assert_allclose(results["probabilities"][:, 1], predicted[tested], rtol=1e-4)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 def test_a_site_that_leaves_a_secure_sum_has_no_part_in_it(tables: Any, tmp_path: Path) -> None:
     """The others remove its masks. So the result is that of a round without the site."""

@@ -56,6 +56,7 @@ def update_in(content):
     return np.concatenate([arrays[name].ravel() for name in sorted(arrays) if "updates" in name])
 
 
+@pytest.mark.slow_cases("FedAvgDPSGD")
 @pytest.mark.parametrize("kind", [FedAvgDPSGD, SecureDPSGD])
 @pytest.mark.usefixtures("fixed_secrets")
 def test_a_round_is_a_step_on_the_clipped_gradients_of_all_examples(kind, tables):
@@ -143,6 +144,7 @@ def test_what_a_site_sends_has_its_noise_and_no_metric(tables, tmp_path):
         Site(others._sites[1]._folder, tables.files[1], policy=Policy(max_epsilon=5))
 
 
+@pytest.mark.slow_cases("FedAvgDPSGD")
 @pytest.mark.parametrize("kind", [FedAvgDPSGD, SecureDPSGD])
 def test_one_row_of_a_file_moves_what_a_site_computes_by_one_clipping_norm(kind, tables, tmp_path):
     """With a stated schema, and the same noise. The row is an outlier, and comes first."""

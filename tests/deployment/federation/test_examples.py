@@ -19,6 +19,7 @@ from tests.deployment.federation.test_equality import deploy, run
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("optimized")]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "source", "limit"),
     [

@@ -63,6 +63,7 @@ def demand(federation, name, text):
     (federation.places[name] / "policy.toml").write_text(text)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 def test_sites_stay_for_several_experiments_until_a_budget_is_spent(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(joining, "ASK_SECONDS", 0.2)
@@ -162,6 +163,7 @@ def finished(tmp_path_factory):
     return federation, experiment
 
 
+@pytest.mark.exhaustive
 def test_a_site_traces_initial_weights_to_its_own_ledger(finished, tmp_path):
     federation, experiment = finished
     copy = shutil.copytree(federation.path, tmp_path / "copy")
@@ -208,6 +210,7 @@ def test_a_site_vouches_for_no_weights_in_the_code_of_a_model(finished, tmp_path
         assert guarantee_of_site(site.path, 2)["violations"] == expected
 
 
+@pytest.mark.exhaustive
 def test_verify_counts_the_ledger_of_a_policy_elsewhere(finished, tmp_path, capsys):
     federation, _ = finished
     east = shutil.copytree(federation.places["east"], tmp_path / "east")
@@ -232,6 +235,7 @@ def test_verify_gives_the_verdict_of_an_export(finished, tmp_path):
     assert "may not hold, because each site" in " ".join(verify(server, server.experiment()))
 
 
+@pytest.mark.exhaustive
 def test_from_keeps_the_earlier_schema(finished, tmp_path):
     federation, experiment = finished
     copy = shutil.copytree(federation.path, tmp_path / "copy")
@@ -249,6 +253,7 @@ def test_from_keeps_the_earlier_schema(finished, tmp_path):
         continued("c", "a", replace(with_first_round, classes=("a", "b")))
 
 
+@pytest.mark.exhaustive
 def test_an_experiment_fails_alone(finished, monkeypatch, capsys):
     federation, experiment = finished
     east, answer, ask = federation.places["east"], joining.Site.answer, joining.Waiting.ask

@@ -117,6 +117,7 @@ def hosts() -> Iterator[Hosts]:
     hosts.close()
 
 
+@pytest.mark.exhaustive
 def test_a_site_that_is_cut_off_takes_part_again(hosts: Hosts, tables: Any, tmp_path: Path) -> None:
     """The first cut is so short that the connection survives. The second one ends it."""
     federation = Federation(hosts, tables, tmp_path, rounds=80)
@@ -133,6 +134,7 @@ def test_a_site_that_is_cut_off_takes_part_again(hosts: Hosts, tables: Any, tmp_
     federation.check()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(0)
 def test_faults_of_sites_and_server_at_random_times(
     hosts: Hosts, tables: Any, tmp_path: Path

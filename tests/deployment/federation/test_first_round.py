@@ -110,6 +110,7 @@ def heart_accuracies(seed, path):
     return is_right[~is_train].mean(), together.score(inputs[~is_train], rows["ill"][~is_train])
 
 
+@pytest.mark.exhaustive
 def test_four_hospitals_find_the_schema_of_their_pooled_rows(tmp_path, mistake):
     ours, theirs = heart_accuracies(0, tmp_path)
     assert ours > theirs - 0.04  # 7 of 184 patients, for a single split

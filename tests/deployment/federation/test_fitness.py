@@ -84,6 +84,7 @@ def test_a_policy_stops_a_site_whose_column_differs_before_it_sends_anything(tmp
     assert Site(federation.folder("east"), tables.files[0]).examples["train"] == 160
 
 
+@pytest.mark.exhaustive
 def test_the_scores_are_those_of_the_sites_that_share_them(tmp_path, capsys):
     frames = [patients(seed) for seed in range(4)]
     experiment = experiment_for(INPUTS, steps=3)

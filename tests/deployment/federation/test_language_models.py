@@ -157,6 +157,7 @@ def test_protected_experiments_equal_their_simulation(name, texts, tmp_path):
     assert_as_simulated(federation, experiment)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["lora", "own-noise", "no-adapter"])
 def test_a_site_on_two_devices_has_the_update_of_its_simulated_client(name, texts, tmp_path):
     alone = OWN | {"clients_per_round": 1, "sampling": "fixed"}

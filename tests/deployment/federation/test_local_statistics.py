@@ -52,6 +52,7 @@ def experiment_of(tables, **changes):
     return replace(experiment, **{"model": Model(), "algorithm": algorithm, "data": data} | changes)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 def test_each_client_has_the_statistics_of_a_plain_loop_and_sends_none(tables, tmp_path):
     simulated = prepare(

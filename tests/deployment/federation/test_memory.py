@@ -45,6 +45,7 @@ def test_a_model_of_more_than_a_gibibyte(tmp_path):
     peaks_of_server(tmp_path, "1200x2")
 
 
+@pytest.mark.exhaustive
 def test_the_server_keeps_nothing_for_each_example_of_all_sites(tables):
     names = tuple(map(str, range(200)))
     experiment = deployable(experiment_of(tables, local_steps=1), len(names))

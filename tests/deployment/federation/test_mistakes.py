@@ -24,6 +24,7 @@ def federation(tables: Any, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow_cases("--sites a b c --algorithm.privacy client-1")
 @pytest.mark.parametrize(
     ("words", "error"),
     [

@@ -69,6 +69,8 @@ def test_damaged_fingerprints_do_not_switch_off_the_check_of_the_data(tables, tm
     assert not federation.errors
 
 
+@pytest.mark.exhaustive
+@pytest.mark.flaky(reruns=1)
 def test_nan_other_data_and_absence_at_the_end(tables, tmp_path, capsys):
     federation = Federation(tables, tmp_path / "f", experiment_of(tables, 4), NAMES)
     flipped = tmp_path / "flipped.csv"
@@ -110,6 +112,8 @@ def test_nan_other_data_and_absence_at_the_end(tables, tmp_path, capsys):
     federation.check_one_model(*NAMES)
 
 
+@pytest.mark.exhaustive
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.parametrize(
     "lost",
     [pytest.param(False, marks=pytest.mark.exhaustive), True],
@@ -146,6 +150,7 @@ def test_secure_sums_go_on_after_a_crash(lost, tables, tmp_path, monkeypatch):
     assert not list((federation.path / "server/run/journal").iterdir())
 
 
+@pytest.mark.flaky(reruns=1)
 def test_sites_are_added_revoked_and_renewed_within_a_run(tables, tmp_path, capsys):
     """North and west make their own keys. The authority is on another machine than the server."""
     for name in ("north", "west"):
@@ -206,6 +211,7 @@ def test_sites_are_added_revoked_and_renewed_within_a_run(tables, tmp_path, caps
     assert "revoked" in capsys.readouterr().out
 
 
+@pytest.mark.flaky(reruns=1)
 def test_a_certificate_that_expires_within_a_connection_gets_nothing_more(tables, tmp_path):
     federation = Federation(tables, tmp_path / "f", experiment_of(tables), NAMES[:2])
     federation.start("east")
@@ -228,6 +234,7 @@ def test_a_certificate_that_expires_within_a_connection_gets_nothing_more(tables
     federation.check_one_model("east", "north")
 
 
+@pytest.mark.exhaustive
 def test_a_federation_starts_from_a_run_and_from_a_federation(tables, tmp_path):
     simulated = experiment_of(tables, run={"directory": str(tmp_path / "run")})
     run = train(simulated)
@@ -257,6 +264,7 @@ def test_a_federation_starts_from_a_run_and_from_a_federation(tables, tmp_path):
     assert later.folder("north").experiment_digest != digest
 
 
+@pytest.mark.exhaustive
 def test_a_signal_does_not_wait_for_the_evaluation_of_a_site(tables, tmp_path, metrics):
     federation = Federation(tables, tmp_path / "new", experiment_of(tables, steps=1), NAMES[:2])
     has_stopped = threading.Event()

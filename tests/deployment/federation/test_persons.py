@@ -51,6 +51,7 @@ def patients(tables, folder, algorithm, by_site=True):
     return private(tables, algorithm, data=data), SimpleNamespace(files=files)
 
 
+@pytest.mark.slow_cases("secure-dp-sgd")
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_one_patient_moves_what_a_site_computes_by_one_clipping_norm(name, tables, tmp_path):
     """With the same noise. The patient has 50 rows, all outliers, and they come first."""

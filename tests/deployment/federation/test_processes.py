@@ -22,6 +22,7 @@ NAMES = ("east", "north", "south", "west")
 STEPS = 60
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.distributed
 def test_killed_sites_and_servers_leave_the_bits_of_the_simulation(

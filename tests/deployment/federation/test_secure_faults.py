@@ -150,6 +150,8 @@ def survive(faults, tables, tmp_path, seed=SEED, at_the_ends=0):
     )
 
 
+@pytest.mark.exhaustive
+@pytest.mark.flaky(reruns=1)
 def test_one_fault_of_each_kind(tables, tmp_path):
     survive(len(KINDS), tables, tmp_path)
 

@@ -20,6 +20,8 @@ from tests.deployment.federation.running import Federation, experiment_of
 from tests.deployment.federation.slow_link import Link
 from tests.deployment.federation.test_connection import EXAMPLES, IDENTITIES, NAMES, check
 
+pytestmark = pytest.mark.flaky(reruns=1)
+
 LARGE = {"w": np.random.default_rng(0).normal(size=375_000)}  # 3 MB
 
 

@@ -43,6 +43,7 @@ def experiment_of(tables: Any, **settings: Any) -> Experiment:
     return replace(Experiment.load(tables.config), model=LinearConfig(), algorithm=algorithm)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("library", "is_secure"),
     [("torch", False), ("sklearn", False), pytest.param("torch", True, marks=pytest.mark.long)],

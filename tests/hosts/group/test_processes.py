@@ -81,6 +81,7 @@ def test_fewer_than_one_cpu_device_is_rejected() -> None:
         processes.initialize(cpu_devices=0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_programs_for_thousands_of_devices_compile() -> None:
     result = python(
@@ -97,6 +98,7 @@ def test_programs_for_thousands_of_devices_compile() -> None:
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.exhaustive
 def test_simulated_devices_and_a_failing_connection() -> None:
     """Without a coordinator there is one error in time. JAX itself would abort the process."""
     result = python(

@@ -38,6 +38,7 @@ DIGITS = research.Experiment(
 )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_two_processes_train_one_run_and_refuse_different_ones(tmp_path, metrics):
     group = {"RESEARCH_COORDINATOR": f"127.0.0.1:{free_port()}", "RESEARCH_PROCESSES": "2"}

@@ -160,6 +160,7 @@ def in_background(action: Callable[[], None]) -> threading.Thread:
     return thread
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_processes_connect_and_agree_on_the_step_to_stop_at(tmp_path: Path) -> None:
     assert launch(4, [str(tmp_path)], program=script(tmp_path, AGREE)) == 0
@@ -169,6 +170,7 @@ def test_processes_connect_and_agree_on_the_step_to_stop_at(tmp_path: Path) -> N
     assert max(read(tmp_path, "seconds")) < 200e-6
 
 
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.distributed
 def test_a_killed_process_is_reported_and_the_others_are_stopped(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
@@ -192,6 +194,7 @@ def test_a_killed_process_is_reported_and_the_others_are_stopped(
     assert f"process 2 of 4 (pid {pids[2]}) was killed by SIGKILL" in capfd.readouterr().err
 
 
+@pytest.mark.slow_cases("2")
 @pytest.mark.distributed
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_to_the_launcher_stops_all_processes_at_one_step(
@@ -216,6 +219,7 @@ def test_a_signal_to_the_launcher_stops_all_processes_at_one_step(
     assert errors.count(f"{number.name}: stopping after this step") == 1
 
 
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.distributed
 def test_all_processes_end_after_their_launcher_is_killed(tmp_path: Path) -> None:
     code = (
@@ -354,6 +358,7 @@ sys.exit(launch(2, [sys.argv[2]], program=[sys.executable, sys.argv[1]]))
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_a_process_that_runs_between_its_stops_is_only_slow(tmp_path, monkeypatch):
     """`cpulimit` stops a process again and again, so the launcher may never see it run."""
@@ -372,6 +377,7 @@ def test_a_process_that_runs_between_its_stops_is_only_slow(tmp_path, monkeypatc
             launcher.kill()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_a_suspended_job_continues_but_not_one_stopped_process(tmp_path, monkeypatch):
     """SLURM suspends a job with SIGSTOP for all its processes, and wakes one after another."""

@@ -68,6 +68,7 @@ def test_a_compilation_between_steps_is_announced_once(reports, monkeypatch) -> 
     assert announced(reports) == [7 + IN_FLIGHT + 1]
 
 
+@pytest.mark.exhaustive
 def test_the_first_exchange_of_replicas_is_announced_before_it_starts(
     reports, monkeypatch, tmp_path
 ) -> None:

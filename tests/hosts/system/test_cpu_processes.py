@@ -28,6 +28,7 @@ processes.barrier("written")
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_two_processes_divide_two_cores_and_have_one_thread_each(tmp_path):
     cores = sorted(os.sched_getaffinity(0))[:2]
@@ -56,6 +57,7 @@ names = [file.read_text() for file in pathlib.Path("/proc/self/task").glob("*/co
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 @pytest.mark.skipif(len(cpu._cores()) < 2, reason="needs two cores")
 def test_a_resume_has_the_threads_of_its_run(tmp_path):

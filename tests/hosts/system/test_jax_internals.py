@@ -17,6 +17,8 @@ from research.base.paths import PACKAGE, source_files
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.rewriting import JAX, is_from, place_of
 
+pytestmark = pytest.mark.quick_cases
+
 PRIVATE = re.compile(
     r"\b(jax|jaxlib)(\.\w+)*\._[a-z]"  # also in the text of a patch
     r"|from (jax|jaxlib)[\w.]* import (\([^)]*|.*)\b_[a-z]"

@@ -75,6 +75,7 @@ experiment = Experiment(
 """
 
 
+@pytest.mark.exhaustive
 def test_runs_log_the_spread_over_clients(tmp_path: Path, research: Any, metrics: Any) -> None:
     """`research train` logs it at every evaluation, and `research evaluate` prints it."""
     config, folder = tmp_path / "clients.py", tmp_path / "run"

@@ -70,6 +70,7 @@ def photos(tmp_path):
     return tmp_path / "photos"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("family", "adapter"), [("ResNet", None), ("ViT", LoRA(rank=2))])
 def test_image_files_get_the_outputs_of_transformers(family, adapter, photos, tmp_path):
     import transformers
@@ -153,6 +154,7 @@ def reviews(tmp_path):
     return str(tmp_path / "reviews.csv")
 
 
+@pytest.mark.slow_cases("Bert")
 @pytest.mark.parametrize(
     "family", ["Bert", "Roberta", pytest.param("DistilBert", marks=pytest.mark.exhaustive)]
 )
@@ -170,6 +172,7 @@ def test_pairs_of_texts_get_the_outputs_of_transformers(family, reviews, tmp_pat
     assert_same(run, {"title": titles, "body": bodies}, model, **inputs)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.downloads
 def test_a_new_head_learns_a_table_with_a_column_of_texts(reviews, tmp_path, capsys):
     import transformers

@@ -30,6 +30,7 @@ def mesh_of(**sizes: int) -> Any:
     return jax.set_mesh(MeshConfig(**({"data": 1} | sizes)).build(devices))
 
 
+@pytest.mark.ci_cases("12-learned-all_to_all")
 @pytest.mark.parametrize("method", ["ring", "all_to_all"])
 @pytest.mark.parametrize("positions", ["rotary", "learned"])
 @pytest.mark.parametrize("length", [16, 12, 10])
@@ -46,6 +47,7 @@ def test_logits_are_in_the_order_of_the_inputs(method: Any, positions: Any, leng
     np.testing.assert_allclose(logits, expected, rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow_cases("ring-order0")
 @pytest.mark.parametrize(
     ("method", "order"),
     [
@@ -65,6 +67,7 @@ def test_targets_are_arranged_as_the_logits_of_a_forward_pass(
     np.testing.assert_array_equal(model.arrange(tokens()), tokens())  # on one device
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["ring", "all_to_all"])
 def test_documents_and_windows_hide_the_same_tokens_as_on_one_device(method: Any) -> None:
     """The first layer has a window, and the second one has none."""
@@ -84,6 +87,7 @@ def test_documents_and_windows_hide_the_same_tokens_as_on_one_device(method: Any
         np.testing.assert_allclose(leaf, other, rtol=0, atol=2e-5 * np.abs(other).max())
 
 
+@pytest.mark.exhaustive
 def test_the_dropout_of_a_token_does_not_depend_on_its_device() -> None:
     model = model_of(replace(CONFIG, dropout=0.5))
     keys = jax.random.split(jax.random.key(1), ROWS)
@@ -94,6 +98,7 @@ def test_the_dropout_of_a_token_does_not_depend_on_its_device() -> None:
     np.testing.assert_allclose(logits, expected, rtol=0, atol=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_devices_that_share_a_key_head_have_copies_of_it() -> None:
     """There are 2 key heads and 4 devices along `tensor`."""
     model = model_of(CONFIG)

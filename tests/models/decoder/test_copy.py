@@ -68,6 +68,7 @@ def test_a_copy_has_the_program_of_the_original(changes, mesh, zero, copied):
     assert is_same
 
 
+@pytest.mark.exhaustive
 def test_chunks_keep_a_change_of_the_head(copied):
     plain = 'return constrain(logits, "batch"'
     case = copied(TEXT, {plain: 'return constrain(5 * jnp.tanh(9 * logits), "batch"'})

@@ -49,6 +49,7 @@ def test_xla_keeps_bfloat16_in_all_three_matmuls(optimized):
     assert factors == ["bf16"] * 6
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("flags", "devices", "chosen"),
     [

@@ -112,6 +112,7 @@ def assert_equal(result: Any, expected: Any) -> None:
         np.testing.assert_allclose(leaf, other, rtol=0, atol=TOLERANCE * max(largest, 1.0))
 
 
+@pytest.mark.ci_cases("gelu-2-dropless-expert2-fsdp2-tensor2")
 @pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize("factor", [None, EXPERTS / 2, 1.0], ids=["dropless", "large", "dropping"])
 @pytest.mark.parametrize(("activation", "k"), [("gelu", 2), ("swiglu", 2), ("gelu", 1)])
@@ -138,6 +139,7 @@ def test_outputs_and_gradients_equal_the_definition(
 # Capacity -------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 def test_a_token_that_all_experts_drop_keeps_its_residual_stream() -> None:
     """All tokens choose the same expert, which has two slots: the first two tokens get them."""
     config = replace(CONFIG, experts_per_token=1, capacity_factor=1.0)
@@ -160,6 +162,7 @@ def test_a_token_that_all_experts_drop_keeps_its_residual_stream() -> None:
     assert not np.allclose(after[:, :2], attended[:, :2])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mesh", MESHES)
 def test_evaluation_drops_nothing(mesh: str) -> None:
     config = replace(CONFIG, capacity_factor=0.25)
@@ -169,6 +172,7 @@ def test_evaluation_drops_nothing(mesh: str) -> None:
     assert np.abs(outputs - function(weights, inputs())).max() > 0.1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("factor", [None, 1.0])
 def test_evaluation_is_causal(factor: float | None) -> None:
     """In training, the first choice of a later token may take a slot."""
@@ -235,6 +239,7 @@ def by_definition(
     return metrics["loss"] + metrics["balance_loss"] + metrics["router_z_loss"], metrics
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mesh", [MeshConfig(data=1), MeshConfig(data=2, expert=4)], ids=str)
 @pytest.mark.parametrize("factor", [None, 1.0])
 def test_a_step_reports_the_router_and_learns_its_losses(
@@ -259,6 +264,7 @@ def test_a_step_reports_the_router_and_learns_its_losses(
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("k", "factor"), [(2, None), (2, 1.25), (1, 1.25)])
 def test_training_reduces_the_loss(k: int, factor: float | None) -> None:
     """The model memorizes a batch, from a loss of ln 50 = 3.9 nats, and balances the experts."""

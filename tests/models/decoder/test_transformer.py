@@ -62,6 +62,7 @@ def test_the_model_is_causal(config):
     assert not np.allclose(before[:, 9:], after[:, 9:])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("config", [SMALL, LLAMA], ids=["gpt2", "llama"])
 @pytest.mark.parametrize(
     "change",
@@ -86,6 +87,7 @@ def test_options_for_running_layers_change_no_gradient(config, change):
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("config", [SMALL, LLAMA], ids=["gpt2", "llama"])
 def test_packed_documents_have_the_logits_of_single_ones(config):
     """The separator belongs to the document after it."""

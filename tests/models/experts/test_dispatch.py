@@ -32,6 +32,7 @@ def gshard(experts: np.ndarray, count: int, capacity: int) -> dict[tuple[int, in
     return slots
 
 
+@pytest.mark.slow_cases("1-1")
 @pytest.mark.parametrize("capacity", [1, 3, 5, 12])
 @pytest.mark.parametrize("k", [1, 2, 3])
 def test_first_choices_and_earlier_tokens_get_slots_first(k: int, capacity: int) -> None:

@@ -16,6 +16,7 @@ def random(*shape: int, seed: int = 0) -> jax.Array:
     return jax.random.normal(jax.random.key(seed), shape)
 
 
+@pytest.mark.slow_cases("[1, 1, 1, 1]")
 @pytest.mark.parametrize("blocks", [[1] * 4, [3, 0, 2, 1], [0, 0, 5, 0], [0] * 4], ids=str)
 def test_matmuls_of_blocks_equal_a_ragged_matmul(blocks: list[int]) -> None:
     """This includes empty groups, and rows after the last group, which give zeros."""

@@ -74,6 +74,7 @@ def elements(call: list[tuple[str, tuple[int, ...]]]) -> int:
 MOVING = ("all-gather", "reduce-scatter", "collective-permute", "ragged-all-to-all")
 
 
+@pytest.mark.exhaustive
 def test_a_capacity_needs_two_exchanges_forward_and_two_backward() -> None:
     program = step(replace(CONFIG, capacity_factor=1.25), MeshConfig(data=2, expert=4))
     capacity = capacity_of(1.25, LENGTH, K, EXPERTS)
@@ -85,6 +86,7 @@ def test_a_capacity_needs_two_exchanges_forward_and_two_backward() -> None:
     assert not any(collectives(program, name) for name in MOVING)
 
 
+@pytest.mark.exhaustive
 def test_without_a_capacity_there_is_one_more_exchange_for_the_sizes() -> None:
     """On a CPU, each exchange has the size of the worst case."""
     program = step(CONFIG, MeshConfig(data=2, expert=4))
@@ -97,6 +99,7 @@ def test_without_a_capacity_there_is_one_more_exchange_for_the_sizes() -> None:
     assert not any(collectives(program, name) for name in MOVING)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("remat", ["full", "dots"])
 def test_recomputed_layers_exchange_again_and_gather_nothing(remat: Any) -> None:
     for factor, calls in [(1.25, 6), (None, 8)]:
@@ -106,6 +109,7 @@ def test_recomputed_layers_exchange_again_and_gather_nothing(remat: Any) -> None
         assert not any(collectives(program, name) for name in MOVING)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("factor", [None, 1.25])
 def test_gradients_of_experts_are_summed_only_over_their_devices(factor: float | None) -> None:
     """Each device has a quarter of the experts, and one other device has the same quarter."""
@@ -118,6 +122,7 @@ def test_gradients_of_experts_are_summed_only_over_their_devices(factor: float |
     assert not [shape for shape in reduced if {LENGTH, LENGTH * BATCH // 8} & set(shape)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("factor", [None, 1.25])
 def test_fsdp_gathers_the_weights_of_an_expert_only_on_its_devices(
     factor: float | None,
@@ -133,6 +138,7 @@ def test_fsdp_gathers_the_weights_of_an_expert_only_on_its_devices(
     assert not [shape for shape in gathered if LENGTH in shape and WIDTH in shape]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("parts", [1, 2, 4, 8])
 def test_the_memory_of_expert_weights_decreases_with_the_axis(parts: int) -> None:
     functions = model_functions(CONFIG, MeshConfig(expert=parts))

@@ -120,6 +120,7 @@ def assert_logits_equal(ours, theirs: np.ndarray) -> None:
     np.testing.assert_allclose(ours, theirs, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.ci_cases("gpt2-exact-gelu", "gpt2-without-biases", "llama-tied")
 @pytest.mark.parametrize("name", CONFIGS)
 def test_export_gives_transformers_the_same_logits(torch, tmp_path, name):
     from transformers import AutoModelForCausalLM
@@ -192,6 +193,7 @@ def build_theirs(torch: ModuleType, name: str):
     return model
 
 
+@pytest.mark.slow_cases("llama-bias", "qwen3", "gemma3", "mixtral")
 @pytest.mark.parametrize("name", THEIRS)
 def test_load_gives_the_logits_of_transformers(torch, tmp_path, name):
     model = build_theirs(torch, name)
@@ -209,6 +211,7 @@ def test_load_reads_sharded_files_of_transformers(torch, tmp_path):
     assert_logits_equal(logits(config, parameters, tokens()), their_logits(torch, model))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", CONFIGS)
 def test_round_trip_is_exact(tmp_path, name):
     parameters = parameters_of(CONFIGS[name])
@@ -292,6 +295,7 @@ def test_biases_that_were_trained_after_the_export_are_kept(tmp_path):
     np.testing.assert_array_equal(parameters["blocks"]["mlp"]["up"]["bias"], expected)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("config", "change"),
     [

@@ -63,6 +63,7 @@ def further(exported: Path, folder: Path, **run: Any) -> Experiment:
     return Experiment(model=HuggingFace(str(exported)), data=data, run=settings)
 
 
+@pytest.mark.exhaustive
 def test_training_goes_on_with_the_same_loss(exported: tuple[Path, float], tmp_path: Path) -> None:
     model, loss = exported
     experiment = further(model, tmp_path, steps=0)
@@ -72,6 +73,7 @@ def test_training_goes_on_with_the_same_loss(exported: tuple[Path, float], tmp_p
     assert evaluate(tmp_path / "run")["loss"] == pytest.approx(loss, rel=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_an_adapter_learns_other_text(exported: tuple[Path, float], tmp_path: Path) -> None:
     """A run with an adapter is resumed, sampled from, loaded and exported like any other run."""
     experiment = further(exported[0], tmp_path, steps=20, checkpoint_every=10)
@@ -99,6 +101,7 @@ def test_an_adapter_learns_other_text(exported: tuple[Path, float], tmp_path: Pa
     assert evaluate(tmp_path / "merged")["loss"] == pytest.approx(loss, rel=1e-5)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("family", ["gpt2", "llama"])
 def test_peft_reads_an_adapter(family: str, tmp_path: Path) -> None:
     """GPT-2 has queries, keys and values in one matrix."""
@@ -131,6 +134,7 @@ def test_peft_reads_an_adapter(family: str, tmp_path: Path) -> None:
         export(tmp_path / "first", tmp_path / "whole", only_adapter=True)
 
 
+@pytest.mark.exhaustive
 def test_an_adapter_refuses_other_base_weights(exported, tmp_path: Path) -> None:
     from safetensors.numpy import load_file, save_file
 
@@ -144,6 +148,7 @@ def test_an_adapter_refuses_other_base_weights(exported, tmp_path: Path) -> None
             command(run)
 
 
+@pytest.mark.exhaustive
 def test_an_export_generates_with_the_settings_of_its_source(exported, tmp_path: Path) -> None:
     from transformers import AutoConfig, AutoTokenizer, GenerationConfig
 
@@ -176,6 +181,7 @@ def test_another_tokenizer_is_refused(exported: tuple[Path, float], tmp_path: Pa
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.exhaustive
 def test_arrays_of_tokens_are_accepted(exported: tuple[Path, float], tmp_path: Path) -> None:
     """Arrays of tokens have the loss of the same tokens as text."""
     experiment = further(exported[0], tmp_path, steps=0)
@@ -201,6 +207,7 @@ def test_data_get_the_tokenizer_in_any_order_of_options(exported: tuple[Path, fl
         assert data.tokenizer == str(exported[0])
 
 
+@pytest.mark.exhaustive
 def test_a_learning_rate_for_new_weights_is_a_warning(
     exported: tuple[Path, float], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

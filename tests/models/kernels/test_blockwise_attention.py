@@ -44,6 +44,7 @@ def masked(x):
     return predicted(lambda m: m(x, (DOCUMENTS == 0)[:, None, None]), layer)
 
 
+@pytest.mark.slow_cases("masked")
 @pytest.mark.parametrize(
     ("function", "mesh"),
     [(masked, {"data": 1}), (windowed, {"data": 2, "context": 2, "tensor": 2})],
@@ -66,6 +67,7 @@ def test_blocks_have_the_outputs_and_gradients_of_all_scores(function, mesh, mon
         np.testing.assert_allclose(leaf, other, rtol=1e-4, atol=1e-4)  # sums in another order
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("experts", [0, 2])
 def test_long_sequences_save_less_for_the_same_gradients(experts, monkeypatch):
     config = TransformerConfig(layers=1, width=WIDTH, heads=2, experts=experts)
@@ -85,6 +87,7 @@ def test_long_sequences_save_less_for_the_same_gradients(experts, monkeypatch):
         np.testing.assert_allclose(leaf, other, rtol=1e-4, atol=1e-6)  # sums in another order
 
 
+@pytest.mark.exhaustive
 def test_a_step_on_a_sequence_of_8192_tokens_needs_less_than_a_gigabyte():
     config = Experiment.load(Path(__file__).parents[3] / "configs" / "python_stdlib.py")
     data = replace(config.data, context=8192, batch=jax.device_count())  # one on each device

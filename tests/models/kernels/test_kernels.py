@@ -27,12 +27,14 @@ def splash_attention(query, key, value, documents, is_causal, window, interpret=
     return splash_attention_with(form, Operands(query, key, value), terms, interpret=interpret)
 
 
+@pytest.mark.ci_cases("uneven-tiles")
 @pytest.mark.parametrize("kernel", [TILES, megablox(interpret=True)], ids=["tiles", "megablox"])
 @pytest.mark.parametrize("sizes", [(70, 0, 1, 190, 0), (0, 0, 3)], ids=["uneven", "few"])
 def test_a_grouped_matmul_and_its_gradients_equal_those_of_numpy(kernel, sizes):
     assert difference_from_numpy(kernel, sizes) <= BFLOAT16
 
 
+@pytest.mark.slow_cases("tall-tiles")
 @pytest.mark.parametrize(
     "sizes", [(70, 0, 1, 190, 0), (900, 131)], ids=["short-tiles", "tall-tiles"]
 )
@@ -67,6 +69,7 @@ def test_a_gpu_tries_its_grouped_kernel_while_a_model_is_traced(matmul, fault, m
     assert not fault or fault in choices.faults["the grouped matmul of Pallas"]
 
 
+@pytest.mark.ci_cases("window-documents")
 @pytest.mark.parametrize(
     ("is_causal", "window", "is_packed"),
     [(True, None, False), (True, 100, True), (False, None, False)],

@@ -47,6 +47,7 @@ def assert_plain(result: research.Generation, forward, prompts=PROMPTS, length=C
     np.testing.assert_allclose(result.log_probabilities, log_probabilities, atol=2e-5)
 
 
+@pytest.mark.ci_cases("2", "5", "18", "19")
 @pytest.mark.parametrize("seed", range(40))
 def test_a_random_model_gives_the_tokens_of_a_plain_loop(seed, lacks_cache):
     model = CausalModel.random(seed)
@@ -133,6 +134,7 @@ class InEquinox(eqx.Module):
         return jax.vmap(of_text)(tokens), "further result"
 
 
+@pytest.mark.slow_cases("method")
 @pytest.mark.parametrize("form", ["module", "closure", "method"])
 def test_new_weights_of_a_module_count_and_compile_nothing(form, lacks_cache):
     module = InNNX(nnx.Rngs(0))
@@ -155,6 +157,7 @@ def test_jitted_functions_with_other_weights_are_not_confused():
         assert_plain(greedy(forward, PROMPTS, 2), forward)
 
 
+@pytest.mark.exhaustive
 def test_models_of_linen_and_equinox_get_a_cache(lacks_cache):
     apply = InLinen().apply
     variables = jax.jit(InLinen().init)(jax.random.key(0), jnp.zeros((1, 4), int))
@@ -165,6 +168,7 @@ def test_models_of_linen_and_equinox_get_a_cache(lacks_cache):
     assert not lacks_cache()
 
 
+@pytest.mark.slow_cases("Explicit")
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
 def test_sharded_weights_stay_as_they_are(kind, lacks_cache):
     mesh = jax.make_mesh((2,), ("model",), (jax.sharding.AxisType[kind],))
@@ -203,6 +207,7 @@ def with_layer(layer, tokens):
     return (x + layer(x)) @ WEIGHTS["head"]
 
 
+@pytest.mark.ci_cases("one token", "linear", "mean", "far shift")
 @pytest.mark.parametrize("name", LOOK_AHEAD)
 def test_a_model_that_looks_ahead_is_refused_with_its_line(name, lacks_cache):
     line = LOOK_AHEAD[name].__code__.co_firstlineno

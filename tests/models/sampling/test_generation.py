@@ -57,6 +57,7 @@ def texts(model: Any, prompts: Any = PROMPTS, length: int = 40, sampling: Any = 
     return np.concatenate(pieces(model, prompts, length, sampling or Sampling(), CONTEXT), axis=1)
 
 
+@pytest.mark.ci_cases("gemma")
 @pytest.mark.parametrize("name", MODELS)
 def test_tokens_are_the_same_without_a_cache_and_alone(name: str, monkeypatch, capsys) -> None:
     model = MODELS[name]
@@ -74,6 +75,7 @@ def test_tokens_are_the_same_without_a_cache_and_alone(name: str, monkeypatch, c
     np.testing.assert_array_equal(together, texts(model))
 
 
+@pytest.mark.exhaustive
 def test_greedy_text_takes_the_most_likely_tokens() -> None:
     greedy = texts(GPT2, length=10, sampling=Sampling(temperature=0))
     for options in ({"top_k": 1}, {"top_p": 1e-6}):
@@ -88,6 +90,7 @@ def test_top_p_keeps_the_fewest_tokens_with_this_probability() -> None:
     np.testing.assert_allclose(counts, np.array([0.4, 0, 0.3, 0.15, 0]) / 0.85, atol=0.04)
 
 
+@pytest.mark.exhaustive
 def test_only_few_tokens_come_at_once() -> None:
     new = pieces(GPT2, PROMPTS, 70, Sampling(), context=99)
     assert [part.shape[1] for part in new] == [CHUNK, CHUNK, 70 - 2 * CHUNK]

@@ -35,6 +35,7 @@ def test_an_image_becomes_one_of_its_162_crops_whatever_its_batch_is():
     np.testing.assert_array_equal(jax.jit(crop_and_flip)(images[:2], keys[5:7]), changed[5:7])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "config",
     [

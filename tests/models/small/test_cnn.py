@@ -25,6 +25,7 @@ def test_parameters_are_those_of_the_paper(count, kind, parameters):
     assert count(CNNConfig(kind=kind), MNIST) == parameters
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["lenet", "mcmahan"])
 @pytest.mark.parametrize("shape", [(8, 8, 1), (32, 32, 3), (7, 13, 2), (4, 4, 1), (11, 11, 1)])
 def test_other_image_sizes_work(step, kind, shape):
@@ -36,6 +37,7 @@ def test_other_image_sizes_work(step, kind, shape):
         assert np.abs(gradient).max() > 0, f"{path} has no gradient"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("shape", [(2, 6, 8, 3), (2, 7, 5, 3)], ids=["even", "odd"])
 def test_max_pool_is_that_of_flax(shape):
     x = jax.random.normal(jax.random.key(0), shape)
@@ -48,6 +50,7 @@ def test_max_pool_is_that_of_flax(shape):
     np.testing.assert_array_equal(ours[1], theirs[1])
 
 
+@pytest.mark.ci_cases("shape1-lenet")
 @pytest.mark.parametrize("kind", ["lenet", "mcmahan"])
 @pytest.mark.parametrize("shape", [(28, 28, 1), (8, 8, 1), (13, 10, 3)])
 def test_logits_equal_pytorchs(kind, shape):
@@ -98,6 +101,7 @@ def test_examples_that_are_not_images_are_rejected(shape, message):
         CNNConfig().build(Specification(shape, 10), nnx.Rngs(0))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["lenet", "mcmahan"])
 def test_every_mesh_gives_one_devices_loss_and_gradients(step, mesh, kind):
     inputs = np.random.default_rng(0).normal(size=(8, 12, 12, 1)).astype(np.float32)

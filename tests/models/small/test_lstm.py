@@ -45,6 +45,7 @@ def test_logits_are_those_of_the_equations():
         np.testing.assert_allclose(result[row], logits, atol=1e-5)  # float32
 
 
+@pytest.mark.exhaustive
 def test_initial_parameters_are_those_of_keras():
     """The papers' code has orthogonal U, bounded uniform W, and an open forget gate."""
     layer = LSTMConfig().build(TEXT, nnx.Rngs(0)).layers[0]
@@ -55,6 +56,7 @@ def test_initial_parameters_are_those_of_keras():
     np.testing.assert_array_equal(layer.bias[...], np.eye(4)[1][:, None] * np.ones(256))
 
 
+@pytest.mark.exhaustive
 def test_bfloat16_returns_float32_logits_near_those_of_float32():
     plain, rounded = (
         LSTMConfig(width=16, dtype=dtype).build(TEXT, nnx.Rngs(0))  # type: ignore[arg-type]

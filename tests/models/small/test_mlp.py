@@ -34,6 +34,7 @@ def test_no_hidden_layer_is_softmax_regression(count):
     assert count(MLPConfig(widths=()), MNIST) == 7_850
 
 
+@pytest.mark.slow_cases("relu")
 @pytest.mark.parametrize("activation", ["relu", "gelu", "tanh"])
 def test_logits_equal_numpys(activation):
     config = MLPConfig(widths=(20, 13), activation=activation)
@@ -59,6 +60,7 @@ def test_dropout_needs_both_train_and_keys():
     np.testing.assert_array_equal(model(x, train=True, keys=keys), dropped)
 
 
+@pytest.mark.exhaustive
 def test_dropout_keeps_the_mean():
     # Logits are linear in the units of the only hidden layer, so dropout does not change their
     # mean.
@@ -97,6 +99,7 @@ def test_tokens_are_rejected():
         model(jnp.zeros((2, 30), jnp.int32))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("widths", [(16, 8), (13, 7, 5)], ids=["even", "odd"])
 def test_every_mesh_gives_one_devices_loss_and_gradients(step, mesh, widths):
     inputs = np.random.default_rng(0).normal(size=(16, 30)).astype(np.float32)

@@ -79,6 +79,7 @@ def pytorch_logits(weights, buffers, inputs, normalization: str, train: bool):
     return x.mean((2, 3)) @ weights["output"]["kernel"] + weights["output"]["bias"]
 
 
+@pytest.mark.ci_cases("group")
 @pytest.mark.parametrize(
     ("side", "normalization", "train"),
     [(16, "batch", True), (16, "group", True), (80, "batch", False)],
@@ -106,6 +107,7 @@ def test_logits_and_statistics_equal_pytorchs(step, side, normalization, train):
     np.testing.assert_allclose(stem["var"], theirs["var"], rtol=1e-3)
 
 
+@pytest.mark.exhaustive
 def test_batch_statistics_are_updated_inside_jit(step):
     _, _, after, _ = step(small("batch"), SMALL, images(8, 16))
     assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(after))
@@ -117,6 +119,7 @@ def test_batch_statistics_are_updated_inside_jit(step):
     np.testing.assert_allclose(stem["var"], 0.9 + 0.1 * convolved.var((0, 1, 2)), rtol=1e-4)
 
 
+@pytest.mark.exhaustive
 def test_evaluation_does_not_change_statistics_or_mix_examples(step):
     inputs = images(8, 16)
     _, _, after, logits = step(small("batch"), SMALL, inputs, train=False)
@@ -127,6 +130,7 @@ def test_evaluation_does_not_change_statistics_or_mix_examples(step):
     np.testing.assert_allclose(half, logits[:4], atol=1e-4)  # the same sums in another order
 
 
+@pytest.mark.exhaustive
 def test_bfloat16_keeps_float32_logits_parameters_and_statistics(step):
     config = small("batch", dtype="bfloat16")
     _, gradients, after, logits = step(config, SMALL, images(4, 16))
@@ -152,6 +156,7 @@ def test_invalid_settings_are_named(config, specification, message):
         config.build(specification, nnx.Rngs(0))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("normalization", ["batch", pytest.param("group", marks=pytest.mark.long)])
 def test_every_mesh_gives_one_devices_loss_gradients_and_statistics(step, mesh, normalization):
     # On a mesh with data 8, each device has one image: its own statistics would differ completely.

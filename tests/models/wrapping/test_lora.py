@@ -42,6 +42,7 @@ def adapted(config: Any, lora: LoRA) -> Any:
     return module
 
 
+@pytest.mark.slow_cases("llama")
 @pytest.mark.parametrize("config", [GPT2, LLAMA], ids=["gpt2", "llama"])
 def test_merged_matrices_compute_the_same(config: Any) -> None:
     tokens = np.arange(32).reshape(2, 16)
@@ -53,6 +54,7 @@ def test_merged_matrices_compute_the_same(config: Any) -> None:
     np.testing.assert_allclose(module(tokens), plain(tokens), atol=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_frozen_bfloat16_gives_the_gradients_of_float32_without_a_copy_in_float32() -> None:
     config = replace(LLAMA, layers=12, width=128)
     graph, frozen, adapters = nnx.split(
@@ -72,6 +74,7 @@ def test_frozen_bfloat16_gives_the_gradients_of_float32_without_a_copy_in_float3
         np.testing.assert_allclose(actual, expected, atol=1e-4 * np.abs(expected).max())
 
 
+@pytest.mark.exhaustive
 def test_stages_select_the_same_layers_of_frozen_bfloat16() -> None:
     model = AdaptedModel(replace(LLAMA, layers=4), LoRA(matrices=("down",), base_dtype="bfloat16"))
     case = Case(model, TEXT, RememberingSGD(learning_rate=0.5))
@@ -80,6 +83,7 @@ def test_stages_select_the_same_layers_of_frozen_bfloat16() -> None:
     np.testing.assert_allclose(*losses, rtol=1e-5)  # the order of sums differs
 
 
+@pytest.mark.exhaustive
 def test_a_cache_of_bfloat16_layers_gives_the_logits_of_the_model() -> None:
     module = adapted(GPT2, LoRA(rank=3, matrices=("query", "down"), base_dtype="bfloat16"))
     text = jax.numpy.arange(8)
@@ -105,6 +109,7 @@ ALGORITHMS: dict[str, tuple[Algorithm, MeshConfig, Case]] = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_an_algorithm_stores_and_trains_only_adapters(name: str) -> None:
     algorithm, mesh, case = ALGORITHMS[name]

@@ -217,12 +217,14 @@ def assert_convolutions_of_plain_jax(layers, image_shape, **plan):
         assert np.linalg.norm(ours - plain) < 1e-4 * np.linalg.norm(plain)  # rounding of float32
 
 
+@pytest.mark.quick_cases
 def test_convolutions_are_right_on_context_beside_tensor():
     """JAX 0.10 doubles the gradient of this kernel."""
     stem = linen.Conv(8, (7, 7), strides=2)
     assert_convolutions_of_plain_jax([stem], (1, 64, 32, 3), mesh={"context": 4, "tensor": 2})
 
 
+@pytest.mark.quick_cases
 def test_convolutions_are_right_on_context_with_sharded_kernels():
     """JAX 0.10 gives this U-Net four times its loss."""
     conv = partial(linen.Conv, kernel_size=(3, 3), use_bias=False)

@@ -112,6 +112,7 @@ def test_a_loss_runs_in_blocks_if_cudnn_is_refused(monkeypatch, capsys):
     assert "cuDNN's attention (heads of width 8, causal) is refused" in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 def test_a_resumed_run_keeps_its_kernels(monkeypatch, tmp_path, capsys):
     calls, file = [], tmp_path / "run/kernels.json"
 
@@ -182,6 +183,7 @@ print(sharded.notes[0].text)
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_all_processes_avoid_a_kernel_that_fails_in_one(tmp_path):
     (program := tmp_path / "program.py").write_text(PROGRAM)

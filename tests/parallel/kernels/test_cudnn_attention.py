@@ -121,6 +121,7 @@ def test_the_workspace_grows_with_the_models_side_by_side():
 MODEL = research.TransformerConfig(layers=1, width=256, heads=32, dtype="bfloat16")
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 @pytest.mark.parametrize(("microbatch", "fits"), [(17, True), (18, False)])
 def test_a_private_run_counts_the_workspace_of_all_its_examples(microbatch, fits, capsys):
@@ -137,6 +138,7 @@ def test_a_private_run_counts_the_workspace_of_all_its_examples(microbatch, fits
     assert ("needs a workspace of over 19 GB" in capsys.readouterr().err) != fits
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 def test_inspect_counts_the_workspace_on_each_device():
     experiment = research.Experiment(MODEL, research.TextConfig(context=8192, batch=2))
@@ -160,6 +162,7 @@ def real_plans(folder, forms):
     return json.loads(ended.stdout.splitlines()[-1])
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 @needs_cudnn
 def test_the_real_cudnn_has_the_workspace_and_the_gap_that_we_assume(tmp_path):

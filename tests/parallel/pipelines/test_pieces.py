@@ -92,6 +92,7 @@ def assert_close(actual, expected):
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-5), actual, expected)
 
 
+@pytest.mark.slow_cases("translation-mesh1-options1")
 @pytest.mark.parametrize(
     ("loss", "mesh", "options"),
     [

@@ -54,6 +54,7 @@ def loss(shared, x, batch, own):
     return Sums(total, total)
 
 
+@pytest.mark.ci_cases("gpipe", "interleaved", "1f1b", "zb-h1", "zb-v", "1f1b-lockstep")
 @pytest.mark.parametrize("name", [*CONFIGS, "unequal-groups"])
 def test_gradients_follow_the_chain_rule(name, monkeypatch):
     if name in ("zb-v", "random-0"):  # B writes over its residuals only on accelerators
@@ -106,6 +107,7 @@ MATRICES, ATTENTION = 24 * TOKENS * WIDTH**2, 4 * TOKENS * WIDTH * 64
 HEAD = 3 * 2 * TOKENS // STAGES * WIDTH * 65
 
 
+@pytest.mark.exhaustive
 def test_no_matmul_runs_twice_and_none_on_an_idle_stage():
     """Qi et al. 2023, table 1, which has the FLOPs of F, B and W."""
     assert flops_by_pass(parse(compile_gradients(PipelineConfig("1f1b"), 8).as_text())) == {
@@ -116,6 +118,7 @@ def test_no_matmul_runs_twice_and_none_on_an_idle_stage():
     }
 
 
+@pytest.mark.exhaustive
 def test_a_stage_waits_for_messages_only_after_all_its_passes():
     program = parse(compile_gradients(PipelineConfig("1f1b"), 8).as_text())
     tick = next(v.computation for v in program.visits() if v.instruction.opcode == "conditional")
@@ -132,6 +135,7 @@ def test_a_stage_waits_for_messages_only_after_all_its_passes():
     assert all(passes <= before(name) for name in exchanges)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("schedule", ["1f1b", "gpipe"])
 def test_a_layer_runs_forward_once_unless_it_is_asked_to_recompute(schedule):
     kept, recomputed = (
@@ -146,6 +150,7 @@ def test_a_layer_runs_forward_once_unless_it_is_asked_to_recompute(schedule):
     assert memory[1] < memory[0] / 2
 
 
+@pytest.mark.exhaustive
 def test_memory_grows_with_the_microbatches_in_gpipe_but_not_in_1f1b() -> None:
     of_1f1b = [temporary_bytes(PipelineConfig("1f1b"), m) for m in (8, 64)]
     of_gpipe = [temporary_bytes(PipelineConfig("gpipe"), m) for m in (8, 64)]
@@ -156,6 +161,7 @@ def test_memory_grows_with_the_microbatches_in_gpipe_but_not_in_1f1b() -> None:
     assert of_1f1b[0] < of_gpipe[0]
 
 
+@pytest.mark.exhaustive
 def test_interleaved_keeps_no_weights_for_a_microbatch() -> None:
     model, config = (
         TransformerConfig(layers=8, width=256, heads=4),

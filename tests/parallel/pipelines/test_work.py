@@ -78,6 +78,7 @@ def test_the_busiest_stage_has_the_share_of_the_formula(loss, weights, options, 
     assert estimate(research.shard(loss, weights, X, **options)) == expected
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("loss", "blocks"), [(translation, "decoder"), (chain, "encoder")])
 def test_the_busiest_stage_has_the_flops_of_the_compiled_step(loss, blocks):
     sharded = research.shard(loss, WEIGHTS, X, blocks=blocks, **LOCKSTEP)

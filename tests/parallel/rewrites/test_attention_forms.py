@@ -247,6 +247,7 @@ SKIPS_KEYS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SKIPS_KEYS)
 def test_blocks_that_skip_hidden_keys_have_the_plain_results(name, four_spans):
     assert_same_results(SKIPS_KEYS[name], notes := [], inputs())
@@ -263,6 +264,7 @@ def test_blocks_that_skip_hidden_keys_have_the_results_of_one_device(name, mesh,
     assert "runs in blocks, causal" in notes[0].text
 
 
+@pytest.mark.exhaustive
 def test_blocks_that_skip_hidden_keys_run_in_a_scan_over_layers(four_spans):
     def layers(q, k, v, present):
         layer = jax.checkpoint(lambda x, _: (like_transformers(x, k, v, present), None))
@@ -431,6 +433,7 @@ def windowed(q, k, v, _):
     return jax.nn.dot_product_attention(q, k, v, **options)
 
 
+@pytest.mark.quick_cases
 def test_a_tpu_lowers_splash_attention_for_a_plain_model():
     device = AbstractDevice("TPU v5 lite", 1, "tpu")
     types = (AxisType.Auto,) * len(AXES)

@@ -233,6 +233,20 @@ def test_a_kernel_keeps_the_default_precision_of_the_process():
     assert {each.params["precision"] for each in matmuls} == {(jax.lax.Precision.HIGHEST,) * 2}
 
 
+@pytest.mark.slow_cases(
+    "linen",
+    "matmul of one example",
+    "matmul of one head",
+    "added mask",
+    "unmasked",
+    "window",
+    "padding in jax",
+    "later keys",
+    "two sides",
+    "prefix",
+    "two masks",
+)
+@pytest.mark.quick_cases("flax")
 @pytest.mark.parametrize("name", REPLACED)
 def test_a_kernel_has_the_values_and_gradients_of_the_plain_program(name):
     (function, text), notes = REPLACED[name], []
@@ -253,6 +267,7 @@ def test_a_short_near_miss_keeps_its_program_and_is_named(name, monkeypatch):
     assert [(reason in note.text, note.is_replaced) for note in notes] == [(True, False)]
 
 
+@pytest.mark.quick_cases
 @pytest.mark.parametrize(("axis", "is_replaced"), [(-1, True), (-2, False)])
 def test_two_shifts_cancel_only_if_both_run_over_the_keys(axis, is_replaced):
     function = with_shifts(lambda scores: scores.max(axis, keepdims=True), row_maximum)
@@ -272,6 +287,7 @@ def test_rows_without_keys_stay_undefined_if_hidden_scores_are_infinite():
     np.testing.assert_allclose(found, expected, atol=2e-5)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "mesh", "heads"),
     [

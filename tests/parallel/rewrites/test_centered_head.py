@@ -64,6 +64,7 @@ def test_a_run_centers_the_head_of_any_model(monkeypatch):
     np.testing.assert_allclose(Predictor(module)(X), X @ TABLE.T, atol=4 * 2**-7)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("tied", [True, False])
 def test_our_transformer_centers_its_head(tied):
     config = research.TransformerConfig(layers=1, width=WIDTH, heads=1, tied_head=tied)

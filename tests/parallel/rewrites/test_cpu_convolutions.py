@@ -91,12 +91,14 @@ def assert_has_fast_forms(lowered):
     assert "select_and_scatter" not in lowered.as_text()
 
 
+@pytest.mark.slow_cases("batch groups")
 @pytest.mark.parametrize("case", CASES)
 def test_a_convolution_and_both_gradients_equal_those_of_xla(case):
     x, kernel, settings = CASES[case]
     assert_as_in_xla(with_gradients(layer(len(x), **settings)), integers(*x), integers(*kernel))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", ["same", "depthwise"])
 @pytest.mark.parametrize("axes", [(0, None), (0, 0), (None, 0)], ids=["examples", "both", "models"])
 def test_they_are_equal_under_vmap_in_a_loop(case, axes):

@@ -69,6 +69,7 @@ def sharded_and_arguments(form, mesh, **options):
     return research.shard(partial(loss, form), layers, x, mesh=mesh, **options), layers, x
 
 
+@pytest.mark.ci_cases("one-hot-{'expert': 4}", "dense-{'expert': 2, 'data': 2}")
 @pytest.mark.parametrize(
     ("form", "mesh"),
     [
@@ -102,6 +103,7 @@ def test_a_loss_equals_plain_jax_and_no_device_gets_other_experts(form, mesh):
         assert form == "dense" or collectives(text, "all-to-all")
 
 
+@pytest.mark.exhaustive
 def test_remat_sends_the_tokens_of_one_layer_and_not_the_stack_of_all():
     layers = [{name: np.ones(shape, "float32") for name, shape in SHAPES.items()}] * 5
     x = np.ones((32, 7, WIDTH), "float32")
@@ -111,6 +113,7 @@ def test_remat_sends_the_tokens_of_one_layer_and_not_the_stack_of_all():
     assert results and not any("f32[5," in shapes for shapes in results)
 
 
+@pytest.mark.exhaustive
 def test_layers_that_exchange_in_rounds_are_compiled_once(monkeypatch):
     use_the_form_for_accelerators(monkeypatch)
     monkeypatch.setattr(experts, "obstacle_to_kernel", lambda _: "runs on no CPU")
@@ -153,6 +156,7 @@ class Network(nnx.Module):
         return self.embed.attend(x)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("form", "mesh"),
     [("sorted", {"stage": 2, "tensor": 2}), ("one-hot", {"fsdp": 2, "tensor": 2})],

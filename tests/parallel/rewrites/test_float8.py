@@ -73,6 +73,7 @@ def test_only_large_weights_before_the_last_matmul_get_float8():
     assert [note.place for note in notes] == [first, first]
 
 
+@pytest.mark.exhaustive
 def test_a_step_with_remat_on_a_mesh_is_near_that_of_bfloat16():
     model, batch = gpt.GPTConfig(width=128, layers=2, dropout=0.0, dtype=None), token_batch()
     narrow, wide = (
@@ -116,6 +117,7 @@ def test_fsdp_gathers_8_bits_of_the_weights_that_only_float8_reads():
     assert error < 2**-7  # devices add their terms with 16 bits
 
 
+@pytest.mark.exhaustive
 def test_a_model_without_large_weights_is_told_so():
     [sentence] = unreached(learner_of(gpt.GPTConfig(dtype=None), compute=FLOAT8))
     assert "finds no matmul with large weights" in sentence

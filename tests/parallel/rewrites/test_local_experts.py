@@ -83,6 +83,12 @@ def with_gradients(function, arguments):
     return jax.jit(both)(*arguments)
 
 
+@pytest.mark.ci_cases(
+    "-16-{'data': 2, 'fsdp': 2, 'tensor': 2}",
+    "scatter-6-{'data': 4}",
+    "scatter-6-{'data': 1, 'expert': 4}",
+)
+@pytest.mark.quick_cases("scatter-6-{'data': 4}", "scatter-6-{'data': 1, 'expert': 4}")
 @pytest.mark.parametrize(
     ("form", "tokens", "mesh"),
     [
@@ -107,6 +113,7 @@ def test_a_rewritten_mixture_equals_plain_jax(form, tokens, mesh):
     compare(form, tokens, mesh)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("form", "mesh"),
     [
@@ -149,6 +156,7 @@ def compare(form, tokens, mesh):
         )  # float32
 
 
+@pytest.mark.quick_cases("no inverse")
 @pytest.mark.parametrize(
     "form",
     [
@@ -162,6 +170,7 @@ def test_a_near_miss_stays_as_it_is(form):
     assert [note.is_replaced for note in notes] == [False, False]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", ["precision", "read twice"])
 def test_a_near_miss_costs_no_other_mixture_its_rewrite(form):
     (w, x), notes = jax.tree.map(jnp.asarray, rewritten("")[2]), []
@@ -195,6 +204,7 @@ class Network(nnx.Module):
         return self.embed.attend(x)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mesh", [{"fsdp": 2}, {"stage": 2, "fsdp": 2}], ids=str)
 def test_a_model_with_remat_equals_plain_flax(mesh):
     compute, batch = ComputeConfig(remat="full"), token_batch()

@@ -134,11 +134,24 @@ def compare(function, max_logits=50, finders=(find_head,), notes=None):
     return [note.is_replaced for note in notes]
 
 
+@pytest.mark.slow_cases(
+    "log_softmax",
+    "one-hot",
+    "smoothed",
+    "soft cap",
+    "flat",
+    "tied",
+    "by position",
+    "masked mean",
+    "by example",
+)
+@pytest.mark.quick_cases("optax")
 @pytest.mark.parametrize("name", REPLACED)
 def test_chunks_have_the_values_and_gradients_of_all_logits(name):
     assert compare(REPLACED[name]) == [True]
 
 
+@pytest.mark.quick_cases("over tokens")
 @pytest.mark.parametrize("name", LEFT)
 def test_a_near_miss_is_left_and_named(name):
     assert compare(LEFT[name]) == [False]
@@ -260,6 +273,7 @@ def test_only_the_logits_of_one_device_count():
         assert compare(REPLACED["flat features"], SIZE) == [True]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "mesh",
     [

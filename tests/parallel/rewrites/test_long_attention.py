@@ -181,6 +181,7 @@ def divide_into(head_groups, monkeypatch):
     monkeypatch.setattr(attention_division, "_seconds", lambda _, d: d.head_groups != head_groups)
 
 
+@pytest.mark.slow_cases("blocks-cap-4x2", "cuDNN-latent-no context")
 @pytest.mark.parametrize(
     ("library", "name", "groups"),
     [case if case in IN_CI else pytest.param(*case, marks=pytest.mark.exhaustive) for case in ALL],

@@ -46,6 +46,7 @@ PLACES = {
 }
 
 
+@pytest.mark.quick_cases("scan-matmul")
 @pytest.mark.parametrize(
     ("place", "multiply"),
     [*((place, jnp.matmul) for place in PLACES), ("plain", convolve), ("plain", ragged)],
@@ -78,6 +79,7 @@ KEPT = {
 }
 
 
+@pytest.mark.quick_cases("angles")
 @pytest.mark.parametrize("name", KEPT)
 def test_what_needs_its_bits_keeps_them(name):
     found, notes = results(KEPT[name], in_bfloat16)

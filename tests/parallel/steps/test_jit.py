@@ -95,6 +95,7 @@ class State(train_state.TrainState):
     statistics: dict
 
 
+@pytest.mark.quick_cases("{}")
 @pytest.mark.parametrize("options", [{}, {"mesh": {"fsdp": 2}, "zero": 1}], ids=str)
 def test_a_train_state_with_batch_norm_and_a_carried_key_compiles_once(options, caplog):
     def results(lib, jit):
@@ -156,6 +157,7 @@ def nnx_step(lib, model, optimizer, metric, x):
     metric.update(values=value)
 
 
+@pytest.mark.quick_cases("{}")
 @pytest.mark.parametrize("options", [{}, STAGES], ids=str)
 def test_nnx_objects_change_in_place_also_after_an_evaluation(options, caplog):
     def results(lib, jit):
@@ -321,6 +323,7 @@ def time_major(lib, weights, key):
     return lib.grad(recurrent)(weights)
 
 
+@pytest.mark.quick_cases("drawn_inside")
 @pytest.mark.parametrize("function", [from_a_data_set, drawn_inside, time_major])
 def test_the_examples_are_found_wherever_they_come_from(function, capsys):
     step = compared(function, WEIGHTS, KEY, mesh={"data": 2}, microbatches=2)

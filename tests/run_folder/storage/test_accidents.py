@@ -92,6 +92,7 @@ def test_a_job_that_has_waited_for_the_lock_sees_the_run_of_the_other(
     assert logged(run)[-1] == (6 if entry == "without resume" else 7)
 
 
+@pytest.mark.exhaustive
 def test_a_job_that_has_waited_for_a_refused_one_trains(tmp_path, monkeypatch):
     with other_job(tmp_path / "run", RunFolder.remove_if_unused, monkeypatch):
         assert logged(train(experiment_in(tmp_path / "run"))) == [1, 2, 3, 4]
@@ -111,6 +112,7 @@ def test_a_save_before_the_newest_checkpoint_is_an_error(tmp_path):
             checkpoints.save(3, {"weights": np.ones(2)})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("accident", "step"), [("moved", 1), ("deleted", 1), ("link", 4)])
 def test_a_run_changes_nothing_in_a_folder_that_has_taken_its_path(accident, step, run, tmp_path):
     path, before = tmp_path / "latest", {}
@@ -129,6 +131,7 @@ def test_a_run_changes_nothing_in_a_folder_that_has_taken_its_path(accident, ste
     assert files_of(path.resolve()) == before
 
 
+@pytest.mark.exhaustive
 def test_steps_that_were_kept_for_good_survive_other_settings(run):
     resume(run, steps=10, keep_every=3, checkpoint_every=1)
     assert complete_steps(run / "checkpoints") == [2, 4, 6, 9, 10]
@@ -152,6 +155,7 @@ def test_a_checkpoint_is_on_the_disk_before_it_has_its_name(tmp_path, monkeypatc
     assert (tmp_path.stat().st_ino, True) in synced
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("place", ["closed pipe", "full disk"])
 def test_a_signal_saves_although_no_output_can_be_written(place, tmp_path, monkeypatch):
     """The reader ends before the signal arrives, and the user's callback prints too."""

@@ -190,6 +190,7 @@ def files_of(folder: Path) -> list[Path]:
     return sorted(path for path in (folder / "default").rglob("*") if path.is_file())
 
 
+@pytest.mark.exhaustive
 def test_digests_cover_all_files_of_the_arrays(tmp_path: Path) -> None:
     """Compares them with the output of `sha256sum`."""
     save(tmp_path, 4)
@@ -302,6 +303,7 @@ def test_layers_are_restored_with_another_number_of_pipeline_rounds(tmp_path: Pa
         np.testing.assert_array_equal(restored["blocks"]["kernel"], values.reshape(after))
 
 
+@pytest.mark.exhaustive
 def test_checkpoints_can_be_listed_while_old_ones_are_deleted(tmp_path):
     """Private runs and callbacks do this after every logged step."""
     checkpoints, arrays = Checkpoints(tmp_path, Ledger(1)), state(data=1)

@@ -35,6 +35,7 @@ checkpoints.close()
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_each_process_reads_the_files_that_it_has_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -63,6 +63,7 @@ print(json.dumps(seen))
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_checkpoints_and_snapshots_work_if_jax_reverses_the_processes(tmp_path):
     group = {"RESEARCH_COORDINATOR": f"127.0.0.1:{free_port()}", "RESEARCH_PROCESSES": "2"}

@@ -143,6 +143,7 @@ def other_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[
     return change
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 def test_a_killed_run_continues_on_another_machine_bit_for_bit(
     config: Path, tmp_path: Path, research: Any, until: Any, other_machine: Callable[[], None]
@@ -161,6 +162,7 @@ def test_a_killed_run_continues_on_another_machine_bit_for_bit(
     assert_same_checkpoint(working_folder(RUN), tmp_path / "whole", step + 10)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 def test_two_processes_train_a_run_at_an_address(
     config: Path, research: Any, other_machine: Callable[[], None]
@@ -176,6 +178,7 @@ def test_two_processes_train_a_run_at_an_address(
     assert f"there is no run at {RUN}x" in missing.stderr
 
 
+@pytest.mark.exhaustive
 def test_the_printed_commands_work_on_another_machine(config, other_machine, capsys):
     options = f"--run.directory {RUN} --run.steps 2 --run.profile 2 2"
     assert main(["train", str(config), *options.split()]) == 0
@@ -189,6 +192,7 @@ def test_the_printed_commands_work_on_another_machine(config, other_machine, cap
     assert "cannot be an address" in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_elsewhere", [pytest.param(False, marks=pytest.mark.exhaustive), True])
 def test_a_run_is_rewound_at_its_address(is_elsewhere, other_machine, tmp_path, monkeypatch):
     run = train(experiment_in(RUN, checkpoint_every=2))
@@ -234,6 +238,7 @@ class DyingStore(Store):
             raise Killed
 
 
+@pytest.mark.exhaustive
 def test_a_copy_that_ends_anywhere_leaves_a_complete_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, other_machine: Callable[[], None]
 ) -> None:
@@ -291,6 +296,7 @@ def test_a_new_run_at_an_address_gets_no_cached_file_of_the_earlier_one(bucket):
     assert cached({"config.json": b"{}", ".identity": b"second"}) == {"config.json"}
 
 
+@pytest.mark.exhaustive
 def test_a_run_branches_to_another_address_and_to_a_disk(tmp_path: Path) -> None:
     second = "s3://bucket/runs/second"
     train(experiment_in(RUN))
@@ -302,6 +308,7 @@ def test_a_run_branches_to_another_address_and_to_a_disk(tmp_path: Path) -> None
     assert (max(steps_at(second)), complete_steps(local / "checkpoints")) == (6, [6, 8])
 
 
+@pytest.mark.exhaustive
 def test_checkpoints_at_multiples_of_keep_every_stay_at_the_address(tmp_path: Path) -> None:
     folder = RunFolder(tmp_path / "run")
     folder.path.mkdir()
@@ -350,6 +357,7 @@ def damage(step, part="/0"):
     store.write(name, store.read(name)[:-3])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("part", ["/0", pytest.param("digests.json", marks=pytest.mark.exhaustive)])
 def test_a_damaged_checkpoint_is_skipped_and_replaced(part, trained, other_machine, losses, capsys):
     damage(4, part)
@@ -363,6 +371,7 @@ def test_a_damaged_checkpoint_is_skipped_and_replaced(part, trained, other_machi
     assert steps_at(RUN) == {4, 5}
 
 
+@pytest.mark.exhaustive
 def test_a_resume_without_a_new_checkpoint_deletes_nothing(trained, other_machine, capsys):
     next(working_folder(RUN).glob("checkpoints/4/default/*/0")).write_bytes(b"")
     resume(RUN)  # uses the intact copy at the address
@@ -403,6 +412,7 @@ def test_only_an_intact_copy_displaces_an_older_checkpoint(tmp_path, monkeypatch
     assert steps_at(RUN) == {1}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_down", [False, True])
 def test_a_stopped_run_uploads_and_reports_before_other_handlers(is_down, capsys):
     def warn(record):
@@ -442,6 +452,7 @@ def test_the_rest_of_a_checkpoint_that_was_never_uploaded_is_kept(tmp_path):
     assert any(folder.checkpoints.glob("incomplete-1-*/digests.json"))
 
 
+@pytest.mark.exhaustive
 def test_the_last_checkpoint_overtakes_older_uploads(tmp_path):
     def delay(request):
         if "PUT" in request and "/checkpoints/" in request and not has_begun.is_set():
@@ -537,6 +548,7 @@ def test_a_missing_permission_is_explained(endpoint: str) -> None:
         check_rights("inf")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "is_of_version_0_2", [False, pytest.param(True, marks=pytest.mark.exhaustive)]
 )
@@ -556,6 +568,7 @@ def test_a_run_that_has_lost_its_checkpoints_keeps_its_metrics(
     assert losses(resume(RUN, with_run(steps=5))) == trained
 
 
+@pytest.mark.exhaustive
 def test_a_run_that_ended_before_its_first_copy_continues(tmp_path, monkeypatch, losses):
     def kill(*_, **__):
         raise Killed
@@ -575,6 +588,7 @@ def test_a_run_that_ended_before_its_first_copy_continues(tmp_path, monkeypatch,
     assert steps_at(RUN) == {2} and len(losses(working_folder(RUN))) == 2
 
 
+@pytest.mark.exhaustive
 def test_a_job_blames_nobody_for_a_store_that_is_down(monkeypatch):
     import s3fs
 
@@ -591,6 +605,7 @@ def test_a_job_blames_nobody_for_a_store_that_is_down(monkeypatch):
             Store(RUN).read("config.json")
 
 
+@pytest.mark.exhaustive
 def test_the_best_checkpoint_stays_at_the_address_and_loads_on_another_machine(
     config: Path, other_machine: Callable[[], None]
 ) -> None:
@@ -721,6 +736,7 @@ def hosts(research: Any, tmp_path: Path) -> Hosts:
     return Hosts(research, tmp_path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 def test_a_host_dies_in_a_save_and_new_hosts_continue_bit_for_bit(hosts, until, losses):
     hosts.pause.touch()

@@ -93,6 +93,7 @@ def run(tmp_path_factory):
     return research.train(BASE, steps=1, momentum=0.9, directory=directory, **INTERLEAVED)
 
 
+@pytest.mark.exhaustive
 def test_an_export_in_several_files_starts_some_layers_of_a_stack(run, tmp_path, monkeypatch):
     stack = LoadedRun(RunFolder(run)).state.parameters["layers"]["kernel"]
     kernels = np.asarray(stack).reshape(-1, WIDTH, WIDTH)
@@ -113,6 +114,7 @@ def test_an_export_in_several_files_starts_some_layers_of_a_stack(run, tmp_path,
         np.testing.assert_allclose(found, [*kernels[:2], new, kernels[3]], atol=1e-6)  # fused draws
 
 
+@pytest.mark.exhaustive
 def test_a_loaded_model_has_its_mesh_and_no_optimizer(run):
     model = research.load(run, mesh={"stage": 1, "fsdp": 4}).model
     assert {name.split(".")[0] for name in by_path(model._state)} == {"step", "parameters"}
@@ -120,6 +122,7 @@ def test_a_loaded_model_has_its_mesh_and_no_optimizer(run):
     np.testing.assert_allclose(model(X[:4]), run.module(X[:4]), atol=1e-5)  # sums in another order
 
 
+@pytest.mark.exhaustive
 def test_a_branch_warns_that_it_drops_the_outer_momentum(tmp_path, capsys):
     parent = research.train(
         BASE, steps=1, algorithm=DiLoCo(replicas=2), directory=str(tmp_path / "a")

@@ -19,6 +19,7 @@ from research.runs.train import resume
 from tests.releases.stored import unpack, use_one_device, with_run
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("step", [4, 5], ids=["middle", "last"])
 def test_a_resume_repeats_only_the_evaluation(step, tmp_path, monkeypatch, metrics, capsys):
     use_one_device(monkeypatch)
@@ -66,6 +67,7 @@ def countdown(monkeypatch):
     return left
 
 
+@pytest.mark.exhaustive
 def test_a_signal_ends_an_evaluation_and_a_resume_repeats_it(countdown, tmp_path):
     """An evaluation has 16 batches. Signals end the first one, its repetition, and the last one."""
     run = tmp_path / "run"
@@ -100,6 +102,7 @@ def sample(model, context):
     return {"batches": 3}
 
 
+@pytest.mark.exhaustive
 def test_a_signal_ends_a_function_at_its_stop_point(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("SIGNAL_WHILE_SAMPLING", "1")
     with pytest.raises(Preempted, match="stopped this run at step 2"):
@@ -108,6 +111,7 @@ def test_a_signal_ends_a_function_at_its_stop_point(tmp_path, monkeypatch, capsy
     assert resume(tmp_path, data=SMALL.data).metrics["validation_batches"][1] == 3
 
 
+@pytest.mark.exhaustive
 def test_a_signal_ends_the_reading_up_to_the_position_of_a_stream(tmp_path):
     requests, read = [], []
 

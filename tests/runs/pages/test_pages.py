@@ -285,6 +285,7 @@ def test_a_browser_draws_the_pages_and_runs_no_foreign_script(
         assert "&lt;img src=x onerror" in text and "<img" not in text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")
 def test_pages_show_the_interval_of_tables_and_the_parent(make_run, tmp_path):
     for seed in (0, 1):

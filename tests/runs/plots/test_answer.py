@@ -55,6 +55,7 @@ IN_OWN_SCAN = {"causes": RECOMPUTES, "has_own_scan": True}
 WAITS = Causes(waiting={"tensor": 0.6})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("mesh", "figures", "settings"),
     [
@@ -74,6 +75,7 @@ def test_a_suggested_change_fits_the_memory_and_the_batch(scanned, mesh, figures
     assert (change and change.settings) == settings
 
 
+@pytest.mark.exhaustive
 def test_the_answer_says_why_attention_has_no_fused_kernel(scanned):
     note = f"attention runs blockwise, {WITHOUT_KERNEL} it has a cap at model.py:12"
     passes = {"rewritten": f"{note}; the head runs in 3 chunks of tokens at model.py:30"}
@@ -176,6 +178,7 @@ def test_a_step_of_shard_has_the_formulas_and_names_of_an_experiment():
     assert gradients.expected == 2 * 3 / 4 * found.parameters * 4  # a ring's all-reduce
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not find_spec("jax_plugins"), reason="needs the GPU compiler")
 def test_a_step_of_shard_gains_on_absent_gpus_what_its_answer_estimates():
     shapes = {"up": (2048, 8192), HOSTILE: (8192, 2048)}

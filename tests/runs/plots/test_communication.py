@@ -129,6 +129,7 @@ def test_a_synchronous_run_has_the_bytes_of_its_compiled_step(tmp_path: Path) ->
     assert line.get_xdata() == pytest.approx([RING, 2 * RING], rel=0.03)
 
 
+@pytest.mark.exhaustive
 def test_a_figure_of_two_runs(tmp_path: Path) -> None:
     folders = []
     for algorithm in (GradientAveraging(), LocalSGD(period=3)):

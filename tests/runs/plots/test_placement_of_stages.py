@@ -15,6 +15,7 @@ def drawn_devices(array: jax.Array) -> list[int]:
     return sorted(int(text.get_text()) for text in axes.texts if text.get_text().isdecimal())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("schedule", "blocks"),
     [

@@ -59,6 +59,7 @@ def choose(scan: list[float], vmap: list[float]) -> tuple[RunSetup, list[str]]:
     return autotune(prepare(experiment("auto")), lines.append, clock_of(durations)), lines
 
 
+@pytest.mark.exhaustive
 def test_the_schedule_with_the_lower_median_is_used() -> None:
     slow, fast = [0.03] * ROUNDS, [0.02] * ROUNDS
     disturbed = [*fast[:-1], 9.0]  # another program slowed down one step
@@ -72,6 +73,7 @@ def test_the_schedule_with_the_lower_median_is_used() -> None:
         assert (" while(" in step.as_text()) == (schedule == "scan")  # the loop over replicas
 
 
+@pytest.mark.exhaustive
 def test_scan_is_used_if_vmap_does_not_fit_into_memory() -> None:
     def full() -> float:
         raise jax.errors.JaxRuntimeError("RESOURCE_EXHAUSTED: Out of memory allocating 9 bytes")
@@ -94,6 +96,7 @@ def rounds(clients_per_round: int = 96) -> Experiment:
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("times", "schedule", "width"),
     [((1, 2, 3), "scan", None), ((2, 1, 3), "chunk", 6), ((3, 2, 1), "vmap", None)],
@@ -126,11 +129,13 @@ def test_nothing_is_measured_without_a_choice() -> None:
     assert autotune(setup, print, broken) is setup
 
 
+@pytest.mark.exhaustive
 def test_nothing_is_measured_to_inspect() -> None:
     assert "scan is used here" in inspect_experiment(experiment("auto")).warnings[0]
     assert not inspect_experiment(experiment("vmap")).warnings
 
 
+@pytest.mark.exhaustive
 def test_a_run_keeps_the_schedule_as_if_it_had_been_given(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], losses: Callable[[Path], dict[int, float]]
 ) -> None:
@@ -173,6 +178,7 @@ chosen = autotune(prepare(experiment), print, lambda: next(times))
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_processes_that_measure_differently_take_the_schedule_of_the_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

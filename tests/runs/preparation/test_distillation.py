@@ -92,6 +92,7 @@ def test_a_student_learns_the_mean_prediction_of_an_ensemble(tmp_path: Path) -> 
         prepare(other).training.batches.rows(0, [0])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("fixed_secrets")
 def test_a_student_learns_votes_on_public_examples(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

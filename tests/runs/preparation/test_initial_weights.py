@@ -75,6 +75,7 @@ def started(place, experiment=EXPERIMENT, **settings):
         return arrays_of(setup.training.functions.modules(new_state(setup))[0])
 
 
+@pytest.mark.exhaustive
 def test_every_source_gives_all_arrays_on_another_mesh(parent, tmp_path):
     before, module = files_of(parent), load(parent, 2).module
     expected = arrays_of(module)
@@ -88,6 +89,7 @@ def test_every_source_gives_all_arrays_on_another_mesh(parent, tmp_path):
     assert files_of(parent) == before
 
 
+@pytest.mark.exhaustive
 def test_a_head_for_other_classes_is_new(parent, capsys):
     arrays, expected = started(parent, classes=3), arrays_of(parent.module)
     assert "new         head.bias, head.kernel" in capsys.readouterr().out
@@ -95,6 +97,7 @@ def test_a_head_for_other_classes_is_new(parent, capsys):
     assert not started(parent, new_layers=["body"])["body.bias"].any()
 
 
+@pytest.mark.exhaustive
 def test_bad_weights_leave_no_run(parent, tmp_path):
     save_file({"fc.weight": X}, "other.safetensors")
     renamed = {n.replace("body", "backbone"): a for n, a in arrays_of(parent.module).items()}
@@ -114,12 +117,14 @@ def test_bad_weights_leave_no_run(parent, tmp_path):
         assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.exhaustive
 def test_replicas_give_their_mean():
     algorithm, model = DiLoCo(replicas=2, period=100), Own(has_statistics=False)
     run = research.train(EXPERIMENT, algorithm=algorithm, model=model, batch=16, steps=2)
     np.testing.assert_equal(started(run, model=model), arrays_of(run.module))
 
 
+@pytest.mark.exhaustive
 def test_lora_trains_on_the_frozen_weights_of_a_run(parent, tmp_path):
     base = shutil.copytree(parent, tmp_path / "base")
     settings = {
@@ -136,6 +141,7 @@ def test_lora_trains_on_the_frozen_weights_of_a_run(parent, tmp_path):
         research.evaluate(run)
 
 
+@pytest.mark.exhaustive
 def test_a_table_keeps_the_scales_and_the_classes_of_its_parent(tmp_path):
     first = research.train(EXPERIMENT, data=write_table(tmp_path / "a.csv", 0), steps=0)
 
@@ -150,6 +156,7 @@ def test_a_table_keeps_the_scales_and_the_classes_of_its_parent(tmp_path):
     assert other.inputs.columns[0].mean == first.schema.inputs.columns[0].mean
 
 
+@pytest.mark.exhaustive
 def test_a_language_model_keeps_its_tokens_and_fills_pipeline_stages(tmp_path):
     (tmp_path / "a.txt").write_text("abcd " * 200)
     (tmp_path / "b.txt").write_text("dcb" * 300)
@@ -167,6 +174,7 @@ def test_a_language_model_keeps_its_tokens_and_fills_pipeline_stages(tmp_path):
     np.testing.assert_equal(arrays, arrays_of(first.module))
 
 
+@pytest.mark.exhaustive
 def test_the_verdict_knows_the_data_of_every_ancestor(tmp_path):
     experiment = EXPERIMENT.replace(has_statistics=False, steps=0)
     other = ArraysConfig(train=(-X, Y), validation=(X, Y), batch=8, classes=2)

@@ -33,6 +33,7 @@ def in_rounds(parameters):
     return parameters | {"blocks": blocks}
 
 
+@pytest.mark.ci_cases("gemma3")
 @pytest.mark.parametrize("name", ["gpt2", "gemma3", "mixtral"])
 def test_any_sharding_gets_the_exported_parameters(name, tmp_path):
     config = replace(CONFIGS[name], layers=4)
@@ -60,6 +61,7 @@ def test_any_sharding_gets_the_exported_parameters(name, tmp_path):
         assert (tmp_path / "again" / file.name).read_bytes() == file.read_bytes()
 
 
+@pytest.mark.exhaustive
 def test_a_stage_reads_the_layers_that_it_stores(tmp_path):
     config = replace(CONFIGS["llama"], layers=7)
     export(config, TEXT, parameters := parameters_of(config), tmp_path)
@@ -74,6 +76,7 @@ def test_a_stage_reads_the_layers_that_it_stores(tmp_path):
         np.testing.assert_array_equal(np.reshape(stored, rows.shape), rows)
 
 
+@pytest.mark.exhaustive
 def test_shards_together_read_each_matrix_once(tmp_path, monkeypatch):
     parameters = parameters_of(CONFIGS["llama"])
     export(CONFIGS["llama"], TEXT, parameters, tmp_path)
@@ -122,6 +125,7 @@ print(sorted(faults)[5])
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it tests a setting of glibc")
 def test_the_steps_of_a_pretrained_model_reuse_their_memory(tmp_path):
     """The step has a temporary array of 100 MB, which is 24,414 pages of 4 KiB.

@@ -55,6 +55,7 @@ def outputs(folder, inputs):
     return function.call(load_file(folder / "weights.safetensors"), inputs)["outputs"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_named", [False, True])
 def test_the_weights_are_written_without_a_function(run, is_named, tmp_path, capsys):
     research.export(run, tmp_path, function="encode")
@@ -98,6 +99,7 @@ def test_a_wrong_option_changes_no_file(run, options, sentence, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.exhaustive
 def test_a_transformer_that_hugging_face_lacks_has_the_format_jax(tmp_path, capsys):
     model = research.TransformerConfig(layers=1, width=8, heads=2, experts=2, experts_per_token=1)
     (text := tmp_path / "text.txt").write_text("to be or not to be " * 200)

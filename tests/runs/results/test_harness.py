@@ -151,6 +151,7 @@ def test_scores_are_those_of_the_exported_model(run: Path, tasks: Path, tmp_path
             assert ours["results"][name].get(metric) == theirs["results"][name].get(metric)
 
 
+@pytest.mark.exhaustive
 def test_the_command_prints_and_stores_the_scores(
     run: Path, tasks: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,6 +183,7 @@ def test_a_mistake_in_a_task_is_named(
         evaluate_tasks(run, ["questions"], tmp_path)
 
 
+@pytest.mark.exhaustive
 def test_each_sampled_answer_has_its_own_key(run: Path) -> None:
     from lm_eval.api.instance import Instance
 
@@ -316,6 +318,7 @@ def test_two_processes_score_together(
     assert_scores_of_checkpoints(tmp_path / "run", tasks, metrics(tmp_path / "run"))
 
 
+@pytest.mark.exhaustive
 def test_a_failed_scoring_costs_only_its_scores(
     tasks: Path, tmp_path: Path, metrics: Metrics, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -398,6 +401,7 @@ def test_a_job_waits_for_the_server_of_a_task(
     assert task.requests and (tmp_path / "failed").exists()
 
 
+@pytest.mark.exhaustive
 def test_a_resume_from_another_folder_finds_the_files_of_a_task(
     tasks: Path, tmp_path: Path, metrics: Metrics, monkeypatch: pytest.MonkeyPatch
 ) -> None:

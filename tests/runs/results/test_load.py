@@ -16,6 +16,7 @@ from research.runs.results.load import Metrics
 UNET = Path(__file__).parents[2] / "own_models/unet.py"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", [Synchronous(), DiLoCo(replicas=2), DeepEnsemble(members=2)])
 def test_the_model_of_a_run_answers_any_number_of_examples(
     algorithm: Algorithm, tmp_path: Path

@@ -186,6 +186,7 @@ def exported_results(run, folder, source):
     return function.call(load_file(folder / "weights.safetensors"), chunk.inputs)
 
 
+@pytest.mark.exhaustive
 def test_an_ensemble_predicts_values_in_their_unit_with_a_deviation(tmp_path, new):
     run = trained(tmp_path, data={"target": "fee"}, algorithm=DeepEnsemble(members=2))
     predictions, truth = research.load(run).predict(new), payments(300, 1).fee
@@ -232,6 +233,7 @@ def test_every_family_predicts_and_exports(tmp_path, new, algorithm):
         np.testing.assert_allclose(predictions["disagreement"], information, atol=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_images_as_files_as_pillow_images_and_as_arrays(tmp_path):
     rng = np.random.default_rng(0)
     for split, count in (("photos", 20), ("new", 3)):
@@ -301,6 +303,7 @@ def penalized(outputs, batch):
     return total + outputs["penalty"], len(losses), {}
 
 
+@pytest.mark.exhaustive
 def test_other_outputs_of_an_own_model_stay_as_they_are(tmp_path, new):
     run = trained(tmp_path, 3, WithPenaltyConfig(), loss=penalized)
     predictions = research.load(run).predict(new)

@@ -17,6 +17,7 @@ def loss(weights, batch):
     return (weights["embedding"][batch["inputs"]] @ weights["head"]).mean()
 
 
+@pytest.mark.exhaustive
 def test_a_run_has_tokens_for_its_parameters_and_counts_its_flops(tmp_path):
     data = TextConfig(source=__file__, context=8, batch=9)
     experiment = Experiment.from_loss(loss, tables, data, mesh={"data": 1}, tensorboard=False)

@@ -83,6 +83,7 @@ def test_totals_of_an_old_run_that_changed_its_batch_and_mesh(make_run):
     assert table["bytes_sent_total"].tolist() == [10, 50 + 500, 50 + 1500]
 
 
+@pytest.mark.exhaustive
 def test_examples_are_counted_with_the_batch_of_each_step(tmp_path):
     run = RunConfig(str(tmp_path / "run"), steps=2, log_every=1, tensorboard=False)
     data = ImagesConfig(name="digits", batch=8)
@@ -94,6 +95,7 @@ def test_examples_are_counted_with_the_batch_of_each_step(tmp_path):
     assert content_of(folder / "index.html")["columns"]["examples"] == expected
 
 
+@pytest.mark.exhaustive
 def test_tables_plots_pages_and_sweeps_know_the_history_of_a_run(tmp_path):
     sgd, data = research.SGD(schedule="constant"), ImagesConfig(name="digits", batch=8)
     base = Experiment(

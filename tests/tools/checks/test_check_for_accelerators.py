@@ -54,6 +54,7 @@ def lowered(topology, options):
         return run.training.lower().as_text()
 
 
+@pytest.mark.ci_cases("heads-of-50")
 @pytest.mark.parametrize(
     ("topology", "options", "reason"),
     [
@@ -74,6 +75,7 @@ def test_auto_falls_back_and_says_so_and_cudnn_is_refused(topology, options, rea
         lowered(topology, f"{options} --model.attention cudnn")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("topology", "options"),
     [("t4:1", ""), ("t4:1", "--data.context 1026"), ("l4:1", ""), ("rtx5090:1", "")],
@@ -104,6 +106,7 @@ def test_a_users_attention_in_bfloat16_is_refused_on_a_t4():
             compile_on_all_processes(jax.jit(jax.nn.dot_product_attention).lower(x, x, x))
 
 
+@pytest.mark.exhaustive
 def test_a_profiled_step_has_no_command_buffers(monkeypatch):
     seen, sound = [], jax.stages.Lowered.compile
     run = setup_for("h100:1", "--run.profile 1 2 --model.attention xla")
@@ -117,6 +120,7 @@ def test_a_profiled_step_has_no_command_buffers(monkeypatch):
     assert seen[0]["xla_gpu_enable_command_buffer"] == ""
 
 
+@pytest.mark.exhaustive
 def test_sequence_parallelism_runs_one_collective_at_a_time():
     options = "--mesh.tensor 2 --model.sequence-parallel True --model.attention xla"
     run = setup_for("h100:2", options)
@@ -178,6 +182,7 @@ def test_cudnn_needs_bfloat16_on_a_recent_gpu(platform, gpu, dtype, reason, monk
         traced("cudnn")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("options", [PRIVATE, f"{VMAP} --mesh.expert 2"], ids=["private", "vmap"])
 def test_experts_can_be_mapped(options, capsys):
     assert "__cudnn$" in lowered("h100:2", f"--model.experts 4 {options}")
@@ -194,6 +199,7 @@ def test_a_forced_grouped_kernel_is_refused(topology, reason):
         lowered(topology, "--model.experts 4 --model.expert-kernel pallas")
 
 
+@pytest.mark.exhaustive
 def test_a_ring_says_that_it_has_no_flash_attention(capsys):
     assert "__cudnn$" not in lowered("h100:2", "--mesh.context 2 --model.context-parallelism ring")
     assert "use --model.context-parallelism auto" in capsys.readouterr().err
@@ -289,6 +295,7 @@ def test_an_operation_that_gpus_lack_is_found_in_a_users_model():
     assert "the evaluation does not compile" in evaluation
 
 
+@pytest.mark.exhaustive
 def test_the_command_finds_a_step_that_does_not_fit(capsys):
     words = "check digits --model mlp --model.widths 32768 --data.batch 1048576 --optimizer sgd"
     assert main_status([*words.split(), "--topology", "h100:1"]) == 1

@@ -232,6 +232,7 @@ def experiment() -> Experiment:
     return Experiment(model=LayersConfig(), data=ArraysConfig(train=(X, Y), batch=16), run=run)
 
 
+@pytest.mark.ci_cases("noise")
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_mistake_is_found(name: str, experiment: Experiment) -> None:
     check, changes, sentence = PLANTED[name]
@@ -239,12 +240,14 @@ def test_a_planted_mistake_is_found(name: str, experiment: Experiment) -> None:
     assert sentence in problem
 
 
+@pytest.mark.exhaustive
 def test_an_objective_of_independent_examples_passes_the_checks_of_a_model(experiment) -> None:
     trial = Trial(replace(experiment, objective=noisy, independent_examples=True))
     checks = [check for check in CHECKS.values() if check.__module__.endswith(".model")]
     assert len(checks) > 5 and not [problem for check in checks for problem in check(trial)]
 
 
+@pytest.mark.exhaustive
 def test_dropout_that_linen_splits_is_sound(experiment: Experiment) -> None:
     trial = Trial(replace(experiment, model=MappedDropout(splits=True)))
     assert not list(CHECKS["examples have their own dropout"](trial))
@@ -256,11 +259,13 @@ def test_batch_norm_in_private_training_is_refused(experiment: Experiment) -> No
         check_experiment(private)
 
 
+@pytest.mark.exhaustive
 def test_a_sound_experiment_has_no_problems(experiment: Experiment, capfd: Any) -> None:
     assert check_experiment(experiment) == []
     assert capfd.readouterr().out.endswith("no problems\n")
 
 
+@pytest.mark.exhaustive
 def test_a_comparison_of_no_mesh_is_a_problem(experiment, monkeypatch, capfd):
     check, devices = CHECKS["losses are equal on all meshes"], jax.devices()
     monkeypatch.setattr(jax, "devices", lambda *_: devices[:count])
@@ -290,6 +295,7 @@ SOUND: dict[str, Any] = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.parametrize("name", [*SOUND, "two_tower", "prices", "unet"])
 @pytest.mark.usefixtures("fixed_secrets")

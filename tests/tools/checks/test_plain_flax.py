@@ -76,6 +76,7 @@ EXPERIMENT = research.Experiment(
 )
 
 
+@pytest.mark.exhaustive
 def test_a_fault_of_one_percent_that_only_lockstep_has_is_found(monkeypatch, capfd):
     sound = ModuleLoss.in_parts
 
@@ -98,6 +99,7 @@ def second_block_frozen(steps):
     return optax.multi_transform(groups, lambda tree: jax.tree.map_with_path(label, tree))
 
 
+@pytest.mark.exhaustive
 def test_a_frozen_block_that_trains_is_named_as_in_the_module(monkeypatch):
     sound = Learner.fitted
     monkeypatch.setattr(Learner, "fitted", lambda learner, _: sound(learner, optax.sgd(0.1)))
@@ -106,6 +108,7 @@ def test_a_frozen_block_that_trains_is_named_as_in_the_module(monkeypatch):
     assert "blocks.1.bias differs by" in problem and "the right change is 0 " in problem
 
 
+@pytest.mark.exhaustive
 def test_statistics_that_are_not_kept_are_found(monkeypatch):
     sound = Learner.gradients
 
@@ -117,6 +120,7 @@ def test_statistics_that_are_not_kept_are_found(monkeypatch):
     assert "after update 1, blocks.0.layers.1.mean differs" in problem
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("layers", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
 def test_dropout_batch_norm_adam_bfloat16_and_noisy_algorithms_are_not_blamed(layers, capfd):
     options = "--algorithm gradient-averaging --algorithm.replicas 2 --algorithm.schedule scan "
@@ -142,6 +146,7 @@ def test_updates_that_rounding_decides_are_not_called_equal(capfd):
     assert "cannot decide without stages" in capfd.readouterr().out
 
 
+@pytest.mark.exhaustive
 def test_microbatches_change_a_balance_loss_only_if_that_is_stated(capfd):
     assert not list(MICROBATCHES(Trial(EXPERIMENT)))
     balanced = EXPERIMENT.replace(model=Model(layers=1, network=Balanced), loss=with_balance)
@@ -156,6 +161,7 @@ def spread(outputs, batch):
     return outputs.std(axis=0).sum() * len(outputs), len(outputs), {}
 
 
+@pytest.mark.exhaustive
 def test_a_loss_that_sees_the_whole_batch_is_compared_with_the_whole_batch(capfd):
     trial = Trial(EXPERIMENT.replace(model=Model(layers=1), loss=spread))
     assert not [*MICROBATCHES(trial), *UPDATES(trial)]
@@ -173,6 +179,7 @@ class Float8:
         return linen.Dense(3, dot_general_cls=linen.Fp8DirectDotGeneralOp)
 
 
+@pytest.mark.exhaustive
 def test_the_reference_replaces_the_scales_of_float8_as_flax_does():
     reference = Trial(EXPERIMENT.replace(model=Float8(), microbatches=1)).reference
     module = Float8().build(None, None)

@@ -127,6 +127,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("cli") / "run"
 
 
+@pytest.mark.quick_cases
 def test_a_run_is_trained_evaluated_and_sampled(
     config: Path, folder: Path, research: Any, metrics: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -169,6 +170,7 @@ def test_a_run_is_trained_evaluated_and_sampled(
     assert capsys.readouterr().out == text  # not random
 
 
+@pytest.mark.exhaustive
 def test_a_closed_output_causes_no_traceback(config: Path, tmp_path: Path, research: Any) -> None:
     process = research.start(
         "train", config, "--cpu-devices", 1, "--run.directory", tmp_path / "run"

@@ -31,6 +31,7 @@ def test_plans_are_printed_in_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert [plan["replicas"] for plan in planning["replicated"]] == [2]
 
 
+@pytest.mark.exhaustive
 def test_the_report_names_the_fastest_options(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*LLAMA, "--devices", "256", "--budget", "15T", "--top", "3"]) == 0
     report = capsys.readouterr().out
@@ -106,11 +107,13 @@ def test_interleaved_stages_are_idle_for_less_time(capsys):
     assert interleaved["idle"] / interleaved["total"] == pytest.approx(3 / 19, rel=0.05)
 
 
+@pytest.mark.exhaustive
 def test_a_short_run_takes_seconds(capsys):
     assert main([*LLAMA, "--devices", "256", "--budget", "5M"]) == 0
     assert capsys.readouterr().out.rstrip().endswith(" s")
 
 
+@pytest.mark.exhaustive
 def test_the_options_replace_the_mesh_of_the_config(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", "mixtral_8x7b", "--hardware", "h100", "--compile", "0", "--json"]) == 0
     best = json.loads(capsys.readouterr().out)["plans"][0]
@@ -140,6 +143,7 @@ def test_lora_fits_where_full_training_does_not(capsys: pytest.CaptureFixture[st
     assert "frozen weights are float32" in planning["assumptions"][0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("name", "gigabytes"), [("v5e", 16), ("v6e", 32), ("b200", 180)])
 def test_other_accelerators_get_plans_that_say_what_they_assume(
     name: str, gigabytes: int, capsys: pytest.CaptureFixture[str]
@@ -181,6 +185,7 @@ def test_a_compiled_plan_has_the_memory_of_its_program(capsys: pytest.CaptureFix
     assert plan["lower_bound"] == program["time"]["lower_bound"]
 
 
+@pytest.mark.slow_cases("llama3_8b --budget 10---budget allows 10 tokens, but a step has 4,194,304")
 @pytest.mark.parametrize(
     ("words", "message"),
     [

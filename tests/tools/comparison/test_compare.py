@@ -84,6 +84,7 @@ def count_runs(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 # The command --------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 def test_methods_are_tuned_and_compared_and_a_new_one_is_added_in_one_line(
     tiny: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], mistake: Any
 ) -> None:
@@ -127,6 +128,7 @@ def test_methods_are_tuned_and_compared_and_a_new_one_is_added_in_one_line(
     assert "had other data than this machine has" in mistake(*elsewhere)
 
 
+@pytest.mark.exhaustive
 def test_workers_that_take_turns_get_the_tokens_of_replicas(tiny: Path, tmp_path: Path) -> None:
     comparison = load_comparison(tiny)
     base = replace(comparison.base, mesh=MeshConfig(replica=4, data=2))
@@ -146,6 +148,7 @@ def test_workers_that_take_turns_get_the_tokens_of_replicas(tiny: Path, tmp_path
     assert (end["bytes_sent_total"], end["messages_sent_total"]) == (4 * 4 * 650, 4)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 def test_a_killed_comparison_continues(tiny: Path, research: Any, until: Any) -> None:
     """The run that was killed continues from its checkpoint. Finished runs are not repeated."""
@@ -173,6 +176,7 @@ def test_a_killed_comparison_continues(tiny: Path, research: Any, until: Any) ->
     assert len(json.loads((folder / RESULTS).read_text())) == 3
 
 
+@pytest.mark.exhaustive
 def test_processes_share_the_runs(tiny: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A run that another process has locked comes last, when that process has ended."""
     comparison = load_comparison(tiny)
@@ -242,6 +246,7 @@ def results(comparison: Comparison, losses: dict[str, list[float | None]]) -> di
     return finished
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("optimum", "tuned", "tried", "star"),
     [
@@ -328,6 +333,7 @@ def test_low_communication_has_valid_runs_that_end_with_an_exchange() -> None:
             comparison.experiment(method, size, comparison.values[0], 1).check()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.parametrize("part", range(PARTS))
 def test_the_quick_form_trains_every_method(part, research):
@@ -338,6 +344,7 @@ def test_the_quick_form_trains_every_method(part, research):
     assert "diverged" not in output and "nothing was written" in output
 
 
+@pytest.mark.exhaustive
 def test_the_published_page_follows_from_its_runs_and_the_present_settings(tmp_path: Path) -> None:
     published = LOW_COMMUNICATION.parents[2] / "docs" / "results" / "low_communication"
     write_page(load_comparison(LOW_COMMUNICATION), read_results(published), tmp_path)
@@ -345,6 +352,7 @@ def test_the_published_page_follows_from_its_runs_and_the_present_settings(tmp_p
     assert read_results(tmp_path) == read_results(published)
 
 
+@pytest.mark.exhaustive
 def test_the_published_page_has_every_method_with_its_best_value_inside_the_grid() -> None:
     comparison = load_comparison(LOW_COMMUNICATION)
     finished = read_results(LOW_COMMUNICATION.parents[2] / "docs" / "results" / "low_communication")

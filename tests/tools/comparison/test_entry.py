@@ -28,6 +28,7 @@ def files(folder: Path, old: str = "", new: str = "") -> tuple[Path, Path]:
     return comparison, method
 
 
+@pytest.mark.exhaustive
 def test_one_command_checks_trains_and_repeats_a_method(tmp_path: Path, capfd: Any) -> None:
     file, entry = files(tmp_path)
     assert main(arguments(file, "--add", entry, "--methods", "every step")) == 0
@@ -57,12 +58,14 @@ def test_changed_code_is_trained_again(tmp_path: Path) -> None:
     assert names[0] == names[1] != names[2]
 
 
+@pytest.mark.exhaustive
 def test_a_method_that_hides_bytes_is_not_trained(tmp_path: Path, mistake: Any) -> None:
     file, entry = files(tmp_path, "average.messages(shapes, replicas)", "[]")
     assert "breaks the communication law" in mistake(*arguments(file, "--add", entry))
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.ci_cases("communication")
 @pytest.mark.parametrize(
     ("old", "new", "law"),
     [

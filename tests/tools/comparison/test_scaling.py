@@ -24,6 +24,7 @@ def test_the_largest_size_is_predicted_from_the_others() -> None:
     assert fit("", points).extrapolation_error == pytest.approx(-20)
 
 
+@pytest.mark.exhaustive
 def test_intervals_contain_the_true_exponent_in_95_of_100_fits() -> None:
     random, hits = np.random.default_rng(0), 0
     for _ in range(1000):

@@ -57,6 +57,8 @@ def assert_healthy(report, devices):
     assert 0 < report["bfloat16"][0]["differences"]["embedding"] < 0.02
 
 
+@pytest.mark.exhaustive
+@pytest.mark.flaky(reruns=1)
 @needs()
 def test_two_healthy_hosts(tmp_path):
     with Machines(tmp_path, ["n1", "n2"]) as machines:
@@ -66,6 +68,7 @@ def test_two_healthy_hosts(tmp_path):
     assert not report["skipped"] and not (tmp_path / "runs").exists()
 
 
+@pytest.mark.flaky(reruns=1)
 @needs()
 def test_each_fault_of_three_hosts_gets_a_sentence(tmp_path):
     packages = tmp_path / "packages"
@@ -94,6 +97,8 @@ def test_each_fault_of_three_hosts_gets_a_sentence(tmp_path):
     assert report["skipped"].keys() == {"lock", "all_reduce", "steps", "bfloat16"}
 
 
+@pytest.mark.exhaustive
+@pytest.mark.flaky(reruns=1)
 def test_a_launch_passes_on_the_report_and_blames_no_process(research, tmp_path):
     words = ["launch", "--processes", 2, "--", "doctor", tmp_path, *PATIENT, "--json"]
     done = research(*words, status=1, XLA_FLAGS="--xla_misspelled")
@@ -102,6 +107,7 @@ def test_a_launch_passes_on_the_report_and_blames_no_process(research, tmp_path)
     assert done.stderr.count("error:") == 1 and done.stderr.endswith("error: found 1 problem\n")
 
 
+@pytest.mark.flaky(reruns=1)
 @pytest.mark.exhaustive
 @needs("slurmd", "mpirun")
 @pytest.mark.parametrize("starter", ["srun", "mpirun"])

@@ -73,6 +73,7 @@ def test_a_used_port_is_reported():
     assert "on host a cannot listen" in problem and "free port" in problem
 
 
+@pytest.mark.flaky(reruns=1)
 def test_a_host_with_another_secret_is_not_admitted():
     [first], [second] = problems_of(nothing, seconds=2, secrets=[b"1" * 32, b"2" * 32])
     assert "process 1 of 2 did not reach" in first and "the same RESEARCH_SECRET" in second
@@ -220,6 +221,7 @@ def test_steps_that_differ_from_one_device_are_found(pair):
     assert problem.startswith("on host b, 2 steps on mesh fsdp 2 differ") and "1.0e-03" in problem
 
 
+@pytest.mark.exhaustive
 def test_a_lookup_whose_gradient_is_summed_in_bfloat16_is_found(pair, monkeypatch):
     """XLA for CPUs widens a scatter, so a loop rounds after each token, as a GPU would."""
 

@@ -42,6 +42,7 @@ def test_two_processes_hold_the_laws(research, tmp_path):
     assert results(tmp_path) == expected
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_a_hang_is_named_and_the_other_checks_run(tmp_path, monkeypatch, capsys):
     run = Probe.run
@@ -62,6 +63,7 @@ def test_a_hang_is_named_and_the_other_checks_run(tmp_path, monkeypatch, capsys)
     assert "the check layout-data has hung" in capsys.readouterr().out
 
 
+@pytest.mark.exhaustive
 @pytest.mark.distributed
 def test_a_check_of_nothing_does_not_pass(research, tmp_path):
     words = ["doctor", tmp_path, "--cpu-devices", 1, "--json", tmp_path / "laws.json"]
@@ -70,6 +72,7 @@ def test_a_check_of_nothing_does_not_pass(research, tmp_path):
     assert set(results(tmp_path).values()) == {"skipped"}
 
 
+@pytest.mark.exhaustive
 def test_gradients_that_depend_on_the_mesh_fail_on_any_process(monkeypatch):
     sound = step.accumulated_gradient
 
@@ -87,12 +90,14 @@ def test_gradients_that_depend_on_the_mesh_fail_on_any_process(monkeypatch):
     assert group.report.problems[0].startswith("layout-diloco fails on replica 2 × data 4")
 
 
+@pytest.mark.exhaustive
 def test_a_step_is_timed_beside_its_estimate(monkeypatch):
     monkeypatch.setattr(laws, "hardware_of", lambda kind: GPUS["h100"])
     row = laws.check("time", None)
     assert 0 < row["estimated_seconds"] < row["seconds"]  # an H100 is faster than this CPU
 
 
+@pytest.mark.slow_cases("resume-stage-zb-v")
 @pytest.mark.parametrize(
     "name",
     [

@@ -521,6 +521,7 @@ def test_this_version_has_checked_every_published_result(name):
         assert {result.version for result in results} <= {VERSION}, "run `make confirm`"
 
 
+@pytest.mark.exhaustive
 @every_experiment
 def test_todays_code_confirms_the_published_results(name, research):
     """The command fails if a result differs, or has lost its published confirmation."""

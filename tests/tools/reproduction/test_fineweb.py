@@ -71,6 +71,7 @@ def small_recipe(benchmark, name, dtype="float32"):
 # The authors' programs ----------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "dtype", "tolerance"),
     [
@@ -106,6 +107,7 @@ def test_a_recipe_has_the_losses_of_its_authors_program(benchmark, name, dtype, 
     assert difference < tolerance
 
 
+@pytest.mark.exhaustive
 def test_the_devices_divide_muons_matrices(benchmark):
     shapes = [(32, 32)] * 4 + [(32, 64), (64, 32)] * 2
     random = np.random.default_rng(0)
@@ -125,6 +127,7 @@ def test_the_devices_divide_muons_matrices(benchmark):
         np.testing.assert_allclose(result, reference, atol=1e-4)  # 12 steps in float32
 
 
+@pytest.mark.exhaustive
 def test_the_recipes_have_the_sizes_of_their_sources(benchmark):
     """A shard of 10⁸ tokens lasts 190 steps of 2¹⁹."""
     for name, steps, shards, parameters in (
@@ -307,6 +310,7 @@ def command(benchmark, monkeypatch):
     return ["reproduce", "fineweb", "--cpu-devices", "8"]
 
 
+@pytest.mark.exhaustive
 def test_the_readmes_optimizer_trains_and_becomes_a_row_without_paths(
     command, hub, mistake, capfd, tmp_path
 ):
@@ -343,6 +347,7 @@ def test_the_readmes_optimizer_trains_and_becomes_a_row_without_paths(
     assert edited["setting"] == signum["setting"] and edited["origin"] != signum["origin"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("recipe", ["muon", pytest.param("llmc", marks=pytest.mark.exhaustive)])
 def test_a_quick_run_needs_no_hub_and_its_model_writes_text(recipe, command, hub, capfd):
     words = ["reproduce", "fineweb", "--quick", "--recipe", recipe, "--model.layers", "1"]
@@ -367,6 +372,7 @@ def test_shards_of_ones_own_are_checked_without_the_hub(command, data, hub, mist
     assert "--data.download False trains on unchecked shards" in mistake(*command)
 
 
+@pytest.mark.exhaustive
 def test_a_run_gets_gpt2s_tokenizer_if_there_is_one(benchmark, data, monkeypatch, capfd):
     assert benchmark.with_gpt2_tokenizer(data).tokenizer is None  # of 61 tokens
     data = replace(data, vocabulary=50_304)
@@ -388,6 +394,7 @@ def test_the_help_lists_the_options_and_the_settings_of_the_recipe(capfd):
         assert all(option in printed for option in options)
 
 
+@pytest.mark.exhaustive
 def test_an_interrupted_run_continues_on_another_mesh_with_the_same_losses(command, mistake):
     command += ["--recipe", "llmc", "--run.log-every", "1"]
     assert main([*command, "--run.directory", "runs"]) == 0
@@ -418,6 +425,7 @@ def test_one_option_switches_to_diloco_with_eight_replicas(command, capfd):
     assert "`algorithm DiLoCo`" in printed.out and "comparable" not in printed.out + printed.err
 
 
+@pytest.mark.exhaustive
 def test_the_cost_is_compiled_for_h100s_without_a_download(command, hub, capfd):
     pytest.importorskip("jax_plugins")
     words = ["--model.dtype", "bfloat16", "--model.layers", "1", "--seeds", "0", "1"]

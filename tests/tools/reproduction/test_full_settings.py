@@ -150,6 +150,7 @@ def test_fedopts_resnet_has_the_stem_the_crops_and_the_penalty_of_the_authors_co
     np.testing.assert_allclose(1 - w, 0.1 * 2e-4, rtol=0.01)  # rounding of 1 - w in float32
 
 
+@pytest.mark.exhaustive
 def test_powersgd_has_the_steps_and_the_initialization_of_the_authors_code():
     experiment = variants_of("powersgd_2019/full.py")["rank 2"]
     gradients = np.random.default_rng(0).normal(size=(130, 2, 2))

@@ -19,6 +19,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_our_transformer_has_the_first_losses_on_a_mesh():
     stepper = Stepper(load_file(FILE).variants(False)["tensor 2"])
     losses = [stepper.step()["loss"] for _ in PUBLISHED]

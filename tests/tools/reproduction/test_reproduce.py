@@ -279,6 +279,7 @@ def test_the_full_form_writes_rows_figure_and_table(
     assert read_rows(tiny / "results.json") == [accuracy, saved]
 
 
+@pytest.mark.exhaustive
 def test_the_quick_form_writes_nothing_and_gives_no_verdict(
     tiny: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -290,6 +291,7 @@ def test_the_quick_form_writes_nothing_and_gives_no_verdict(
     assert not re.search("agree|miss|differs|hold|fail", printed)
 
 
+@pytest.mark.exhaustive
 def test_an_interrupted_run_is_resumed(tiny: Path, research: Any, until: Any, metrics: Any) -> None:
     """Stops the command during the second of two runs."""
     text = (tiny / "experiment.py").read_text()
@@ -312,6 +314,7 @@ def test_an_interrupted_run_is_resumed(tiny: Path, research: Any, until: Any, me
     assert [record["step"] for record in metrics(second)] == list(range(1, 61))
 
 
+@pytest.mark.exhaustive
 def test_an_experiment_can_allow_runs_to_diverge(
     tiny: Path, mistake: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -341,6 +344,7 @@ def test_an_experiment_can_allow_runs_to_diverge(
         monkeypatch.setattr("research.runs.sweep.resume", None)
 
 
+@pytest.mark.exhaustive
 def test_variants_for_accelerators_are_skipped_on_a_cpu(
     tiny: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -372,6 +376,7 @@ reproduction = paper_setting(variants(quick=False), accuracies)
 """
 
 
+@pytest.mark.exhaustive
 def test_the_full_setting_says_its_cost_first_and_keeps_the_rows_of_other_variants(
     tiny: Path, capfd: pytest.CaptureFixture[str], mistake: Callable[..., str]
 ) -> None:
@@ -398,6 +403,7 @@ def test_the_full_setting_says_its_cost_first_and_keeps_the_rows_of_other_varian
     assert not (tiny / "results.json").exists()
 
 
+@pytest.mark.exhaustive
 def test_a_run_with_other_settings_is_an_error(tiny: Path, mistake: Callable[..., str]) -> None:
     assert main(arguments(tiny, "--seeds", 0)) == 0
     text = (tiny / "experiment.py").read_text()
@@ -407,6 +413,7 @@ def test_a_run_with_other_settings_is_an_error(tiny: Path, mistake: Callable[...
     assert "data.batch was 16, and is now 32" in error and "--run.directory" in error
 
 
+@pytest.mark.exhaustive
 def test_a_finished_run_with_random_settings_is_reused(
     tiny: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -473,6 +480,7 @@ def test_a_folder_contains_the_papers_numbers_and_ours(folder: Path) -> None:
     assert "differs" in readme, "the README must describe the differences from the paper's setup"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: folder.name)
 def test_the_quick_form_of_every_experiment_runs(folder: Path, research: Any) -> None:
     text = (folder / "experiment.py").read_text()
@@ -497,6 +505,7 @@ class Own:
 """
 
 
+@pytest.mark.exhaustive
 def test_runs_of_other_code_of_the_experiment_are_never_mixed(tiny, mistake):
     """Also if the earlier run is of a variant that the second command does not choose."""
     text = TINY.replace("LinearConfig()", "Own()").replace(
@@ -552,6 +561,7 @@ def test_an_experiment_without_runs_names_its_compiler_and_is_judged(
     assert "| It saves | [bytes saved] > 3 times | 2 times | **fails** |" in readme
 
 
+@pytest.mark.exhaustive
 def test_runs_of_other_code_are_never_mixed(tiny, mistake, monkeypatch):
     file = tiny / "experiment.py"
     file.write_text(file.read_text().replace("in ALGORITHMS}", 'in ["every_step"]}'))
