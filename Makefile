@@ -7,6 +7,8 @@ CONFIG ?= configs/python_stdlib.py
 EXTRA ?=
 ARGS ?=
 FUZZ_EXAMPLES ?= 1000
+MINUTES ?= 10
+SEED ?= $(shell date +%j%H%M)000
 
 BIN := .venv/bin
 SETUP := .venv/.setup
@@ -27,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup train test test-newest test-installed test-rest test-all test-gpu lint format lab notebooks docs bench bench-gpu confirm lock clean
+.PHONY: help setup train test test-newest test-installed test-rest test-all fuzz test-gpu lint format lab notebooks docs bench bench-gpu confirm lock clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -79,6 +81,9 @@ test-rest: $(SETUP)  ## what CI runs besides `make test`; some need root or an e
 # On a slow core, an exhaustive test can work for longer than the limit that ends a hang in CI.
 test-all: $(SETUP)  ## all tests: every combination of models and meshes, all papers and benchmarks; ARGS='--part 3/8' for an eighth
 	FUZZ_EXAMPLES=$(FUZZ_EXAMPLES) $(PYTEST) -m "" -o timeout=1800 -o faulthandler_timeout=3600 $(ARGS)
+
+fuzz: $(SETUP)  ## random programs, histories and faults with new seeds; MINUTES=10, and SEED= repeats a call
+	$(PYTEST) -v -m fuzz -o timeout=1800 -o faulthandler_timeout=3600 --fuzz $(MINUTES) --first-seed $(SEED) $(ARGS)
 
 test-gpu: $(SETUP)  ## compare the kernels and the training on one GPU with plain JAX; needs EXTRA=cuda13
 	@$(BIN)/python -m tests.gpu $(PARALLEL) $(ARGS)

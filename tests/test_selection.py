@@ -173,6 +173,23 @@ def test_a_worker_has_the_fast_allocator_and_its_commands_have_the_usual_one(tmp
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_fuzzing_gives_new_seeds_until_its_time_is_up(tmp_path):
+    (tmp_path / "test_random.py").write_text(
+        "import pytest, time\ndef test_plain(): pass\n"
+        "@pytest.mark.fuzz(seeds=[7])\ndef test_drawn(seed): time.sleep(0.1)\n"
+    )
+
+    def passed(*words):
+        done = run_pytest(tmp_path, "--disable-plugin-autoload", "-p", "tests.fuzz", "-rp", *words)
+        assert done.returncode == 0, done.stdout
+        return re.findall(r"PASSED \S+::test_(.*)", done.stdout)
+
+    assert passed() == ["plain", "drawn[7]"]
+    cases = passed("--fuzz", "0.03", "--first-seed", "5000")
+    assert 1 <= len(cases) <= 19  # 1.8 seconds
+    assert all(re.fullmatch(r"drawn\[5\d\d\d\]", case) for case in cases)
+
+
 def test_parts_have_equal_times():
     assert list(parts_of([6, 1, 2, 3, 4, 2], 3)) == [1, 2, 2, 2, 3, 3]
 

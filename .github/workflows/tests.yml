@@ -60,6 +60,7 @@ jobs:
       - run: bash .ci/system_packages
       - run: make setup EXTRA='torch ray federate lm-eval remote compilers sweeps wandb docs'
       - run: make test-all ARGS='-n 2 --part ${{ matrix.part }}/${{ strategy.job-total }}'
+      - run: make fuzz MINUTES=60 SEED=${{ github.run_number }}${{ matrix.part }}000
 
   manual:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

@@ -11,7 +11,7 @@ From seed 100 on, draws also have 16-bit weights, the generators `rbg` and `unsa
 convolutions, inner gradients, row numbers inside the network, stacks that are read by a counter,
 unequal blocks and long skip connections. Gradients of 16-bit weights may differ by four times their
 machine epsilon. These draws also take a step in a run, as a loss or an objective, with a constant
-key. `make test-all` has 500 draws of the first kind, and 300 of the second.
+key.
 
 The counts are those of `100 300 --log FILE` with JAX 0.12.1. Repeat an interrupted command to
 continue it.

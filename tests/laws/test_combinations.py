@@ -1,10 +1,6 @@
-"""Features compose: random combinations are right, and few are refused.
-
-`COMBINATIONS_SEED=1 make test-all ARGS=tests/laws/test_combinations.py` tries other draws.
-"""
+"""Features compose: random combinations are right, and few are refused."""
 
 import contextlib
-import os
 import tempfile
 from collections import defaultdict
 from pathlib import Path
@@ -25,9 +21,8 @@ from tests.laws.combinations import (
     refusal,
 )
 
-SEED = int(os.environ.get("COMBINATIONS_SEED", "0"))
 PAGE, MARK = Path(__file__).parents[2] / "docs" / "combinations.md", "<!-- refused pairs -->\n"
-IN_CI = (22, 97)
+ACCEPTED = (22, 97)
 """Draws on stages: turns with split logits, and an ensemble with ZeRO."""
 
 
@@ -52,23 +47,20 @@ def test_an_objective_evaluates_adapters_on_stages_and_two_axes_of_examples(tmp_
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "index",
-    [pytest.param(n, marks=[pytest.mark.exhaustive] * (n not in IN_CI)) for n in range(100)],
-)
-def test_a_draw_is_right_or_refused(index, tmp_path, monkeypatch):
+@pytest.mark.fuzz(seeds=ACCEPTED)
+def test_a_draw_is_right_or_refused(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    print(describe(d := draw(SEED, index)))
+    print(describe(d := draw(0, seed)))
     try:
         check(d)
     except UserError as error:
-        assert SEED or index not in IN_CI
+        assert seed not in ACCEPTED
         assert is_mathematical(d, str(error)) or str(error) == refused(d)  # before any training
 
 
 @pytest.mark.exhaustive
 def test_few_draws_are_refused_only_because_we_lack_them():
-    draws = [draw(SEED, index) for index in range(100)]
+    draws = [draw(0, index) for index in range(100)]
     lacking = [d for d in draws if (message := refused(d)) and not is_mathematical(d, message)]
     assert len(lacking) <= 12, [*map(describe, lacking)]
 

@@ -297,7 +297,7 @@ def drawn_step(model, options):
     return entries_on_a_device(nnx.to_pure_dict(placed)), bytes_by_axis(compiled, mesh)
 
 
-@pytest.mark.parametrize("seed", [0, *map(exhaustive, range(1, 30))])
+@pytest.mark.fuzz(seeds=[0])
 def test_a_run_and_a_step_shard_a_random_model_alike(seed):
     case = drawn_case(seed)
     assert_alike(drawn_run(*case), drawn_step(*case))

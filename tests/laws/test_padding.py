@@ -65,7 +65,7 @@ def assert_same_results(loss, forms=FORMS, **options):
             compare(actual, expected, err_msg=f"{loss} with padding: {form}")
 
 
-@pytest.mark.parametrize("seed", exhaustive_after(2, range(300)))
+@pytest.mark.fuzz(seeds=[0, 1])
 def test_a_random_loss_with_masks_keeps_its_results(monkeypatch, seed):
     """The step skips all that the proof allows, whatever its first batch has."""
     padding = Padding.AT_BOTH_SIDES if seed % 3 else Padding.AT_END

@@ -68,11 +68,6 @@ GRAMMAR = {
 }
 
 
-def seeds(in_ci):
-    others = range(in_ci, 10)
-    return [*range(in_ci), *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in others)]
-
-
 def expression(rng, kind):
     text = rng.choice(GRAMMAR[kind])
     return re.sub(r"\{(\w+)\}", lambda match: f"({expression(rng, match[1])})", text)
@@ -107,8 +102,8 @@ def assert_same(draws, found, expected):
         assert largest_error(result, right) < TOLERANCE, drawn
 
 
-@pytest.mark.slow_cases("head-1")
-@pytest.mark.parametrize("seed", seeds(in_ci=2))
+@pytest.mark.slow_cases("1-head")
+@pytest.mark.fuzz(seeds=[0, 1])
 @pytest.mark.parametrize("kind", ["attention", "head"])
 def test_kernels_change_no_result(kind, seed, monkeypatch):
     monkeypatch.setattr(attention, "LONGEST_WHOLE", SIZE - 1)
@@ -136,7 +131,7 @@ def is_quick_and_exact(drawn):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", seeds(in_ci=1))
+@pytest.mark.fuzz(seeds=[0])
 def test_microbatches_change_no_result(seed):
     endless = (random_losses.draw(seed, number) for number in itertools.count())
     draws = [*itertools.islice(filter(is_quick_and_exact, endless), DRAWS)]

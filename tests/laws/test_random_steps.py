@@ -35,9 +35,14 @@ GIVEN = {
         "tied", method="dp-sgd", view="masked", fires="ghost clipping"
     ),
 }
-DRAWN = [pytest.param(draw(n), id=str(n), marks=pytest.mark.exhaustive) for n in range(200)]
 
 
-@pytest.mark.parametrize("case", [*(pytest.param(c, id=n) for n, c in GIVEN.items()), *DRAWN])
+@pytest.mark.parametrize("case", [pytest.param(case, id=name) for name, case in GIVEN.items()])
 def test_a_step_has_the_results_of_its_reference(case):
     assert difference(case) is None
+
+
+@pytest.mark.exhaustive
+@pytest.mark.fuzz(seeds=range(10))
+def test_a_drawn_step_has_the_results_of_its_reference(seed):
+    assert difference(draw(seed)) is None

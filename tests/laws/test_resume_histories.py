@@ -31,11 +31,6 @@ BATCH = 8
 BATCHES_IN_EPOCH = 3
 
 
-def seeds(count, in_ci):
-    rare = [pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(in_ci, count)]
-    return [*range(in_ci), *rare]
-
-
 class Killed(BaseException):
     pass
 
@@ -183,7 +178,8 @@ class ExampleFiles:
         return np.load(self.folder / f"{step}.npy")
 
 
-@pytest.mark.parametrize("seed", seeds(160, in_ci=5))
+@pytest.mark.ci_cases("0", "1", "2", "3", "4")
+@pytest.mark.fuzz(seeds=[0, 1, 2, 3, 4, 13, 20, 31, 44])
 def test_a_history_of_an_own_loop(seed, tmp_path):
     draw = random.Random(seed)
     loaders = ["grain", "counting", "skipping", "epochs", "fresh"]
@@ -268,7 +264,7 @@ def uninterrupted(tmp_path_factory):
     return losses_of
 
 
-@pytest.mark.parametrize("seed", seeds(40, in_ci=1))
+@pytest.mark.fuzz(seeds=[0])
 def test_a_history_of_train(seed, tmp_path, uninterrupted, monkeypatch):
     draw = random.Random(seed)
     has_stream = seed % 2 == 0

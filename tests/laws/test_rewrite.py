@@ -61,33 +61,26 @@ def test_attention_as_it_is_written_runs_in_blocks_on_stages():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("seed", "count"),
-    [
-        (0, 2),
-        *(
-            pytest.param(seed, DRAWS_IN_A_TEST, marks=pytest.mark.exhaustive)
-            for seed in range(1, 11)
-        ),
-    ],
-)
-def test_random_programs_are_right_and_few_are_refused(seed, count):
-    refused = []
-    for program in (draw(seed, number) for number in range(count)):
-        verdict, detail = judge(program)
-        assert verdict in ("right", "refused"), f"{smallest(program, verdict)}: {detail}"
-        refused += [f"{program}: {detail}"] * (verdict == "refused")
-    assert len(refused) <= 0.05 * count, refused
+@pytest.mark.fuzz(seeds=[0])
+def test_a_random_program_is_right_or_refused(seed):
+    program = draw(seed, 0)
+    verdict, detail = judge(program)
+    assert verdict in ("right", "refused"), f"{smallest(program, verdict)}: {detail}"
 
 
-@pytest.mark.parametrize(
-    ("seed", "count"),
-    [(0, 1), *(pytest.param(seed, 8, marks=pytest.mark.exhaustive) for seed in range(1, 5))],
-)
-def test_the_library_computes_the_whole_batch_or_names_the_line_that_mixes_it(seed, count):
-    for program in (draw(seed, number) for number in range(count)):
-        verdict, detail = judge_library(program)
-        assert verdict == "right", f"{program}: {detail}"
+@pytest.mark.exhaustive
+def test_few_random_programs_are_refused():
+    programs = [draw(1, number) for number in range(DRAWS_IN_A_TEST)]
+    verdicts = collections.Counter(judge(program)[0] for program in programs)
+    assert verdicts.keys() <= {"right", "refused"}, verdicts
+    assert verdicts["refused"] <= 0.05 * DRAWS_IN_A_TEST
+
+
+@pytest.mark.fuzz(seeds=[0])
+def test_the_library_computes_the_whole_batch_or_names_the_line_that_mixes_it(seed):
+    program = draw(seed, 0)
+    verdict, detail = judge_library(program)
+    assert verdict == "right", f"{program}: {detail}"
 
 
 @pytest.mark.exhaustive
@@ -117,13 +110,10 @@ def test_a_fault_is_shrunk_to_the_words_that_it_needs():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("seed", "count"),
-    [(0, 2), *(pytest.param(seed, 50, marks=pytest.mark.exhaustive) for seed in range(1, 11))],
-)
-def test_random_losses_are_exact_in_microbatches_and_few_get_a_warning(seed, count):
+def test_random_losses_are_exact_in_microbatches_and_few_get_a_warning():
+    count = 50
     verdicts = collections.Counter()
-    for drawn in (random_losses.draw(seed, number) for number in range(count)):
+    for drawn in (random_losses.draw(1, number) for number in range(count)):
         verdict, detail = random_losses.judge_cheaply(drawn, "shard")
         assert verdict in ("right", "warned", "undecided", "refused"), f"{drawn}: {detail}"
         verdicts[verdict] += 1
@@ -131,27 +121,13 @@ def test_random_losses_are_exact_in_microbatches_and_few_get_a_warning(seed, cou
     assert count - verdicts["right"] <= 0.11 * count, verdicts
 
 
-SATURATED = 244
-BY_ROUNDING = pytest.mark.xfail(
-    reason="the last bit of a weight moves plain JAX's gradient further"
-)
-
-
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "numbers",
-    [
-        *(sorted({*range(first, first + 20)} - {SATURATED}) for first in range(0, 300, 20)),
-        pytest.param([SATURATED], marks=BY_ROUNDING),
-    ],
-    ids=min,
-)
-def test_no_wide_draw_is_wrong_or_crashes_in_either_front_end(numbers):
-    for number in numbers:
-        drawn = random_losses.draw(random_losses.FIRST_WIDE_SEED, number)
-        for front_end in random_losses.FRONT_ENDS:
-            verdict, detail = random_losses.judge_cheaply(drawn, front_end)
-            assert verdict not in ("wrong", "crashed"), f"{number} {front_end} {drawn}: {detail}"
+@pytest.mark.fuzz(seeds=[random_losses.FIRST_WIDE_SEED])
+def test_no_wide_draw_is_wrong_or_crashes_in_either_front_end(seed):
+    drawn = random_losses.draw(seed, 0)
+    for front_end in random_losses.FRONT_ENDS:
+        verdict, detail = random_losses.judge_cheaply(drawn, front_end)
+        assert verdict not in ("wrong", "crashed"), f"{front_end} {drawn}: {detail}"
 
 
 @pytest.mark.parametrize(

@@ -24,14 +24,9 @@ def sequence(world):
 
 
 @pytest.mark.exhaustive
-def test_a_few_sequences_keep_one_history(world):
-    check_sequences(world, seed=0, count=2)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", range(1, 31))
-def test_all_sequences_keep_one_history(seed, world):
-    check_sequences(world, seed, count=10)
+@pytest.mark.fuzz(seeds=[0])
+def test_a_few_sequences_keep_one_history(seed, world):
+    check_sequences(world, seed, count=2)
 
 
 def test_the_steps_of_a_snapshot_keep_their_settings_and_their_line(sequence):

@@ -3,7 +3,6 @@ called saved. It ends with the right status, and its next command reaches the sa
 
 import functools
 import sys
-import zlib
 
 import pytest
 
@@ -16,9 +15,6 @@ UNNAMED = "checkpoints/5.orbax-checkpoint-tmp"
 
 ON_TWO_HOSTS = [name for name in SCENARIOS if SCENARIOS[name].has_two_hosts]
 ON_ONE_HOST = [name for name in SCENARIOS if name not in ON_TWO_HOSTS]
-
-PARTS = dict.fromkeys(ON_ONE_HOST, 64) | {"rewind": 8, "export": 8}
-"""Number of tests between which the faults of a scenario are divided, so that each ends in time."""
 
 
 @pytest.fixture(scope="module")
@@ -35,27 +31,16 @@ def trials_of(tmp_path_factory):
         yield trials_of
 
 
-@pytest.mark.ci_cases("train", "snapshots", "bucket", "loop")
+@pytest.mark.ci_cases("0-train", "0-snapshots", "0-bucket", "0-loop")
+@pytest.mark.fuzz(seeds=[0])
 @pytest.mark.parametrize("scenario", ON_ONE_HOST)
-def test_a_sample_of_faults_costs_nothing(scenario, trials_of):
+def test_a_sample_of_faults_costs_nothing(scenario, seed, trials_of):
     trials = trials_of(scenario)
-    assert sum(map(trials.check, trials.sample(seed=0, count=3))) > 0
+    assert sum(map(trials.check, trials.sample(seed, count=3))) > 0
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("scenario", "part"), [(name, part) for name in ON_ONE_HOST for part in range(PARTS[name])]
-)
-def test_no_fault_costs_anything(scenario, part, trials_of):
-    def is_own(fault):  # not by its position, since the operations of threads differ between runs
-        return (zlib.crc32(repr(fault[:2]).encode()) + fault.number) % PARTS[scenario] == part
-
-    trials = trials_of(scenario)
-    assert sum(map(trials.check, filter(is_own, trials.faults()))) > 0
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.fuzz(seeds=[0])
 @pytest.mark.parametrize("scenario", ON_TWO_HOSTS)
 def test_a_fault_of_one_of_two_hosts_costs_nothing(scenario, seed, trials_of):
     """Each command starts two processes, so all faults would take many hours."""
