@@ -12,7 +12,6 @@ A GPU of 80 GB needs this much:
     step with 32 sequences of 4,096 tokens                 29.9 GB
     resume with another stacking of the layers             18.0 GB
     evaluate                                                7.4 GB
-    sample                                                  7.8 GB
     export                                                 10.5 GB
     forward pass of the search for a NaN, no callbacks     25.6 GB
 """

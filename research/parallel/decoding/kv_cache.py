@@ -253,7 +253,18 @@ def _batchable(step: Step) -> Step:
 
 @jax.custom_batching.custom_vmap
 def _by_expert(rows: jax.Array, weights: jax.Array, sizes: jax.Array) -> jax.Array:
-    return grouped(rows, weights, sizes, choice="xla")
+    mesh = jax.sharding.get_abstract_mesh()
+    if all(size == 1 or axis == "data" for axis, size in mesh.shape.items()):
+        return grouped(rows, weights, sizes, choice="xla")
+    # For the kernel's loop, XLA would gather sharded experts. So each multiplies all rows.
+    is_chosen = _experts_of(len(rows), sizes) == jnp.arange(len(weights))[:, None]
+    return jnp.einsum("eni,eio->no", jnp.where(is_chosen[:, :, None], rows, 0), weights)
+
+
+def _experts_of(count: int, sizes: jax.Array) -> jax.Array:
+    """Returns the expert of each sorted row, [..., count], from the `sizes` [..., experts]."""
+    ends = jnp.cumsum(sizes, axis=-1)[..., None, :]
+    return jnp.sum(jnp.arange(count)[:, None] >= ends, axis=-1)
 
 
 @_by_expert.def_vmap
@@ -262,8 +273,7 @@ def _of_all_texts(
 ) -> tuple[jax.Array, bool]:
     """Sorts the rows [texts, count, width] together, so that each expert is read only once."""
     texts, count, width = rows.shape
-    experts = jnp.sum(jnp.arange(count)[:, None] >= jnp.cumsum(sizes, axis=1)[:, None], axis=2)
-    order = jnp.argsort(experts.ravel())
+    order = jnp.argsort(_experts_of(count, sizes).ravel())
     outputs = _by_expert(rows.reshape(-1, width)[order], weights, sizes.sum(axis=0))
     return outputs[jnp.argsort(order)].reshape(texts, count, -1), True
 

@@ -21,6 +21,7 @@ from research.parallel.dimensions.work import work_of
 from tests.models.sampling.causal_models import CONTEXT, VOCABULARY, WIDTH, CausalModel, plain_loop
 
 PROMPTS = [[3, 1, 4], [5], [9, 2, 6, 5, 3, 5, 8]]
+AUTO = jax.sharding.AxisType.Auto
 MODEL = CausalModel()
 WEIGHTS = MODEL.weights()
 greedy = partial(research.generate, temperature=0)
@@ -178,6 +179,14 @@ def test_sharded_weights_stay_as_they_are(kind, lacks_cache):
     assert weights["head"].sharding == by_columns
     assert_plain(result, partial(jax.jit(MODEL), jax.device_get(weights)))
     assert lacks_cache() == (kind == "Explicit")
+
+
+def test_sharded_experts_give_the_tokens_of_one_device():
+    model = CausalModel(mixer="experts")
+    by_expert = jax.NamedSharding(jax.make_mesh((3,), ("e",), (AUTO,)), jax.P(None, "e"))
+    experts = jax.device_put(WEIGHTS["layers"]["experts"], by_expert)
+    weights = WEIGHTS | {"layers": WEIGHTS["layers"] | {"experts": experts}}
+    assert_plain(greedy(model, PROMPTS, 6, weights=weights), partial(jax.jit(model), WEIGHTS))
 
 
 # Models that look ahead, or seem to ---------------------------------------------------------------
