@@ -17,7 +17,6 @@ from typing import NamedTuple, cast
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 from jax.sharding import NamedSharding
 from jax.stages import Lowered
 
@@ -743,29 +742,3 @@ def _as_shape(leaf: Tree) -> Tree:
 def traced_creation(create: Callable[[], Tree]) -> Creation:
     """Returns the user's `create` after its one run, from which the plan is yet to follow."""
     return creation_of(with_user_flags(create), as_mesh({}, jax.local_devices()[:1]))
-
-
-def key_of_step(step: jax.Array) -> jax.Array:
-    """Returns the key with which a run of seed 0 draws in a `step`, as for a random rounding."""
-    return jax.random.fold_in(jax.random.fold_in(jax.random.key(0), 1), step)
-
-
-def arrays_in(local: LocalStep, is_wanted: Callable[[Tree], bool]) -> list[int]:
-    """Returns the numbers of the state's arrays in some of its nodes, such as `is_schedule`."""
-    numbers = local.roles.state
-    arguments = sorted({local.roles.arrays[number].argument for number in numbers})
-    state = merge_modules([local.user_tree(argument, numbers) for argument in arguments])
-    return jax.tree.leaves([*filter(is_wanted, jax.tree.leaves(state, is_leaf=is_wanted))])
-
-
-def with_schedules_at(local: LocalStep, arrays: Sequence[Tree], step: jax.Array) -> list[Tree]:
-    """Returns the `arrays` of a state in which all Optax schedules have counted up to `step`."""
-    counters = arrays_in(local, is_schedule)
-    return [jnp.full_like(x, step) if n in counters else x for n, x in enumerate(arrays)]
-
-
-def is_schedule(node: Tree) -> bool:
-    """Returns whether `node` is the state of a schedule in an Optax optimizer."""
-    # Optax does not export the state of the schedules of `inject_hyperparams`.
-    is_injected = type(node).__name__ == "WrappedScheduleState"
-    return is_injected or isinstance(node, optax.ScaleByScheduleState)

@@ -17,6 +17,7 @@ from research.errors import UserError
 from research.learner.state import Hooks, TrainState, as_it_is
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
+from research.parallel.steps.modules import merge_modules
 
 
 def model_in(local: LocalStep, step: Tree, arrays: Sequence[Tree]) -> TrainState:
@@ -102,3 +103,32 @@ def _with_stale_gradient(
         if is_of_worker(output):
             outputs[position] = stale_outputs[position]
     return new, outputs
+
+
+# Keys and schedules that follow the steps of an algorithm -----------------------------------------
+
+
+def key_of_step(step: jax.Array) -> jax.Array:
+    """Returns the key with which a run of seed 0 draws in a `step`, as for a random rounding."""
+    return jax.random.fold_in(jax.random.fold_in(jax.random.key(0), 1), step)
+
+
+def arrays_in(local: LocalStep, is_wanted: Callable[[Tree], bool]) -> list[int]:
+    """Returns the numbers of the state's arrays in some of its nodes, such as `is_schedule`."""
+    numbers = local.roles.state
+    arguments = sorted({local.roles.arrays[number].argument for number in numbers})
+    state = merge_modules([local.user_tree(argument, numbers) for argument in arguments])
+    return jax.tree.leaves([*filter(is_wanted, jax.tree.leaves(state, is_leaf=is_wanted))])
+
+
+def with_schedules_at(local: LocalStep, arrays: Sequence[Tree], step: jax.Array) -> list[Tree]:
+    """Returns the `arrays` of a state in which all Optax schedules have counted up to `step`."""
+    counters = arrays_in(local, is_schedule)
+    return [jnp.full_like(x, step) if n in counters else x for n, x in enumerate(arrays)]
+
+
+def is_schedule(node: Tree) -> bool:
+    """Returns whether `node` is the state of a schedule in an Optax optimizer."""
+    # Optax does not export the state of the schedules of `inject_hyperparams`.
+    is_injected = type(node).__name__ == "WrappedScheduleState"
+    return is_injected or isinstance(node, optax.ScaleByScheduleState)

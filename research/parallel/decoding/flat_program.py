@@ -71,7 +71,7 @@ class _Inliner:
         has_effects = bool(program.effects)
         for equation in program.eqns if has_effects else needed_for(program.eqns, program.outvars):
             if caller is not None:
-                equation = equation.replace(source_info=caller.source_info)
+                equation = equation.replace(source_info=jax_internals.source_of(caller))
             with jax_internals.traced_like(equation, get_abstract_mesh()):
                 results = self._equation(equation, [*map(read, equation.invars)])
             values.update(zip(equation.outvars, results, strict=True))

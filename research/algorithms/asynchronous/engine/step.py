@@ -12,21 +12,21 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.around_step import (
-    AlgorithmStep,
-    Inputs,
-    State,
-    StepCounter,
-    key_of_step,
-    with_schedules_at,
-)
+from research.algorithms.around_step import AlgorithmStep, Inputs, State, StepCounter
 from research.algorithms.asynchronous.engine.simulation import (
     GradientServerState,
     GradientWorkers,
     Simulation,
 )
 from research.algorithms.sent_part import EVERYTHING
-from research.algorithms.step_update import check_one_gradient, model_in, update_by_step, with_model
+from research.algorithms.step_update import (
+    check_one_gradient,
+    key_of_step,
+    model_in,
+    update_by_step,
+    with_model,
+    with_schedules_at,
+)
 from research.base import Tree
 from research.errors import UserError
 from research.learner.stack import check_divides

@@ -16,15 +16,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import Algorithm
-from research.algorithms.around_step import (
-    AlgorithmStep,
-    CheckedBatches,
-    Inputs,
-    State,
-    arrays_in,
-    is_schedule,
-    key_of_step,
-)
+from research.algorithms.around_step import AlgorithmStep, CheckedBatches, Inputs, State
 from research.algorithms.integer_state import mean_of_rows
 from research.algorithms.replicated.engine.functions import (
     Exchanges,
@@ -35,7 +27,14 @@ from research.algorithms.replicated.engine.functions import (
 )
 from research.algorithms.replicated.engine.rule import Rule, unchanged, with_dtypes_of
 from research.algorithms.setup import Setup
-from research.algorithms.step_update import model_in, with_model, with_other_updates
+from research.algorithms.step_update import (
+    arrays_in,
+    is_schedule,
+    key_of_step,
+    model_in,
+    with_model,
+    with_other_updates,
+)
 from research.base import Tree
 from research.communication import Replicas, StepContext
 from research.communication.collective import DEVICE, leaves_by_name

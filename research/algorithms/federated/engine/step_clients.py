@@ -1,0 +1,282 @@
+"""A user's step as the local training of a client, and as the server's model in a `Round`."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import NamedTuple, NoReturn
+
+import jax
+import jax.numpy as jnp
+
+from research.algorithms.federated.engine.method import (
+    ChangeGradient,
+    Largest,
+)
+from research.algorithms.federated.engine.parts import fill
+from research.algorithms.federated.engine.round import (
+    FederatedState,
+    Round,
+)
+from research.algorithms.step_update import key_of_step, with_schedules_at
+from research.base import Tree
+from research.communication.collective import DEVICE
+from research.errors import UserError, in_one_line, place_of_error
+from research.learner import Batch, StepMetrics, Sums, TrainState
+from research.losses import Totals
+from research.models.model import Extras
+from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
+from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.local_steps.direction import check_direction
+from research.parallel.local_steps.local_step import LocalStep
+from research.parallel.local_steps.short_batches import dependence_on_size, on_first_rows
+from research.parallel.local_steps.statistics import Kind
+
+TINY_GRADIENT = 2.0**-20
+"""The entries of a gradient that no optimizer clips."""
+
+
+@jax.tree_util.register_static
+@dataclass(frozen=True)
+class ShortBatches:
+    """The ways in which a program takes the clients' short last batches."""
+
+    are_masked: bool = False
+    """Whether it has the masked step, for all sizes without a copy."""
+    copies: frozenset[int] = frozenset()
+    """The sizes for which masks are not proven. Each has its own copy of the step."""
+
+
+class ModelOfStep:
+    """Is the `ServerModel` of a step."""
+
+    def __init__(self, local: LocalStep):
+        self.local = local
+        self.mesh = local.mesh
+        self.fixed = jax.tree.map(lambda _: False, local.weights.numbers)
+        self.buffers = local.select({*jax.tree.leaves(local.buffers.numbers)} - local.roles.keys)
+        optimizer = jax.tree.leaves(local.optimizer.numbers)
+        self.renewed = local.select({*optimizer, *local.roles.keys} & {*local.roles.state})
+        self.metrics_of_steps = [*filter(local.results.is_metric, range(len(local.roles.outputs)))]
+        """The positions of the outputs that are added or averaged over all local steps."""
+
+    def key(self, step: jax.Array) -> jax.Array:
+        return key_of_step(step)
+
+    def with_statistics(self, buffers: Tree, changed: Callable[..., Tree], *others: Tree) -> Tree:
+        return jax.tree.map(changed, buffers, *others)
+
+    def metrics(
+        self, step: jax.Array, sums: Sums, gradient_norm: jax.Array, parameter_norm: jax.Array
+    ) -> StepMetrics:
+        results = self.local.results
+        metrics = {}
+        for name, total in sums.totals.metrics.items():
+            if isinstance(total, Largest):
+                total = self._as_maximum(int(name), total.value)
+            elif not results.is_total(int(name)):
+                total /= sums.totals.targets
+            metrics[name] = total
+        return metrics
+
+    def _as_maximum(self, position: int, output: jax.Array) -> jax.Array:
+        """Reverses the order of the values of a minimum. It is its own inverse."""
+        if self.local.results.kind_of(position) is Kind.MAX:
+            return output
+        return -output if jnp.issubdtype(output.dtype, jnp.floating) else ~output
+
+    def sums_of(self, outputs: Sequence[jax.Array], rows: jax.Array) -> Sums:
+        """Returns what a local step with so many `rows` adds to the results of the round."""
+        count = rows.astype(jnp.float32)
+        metrics: dict[str, Tree] = {}
+        for position in self.metrics_of_steps:
+            output = outputs[position]
+            is_float = jnp.issubdtype(output.dtype, jnp.floating)
+            output = output.astype(jnp.float32 if is_float else jnp.result_type(output, 0))
+            if self.local.results.kind_of(position) in (Kind.MAX, Kind.MIN):
+                metrics[str(position)] = Largest(self._as_maximum(position, output), jnp.ones(()))
+            elif self.local.results.is_total(position):
+                metrics[str(position)] = output
+            else:
+                metrics[str(position)] = count * output
+        return Sums(Totals(loss=jnp.zeros(()), metrics=metrics, targets=count), Extras({}, {}))
+
+
+@dataclass(frozen=True)
+class RoundOfStep(Round):
+    """A round whose clients train with a user's step."""
+
+    model: ModelOfStep
+
+    def training(self, state: FederatedState, client: jax.Array) -> "_TrainingOfStep":
+        return _TrainingOfStep(self, _Visit(state.step, client), *state.optimizer)
+
+
+class _Visit(NamedTuple):
+    """The numbers that a client folds into the step's keys."""
+
+    round: jax.Array
+    client: jax.Array
+
+
+class _TrainingOfStep:
+    """Is the `ClientTraining` of a step, for the server's `arrays` and the `shared` inputs."""
+
+    def __init__(
+        self,
+        round_: RoundOfStep,
+        visit: _Visit,
+        arrays: list[Tree],
+        shared: list[Tree],
+        short: ShortBatches,
+    ):
+        self._model = round_.model
+        self._local = local = round_.model.local
+        self._visit = visit
+        self._shared = shared
+        self._short = short
+        self._method = type(round_.algorithm).__name__
+        self.is_split = takes_all_steps(local)
+        self._arrays = local.state_with_keys(arrays, *visit)
+
+    def start(self, parameters: Tree) -> Tree:
+        return self._model.renewed.of(self._arrays)
+
+    def step(
+        self, before: TrainState, batch: Batch, key: jax.Array, change: ChangeGradient | None
+    ) -> tuple[TrainState, Sums]:
+        local = self._local
+        parts = local.weights, self._model.buffers, self._model.renewed
+        arrays = self._arrays
+        for part, tree in zip(parts, before[1:], strict=True):
+            arrays = part.put(tree, arrays)
+
+        def on_gradients(gradients: Tree, weights: Tree) -> Tree:
+            assert change is not None
+            return fill(change(gradients, weights), jax.tree.map(jnp.zeros_like, gradients))
+
+        if change is not None:
+            check_direction(local.roles, local.model.weights, self._method)
+            if _reads_weights(change, before.parameters):
+                local.trained.check_weights_are_known(self._method)
+
+        def on_batch(local: LocalStep, examples: dict[int, jax.Array]) -> Tree:
+            inputs = local.inputs_with(self._shared, examples, *self._visit, before.step)
+            return local(self._in_round(arrays), inputs, on_gradients if change else None)
+
+        rows = jnp.sum(~batch["padding"])
+        examples = {number: batch[str(number)] for number in local.batch_axes}
+        after, outputs = self._on_first(rows, on_batch, examples)
+        sums = self._model.sums_of(outputs, rows)
+        return TrainState(before.step + 1, *(part.of(after) for part in parts)), sums
+
+    def _on_first(
+        self, rows: jax.Array, on_batch: Callable[..., Tree], examples: dict[int, jax.Array]
+    ) -> Tree:
+        """Returns `on_batch(local, ...)` for the first `rows` of some `examples`. A user's loss
+        has no mask of its own, so no padding may reach its results."""
+        local = self._local
+        sizes = [local.rows, *sorted(self._short.copies)]
+
+        def copy_for(size: int) -> Tree:
+            # A short batch is too rare to be compiled for several lengths.
+            padding = OUTERMOST.value.padding if size == local.rows else Padding.COMPUTED
+            with OUTERMOST(OUTERMOST.value._replace(padding=padding)):
+                return on_batch(local, {number: x[:size] for number, x in examples.items()})
+
+        def short_copy_for(size: int) -> Tree:
+            try:
+                return copy_for(size)
+            except (TypeError, ValueError) as error:
+                raise UserError(
+                    f"the step fails for a last batch of {size} examples ({in_one_line(error)}): "
+                    f"give each client a multiple of {local.rows} examples"
+                ).at(place_of_error(error)) from error
+
+        def masked() -> Tree:
+            trace = make_jaxpr(partial(on_batch, local.on_one_device()), return_shape=True)
+            program, shapes = trace(examples)
+            twin, _ = trace({number: jnp.concatenate([x, x]) for number, x in examples.items()})
+            if dependence_on_size(program, twin, growth=2) is None:
+                raise UserError(
+                    "the step has another program within a round, which cannot be masked: give "
+                    f"each client a multiple of {local.rows} examples"
+                )
+            results = on_first_rows(rows, local.rows, program, twin, *jax.tree.leaves(examples))
+            return jax.tree.unflatten(jax.tree.structure(shapes), results)
+
+        branches: list[Callable[[], Tree]] = [partial(copy_for, local.rows)]
+        branches += [partial(short_copy_for, size) for size in sizes[1:]]
+        branches += [masked] if self._short.are_masked else []
+        if len(branches) == 1:
+            return branches[0]()
+        # The masked step takes all other sizes.
+        index = jnp.argmax(jnp.append(jnp.array(sizes) == rows, self._short.are_masked))
+        if self.is_split:  # for the reason in `Client.loop`
+            return jax.tree.map(partial(jax.lax.select_n, index), *(each() for each in branches))
+        return jax.lax.switch(index, branches)
+
+    def _in_round(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
+        """As in a run, a schedule counts rounds."""
+        return with_schedules_at(self._local, arrays, self._visit.round)
+
+    def sums(self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array) -> Sums:
+        before = TrainState(jnp.int32(0), parameters, buffers, self.start(parameters))
+        return self.step(before, batch, key, None)[1]
+
+    @cached_property
+    def learning_rate(self) -> jax.Array:
+        """The rate of the step's SGD, which its answer to a known gradient shows. It is NaN if the
+        weights have different rates."""
+        self._check_plain_sgd()
+        local = self._local
+        zeros = jax.tree.map(jnp.zeros_like, local.weights.of(self._arrays))
+        tiny = jax.tree.map(lambda zero: zero + TINY_GRADIENT, zeros)
+        arrays = self._in_round(local.weights.put(zeros, self._arrays))
+        after, _ = local.on_one_device()(
+            arrays, _without_examples(local, self._shared), lambda *_: tiny
+        )
+        moves = jnp.stack([x.ravel()[0] for x in jax.tree.leaves(local.weights.of(after))])
+        rates = -moves.astype(jnp.float32) / TINY_GRADIENT
+        return jnp.where(jnp.allclose(rates, rates[0], rtol=0.01, atol=0), rates[0], jnp.nan)
+
+    @property
+    def momentum(self) -> float:
+        self._check_plain_sgd()
+        return 0.0
+
+    def _check_plain_sgd(self) -> None:
+        local = self._local
+        roles = local.roles
+        model = local.model
+        differentiated = {model.views.get(n, n) for n in local.trained.differentiated.weights}
+        others = [*jax.tree.leaves(local.optimizer.numbers), *{*model.weights} - differentiated]
+        if moments := [*filter(roles.follows_gradient, others)]:
+            raise UserError(
+                f"{self._method} computes with local steps of plain SGD, but the step's optimizer "
+                f"keeps {roles.arrays[moments[0]].name}: use SGD without momentum, or FedAvg"
+            )
+
+    @property
+    def model(self) -> NoReturn:
+        raise UserError(
+            f"{self._method} calls the loss outside of a local step: give your loss to "
+            "`research.Experiment.from_loss`"
+        )
+
+
+def _without_examples(local: LocalStep, shared: list[Tree]) -> list[Tree]:
+    """Returns the inputs of a step of which only results without the batch are used."""
+    pairs = zip(shared, local.input_shapes, strict=True)
+    return [jnp.zeros(like.shape, like.dtype) if array is None else array for array, like in pairs]
+
+
+def takes_all_steps(local: LocalStep) -> bool:
+    """Returns whether all clients must take equally many steps, as `Client.loop` explains."""
+    return local.mesh.size > local.mesh.shape[DEVICE] > 1
+
+
+def _reads_weights(change: ChangeGradient, weights: Tree) -> bool:
+    program = make_jaxpr(change)(weights, weights)
+    read = variables([*program.outvars, *(x for each in program.eqns for x in each.invars)])
+    return not {*read}.isdisjoint(program.invars[len(program.invars) // 2 :])
