@@ -78,7 +78,7 @@ class Cut:
 
 
 class CutKey(NamedTuple):
-    """What a call of `research.value_and_grad` has in common in all traces."""
+    """Identifies one call of `research.value_and_grad` across all traces of a step."""
 
     place: str | None
     form: Hashable

@@ -56,7 +56,7 @@ class Script(NamedTuple):
     file: str
     directory: str
     length: int
-    """Its number of steps or epochs."""
+    """The number of steps or epochs of the training."""
     inputs: LoopInputs
 
 
