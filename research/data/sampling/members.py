@@ -139,7 +139,7 @@ def _parts_by_hash(hashes: np.ndarray, members: int, batch: int, seed: int) -> l
     if empty := sum(not len(part) for part in parts):
         raise UserError(
             f"each record chooses its member by itself, and {empty} of {members} members got none: "
-            "use fewer --algorithm.members, or --algorithm.private-preparation False"
+            "use fewer --algorithm.members"
         )
     return [np.sort(np.resize(part, max(len(part), batch))) for part in parts]
 

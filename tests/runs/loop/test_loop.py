@@ -101,6 +101,7 @@ def run(tmp_path: Path, saved: Saved) -> Run:
                 functions=SimpleNamespace(
                     metrics_before=lambda step, state: {},
                     step_warning=lambda values: None,
+                    undefined_metrics=lambda values: [],
                     stop_reason=stop_reason,
                 ),
                 batches=SimpleNamespace(indexes=lambda step: np.arange(10) + 100 * step),
