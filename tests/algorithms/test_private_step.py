@@ -62,8 +62,10 @@ def test_the_gradient_is_the_mean_of_clipped_ones_with_the_stated_noise():
 def test_dp_ftrl_trains_as_a_run_does_and_keeps_its_cycle():
     algorithm = DPFTRL(noise_multiplier=4.0, bands=3, seed=0)
     step, state = started(algorithm, 8, {"data": 1})
-    for batch in step.batches(state, DATA, steps=5, accept="simulated-privacy"):
+    data = DATA.copy()
+    for batch in step.batches(state, data, steps=5, accept="simulated-privacy"):
         state, _ = step(state, batch)
+        np.random.default_rng(0).shuffle(data)  # this must not move an example to another group
 
     optimizer = research.SGD(learning_rate=1.0, momentum=0.0, schedule="constant", clip=None)
     experiment = research.Experiment.from_loss(

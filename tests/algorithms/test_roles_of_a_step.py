@@ -7,8 +7,8 @@ import pytest
 from flax import nnx
 
 import research
-from research.algorithms import DPSGD, DiLoCo, FedAvg, GradientAveraging, LocalSGD
-from research.errors import UserError
+from research.algorithms import DPSGD, DiLoCo, FedAvg, GradientAveraging, LocalSGD, Scaffold
+from research.errors import RunError, UserError
 from tests.algorithms.own_steps import BATCHES, assert_close
 from tests.parallel.kernels.test_cudnn_attention import needs_compiler
 
@@ -304,3 +304,26 @@ def test_a_step_that_forms_its_batches_is_inspected_for_absent_gpus(algorithm):
     batch = next(step.batches(state, X, steps=2)) if is_private else {0: X, 1: X[:16]}
     inspection = research.inspect(step, state, batch, topology="h100:2")
     assert inspection.mesh["data" if is_private else "replica"] == 2
+
+
+def test_a_mean_with_a_summed_penalty_is_averaged_over_the_replicas():
+    def penalized(w, x):
+        return loss(w, x) + 1e-4 * jnp.abs(x @ w).sum()
+
+    def function(w, x):
+        value, gradient = research.value_and_grad(penalized)(w, x)
+        return w - gradient, value
+
+    step, state = started(function, lambda: W)
+    assert_close(step(state, X)[1], np.mean([penalized(W, x) for x in np.split(X, 2)]))
+
+
+def test_scaffold_does_not_train_in_silence_with_two_rates():
+    def function(w, x):
+        a, b = research.grad(lambda w: loss(w[0] @ w[1], x))(w)
+        return w[0] - 0.1 * a, w[1] - 0.03 * b
+
+    algorithm = Scaffold(clients_per_round=2, partition=research.data.IID(num_clients=2))
+    step, state = started(function, lambda: (W, W), algorithm=algorithm)
+    with pytest.raises(RunError, match="not finite"):
+        step.unreplicate(step(step(state, {0: X, 1: -X}), {0: X, 1: -X}))

@@ -80,7 +80,7 @@ class FedCM(LocalStepSettings):
 
     def server_update(self, server: Server, mean: MeanUpdate) -> Server:
         """Updates Δ and x. After a round with a learning rate of zero, Δ is 0."""
-        length = jnp.where(mean.extra > 0, mean.extra, 1)
+        length = jnp.where(mean.extra != 0, mean.extra, 1)
         momentum = jax.tree.map(lambda d: d / length, mean.delta)
         return server.step(mean.delta, state=momentum)  # x ← x - η·mean.delta
 

@@ -70,7 +70,7 @@ class QFedAvg(LocalEpochSettings, PoissonSamplingSettings):
         w, q = client.parameters, self.q
         result = client.train(w)  # w_k
         loss = jnp.maximum(client.loss(w), MIN_LOSS)  # F_k(w)
-        lipschitz = 1 / jnp.where(client.learning_rate > 0, client.learning_rate, 1)  # L
+        lipschitz = 1 / jnp.where(client.learning_rate != 0, client.learning_rate, 1)  # L
         gradient = jax.tree.map(lambda d: lipschitz * d, difference(w, result.parameters))  # Δw_k
         squared_norm = optax.tree.norm(gradient, squared=True)
         h_k = q * loss ** (q - 1) * squared_norm + lipschitz * loss**q

@@ -89,10 +89,10 @@ class Scaffold(LocalStepSettings, AggregationSettings, ClientStorageSettings):
 
         result = client.train(x, corrected)  # K steps: y_i ← y_i - η_l·corrected(g_i(y_i), y_i)
         delta = difference(x, result.parameters)  # x - y_i
-        length = client.num_steps * client.learning_rate  # K·η_l
-        scale = 1 / jnp.where(length > 0, length, 1)
+        length = client.num_steps * client.learning_rate  # K·η_l; NaN for several rates
+        scale = 1 / jnp.where(length != 0, length, 1)
         c_i_new = jax.tree.map(  # c_i⁺; steps of length zero say nothing about the gradient
-            lambda c_i, c, d: jnp.where(length > 0, c_i - c + scale * d, c_i), c_i, c, delta
+            lambda c_i, c, d: jnp.where(length != 0, c_i - c + scale * d, c_i), c_i, c, delta
         )
         return ClientUpdate(result, delta, extra=difference(c_i_new, c_i), state=c_i_new)
 

@@ -63,6 +63,11 @@ class PreferenceConfig(ChatConfig):
         self, row: dict[str, Tree], place: str, tokenizer: SubwordTokenizer
     ) -> list[Chat]:
         """Returns two texts without a template. Their prompt is what both begin with."""
+        if row["chosen"][0] != row["rejected"][0]:
+            raise UserError(
+                f"{place} has no `prompt`, and its two texts do not begin alike: rename the field "
+                f"with the question, among {', '.join(row):.200}"
+            )
         texts = []
         for side in SIDES:
             if self.max_bytes and len(row[side].encode()) > self.max_bytes:
@@ -91,7 +96,10 @@ def _conversation(row: dict[str, Tree], side: str, place: str) -> Conversation:
     listed = next((name for name in LISTS if row.get(name)), None)
     if listed is None:
         return to_conversation(others | {"output": answer}, place)
-    read = to_conversation(without_lists | {"prompt": row[listed], "output": answer}, place)
+    prompt = to_conversation({"messages": row[listed]}, place).messages
+    if prompt[-1]["role"] == "assistant":  # some data sets keep the chosen answer there
+        prompt = prompt[:-1]
+    read = to_conversation(without_lists | {"prompt": prompt, "output": answer}, place)
     return read._replace(fields=read.fields | {listed})
 
 

@@ -111,7 +111,7 @@ def generate(
         raise UserError(f"key must be one random key, but has the shape {keys.shape}")
 
     with _mesh_of(arrays):
-        traced = _traced(structure, arrays, lengths)
+        traced = _traced(structure, arrays, lengths, is_module=weights is None)
         decoding = Decoding(sampling, tuple(map(int, np.ravel(stop_tokens))))
         pieces = _generator(traced.model).pieces(
             state=[*arrays, *traced.constants],
@@ -218,7 +218,9 @@ class Trace(NamedTuple):
 _traces: dict[Hashable, Trace] = {}
 
 
-def _traced(structure: Tree, arrays: list[jax.Array], lengths: Sequence[int]) -> Trace:
+def _traced(
+    structure: Tree, arrays: list[jax.Array], lengths: Sequence[int], is_module: bool
+) -> Trace:
     """Returns the trace of a flattened model. A model that closes over its weights is traced at
     each call, since they may have changed."""
     key = structure, (*map(jax.typeof, arrays),), (*lengths,), jax.sharding.get_abstract_mesh()
@@ -237,7 +239,9 @@ def _traced(structure: Tree, arrays: list[jax.Array], lengths: Sequence[int]) ->
                 "into its evaluation mode, such as with `model.eval()`"
             )
     trace = Trace(TracedModel(program), [*program.consts])
-    if arrays and not any(isinstance(constant, jax.Array) for constant in program.consts):
+    # The NumPy arrays of a module's program are tables, but those of a function may be weights.
+    may_change = any(isinstance(x, jax.Array) or not is_module for x in program.consts)
+    if arrays and not may_change:
         if len(_traces) == KEPT_MODELS:
             del _traces[next(iter(_traces))]
         _traces[key] = trace

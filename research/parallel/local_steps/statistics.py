@@ -242,7 +242,8 @@ def _one_of(values: Sequence[Statistic]) -> Statistic:
         is_reordered = any(value.is_reordered for value in values)
         return Statistic(Kind.ROWS, power, divisor, mixed_at, is_reordered, _any_numbered(values))
     if len(kinds) > 1 or len(divisors) > 1 or any(value.power != power for value in present):
-        return Statistic(Kind.UNKNOWN, power, mixed_at=mixed_at)
+        # A mean plus a summed penalty counts as a mean, and a sum plus a weight decay as a sum.
+        return Statistic(Kind.UNKNOWN, min(value.power for value in varying), mixed_at=mixed_at)
     return varying[0]._replace(mixed_at=mixed_at)
 
 

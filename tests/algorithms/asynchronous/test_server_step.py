@@ -134,3 +134,16 @@ def twice(state, x):
 def test_a_step_that_a_rule_would_get_wrong_is_refused(function, create, message):
     with pytest.raises(UserError, match=message):
         trained(function, create, algorithms.DelayCompensatedSGD())
+
+
+def test_a_schedule_that_counts_fewer_steps_is_refused():
+    optimizer = optax.MultiSteps(optax.sgd(optax.linear_schedule(0.1, 0, 4)), 2)
+    with pytest.raises(UserError, match="one in `optax.MultiSteps` counts fewer"):
+        trained(*plain_step(optimizer), algorithms.AsyncEASGD())
+
+
+def test_a_rule_forgets_a_gradient_that_the_optimizer_skips():
+    algorithm = algorithms.DelayCompensatedSGD(workers=2, compensation_decay=0.9)
+    batches = [BATCHES[0], np.nan * BATCHES[1], BATCHES[2]]
+    _, state, _ = trained(*plain_step(optax.apply_if_finite(optax.sgd(0.1), 9)), algorithm, batches)
+    assert state.arrays["1"]["total_notfinite"] == 1

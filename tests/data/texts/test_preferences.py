@@ -27,6 +27,7 @@ FORMS = {
         "chosen": QUESTION + GOOD,
         "rejected": QUESTION + BAD,
     },
+    "beside the whole chat": {"messages": QUESTION + GOOD, "chosen": "It is 3.", "rejected": "4"},
     "sharegpt": {
         "conversations": [{"from": x["role"], "value": x["content"]} for x in QUESTION],
         "chosen": {"from": "gpt", "value": "It is 3."},
@@ -70,3 +71,8 @@ def test_the_context_has_room_for_a_long_rejected_answer(first_row):
 def test_a_record_without_both_answers_is_refused(first_row):
     with pytest.raises(UserError, match="line 1 .*has no `rejected` answer"):
         first_row(PreferenceConfig, {"prompt": "What follows 2?", "chosen": "3"})
+
+
+def test_two_answers_without_their_question_are_refused(first_row):
+    with pytest.raises(UserError, match="has no `prompt`.*among problem"):
+        first_row(PreferenceConfig, {"problem": "What follows 2?", "chosen": "3", "rejected": "4"})

@@ -289,3 +289,15 @@ def test_dropout_and_a_surrounding_jit_are_refused():
         greedy(InNNX(nnx.Rngs(0)), PROMPTS, 2)
     with pytest.raises(UserError, match="outside of `jit`"):
         jax.jit(lambda weights: greedy(MODEL, PROMPTS, 2, weights=weights))(WEIGHTS)
+
+
+def test_a_function_reads_the_present_numpy_arrays_of_its_closure():
+    base = {}
+
+    def apply(adapter, tokens):
+        return (base["table"] + adapter)[tokens]
+
+    for shift in (1, 2):
+        base["table"] = np.roll(np.eye(8, dtype="f4"), shift, axis=1)
+        result = research.generate(apply, [[0]], 2, weights=jnp.zeros((8, 8)), temperature=0)
+        assert result.tokens.tolist() == [[shift, 2 * shift]]

@@ -103,9 +103,10 @@ class Delivery:
             self.hooks = self.hooks._replace(on_updates=self._on_updates)
 
     def _on_gradients(self, gradient: Tree) -> Tree:
-        self.delayed = self.delayed._replace(gradient=gradient)
+        # With both barriers, XLA fuses the rule alike in a simulation and on a real server.
+        self.delayed = self.delayed._replace(gradient=jax.lax.optimization_barrier(gradient))
         gradient, self.state = self._rule.on_gradient(self.delayed, self._parameters, self.state)
-        return gradient
+        return jax.lax.optimization_barrier(gradient)
 
     def _on_updates(self, updates: Tree) -> Tree:
         return self._rule.on_update(updates, self.delayed)

@@ -79,8 +79,8 @@ class GradientWorkers:
     rule: GradientRule
     arrivals: Arrivals
     bytes_per_update: int
-    skips: bool = False
-    """Whether the optimizer skips a gradient that is not finite, so that the rule must too."""
+    skips: bool = True
+    """Whether the optimizer may skip a gradient that is not finite, so the rule must too."""
 
     @property
     def timeline(self) -> LocalStepTimeline:

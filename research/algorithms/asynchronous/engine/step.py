@@ -8,6 +8,7 @@ from functools import cache
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -20,7 +21,9 @@ from research.algorithms.asynchronous.engine.simulation import (
 )
 from research.algorithms.sent_part import EVERYTHING
 from research.algorithms.step_update import (
+    arrays_in,
     check_one_gradient,
+    is_schedule,
     key_of_step,
     model_in,
     update_by_step,
@@ -54,6 +57,7 @@ class ServerStep(AlgorithmStep):
     def _with_roles(self, local: LocalStep) -> LocalStep:
         simulation = self._simulation(local)
         if not isinstance(simulation, GradientWorkers):
+            _check_schedules(local)
             return local.with_copies
         check_one_gradient(local, f"{self._method} sends one gradient in a step")
         rule = simulation.rule
@@ -116,6 +120,16 @@ class ServerStep(AlgorithmStep):
 
     def _metrics(self, state: State) -> dict[str, Tree]:
         return {**self._simulation(self._first).metrics(int(state.algorithm.step))}
+
+
+def _check_schedules(local: LocalStep) -> None:
+    """Raises UserError for a schedule that does not count every call of the step."""
+    accumulating = arrays_in(local, lambda node: isinstance(node, optax.MultiStepsState))
+    if {*accumulating} & {*arrays_in(local, is_schedule)}:
+        raise UserError(
+            "a worker's schedule counts the steps of all workers, but one in `optax.MultiSteps` "
+            "counts fewer: accumulate with `microbatches=` instead, or use a constant rate"
+        )
 
 
 def _of_server(state: Tree) -> list[str]:

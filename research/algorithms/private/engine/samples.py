@@ -1,6 +1,5 @@
 """The Poisson samples of a private step, from arrays or from any source with an index."""
 
-import hashlib
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -8,25 +7,13 @@ import jax
 import numpy as np
 
 from research.base import Tree
-from research.data import PoissonBatches, Source
-from research.data.source import RowSource, current, failure, read_rows
+from research.data import PoissonBatches
+from research.data.source import RowSource, current, failure
 from research.errors import RunError
 from research.learner import Batch
 
 Transform = Callable[[Tree, np.random.Generator], Tree]
 """`transform(example, generator)` returns the changed example."""
-DIGEST_WORDS = 8
-ROWS_AT_ONCE = 256
-
-
-def digest_of_examples(source: Source) -> np.ndarray:
-    """Returns a digest of all examples in their order, uint32 [DIGEST_WORDS]."""
-    digest = hashlib.sha256()
-    for first in range(0, len(source), ROWS_AT_ONCE):
-        rows = read_rows(source, np.arange(first, min(first + ROWS_AT_ONCE, len(source))))
-        for array in jax.tree.leaves(rows):
-            digest.update(array.tobytes())
-    return np.frombuffer(digest.digest(), np.uint32)
 
 
 def is_source(data: Tree) -> bool:

@@ -33,12 +33,10 @@ from research.algorithms.private.engine.clipping import (
     sum_over_microbatches,
 )
 from research.algorithms.private.engine.samples import (
-    DIGEST_WORDS,
     IndexedExamples,
     RowsOf,
     Samples,
     Transform,
-    digest_of_examples,
     is_source,
 )
 from research.algorithms.step_update import check_one_gradient
@@ -46,7 +44,7 @@ from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import SecretInputs
 from research.data import PoissonBatches, Source
-from research.data.user_examples import ArrayExamples
+from research.data.user_examples import ArrayExamples, digest_of
 from research.errors import BudgetReached, RunError, UserError, in_one_line, place_of_error
 from research.hosts.group.processes import on_process_0
 from research.learner import Batch, Sums
@@ -68,6 +66,7 @@ from research.privacy import Account, Event, Groups, Ledger, StepKeys, accountin
 from research.privacy.secret_file import load_secret, write_secret
 from research.run_folder.own_loop import OwnLoop
 
+DIGEST_WORDS = 8
 NEVER_EMPTY = 21
 """The expected number of examples from which less than one sample in 10⁹ is empty."""
 
@@ -182,9 +181,9 @@ class PrivateStep(AlgorithmStep):
         algorithm = self._algorithm
         own: Spending = self._whole(state).algorithm
         self._violations = self._privacy_violations(algorithm.seed, public_weights, accept)
-        source = self._source_of(data, transform)
         if algorithm.uses_cycle:
-            self._keep_positions(own, self._source_of(data, transform=None))
+            data = self._with_fixed_positions(own, data)
+        source = self._source_of(data, transform)
         self._data = source, steps
         sampler, gradient = self._plan(source, steps)
 
@@ -244,9 +243,17 @@ class PrivateStep(AlgorithmStep):
         rows = RowsOf(structure, [arrays[str(number)] for number in sorted(local.batch_axes)])
         return IndexedExamples(rows, transform, stacked)
 
-    def _keep_positions(self, own: Spending, source: Source) -> None:
-        """Raises UserError unless the earlier steps had these examples, in the same order."""
-        digest = digest_of_examples(source)
+    def _with_fixed_positions(self, own: Spending, data: tuple[Tree, ...]) -> tuple[Tree, ...]:
+        """Returns a copy of the `data`, which the loop cannot shuffle in place. Raises UserError
+        unless the earlier steps had these examples, in the same order."""
+        if len(data) == 1 and is_source(data[0]):
+            raise UserError(
+                f"with {self._method}, an example must keep its position, which a source cannot "
+                "promise: pass arrays, or use DPSGD"
+            )
+        data = jax.tree.map(np.array, data)
+        arrays = {str(number): array for number, array in enumerate(jax.tree.leaves(data))}
+        digest = np.frombuffer(bytes.fromhex(digest_of(arrays)), np.uint32)
         if int(own.step) and not np.array_equal(digest, jax.device_get(own.examples)):
             raise UserError(
                 f"with {self._method}, the position of an example decides its steps, so with other "
@@ -254,6 +261,7 @@ class PrivateStep(AlgorithmStep):
                 "the same order, and leave random changes to `transform`"
             )
         self._digest = digest
+        return data
 
     def _plan(self, source: Source, steps: int) -> tuple[PoissonBatches, PrivateGradient]:
         """Chooses the sampling and the noise of the next batches."""
