@@ -327,3 +327,32 @@ def test_scaffold_does_not_train_in_silence_with_two_rates():
     step, state = started(function, lambda: (W, W), algorithm=algorithm)
     with pytest.raises(RunError, match="not finite"):
         step.unreplicate(step(step(state, {0: X, 1: -X}), {0: X, 1: -X}))
+
+
+def test_a_flag_of_the_gradient_covers_all_replicas():
+    def function(w, x):
+        gradient = research.grad(loss)(w, x)
+        is_finite = jnp.isfinite(gradient).all()
+        return w - gradient, (is_finite, ~is_finite, jnp.isnan(gradient.sum()))
+
+    step, state = started(function, lambda: W)
+    for batch in (X, np.concatenate([X[:-1], np.nan * X[-1:]])):
+        flags = step(state, batch)[1]
+        assert [(x.dtype, x) for x in flags] == [(x.dtype, x) for x in function(W, batch)[1]]
+
+
+@pytest.mark.parametrize(
+    ("result", "message"),
+    [
+        (lambda by_w, by_x: jnp.linalg.norm(by_w) > 1, "tests a gradient"),
+        (lambda by_w, by_x: by_x, "is a gradient by the examples"),
+    ],
+    ids=["threshold", "saliency"],
+)
+def test_a_result_that_only_one_replica_has_is_refused(result, message):
+    def function(w, x):
+        gradients = research.grad(loss, argnums=(0, 1))(w, x)
+        return w - gradients[0], result(*gradients)
+
+    with pytest.raises(UserError, match=message):
+        started(function, lambda: W)

@@ -8,7 +8,7 @@
     hits.sum() / predicted.sum()        is computed again, from *ingredients* that combine
 
 A result that follows the weights or their gradient, such as a norm, describes one replica. It is
-averaged. A step with any other result is refused.
+averaged, unless it is a flag such as `isfinite(norm)`. A step with any other result is refused.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -36,6 +36,11 @@ from research.parallel.spmd.layout import path_text
 
 MEAN = Statistic(Kind.SUM, power=0)
 UNKNOWN = Statistic(Kind.UNKNOWN)
+FLAGS = {
+    **dict.fromkeys(("is_finite", "and", "reduce_and"), Kind.MIN),
+    **dict.fromkeys(("ne", "or", "reduce_or"), Kind.MAX),  # `isnan(x)` is `x != x`
+}
+"""For the last primitive of a flag, whether it must hold for all gradients, or for any."""
 ON_THE_MESH = Part(size=1, count=1, rows=None, keeps_own_mesh=False)
 """Runs equations under the current mesh, although they were traced for one device."""
 
@@ -85,6 +90,8 @@ class Results:
             self._found = Statistics(*programs, twins.growth, counts=self._of_inputs)
         self.losses: list[Statistic] = self._found.losses if self._found else []
         """The statistics of the step's losses, as far as they are known."""
+        self._problems: dict[int, str] = {}
+        """Why an output that follows a gradient does not combine, by its number."""
         self._outputs = [*map(self._output, outputs)]
 
     def _output(self, number: int) -> _Value:
@@ -98,11 +105,24 @@ class Results:
             first, second, _ = self._twins
             axes = row_axes(first.program.outvars[number], second.program.outvars[number])
             if len(axes) == 1 and (reads_gradient or not reads_batch):
+                if reads_gradient and not reads_batch and any(x.power != 1 for x in self.losses):
+                    self._problems[number] = (
+                        "is a gradient by the examples, whose scale differs in a part of the "
+                        "batch: compute it outside of the step, or let the loss be a sum"
+                    )
                 return _Value(atom, Statistic(Kind.ROWS), axes[0])
             value = self._value(atom, self._found.outputs[number], axes)
 
         if reads_gradient and (not reads_batch or value.statistic.kind is Kind.UNKNOWN):
-            return _Value(atom, MEAN)
+            if shape_of(atom).dtype != jnp.bool:
+                return _Value(atom, MEAN)
+            kind = _kind_of_flag(flow.program, atom)
+            if kind is None:
+                self._problems[number] = (
+                    "tests a gradient, of which each replica or client has its own: return the "
+                    "number that it tests"
+                )
+            return _Value(atom, Statistic(kind or Kind.MAX))
         if value.statistic.kind is not Kind.UNKNOWN:
             return value
         if not reads_batch:
@@ -125,6 +145,10 @@ class Results:
             return _Value(atom, Statistic(kind, statistic.power))
         return _Value(atom, UNKNOWN if statistic.kind is Kind.ROWS else statistic)
 
+    def _check_gradients(self) -> None:
+        for number, problem in self._problems.items():
+            raise self._refusal(self._numbers.index(number), problem)
+
     # For clients --------------------------------------------------------------------------------
 
     def is_metric(self, position: int) -> bool:
@@ -144,6 +168,7 @@ class Results:
 
     def check_of_round(self, rows: int) -> None:
         """Raises UserError for a result that many batches of so many `rows` do not combine to."""
+        self._check_gradients()
         extremes = [x.outvars for x in self._whole.program.eqns if x.primitive.name in EXTREMES]
         for position, (atom, statistic, _) in enumerate(self._outputs):
             if self._twins is not None:
@@ -169,6 +194,7 @@ class Results:
 
     def check_whole(self) -> None:
         """Raises UserError for a result of the whole batch that the replicas' ones do not give."""
+        self._check_gradients()
         steps = self._program_of_ingredients.steps if self._ingredients else []
         if sum(work_of(step.equation) for step in steps) >= SMALL_STEP:
             warn_of_cost(
@@ -318,6 +344,21 @@ class Results:
         places = (place_of(each) for each in self._whole.program.eqns if atom in each.outvars)
         name = path_text(names_of(path[1:]))
         return UserError(f"the step's result `{name}` {problem}").at(next(places, None))
+
+
+def _kind_of_flag(program: Jaxpr, flag: Atom) -> Kind | None:
+    """Returns MIN for a bool that says "all", MAX for one that says "any", and else None."""
+    equation = next((each for each in program.eqns if flag in each.outvars), None)
+    if equation is None or not isinstance(flag, Var):
+        return None
+    name = equation.primitive.name
+    if name == "jit":
+        body = equation.params["jaxpr"]
+        return _kind_of_flag(body, body.outvars[equation.outvars.index(flag)])
+    if name == "not":
+        kind = _kind_of_flag(program, equation.invars[0])
+        return kind and (Kind.MAX if kind is Kind.MIN else Kind.MIN)
+    return FLAGS.get(name)
 
 
 def _is_cheap(equation: JaxprEqn) -> bool:
