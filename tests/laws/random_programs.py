@@ -24,7 +24,6 @@ from typing import NamedTuple
 from unittest import mock
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 from flax import nnx
@@ -202,21 +201,6 @@ def plain_steps(model, function, optimizer, first, batches, parts):
     return losses, parameters, statistics
 
 
-def mixing_within_microbatches(parts):
-    """Returns a context in which the layers that mix examples get one microbatch at a time."""
-    experts, spread = models.experts, models.spread
-
-    def in_turn(layer, h):
-        results = [layer(h[part::parts]) for part in range(parts)]
-        return jnp.stack(results, axis=1).reshape(h.shape)
-
-    return mock.patch.multiple(
-        models,
-        experts=lambda block, h: in_turn(partial(experts, block), h),
-        spread=partial(in_turn, spread),
-    )
-
-
 def largest_error(first, found, expected):
     """Returns the largest error of an array relative to its change, and the array's name."""
 
@@ -284,11 +268,8 @@ def judge(program):
         return "crash", traceback.format_exc(-12)
     parts = settings.get("optimizer.microbatches", 1)
     reference = partial(plain_steps, model, function, OPTIMIZERS[optimizer], first, batches)
-    if "balance" in has:  # this loss sees the whole batch, but no layer from a capacity on can
-        with mixing_within_microbatches(parts if "capacity" in has else 1):
-            right, *expected = reference(parts=1)
-    else:
-        right, *expected = reference(parts=parts)
+    mixes_examples = "balance" in has or "capacity" in has  # these see the whole batch
+    right, *expected = reference(parts=1 if mixes_examples else parts)
     error, name = largest_error(first, found, tuple(expected))
     is_right = error < TOLERANCE and np.allclose(losses, right, rtol=1e-4)
     detail = f"{error:.1e} in {name}; loss {losses[0]:.6f}, plain {right[0]:.6f}"

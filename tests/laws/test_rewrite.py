@@ -30,6 +30,7 @@ DRAWS_IN_A_TEST = 20
                 "long+attention+linen zb-v+zero3 sgd 4",
                 "inject_first+clipped+x0 gpipe+lockstep sgd 4",
                 "capacity+balance micro+zero2 sgd 2",
+                "capacity micro sgd 2",
             )
         ),
     ],
