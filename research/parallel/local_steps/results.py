@@ -90,8 +90,6 @@ class Results:
             self._found = Statistics(*programs, twins.growth, counts=self._of_inputs)
         self.losses: list[Statistic] = self._found.losses if self._found else []
         """The statistics of the step's losses, as far as they are known."""
-        self._problems: dict[int, str] = {}
-        """Why an output that follows a gradient does not combine, by its number."""
         self._outputs = [*map(self._output, outputs)]
 
     def _output(self, number: int) -> _Value:
@@ -105,24 +103,13 @@ class Results:
             first, second, _ = self._twins
             axes = row_axes(first.program.outvars[number], second.program.outvars[number])
             if len(axes) == 1 and (reads_gradient or not reads_batch):
-                if reads_gradient and not reads_batch and any(x.power != 1 for x in self.losses):
-                    self._problems[number] = (
-                        "is a gradient by the examples, whose scale differs in a part of the "
-                        "batch: compute it outside of the step, or let the loss be a sum"
-                    )
                 return _Value(atom, Statistic(Kind.ROWS), axes[0])
             value = self._value(atom, self._found.outputs[number], axes)
 
         if reads_gradient and (not reads_batch or value.statistic.kind is Kind.UNKNOWN):
             if shape_of(atom).dtype != jnp.bool:
                 return _Value(atom, MEAN)
-            kind = _kind_of_flag(flow.program, atom)
-            if kind is None:
-                self._problems[number] = (
-                    "tests a gradient, of which each replica or client has its own: return the "
-                    "number that it tests"
-                )
-            return _Value(atom, Statistic(kind or Kind.MAX))
+            return _Value(atom, Statistic(_kind_of_flag(flow.program, atom) or Kind.UNKNOWN))
         if value.statistic.kind is not Kind.UNKNOWN:
             return value
         if not reads_batch:
@@ -146,8 +133,25 @@ class Results:
         return _Value(atom, UNKNOWN if statistic.kind is Kind.ROWS else statistic)
 
     def _check_gradients(self) -> None:
-        for number, problem in self._problems.items():
-            raise self._refusal(self._numbers.index(number), problem)
+        """Raises UserError for a result that follows a gradient, and does not combine."""
+        flow = self._whole
+        has_mean_loss = any(loss.power != 1 for loss in self.losses)
+        for position, output in enumerate(self._outputs):
+            sources = flow.sources[self._numbers[position]]
+            if not sources & flow.gradient:
+                continue
+            if output.axis is not None and has_mean_loss and not sources & as_sources(self._axes):
+                raise self._refusal(
+                    position,
+                    "is a gradient by the examples, whose scale differs in a part of the batch: "
+                    "compute it outside of the step, or let the loss be a sum",
+                )
+            if output.statistic.kind is Kind.UNKNOWN:  # `_output` gives all numbers a mean
+                raise self._refusal(
+                    position,
+                    "tests a gradient, of which each replica or client has its own: return the "
+                    "number that it tests",
+                )
 
     # For clients --------------------------------------------------------------------------------
 
