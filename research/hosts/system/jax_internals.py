@@ -285,6 +285,14 @@ def without_flags(names: Sequence[str]) -> Iterator[None]:
         yield
 
 
+def forget_calls(jitted: Callable[..., object]) -> None:
+    """Empties the cache in which C++ finds the programs of a `jax.jit`, and keeps its traces.
+
+    If a first call raises an error, JAX leaves all later calls with such arguments to Python.
+    """
+    jitted._clear_cache()  # type: ignore[attr-defined]
+
+
 def is_tracing() -> bool:
     """Returns whether the caller runs inside a transformation, such as `jax.jit`."""
     from jax._src import core

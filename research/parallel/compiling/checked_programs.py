@@ -90,6 +90,7 @@ class Dispatch(NamedTuple):
         except RuntimeError as error:
             if "'no_tracing' is set" not in str(error):
                 raise
+            jax_internals.forget_calls(self.jitted)
             return None
 
 

@@ -14,6 +14,7 @@ from research.hosts.group.log import forget_printed
 from research.parallel.library.placing import placed_copies
 from research.parallel.library.placing.step_shardings import LARGE
 from research.parallel.library.whole_steps.mesh_step import MeshStep
+from research.parallel.library.whole_steps.shortcuts import PAUSE
 
 X = np.ones((4, 2), np.float32)
 MESH = {"fsdp": 2}
@@ -74,6 +75,18 @@ def test_known_calls_take_a_shortcut_also_with_new_keys_and_two_sizes(step, full
         x = number * X[: 2 if number % 2 else 4]
         state, value = step(state, x, settings, key=jax.random.key(number))
         assert value == number
+    assert not full_calls
+
+
+@pytest.mark.parametrize("step", ["sharded.jit"], indirect=True)  # it has one plan for both
+def test_a_refused_shortcut_leaves_no_call_to_python_for_ever(step, full_calls):
+    """Two states take turns, and JAX refuses the first shortcut of the second one."""
+    states = [new_state(), new_state().replace(factor=2.0)]
+    settings = Settings()
+    for number in range(PAUSE + 3):
+        if number == PAUSE + 2:
+            full_calls.clear()
+        states = [step(state, X, settings)[0] for state in states]
     assert not full_calls
 
 

@@ -239,6 +239,7 @@ class MeshStep:
         with jax.set_mesh(plan.mesh):
             returned = dispatch.if_known(*call)
         if returned is None:
+            self._shortcuts.pause()
             return None
         local_arguments.skip()
         self._num_calls += 1

@@ -26,6 +26,8 @@ from research.parallel.library.placing.placed_copies import PlacedCopies
 from research.parallel.library.placing.step_shardings import LARGE
 
 Place = int | str
+PAUSE = 8
+"""Number of full calls after a refusal, in which JAX learns all usual calls again."""
 """The position or the name of an argument."""
 
 
@@ -47,6 +49,12 @@ class Shortcuts[Plan]:
         self._copies = copies
         self._large: set[Place] = set()
         self._known: dict[Hashable, Shortcut[Plan]] = {}
+        self._paused = 0
+
+    def pause(self) -> None:
+        """Notes that JAX has refused a shortcut, and has therefore forgotten all calls."""
+        self._known.clear()
+        self._paused = PAUSE
 
     def find(self, call: Call) -> tuple[Shortcut[Plan], Call] | None:
         """Returns the shortcut for the small arguments of a `call`, and the call as JAX gets it."""
@@ -61,6 +69,9 @@ class Shortcuts[Plan]:
 
     def add(self, given: Call, placed: Call, plan: Plan, dispatch: Dispatch) -> None:
         """Remembers a call, if its large arguments were `given` as they had to be `placed`."""
+        if self._paused:
+            self._paused -= 1
+            return
         given_at = _by_place(given)
         large = set()
         for place, argument in _by_place(placed).items():
