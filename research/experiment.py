@@ -536,8 +536,8 @@ class Experiment:
         check_texts(self, "experiment")
         self._check_objective()
         self.algorithm.check(self.mesh, self.optimizer, self.data.batch)
-        if self.sharding.offloaded and not isinstance(self.algorithm, Synchronous):
-            OFFLOADING.check_option(RewriteSettings(has_algorithm=True))
+        can_offload = self.sharding.offloaded in (None, *self.algorithm.offloads)
+        OFFLOADING.check_option(RewriteSettings(algorithm_offloads=can_offload))
         _ = self.batch_sizes, self._steps()
         lacks_remat = self.compute.memory_gb and not shares_settings(self.model)
         computes = self.compute.runs_blocks or self.compute.dtype or lacks_remat

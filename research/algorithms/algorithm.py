@@ -18,6 +18,7 @@ from research.base import Tree
 from research.data import Dataset
 from research.errors import UserError
 from research.optimizers import Optimizer
+from research.parallel.rewrites.offload import Offload
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.steps.jit import Jit
 
@@ -56,6 +57,9 @@ class Algorithm:
     """Whether objectives can take turns with some of its settings (`Functions.takes_turns`)."""
     allows_streams: ClassVar[bool] = True
     """Whether it can train without the number and the indexes of the examples."""
+    offloads: ClassVar[tuple[Offload, ...]] = ()
+    """The values of `--sharding.offload` that it takes. Exchanges and clipping need whole weights.
+    A client's optimizer ends with its round, and a worker's is a row among those of all workers."""
     estimates_schema: ClassVar[bool] = False
     """Whether its privacy budget (`epsilon`, `delta`) pays for what the schema leaves open."""
 

@@ -35,6 +35,8 @@ from research.base.step_calls import (
 )
 from research.errors import UserError, located
 from research.hosts.group.log import log
+from research.hosts.system.device_memory import fetched
+from research.learner.placed_model import shardings_of
 from research.learner.stack import stack_copies
 from research.optimizers import SGD
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
@@ -52,7 +54,9 @@ from research.parallel.local_steps.local_step import (
     size_of_replica_axis,
 )
 from research.parallel.local_steps.roles import is_returned, state_first
+from research.parallel.rewrites.offload import offloaded, with_optimizers_offloaded
 from research.parallel.spmd.compilation import prepare_own_loop
+from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig, describe
 from research.parallel.steps.initial_state import Creation, creation_of
 from research.parallel.steps.jit import Jit
@@ -281,7 +285,7 @@ class AlgorithmStep:
                 if local.state_shapes[number].dtype.kind == "c":
                     refuse_complex(local.roles.arrays[number].name)
             self._shapes = jax.eval_shape(lambda x: self._start(local, x), local.state_shapes)
-            self._placed = _named(local, self._shardings(local, self._shapes))
+            self._placed = _named(local, self._stored_shardings(local))
         self._expected = _outline(_named(local, self._shapes))
         self._steps = steps
         self._batch_of_init = [
@@ -302,6 +306,15 @@ class AlgorithmStep:
         )
         parts = self._wrapped(created)
         return tuple(parts) if is_spread else parts[0]
+
+    def _stored_shardings(self, local: LocalStep) -> State:
+        """Returns the shardings of the state between two steps, when some may lie on the host."""
+        shardings = self._shardings(local, self._shapes)
+        if not self._step._of_shard.offload:
+            return shardings
+        arrays, own = abstract(self._shapes, shardings)
+        arrays = local.optimizer.put(offloaded(local.optimizer.of(arrays)), arrays)
+        return shardings_of(State(arrays, with_optimizers_offloaded(own)))
 
     def _spreads(
         self, created: Tree, others: tuple[Tree, ...], named: dict[str, Tree], marked: int
@@ -406,10 +419,11 @@ class AlgorithmStep:
             new = map(as_array, leaves, (shape.dtype for shape in shapes))
             return jax.tree.map(dict(zip(members, new, strict=True)).get, selection.numbers)
 
-        arrays = self._for_each_copy(changed)(state.arrays)
-        placed = jax.device_put(arrays, self._placed.arrays[str(state.argument)])
+        arrays = self._for_each_copy(changed)(jax.tree.map(fetched, state.arrays))
         # A result may be another array of the state, and a step can donate each one only once.
-        return replace(state, arrays=jax.tree.map(jnp.copy, placed))
+        copies = jax.tree.map(jnp.copy, arrays)
+        placed = jax.device_put(copies, self._placed.arrays[str(state.argument)])
+        return replace(state, arrays=placed)
 
     def metrics(self, state: Tree) -> dict[str, float]:
         """Returns the algorithm's metrics, such as `bytes_sent_total` or `epsilon`. It waits for

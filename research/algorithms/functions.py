@@ -21,8 +21,11 @@ from research.communication.message import Expected
 from research.hosts.group.log import silenced
 from research.hosts.system.device_memory import fetched
 from research.learner import Batch, Learner, StepMetrics
+from research.learner.placed_model import shardings_of
 from research.learner.stack import replica_at, stack_copies
 from research.parallel.compiling.excess_traffic import Needs
+from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.library.whole_steps.creation import created
 from research.parallel.spmd.layout import abstract, into_microbatches
 
 State = Any
@@ -84,11 +87,7 @@ class Functions:
 
     def _initial(self, weights: Tree = None) -> State:
         """Returns the state before the first step."""
-        single = self.single
-        if single.inputs.traced is None:
-            return single.init(weights)
-        # A trace that JAX has kept would have a constant seed.
-        return jax.jit(partial(single.init.__wrapped__), out_shardings=single.shardings)(weights)
+        return self.single.initial(weights)
 
     def _step(self, state: State, batch: Batch) -> tuple[State, StepMetrics]:
         """Returns the next state, and the metrics of the step."""
@@ -101,8 +100,8 @@ class Functions:
     def define(self, shapes: State, shardings: State, of_metrics: Any = None) -> None:
         """Sets the attributes above for a state with these `shapes` and `shardings`. `of_metrics`
         is the sharding of a step's metrics (None: replicated)."""
-        self.shardings = shardings
-        self.abstract_state = abstract(shapes, shardings)
+        self.abstract_state = self.single.as_stored(abstract(shapes, shardings))
+        self.shardings = shardings = shardings_of(self.abstract_state)
         self._definitions: dict[object, tuple[Callable[..., Tree], Callable[..., Tree]]] = {}
         self.init = self._jitted(partial(jax.jit, out_shardings=shardings), self._initial)
         results = shardings, of_metrics or self.replicated
@@ -111,6 +110,12 @@ class Functions:
         replicating = partial(self.jit, out_shardings=self.replicated)
         self.evaluate = self._jitted(replicating, self._evaluate)
         self.evaluate_each = replicating(self._evaluate_each)
+
+    def init_in_pieces(self, weights: Tree) -> State:
+        """Is `init` for an offloaded state, whose arrays the devices hold one at a time."""
+        program = make_jaxpr(self._initial)(weights)
+        shardings, structure = jax.tree.flatten(self.shardings)
+        return jax.tree.unflatten(structure, created(program, jax.tree.leaves(weights), shardings))
 
     def _jitted(self, jit: Callable[..., Tree], function: Callable[..., Tree]) -> Tree:
         """Returns `jit(function)`, and keeps both, so that `shared` can trace it again."""

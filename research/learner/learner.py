@@ -60,14 +60,12 @@ from research.optimizers import trained_parameters, with_parameter_layout
 from research.optimizers.mup.running import NO_MUP, RunningMuP, following
 from research.parallel.gradients.step import Division
 from research.parallel.jaxprs.rewriting import Note
-from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_parameters import Parameter
-from research.parallel.library.whole_steps.creation import created
 from research.parallel.pipelines.pipeline import empty_sums
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.stages import Stages
-from research.parallel.rewrites.offload import Offload, offloaded
+from research.parallel.rewrites.offload import Offload, offloaded, with_optimizers_offloaded
 from research.parallel.spmd.fsdp import gather_once, placed_like
 from research.parallel.spmd.layout import constrain, fsdp_axes, num_parts
 from research.parallel.weight_rules.derived_rules import Use
@@ -185,16 +183,8 @@ class Learner(PlacedModel):
         state = placed_state(self.optimizer.init, self.shards, mesh)
         self.abstract_state: TrainState = self.abstract_model._replace(optimizer=state)
         self.shardings: Tree = shardings_of(self.abstract_state)
-        self.stored_state = self.abstract_state._replace(
-            parameters=offloaded(parameters) if offload == "all" else parameters,
-            optimizer=offloaded(state) if offload else state,
-        )
-        """The `abstract_state` between two steps, when some arrays may lie on the host."""
-        self.init: Any = jax.jit(
-            lambda weights=None: self._state_of(*self.start(weights)),
-            out_shardings=shardings_of(self.stored_state),
-        )
-        """`init(weights=None)`: the state before the first step. See `start`."""
+        self.init: Any = jax.jit(self.initial, out_shardings=self.shardings)
+        """Is `initial`, compiled."""
 
     @cached_property
     def analysis(self) -> Analysis:
@@ -210,15 +200,18 @@ class Learner(PlacedModel):
         with located(user_class(self.shapes)):
             return self.analysis.uses_of_weights(self.zero, examples)
 
-    def init_in_pieces(self, weights: Tree) -> TrainState:
-        """Is `init` for an offloaded state. The devices hold only one of its arrays at a time."""
-        program = make_jaxpr(self.init.__wrapped__)(weights)
-        shardings, structure = jax.tree.flatten(shardings_of(self.stored_state))
-        return jax.tree.unflatten(structure, created(program, jax.tree.leaves(weights), shardings))
-
-    def _state_of(self, parameters: Tree, buffers: Tree) -> TrainState:
+    def initial(self, weights: Tree = None) -> TrainState:
+        """Returns the state before the first step. See `start` for the `weights`."""
+        parameters, buffers = self.start(weights)
         zero = jnp.zeros((), jnp.int32)
         return TrainState(zero, parameters, buffers, self.optimizer.init(parameters))
+
+    def as_stored(self, state: Tree) -> Tree:
+        """Returns the shapes of an algorithm's `state` between two steps, when some arrays may lie
+        on the host."""
+        if self.offload == "all":
+            state = state._replace(parameters=offloaded(state.parameters))
+        return with_optimizers_offloaded(state) if self.offload else state
 
     # A step ---------------------------------------------------------------------------------------
 

@@ -397,7 +397,8 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
     Every model starts from the mean of the old ones. The algorithm's own state starts anew.
     """
     training, functions = run_setup.training, run_setup.training.functions
-    like, before = functions.single.stored_state, old.functions.single.abstract_state
+    like = functions.single.as_stored(functions.single.abstract_state)
+    before = old.functions.single.abstract_state
 
     orders = old.functions.single.orders
 
@@ -438,7 +439,7 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
     with jax.set_mesh(run_setup.mesh):
         weights = translation(weights, wanted, is_module=True).read()
         if functions.single.offload:
-            state = functions.single.init_in_pieces(weights)
+            state = functions.init_in_pieces(weights)
         else:
             state = compile_on_all_processes(functions.init.lower(weights))(weights)
         state, weights = _at_step(state, old.step), {}

@@ -41,12 +41,20 @@ def assert_close(found, expected):
     jax.tree.map(lambda *pair: np.testing.assert_allclose(*pair, 1e-4, 2e-5), found, expected)
 
 
-@pytest.mark.parametrize("kept", ["optimizer", "all"])
-def test_init_steps_and_a_resume_keep_the_state_on_the_host(kept, tmp_path):
-    plain = research.Stepper(EXPERIMENT)
+DILOCO = {"algorithm": research.algorithms.DiLoCo(period=2), "mesh.replica": 2, "mesh.fsdp": 1}
+
+
+@pytest.mark.parametrize(
+    ("kept", "settings"),
+    [("optimizer", {}), ("all", {}), ("optimizer", DILOCO)],
+    ids=["optimizer", "all", "diloco"],
+)
+def test_init_steps_and_a_resume_keep_the_state_on_the_host(kept, settings, tmp_path):
+    experiment = EXPERIMENT.replace(settings)
+    plain = research.Stepper(experiment)
     expected = [plain.step() for _ in range(3)]
 
-    stepper = research.Stepper(EXPERIMENT.replace({"sharding.offload": kept}))
+    stepper = research.Stepper(experiment.replace({"sharding.offload": kept}))
     found = []
     for number in range(3):
         assert memories_of(stepper.state.optimizer) == {"pinned_host"}
@@ -123,7 +131,7 @@ def test_a_run_offloads_only_if_it_must_and_keeps_its_choice(monkeypatch, capsys
     assert research.prepare(chosen).experiment == chosen
 
 
-def test_other_algorithms_are_refused():
+def test_replicas_keep_their_weights_on_the_devices():
     settings = {"sharding.offload": "all", "algorithm": research.algorithms.DiLoCo(replicas=2)}
     with pytest.raises(UserError, match="`--sharding.offload` needs synchronous .* `--algorithm`"):
         EXPERIMENT.replace(settings).check()

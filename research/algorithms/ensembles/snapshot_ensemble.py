@@ -132,7 +132,7 @@ class SnapshotEnsembleFunctions(EnsembleFunctions):
     # A step ---------------------------------------------------------------------------------------
 
     def _initial(self, weights: Tree = None) -> SnapshotState:
-        first = self.single.init(weights)
+        first = self.single.initial(weights)
         frozen_at = jnp.full((self.count,), NOT_STARTED, jnp.int32).at[0].set(ACTIVE)
         parameters, buffers = stack_copies((first.parameters, first.buffers), self.count)
         return SnapshotState(

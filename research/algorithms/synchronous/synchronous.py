@@ -14,7 +14,7 @@ from research.algorithms.functions import Functions
 from research.algorithms.setup import Setup
 from research.algorithms.training import Training, on_shared_batches
 from research.learner import Learner
-from research.learner.placed_model import shardings_of
+from research.parallel.rewrites.offload import Offload
 
 
 @dataclass(frozen=True)
@@ -22,6 +22,7 @@ class Synchronous(AuditableAlgorithm):
     """Trains one model with data, tensor, pipeline, context and expert parallelism."""
 
     uses_replicas: ClassVar[bool] = False
+    offloads: ClassVar[tuple[Offload, ...]] = "optimizer", "all"
 
     def build(self, setup: Setup) -> Training:
         functions = SynchronousFunctions(
@@ -37,4 +38,4 @@ class SynchronousFunctions(Functions):
 
     def __init__(self, single: Learner):
         super().__init__(single)
-        self.define(single.stored_state, shardings_of(single.stored_state))
+        self.define(single.abstract_state, single.shardings)

@@ -223,7 +223,8 @@ class LocalStep:
         self.plan: StepPlan = self.planned.plan
         self.mesh: Mesh = self.plan.mesh
         shardings = jax.tree.leaves([*map(self.plan.shardings.of, self._call.trees())])
-        self.state_shardings: list[NamedSharding] = shardings[:size]
+        self.state_shardings = [NamedSharding(self.mesh, each.spec) for each in shardings[:size]]
+        """The shardings of the state on the devices, wherever it lies between two steps."""
         self.input_shardings: list[NamedSharding | None] = [
             None if sharding is self.plan.shardings.unknown else sharding
             for sharding in shardings[size:]

@@ -10,6 +10,7 @@ An elementwise result of an array on the host is *deferred*: each reader compute
     a scan over its rows     fetches a row in each turn, and stores its own stacks on the host
     a sum of all entries     adds up the pieces, as for the norm of the gradients
     a result of the step     is written piece by piece, over an argument that it replaces
+    a program of replicas    is a step of its own: their `shard_map`, or a periodic exchange in it
     any other reader         gets the whole array, just before it runs
 
 A scan also writes the results that follow from its own rows. So the backward pass updates each
@@ -18,7 +19,7 @@ Ren et al. 2021, *ZeRO-Offload*, arXiv:2101.06840; Lv et al. 2023, *LOMO*, arXiv
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from functools import partial
 from itertools import filterfalse
 from typing import Literal, NamedTuple
@@ -27,17 +28,18 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxpr_as_fun
 from jax.sharding import NamedSharding
+from jax.tree_util import GetAttrKey, KeyPath
 
 from research.base import Tree
 from research.base.configuration import divisors
 from research.hosts.system import jax_internals
 from research.hosts.system.device_memory import PINNED_HOST, fetched, is_on_host
 from research.parallel.dimensions.execution import bind
-from research.parallel.dimensions.rules import shape
+from research.parallel.dimensions.rules import Shape, shape
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.primitives import CUSTOM, ELEMENTWISE, PLAIN_CALLS
-from research.parallel.jaxprs.rewriting import shape_of
+from research.parallel.jaxprs.rewriting import call_rewritten, shape_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.pipelines.flat import flattened
 from research.parallel.spmd.layout import axes_of_dimension
@@ -75,21 +77,49 @@ def offloaded(shapes: Tree) -> Tree:
     )
 
 
+def with_optimizers_offloaded(state: Tree) -> Tree:
+    """Is `offloaded` for those fields of a training `state` that hold what an optimizer keeps. The
+    state of a rule counts too, since it has the outer optimizer of DiLoCo."""
+
+    def of_array(path: KeyPath, array: jax.ShapeDtypeStruct) -> Tree:
+        fields = {key.name for key in path[:2] if isinstance(key, GetAttrKey)}
+        return offloaded(array) if fields & {"optimizer", "exchange", "rule"} else array
+
+    return jax.tree.map_with_path(of_array, state)
+
+
 def stored_on_host(array: jax.Array, sharding: NamedSharding) -> jax.Array:
     """Returns a traced `array` in the host's memory, split as in the `sharding`."""
     array = jax.lax.with_sharding_constraint(fetched(array), sharding.spec)
     return jax.device_put(array, Space.Host)
 
 
-def with_streaming(program: Jaxpr) -> Jaxpr:
+def with_streaming(program: Jaxpr, split_by_rows: Set[Shape] = frozenset()) -> Jaxpr:
     """Returns a step, whose arguments are its constants, with its transfers in pieces. Nothing may
-    differentiate it, since its custom derivatives are lost."""
+    differentiate it, since its custom derivatives are lost. A program around it may know the
+    shapes that devices `split_by_rows`."""
     if not any(map(is_on_host, program.consts)):
         return program
     calls = *PLAIN_CALLS, *CUSTOM
     flat = flattened(program, calls, program.consts, keeps_functions_of_jax=False)
-    step = _Step(flat.equations, flat.constants, variables(flat.outputs))
+    step = _Step(flat.equations, flat.constants, variables(flat.outputs), split_by_rows)
     return make_jaxpr(step.results)()
+
+
+def _as_step(
+    body: Jaxpr, stored: Mapping[int, int], split_by_rows: Set[Shape], *operands: jax.Array
+) -> Arrays:
+    """Runs a `body` whose `operands` may lie on the host. So do the results that are `stored`: by
+    their positions, with the number of dimensions that they have there."""
+
+    def call() -> Arrays:
+        pairs = zip(operands, body.invars, strict=True)
+        results = jaxpr_as_fun(body)(*(_with_rank(fetched(x), _rank(like)) for x, like in pairs))
+        for position, rank in stored.items():
+            results[position] = jax.device_put(_with_rank(results[position], rank), Space.Host)
+        return results
+
+    return call_rewritten(call, finish=partial(with_streaming, split_by_rows=split_by_rows))
 
 
 class _Formula(NamedTuple):
@@ -109,20 +139,34 @@ class _Update(NamedTuple):
 class _Step:
     """Runs the `equations` of a program without calls and literals."""
 
-    def __init__(self, equations: Sequence[JaxprEqn], inputs: Values, outputs: Sequence[Var]):
+    def __init__(
+        self,
+        equations: Sequence[JaxprEqn],
+        inputs: Values,
+        outputs: Sequence[Var],
+        split_by_rows: Set[Shape],
+    ):
         self._equations = equations
         self._outputs = outputs
         self._values = dict(inputs)
         """The arrays that exist. Those of the inputs come first."""
         self._formulas: dict[Var, _Formula] = {}
-        self._deferred = {array for array in inputs if shape(array) and is_on_host(inputs[array])}
+        self._stored = {x: _rank(x) for x in inputs if shape(x) and is_on_host(inputs[x])}
+        """The arrays that exist on the host, with the number of dimensions that they have there."""
+        self._deferred = {*self._stored}
+        self._bound_for_host = _bound_for_host(equations, outputs)
         for equation in equations:
             self._follow(equation)
-        self._split_by_rows = {shape(each.outvars[0]) for each in equations if _splits_rows(each)}
+        constrained = (each.outvars[0] for each in equations if _splits_rows(each))
+        self._split_by_rows = {*split_by_rows, *(_without_ones(shape(x)) for x in constrained)}
         self._on_scalars = {id(each): each for each in equations if _has_only_scalars(each)}
         """The equations that have not run yet, and may run early, such as those of a schedule."""
-        self._written = {x: inputs[source] for x in outputs if (source := self._unchanged(x))}
-        changed = [x for x in outputs if x in self._deferred and x not in self._written]
+        self._written: Values = {}
+        changed = [x for x in outputs if x in self._deferred and not self._is_unchanged(x)]
+        # An exchange reads the new weights, which must not fetch their moments a second time.
+        for equation in filter(_is_of_replicas, equations):
+            deferred = filter(self._deferred.__contains__, variables(equation.invars))
+            changed += [x for x in deferred if self._original(x) not in self._stored]
         self._updates = self._grouped(changed)
         """The updates that have not run yet."""
 
@@ -137,6 +181,7 @@ class _Step:
         for update in self._updates:
             self._write(update.results)
         known = self._values | self._written
+        known |= {x: known[self._original(x)] for x in self._outputs if self._is_unchanged(x)}
         return [known[output] for output in self._outputs]
 
     # What follows from what -----------------------------------------------------------------------
@@ -144,7 +189,8 @@ class _Step:
     def _follow(self, equation: JaxprEqn) -> None:
         operands = variables(equation.invars)
         formulas = {}
-        if equation.primitive.name in _COPIES:
+        stored = {}
+        if equation.primitive.name in _COPIES or _changes_only_rank(equation):
             pairs = zip(operands, equation.outvars, strict=True)
             formulas = {result: [operand] for operand, result in pairs if operand in self._deferred}
         elif _is_elementwise(equation):
@@ -152,11 +198,29 @@ class _Step:
         elif self._streams(equation):
             [body] = bodies_of(equation)
             stacks = equation.outvars[body.num_carried :]
-            self._deferred.update(stack for stack in stacks if len(shape(stack)) > 2)
+            stored = {stack: _rank(stack) for stack in stacks if _rank(stack) > 2}
+        elif _is_of_replicas(equation):
+            stored = self._stored_results(equation)
+        self._stored |= stored
+        self._deferred.update(stored)
         for result, read in formulas.items():
             self._formulas[result] = _Formula(equation, read)
             if not self._deferred.isdisjoint(read):
                 self._deferred.add(result)
+
+    def _stored_results(self, equation: JaxprEqn) -> dict[Var, int]:
+        """Returns the results that a program of replicas leaves on the host, with their ranks. For
+        an exchange, these are the arrays that a step without it hands on."""
+        if equation.primitive.name == "shard_map":
+            return {x: _rank(x) for x in equation.outvars if x in self._bound_for_host}
+        _, *operands = map(self._original, variables(equation.invars))
+        stored = {}
+        for branch in equation.params["branches"]:
+            given = dict(zip(branch.invars, operands, strict=True))
+            for result, returned in zip(equation.outvars, branch.outvars, strict=True):
+                if isinstance(returned, Var) and given.get(returned) in self._stored:
+                    stored[result] = self._stored[given[returned]]
+        return stored
 
     def _streams(self, equation: JaxprEqn) -> bool:
         """Returns whether an `equation` is a scan over the rows of a deferred array."""
@@ -180,16 +244,15 @@ class _Step:
     def _original(self, array: Var) -> Var:
         """Returns the first array of which an `array` is only a copy."""
         while formula := self._formulas.get(array):
-            if formula.equation.primitive.name not in (*_COPIES, "sharding_constraint"):
+            if not (_is_copy(formula.equation) or _changes_only_rank(formula.equation)):
                 break
             [array] = formula.operands
         return array
 
-    def _unchanged(self, result: Var) -> Var | None:
-        """Returns the input on the host that a `result` only copies there, as a frozen weight."""
-        array = self._original(result)
-        is_input = array in self._deferred and array in self._values
-        return array if is_input and _kind_of(array.aval) == _kind_of(result.aval) else None
+    def _is_unchanged(self, result: Var) -> bool:
+        """Returns whether a `result` is on the host already, as a frozen weight is."""
+        is_for_host = result in self._bound_for_host
+        return is_for_host and self._stored.get(self._original(result)) == _rank(result)
 
     def _grouped(self, results: list[Var]) -> list[_Update]:
         updates: list[_Update] = []
@@ -203,7 +266,7 @@ class _Step:
 
     def _num_pieces(self, arrays: Sequence[Var]) -> int:
         """Pieces are rows. If devices split these, a device's shard is one piece."""
-        sizes = shape(arrays[0])
+        sizes = _without_ones(shape(arrays[0]))
         if sizes in self._split_by_rows:
             return 1
         most = max(math.prod(sizes) // SMALLEST_PIECE, 1)
@@ -220,6 +283,8 @@ class _Step:
         name = equation.primitive.name
         operands = variables(equation.invars)
         results = equation.outvars
+        if _is_of_replicas(equation) and not self._deferred.isdisjoint(operands):
+            return dict(zip(results, self._enter(equation), strict=True))
         if name == "scan":
             [body] = bodies_of(equation)
             stacks = {*results[body.num_carried :]}
@@ -240,6 +305,35 @@ class _Step:
             arrays = bind(equation, self._in_turn(operands))
         return dict(zip(results, arrays, strict=True))
 
+    def _enter(self, equation: JaxprEqn) -> Arrays:
+        """Runs the `shard_map` of replicas, or a condition in it, with its arrays on the host."""
+        for update in self._due(set()):
+            self._write(update.results)
+
+        def value_of(operand: Var) -> jax.Array:
+            if self._original(operand) in self._stored:
+                return self._values[self._original(operand)]
+            return self._written[operand] if operand in self._written else self._whole(operand, {})
+
+        def as_step(body: Jaxpr) -> Callable[..., Arrays]:
+            results = enumerate(equation.outvars)
+            stored = {position: self._stored[x] for position, x in results if x in self._stored}
+            return partial(_as_step, body, stored, self._split_by_rows)
+
+        operands = [*map(value_of, variables(equation.invars))]
+        params = equation.params
+        if equation.primitive.name == "cond":
+            index, *others = operands
+            return jax.lax.switch(index, [*map(as_step, params["branches"])], *others)
+        return jax.shard_map(
+            as_step(params["jaxpr"]),
+            mesh=params["mesh"],
+            in_specs=params["in_specs"],
+            out_specs=[*params["out_specs"]],
+            axis_names=params["newly_manual_axes"],
+            check_vma=params["check_vma"],
+        )(*operands)
+
     def _total(self, reduction: JaxprEqn, array: Var) -> jax.Array:
         """Sums an `array`. A norm of the new weights reads them, and repeats no update."""
         count = self._num_pieces([array])
@@ -251,7 +345,7 @@ class _Step:
         written = {self._original(x): self._written[x] for x in results if x in self._written}
 
         def of_piece(number: jax.Array) -> Arrays:
-            known = {term: _read(stored, number, count) for term, stored in written.items()}
+            known = {x: _read(x, stored, number, count) for x, stored in written.items()}
             return bind(reduction, [self._piece(number, count, known, array)])
 
         [terms] = jax.lax.map(of_piece, jnp.arange(count))
@@ -271,7 +365,7 @@ class _Step:
         held, written = jax.lax.optimization_barrier(arrays)
         self._written.update(zip(results, written, strict=True))
         given = dict(zip(inputs, held, strict=True))
-        known = {array: fetched(given[array]) for array in inputs}
+        known = {array: _read(array, given[array], 0, 1) for array in inputs}
         return [self._whole(x, known) if x in deferred else given[x] for x in operands]
 
     def _due(self, stacks: set[Var]) -> list[_Update]:
@@ -300,15 +394,16 @@ class _Step:
         if array in known:
             return known[array]
         if array not in self._formulas:
-            known[array] = _read(self._values[array], number, count)
+            known[array] = _read(array, self._values[array], number, count)
             return known[array]
         equation, operands = self._formulas[array]
         pieces = [self._piece(number, count, known, operand) for operand in operands]
-        if equation.primitive.name in _COPIES:
-            [known[array]] = pieces
+        if equation.primitive.name in _COPIES or _changes_only_rank(equation):
+            known[array] = _with_rank(pieces[0], _rank(array))
         elif equation.primitive.name == "broadcast_in_dim":
-            rows, *others = shape(array)
-            known[array] = jax.lax.broadcast(pieces[0], (rows // count, *others))
+            rows, *others = _without_ones(shape(array))
+            filled = jax.lax.broadcast(pieces[0], (rows // count, *others))
+            known[array] = _with_rank(filled, _rank(array))
         else:
             [known[array]] = bind(equation, pieces)
         return known[array]
@@ -354,7 +449,7 @@ class _Step:
             state, targets = carry
             # If the loop also read the original of a target, XLA would have to copy it.
             pairs = zip(replaced, targets, strict=True)
-            known = {source: _read(target, number, count) for source, target in pairs if source}
+            known = {x: _read(x, target, number, count) for x, target in pairs if x}
             state, rows = compute(state, number, known)
             pieces = [_stored_like(x, self._piece(number, count, known, x)) for x in results]
             return (state, [*map(partial(_with_piece, number), targets, pieces)]), rows
@@ -392,6 +487,36 @@ def _is_elementwise(equation: JaxprEqn) -> bool:
     return equation.primitive.name in ELEMENTWISE and sizes == {shape(equation.outvars[0])}
 
 
+def _is_copy(equation: JaxprEqn) -> bool:
+    return equation.primitive.name in (*_COPIES, "sharding_constraint")
+
+
+def _changes_only_rank(equation: JaxprEqn) -> bool:
+    """Returns whether an equation adds or drops leading dimensions of size 1. A device with one
+    replica takes its arrays out of stacks [1, ...], and puts them back."""
+    if equation.primitive.name not in ("squeeze", "broadcast_in_dim"):
+        return False
+    before = _without_ones(shape(equation.invars[0]))
+    return bool(before) and before == _without_ones(shape(equation.outvars[0]))
+
+
+def _is_of_replicas(equation: JaxprEqn) -> bool:
+    """Returns whether an equation is the `shard_map` of replicas, or a condition in it."""
+    if equation.primitive.name == "shard_map":
+        return "replica" in equation.params["newly_manual_axes"]
+    is_inside = "replica" in jax_internals.mesh_of(equation).manual_axes
+    return equation.primitive.name == "cond" and is_inside
+
+
+def _bound_for_host(equations: Sequence[JaxprEqn], outputs: Sequence[Var]) -> set[Var]:
+    """Returns the `outputs` on the host, and the arrays of which they are copies."""
+    arrays = {output for output in outputs if _memory_of(output) == Space.Host}
+    for equation in filter(_is_copy, reversed(equations)):
+        pairs = zip(variables(equation.invars), equation.outvars, strict=True)
+        arrays.update([operand for operand, result in pairs if result in arrays])
+    return arrays
+
+
 def _has_only_scalars(equation: JaxprEqn) -> bool:
     return not (equation.effects or any(map(shape, (*equation.invars, *equation.outvars))))
 
@@ -400,34 +525,62 @@ def _splits_rows(equation: JaxprEqn) -> bool:
     if equation.primitive.name != "sharding_constraint":
         return False
     sharding = equation.params["sharding"]
-    axes = next(iter(sharding.spec), None)
+    axes = next(iter(sharding.spec[_row_axis(shape(equation.outvars[0])) :]), None)
     if axes is jax.P.UNCONSTRAINED:
         return False
     return any(sharding.mesh.shape[axis] > 1 for axis in axes_of_dimension(axes))
 
 
-def _kind_of(array: Tree) -> tuple[jnp.dtype, object]:
-    return array.dtype, array.memory_space
+def _kind_of(array: Tree) -> tuple[Shape, jnp.dtype, object]:
+    return array.shape, array.dtype, array.memory_space
+
+
+def _memory_of(variable: Var) -> object:
+    return getattr(variable.aval, "memory_space", None)
 
 
 def _stored_like(variable: Var, array: jax.Array) -> jax.Array:
     """Returns a device's `array` in the memory in which the program has a `variable`."""
-    _, space = _kind_of(variable.aval)
-    return jax.device_put(array, Space.Host) if space == Space.Host else array
+    return jax.device_put(array, Space.Host) if _memory_of(variable) == Space.Host else array
 
 
 def _zeros(variable: Var) -> jax.Array:
     return jnp.zeros(shape(variable), shape_of(variable).dtype)
 
 
-def _read(array: jax.Array, number: jax.Array | int, count: int) -> jax.Array:
+def _rank(variable: Var) -> int:
+    return len(shape(variable))
+
+
+def _row_axis(sizes: Shape) -> int:
+    """Returns the axis along which an array has its pieces: the first one with several entries."""
+    return next((axis for axis, size in enumerate(sizes) if size != 1), max(len(sizes) - 1, 0))
+
+
+def _without_ones(sizes: Shape) -> Shape:
+    return sizes[_row_axis(sizes) :]
+
+
+def _with_rank(array: jax.Array, rank: int) -> jax.Array:
+    """Returns `array` with so many dimensions, by adding or dropping leading ones of size 1."""
+    if rank >= array.ndim:
+        return jax.lax.broadcast_to_rank(array, rank)
+    return jax.lax.squeeze(array, range(array.ndim - rank))
+
+
+def _read(variable: Var, array: jax.Array, number: jax.Array | int, count: int) -> jax.Array:
+    """Returns one of `count` pieces of the `array` that holds a `variable`, on the device."""
     if count > 1:
-        size = len(array) // count
+        axis = _row_axis(array.shape)
+        size = array.shape[axis] // count
         start = number * size
-        array = jax.lax.dynamic_slice_in_dim(array, start, size, allow_negative_indices=False)
-    return fetched(array)
+        array = jax.lax.dynamic_slice_in_dim(array, start, size, axis, allow_negative_indices=False)
+    return _with_rank(fetched(array), _rank(variable))
 
 
 def _with_piece(number: jax.Array, array: jax.Array, piece: jax.Array) -> jax.Array:
-    start = number * len(piece)
-    return jax.lax.dynamic_update_slice_in_dim(array, piece, start, 0, allow_negative_indices=False)
+    axis = _row_axis(array.shape)
+    start = number * piece.shape[axis]
+    return jax.lax.dynamic_update_slice_in_dim(
+        array, piece, start, axis, allow_negative_indices=False
+    )

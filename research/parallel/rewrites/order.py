@@ -87,7 +87,8 @@ class RewriteSettings(NamedTuple):
     """Whether the user has asked for mixed precision, for all matmuls or only for layers."""
     is_finished: bool = False
     """Whether no `vmap` and no derivative can follow."""
-    has_algorithm: bool = False
+    algorithm_offloads: bool = True
+    """Whether the algorithm can keep those arrays on the host that the option names."""
     shards: Sequence[jax.ShapeDtypeStruct] = ()
     """The shapes and shardings of the weights, which tell which device can own a matrix."""
 
@@ -155,8 +156,11 @@ EXPERTS = Need("kernels", lambda s: s.experts, "kernels=False", "--compute.local
 LOGITS = Need("kernels", lambda s: s.max_logits, "max_logits=None", "--compute.max-logits None")
 GUARDED = Need("your own model or loss", lambda s: s.needs_guards)
 FINISHED = Need("Reigen's own `jit`", lambda s: s.is_finished)
-SYNCHRONOUS = Need(
-    "synchronous training", lambda s: not s.has_algorithm, "algorithm", "--algorithm"
+LASTING_STATE = Need(
+    "synchronous training, or for the optimizer alone also replicas or private training",
+    lambda s: s.algorithm_offloads,
+    "algorithm",
+    "--algorithm",
 )
 DEVICES = Need("several devices", lambda _: _devices() > 1)
 CPU = Need("a CPU", lambda _: platform() == "cpu")
@@ -199,7 +203,7 @@ PADDING = Pass(
 OFFLOADING = Pass(
     "offloading",
     Stage.STEP,
-    [FINISHED, SYNCHRONOUS],
+    [FINISHED, LASTING_STATE],
     finish=lambda _, program: with_streaming(program),
     option="sharding.offload",
 )

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import fields, replace
 from functools import partial, update_wrapper, wraps
 from types import MethodType
-from typing import NamedTuple, Protocol, cast, runtime_checkable
+from typing import ClassVar, NamedTuple, Protocol, cast, runtime_checkable
 
 import jax
 import jax.numpy as jnp
@@ -31,6 +31,7 @@ from research.parallel.library.options import Options
 from research.parallel.library.shard import options_of
 from research.parallel.library.whole_steps.around_loss import static_positions
 from research.parallel.library.whole_steps.mesh_step import Flat, MeshStep, StepPlan
+from research.parallel.rewrites.offload import Offload
 from research.parallel.rewrites.order import OFFLOADING, RewriteSettings
 from research.parallel.spmd.compilation import prepare_own_loop
 from research.parallel.spmd.mesh import AXES, describe
@@ -61,6 +62,8 @@ OPTIONS_OF_SHARD = [field.name for field in fields(Options)]
 @runtime_checkable
 class WrapsSteps(Protocol):
     """An algorithm, as this folder knows it."""
+
+    offloads: ClassVar[tuple[Offload, ...]]
 
     def around(self, step: "Jit") -> Function: ...
 
@@ -126,10 +129,11 @@ def jit(
             "`research.algorithms.DiLoCo(replicas=4)`"
         )
     if algorithm is not None:
-        if of_shard.offload:
-            with spelled_as_arguments():
-                OFFLOADING.check_option(RewriteSettings(has_algorithm=True))
-        of_shard = replace(of_shard, offload=False)
+        offload = of_shard.offload or False  # only synchronous training chooses it by itself
+        can_offload = not offload or offload in algorithm.offloads
+        with spelled_as_arguments():
+            OFFLOADING.check_option(RewriteSettings(algorithm_offloads=can_offload))
+        of_shard = replace(of_shard, offload=offload)
     if fun is None:
         return partial(jit, algorithm=algorithm, **options)  # type: ignore[return-value]
     stated = {name: options[name] for name in options if name in replaced_jits.OPTIONS}

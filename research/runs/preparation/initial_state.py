@@ -41,7 +41,7 @@ def new_state(run_setup: RunSetup, with_step: bool = False) -> Any:
     if place is not None:
         gc.collect()  # Flax leaves cycles that hold the weights of a parent
     if functions.single.offload:
-        return functions.single.init_in_pieces(weights)
+        return functions.init_in_pieces(weights)
     lowered, training = functions.shared(functions.init, weights), run_setup.training
     is_known = training.has_examples and training.account is None  # else the step is prepared later
     if not (with_step and is_known and count() == 1 and jax.default_backend() == "cpu"):

@@ -339,7 +339,7 @@ def initial_weights(
     prints which ones they are. `weights` are those of `--run.initialize-from`, if they are open."""
     if experiment.run.initialize_from is None:
         return None
-    state = learner.stored_state
+    state = learner.as_stored(learner.abstract_model)
     if starts_from_port(experiment):
         _report_of_hugging_face(experiment, learner).print()
         trained = without_adapters(state.parameters)

@@ -10,6 +10,7 @@ import pytest
 from flax import nnx
 
 import research
+from research.algorithms import DPSGD, DiLoCo, FedAvg, StreamingDiLoCo
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS, HOST_LINK
 from research.parallel.jaxprs.rewriting import equations_of
@@ -116,6 +117,55 @@ def test_the_backward_pass_updates_a_layer_unless_a_norm_needs_all_gradients(opt
     assert any(each.primitive.name == "sqrt" for each in equations_of(backward)) == is_fused
 
 
+METHODS = {
+    "a replica on each device": (DiLoCo(replicas=2, period=2), {"replica": 2}),
+    "sharded replicas": (DiLoCo(replicas=2, period=2), {"replica": 2, "fsdp": 2}),
+    "several on a device": (StreamingDiLoCo(replicas=2, period=2, fragments=2), {"data": 1}),
+    "private": (DPSGD(noise_multiplier=1.0, epsilon=100, seed=0), {"data": 2}),
+}
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_a_method_has_the_same_results_with_its_optimizers_on_the_host(name):
+    algorithm, mesh = METHODS[name]
+
+    def trained(**options):
+        step = step_of(ADAMW, algorithm=algorithm, mesh=mesh, **options)
+        state = step.init(lambda: (WEIGHTS, ADAMW.init(WEIGHTS)), TOKENS)
+        batches = [TOKENS] * 3
+        if name == "private":
+            accepted = {"accept": "simulated-privacy", "public_weights": True}
+            batches = step.batches(state, np.tile(TOKENS, (4, 1)), steps=3, **accepted)
+        for number, batch in enumerate(batches):
+            with jax.no_tracing(number == 2):
+                state = step(*state, batch)[:2]
+        return step, state
+
+    step, (weights, moments) = trained(offload="optimizer")
+    plain, expected = trained()
+    assert_close(step.unreplicate((weights, moments)), plain.unreplicate(expected))
+    assert memories_of(weights.arrays) == {"device"}
+    outer = () if name == "private" else weights.algorithm.rule
+    assert memories_of((outer, moments.arrays)) == {"pinned_host"}
+    assert memories_of(step.map(lambda same: same, moments).arrays) == {"pinned_host"}
+
+
+@needs_compiler
+def test_diloco_keeps_its_four_further_copies_of_the_weights_off_a_gpu():
+    shapes = shapes_of_model(layers=8, width=1024, hidden=4096)
+    size = sum(4 * array.size for array in jax.tree.leaves(shapes))
+
+    def create():
+        weights = optax.tree.zeros_like(shapes)
+        return weights, ADAMW.init(weights)
+
+    step = step_of(ADAMW, algorithm=DiLoCo(replicas=2), offload="optimizer")
+    state = jax.eval_shape(lambda: step.init(create, TOKENS))
+    inspection = research.inspect(step, *state, TOKENS, topology="h100:2")
+    # Weights and gradients stay, and the exchange fetches a few arrays at a time.
+    assert inspection.memory.total < 3.5 * size
+
+
 def test_init_and_a_resume_keep_a_module_and_its_optimizer_on_the_host(tmp_path):
     def create():
         model = nnx.Sequential(*(nnx.Linear(4, 4, rngs=nnx.Rngs(seed)) for seed in (0, 1)))
@@ -217,7 +267,8 @@ def test_a_model_that_fits_nowhere_is_told_its_needs(options, needs):
 
 
 def test_an_unknown_value_and_an_algorithm_are_refused():
-    with pytest.raises(UserError, match="`offload` needs synchronous training, which `algorithm`"):
-        step_of(ADAMW, offload="all", algorithm=research.algorithms.DiLoCo(replicas=2))
+    for kept, algorithm in (("all", DiLoCo(replicas=2)), ("optimizer", FedAvg())):
+        with pytest.raises(UserError, match="`offload` needs synchronous .* `algorithm`"):
+            step_of(ADAMW, offload=kept, algorithm=algorithm)
     with pytest.raises(UserError, match=r"offload='cpu' is unknown: use one of .*'optimizer'"):
         step_of(ADAMW, offload="cpu")

@@ -71,7 +71,7 @@ class ServerFunctions(Functions):
     # In virtual time ------------------------------------------------------------------------------
 
     def _initial(self, weights: Tree = None) -> State:
-        return self.simulation.initial(self.single.init(weights))
+        return self.simulation.initial(self.single.initial(weights))
 
     def _step(self, state: State, batch: Batch) -> tuple[State, StepMetrics]:
         examples = dict(batch)

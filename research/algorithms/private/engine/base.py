@@ -61,6 +61,7 @@ from research.learner.state import without_shardings
 from research.learner.traits import never_updated
 from research.optimizers import Optimizer
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
+from research.parallel.rewrites.offload import Offload
 from research.parallel.spmd.layout import BatchLayout, batch_sharding, constrain
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import (
@@ -264,7 +265,7 @@ class PrivateFunctions(PrivateGradient, Functions):
     # A step -------------------------------------------------------------------------------------
 
     def _initial(self, weights: Tree = None) -> PrivateState:
-        single = self.single.init(weights)
+        single = self.single.initial(weights)
         return PrivateState(
             **single._asdict(),
             bounds=jnp.asarray(self._stated_bounds()),
@@ -482,6 +483,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
     unit gives another sample in each step (None: 8, or 1 for sequences of tokens)."""
 
     uses_replicas: ClassVar[bool] = False
+    offloads: ClassVar[tuple[Offload, ...]] = ("optimizer",)
     allows_turns: ClassVar[bool] = False
     allows_streams: ClassVar[bool] = False
     varying_steps: ClassVar[bool] = True

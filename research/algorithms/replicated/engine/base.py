@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Literal, Self, cast
+from typing import ClassVar, Literal, Self, cast
 
 import optax
 
@@ -45,12 +45,15 @@ from research.optimizers.groups import with_rate_factors
 from research.optimizers.mup.running import clipped_by_mup
 from research.optimizers.optimizer import with_other_numbers
 from research.parallel.layer_stacks.stored_parameters import Parameter
+from research.parallel.rewrites.offload import Offload
 from research.parallel.steps.jit import Jit
 
 
 @dataclass(frozen=True)
 class ReplicatedAlgorithm(Algorithm):
     """Base class of algorithms that train several replicas, whose parameters may differ."""
+
+    offloads: ClassVar[tuple[Offload, ...]] = ("optimizer",)
 
     replicas: PositiveInt | None = field(default=None, metadata=declare(STATE))
     """Number of replicas, a multiple of --mesh.replica (None: one per device along that axis)."""

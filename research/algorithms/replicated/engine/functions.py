@@ -42,6 +42,7 @@ from research.base import Tree
 from research.communication import Replicas, StepContext
 from research.communication.collective import DEVICE, LOCAL_REPLICA, SPLIT, on_devices
 from research.communication.message import Expected
+from research.hosts.system.device_memory import fetched
 from research.learner import Batch, Learner, StepMetrics, Sums, TrainState
 from research.learner.placed_model import shardings_of
 from research.learner.stack import (
@@ -124,7 +125,7 @@ def rule_metrics(
 @partial(jax.jit, static_argnums=0)
 def _means(metrics: Callable[[Tree, Tree], Tree], parameters: Tree, state: Tree) -> Tree:
     of_each = jax.vmap(lambda *own: checked_metrics(metrics(*own), taken=LOGGED))
-    return jax.tree.map(jnp.mean, of_each(parameters, state))
+    return jax.tree.map(jnp.mean, of_each(parameters, jax.tree.map(fetched, state)))
 
 
 def like_parameters(state: Tree, parameters: Tree, placed: TrainState) -> Tree:
@@ -412,7 +413,8 @@ class ReplicatedFunctions(Functions):
 
     def _average_model(self, state: ReplicatedState) -> TrainState:
         """Returns the state of one model with the mean parameters and buffers of all replicas."""
-        parameters, buffers = self.single.trained(state), state.replicas.buffers
+        parameters = jax.tree.map(fetched, self.single.trained(state))
+        buffers = state.replicas.buffers
         buffers = self.single.with_statistics(
             replica_at(buffers, 0), lambda _, stacked: mean_of_rows(stacked), buffers
         )

@@ -39,6 +39,7 @@ from research.base import Tree
 from research.communication import Replicas, StepContext
 from research.communication.collective import DEVICE, leaves_by_name
 from research.errors import UserError
+from research.hosts.system.device_memory import fetched
 from research.learner import TrainState
 from research.learner.stack import (
     Schedule,
@@ -230,7 +231,7 @@ class ReplicatedStep(AlgorithmStep):
             return jnp.where(jnp.all(rows == rows[0], axis=0), rows[0], mean_of_rows(rows))
 
         def means(arrays: dict[int, jax.Array]) -> dict[int, jax.Array]:
-            return {number: mean(number, rows) for number, rows in arrays.items()}
+            return {number: mean(number, fetched(rows)) for number, rows in arrays.items()}
 
         return jax.jit(means, out_shardings={n: local.state_shardings[n] for n in numbers})
 
