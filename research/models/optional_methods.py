@@ -1,6 +1,6 @@
 """The methods that a model's config or layer may have, and what holds for those that lack them.
 
-Our own models get these features in the same way as a user's. `docs/your_own.md` lists them.
+Our own models get these features in the same way as a user's.
 """
 
 from typing import Protocol, Self, runtime_checkable
