@@ -119,6 +119,8 @@ PLAIN_FLAX = [
 ]
 
 BY_HAND = json.loads((BENCHMARKS / "results" / "beside_plain_jax.json").read_text())["workloads"]
+GOALS = {"memory GB": 1.1, "sent GB": 1.25, "estimated ms": 1.05}
+"""The page lists each workload that exceeds one of these ratios to its hand version."""
 CHOSEN = json.loads((BENCHMARKS / "results" / "chosen_plans.json").read_text())["workloads"]
 
 FIGURES = {
@@ -150,6 +152,7 @@ FIGURES = {
             f"| `{name}` |" + "".join(f" {{workloads/{name}/ratio/{unit}:.2f}} |" for unit in ratio)
             for name, sides in BY_HAND.items()
             for ratio in [sides["ratio"]]
+            if any(ratio[unit] > goal for unit, goal in GOALS.items())
         ),
     ],
     "beside_maxtext_fsdp": PROGRAMS,
@@ -235,19 +238,20 @@ FIGURES = {
         "| {load/peft:.1f} s | {step/peft:.1f} s | {memory/peft:.1f} GB |",
     ],
 }
-"""For each result file, texts of docs/benchmarks.md with the paths of their numbers."""
+"""For each result file, texts of docs/benchmarks*.md with the paths of their numbers."""
 
 
 @pytest.mark.parametrize("name", FIGURES)
 def test_the_documentation_has_the_numbers_of_the_result_file(name: str) -> None:
     path = BENCHMARKS / "results" / f"{name}.json"
     result = json.loads(path.read_text(encoding="utf-8"))
-    page = " ".join((ROOT / "docs" / "benchmarks.md").read_text(encoding="utf-8").split())
+    pages = [page.read_text(encoding="utf-8") for page in ROOT.glob("docs/benchmarks*.md")]
+    words = " ".join("\n".join(pages).split())
     for template in FIGURES[name]:
         text = re.sub(
             r"\{([^:}]+):([^}]+)\}", lambda found: number(result, *found.groups()), template
         )
-        assert text in page
+        assert text in words
 
 
 @pytest.mark.parametrize(
