@@ -15,7 +15,7 @@ from research.tools.cli.main import main
 from tests.conftest import ROOT, read_metrics
 from tests.pretended_gpus import KIND, PROGRAMS
 
-STEP, _, LOOP = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+STEP, *_, LOOP = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
 MAKEFILE = (ROOT / "Makefile").read_text()
 MAKE_TRAIN = [
     "train",
