@@ -16,7 +16,6 @@ from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax.sharding import NamedSharding
 from jax.stages import Lowered
 
@@ -24,7 +23,6 @@ from research.algorithms.algorithm import Algorithm, refuse_complex
 from research.base import Tree
 from research.base.configuration import check_range, field_types, is_shipped
 from research.base.plain_text import listed
-from research.base.risks import accepting, refuse_unless_accepted
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import (
     AsWritten,
@@ -40,7 +38,6 @@ from research.learner.placed_model import shardings_of
 from research.learner.stack import stack_copies
 from research.optimizers import SGD
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
-from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.checking.comparison import Call
 from research.parallel.library.losses.trees import ARRAYS, restore_static, shapes_of
 from research.parallel.library.meshes import as_mesh, create_on
@@ -62,8 +59,6 @@ from research.parallel.steps.initial_state import Creation, creation_of
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import hide_settings, merge_modules, split_modules
 from research.parallel.steps.survey import forward_program
-from research.privacy.brought_arrays import Program, origins_in_programs
-from research.privacy.origins import unknown_reason
 
 
 @jax.tree_util.register_dataclass
@@ -288,9 +283,6 @@ class AlgorithmStep:
             self._placed = _named(local, self._stored_shardings(local))
         self._expected = _outline(_named(local, self._shapes))
         self._steps = steps
-        self._batch_of_init = [
-            local.user_tree(n, local.state_shapes) for n in self._batch_arguments
-        ]
         log(self._summary())
 
         def arrays_of(creation: Creation) -> list[jax.Array]:
@@ -566,93 +558,6 @@ class AlgorithmStep:
         with located():
             after, outputs = self._advance(local, _listed(local, state), inputs)
         return _named(local, after), outputs
-
-    # For families that form the batches of the step themselves ----------------------------------
-
-    @property
-    def _batch_arguments(self) -> list[int]:
-        local = self._first
-        arrays = local.roles.arrays[len(local.state_shapes) :]
-        return sorted({arrays[number].argument for number in local.batch_axes})
-
-    def _beside_batch(
-        self, others: tuple[Tree, ...], named: dict[str, Tree], shapes: Sequence[Tree] = ()
-    ) -> tuple[LocalStep, list[Tree], list[Tree]]:
-        """Returns the local step for batches like that of `init`, or with other `shapes`, its
-        shared inputs, and whatever the user has passed in the place of the batch's arguments."""
-        assert self._steps is not None
-        positions = [argument - len(self._steps.state) for argument in self._batch_arguments]
-        if positions[-1] >= len(others):
-            raise UserError(f"with {self._method}, pass the batch by position, also to `init`")
-        usual = [*others]
-        like = self._batch_of_init
-        batch = jax.tree.unflatten(jax.tree.structure(like), shapes) if shapes else like
-        for position, argument in zip(positions, batch, strict=True):
-            usual[position] = argument
-        local, inputs = AlgorithmStep._inputs(self, tuple(usual), named)
-        return local, inputs.shared, [others[position] for position in positions]
-
-    def _examples(self, data: Sequence[Tree], any_length: bool = False) -> dict[str, np.ndarray]:
-        """Returns the arrays [examples, ...] in `data`, by their numbers among the inputs. Raises
-        UserError unless it is like the batch's arguments, with any number of examples. With
-        `any_length`, their other dimensions may differ too."""
-        local = self._first
-        like = self._batch_of_init
-        error = UserError(
-            f"the examples are not like the batch of `init`, {jax.tree.map(jnp.shape, like)}: give "
-            "arrays of these shapes, with one number of examples above 0 for all of them"
-        )
-        arrays = jax.tree.leaves(data)
-        is_alike = jax.tree.structure([*data]) == jax.tree.structure(like)  # type: ignore[operator]
-        if not is_alike or len(arrays) != len(local.batch_axes):
-            raise error
-        examples = {}
-        for array, (number, axis) in zip(arrays, sorted(local.batch_axes.items()), strict=True):
-            expected = local.input_shapes[number]
-            if np.ndim(array) != expected.ndim:
-                raise error
-            rows = np.moveaxis(np.asarray(array), axis, 0)
-            usual = expected.shape[:axis] + expected.shape[axis + 1 :]
-            if rows.shape[1:] != usual and not any_length:
-                raise error
-            examples[str(number)] = rows
-        if len({*map(len, examples.values())}) > 1 or not len(rows):
-            raise error
-        return examples
-
-    def _privacy_violations(
-        self, seed: int | None, public_weights: bool, accept: str | Sequence[str]
-    ) -> tuple[str, ...]:
-        """Returns the reasons why ε does not hold. Raises UserError unless they are accepted."""
-        fixes = {}  # by their causes
-        if seed is not None:
-            fixes["with a seed, anybody can repeat the noise, so ε does not hold"] = (
-                "leave out the seed"
-            )
-        if not public_weights and (unknown := self._unknown_arrays()):
-            fixes[f"ε may not hold, because {unknown_reason(unknown)}"] = (
-                "if they did, give `batches` public_weights=True"
-            )
-        with accepting([accept] if isinstance(accept, str) else accept):
-            for cause, fix in fixes.items():
-                refuse_unless_accepted("simulated-privacy", cause, fix)
-        return tuple(fixes)
-
-    def _unknown_arrays(self) -> list[str]:
-        """Returns the names of the arrays whose origin ε does not cover, as a run finds them."""
-        local = self._first
-        (create, *_), _ = self._init_call
-        programs = [
-            Program("`create`", lambda: make_jaxpr(self._create)()),
-            Program("the step", lambda: self._as_written((), {}).program),
-        ]
-        names = [x.name for x in origins_in_programs(programs, [create, self._step._function])]
-        size = len(local.state_shapes)
-        for number, array in enumerate(local.roles.arrays[size:]):
-            is_data_or_key = number in local.batch_axes or number + size in local.roles.keys
-            if array.shape and not is_data_or_key:
-                names.append(array.name)
-        return names
 
     # The user's arguments -----------------------------------------------------------------------
 

@@ -66,6 +66,15 @@ def test_fedavg_renews_the_optimizer_and_the_keys_and_averages_all_else():
     assert step.metrics(state)["bytes_sent_total"] == 2 * 4 * 2 * 512 * 4  # down and up
 
 
+def test_a_client_without_examples_takes_no_part():
+    function, create = plain_step()
+    clients = {0: BATCHES[0, :0], 1: FIRST_BATCH}
+    step, state, result = trained(function, create, FedAvg(clients_per_round=2), [clients])
+    (weights, _), value = function(create(), FIRST_BATCH)
+    assert_close((step.unreplicate(state)[0], result), (weights, value))
+    assert step.metrics(state)["clients_dropped"] == 0
+
+
 @pytest.mark.parametrize(
     "mesh", [{"data": 1}, {"replica": 2, "fsdp": 2}], ids=["one-device", "sharded"]
 )
@@ -178,7 +187,7 @@ def test_a_robust_rule_leaves_out_and_counts_a_client_that_is_not_finite():
         (FedAvg(clients_per_round=4), FIRST_BATCH, "a call is a round"),
         (FedAvg(), CLIENTS, "has 4 clients, but clients_per_round is 10"),
         (FedAvg(clients_per_round=1), {0: FIRST_BATCH[:, :3]}, "not like the batch of `init`"),
-        (FedAvg(clients_per_round=1), {0: FIRST_BATCH[:0]}, "number of examples above 0"),
+        (FedAvg(clients_per_round=1), {0: FIRST_BATCH[:0]}, "0 of these clients have examples"),
         (FedAvg(failure_rate=0.5), CLIENTS, "cannot apply `failure_rate`.*from_loss"),
         (FedAvg(server_optimizer=research.Adam()), CLIENTS, "needs the number of rounds"),
         (algorithms.FedPer(), CLIENTS, "from_loss"),

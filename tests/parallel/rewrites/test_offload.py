@@ -121,7 +121,7 @@ METHODS = {
     "a replica on each device": (DiLoCo(replicas=2, period=2), {"replica": 2}),
     "sharded replicas": (DiLoCo(replicas=2, period=2), {"replica": 2, "fsdp": 2}),
     "several on a device": (StreamingDiLoCo(replicas=2, period=2, fragments=2), {"data": 1}),
-    "private": (DPSGD(noise_multiplier=1.0, epsilon=100, seed=0), {"data": 2}),
+    "private": (DPSGD(noise_multiplier=10.0, seed=0), {"data": 2}),
 }
 
 

@@ -17,7 +17,7 @@ import jax
 
 from research.algorithms.around_step import Inputs, State
 from research.algorithms.federated.engine.method import FederatedMethod
-from research.algorithms.federated.engine.step import FederatedStep
+from research.algorithms.federated.engine.step import FederatedStep, size_of
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, choices
 from research.base.spelling import spelled_as_arguments
@@ -215,14 +215,16 @@ class PrivateRounds(FederatedStep):
         probability = self._account.event.sampling_probability
         rows = self._round(local).population.cohort
         chosen = poisson_sample(len(numbers), probability, self._keys.sampling(drawn.number), rows)
-        # The first client stands in for an empty sample, and takes no part.
-        sample = {numbers[n]: self._clients[numbers[n]] for n in sorted(chosen) or [0]}
+        members = [numbers[n] for n in sorted(chosen) if size_of(self._clients[numbers[n]])]
+        # Any client with examples stands in for an empty sample, and takes no part.
+        stand_in = next(number for number in numbers if size_of(self._clients[number]))
+        sample = {number: self._clients[number] for number in members or [stand_in]}
 
         update = self._algorithm.upload(local.weights.of(local.state_shapes), ())
         key = self._keys.at(drawn.number, NOISE)
         secret = self._algorithm.noise_input(key, update, len(numbers))
         local, inputs = self._round_of(others, named, sample, secret)
-        for name in () if len(chosen) else ("present", "sampled", "steps"):
+        for name in () if members else ("present", "sampled", "steps"):
             inputs.batch.info[name][:] = 0
         return local, _DrawnInputs(*inputs)
 

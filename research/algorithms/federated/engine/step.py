@@ -26,7 +26,8 @@ from jax.extend.core import Jaxpr
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.around_step import AlgorithmStep, CheckedBatches, Inputs, State
+from research.algorithms.around_step import CheckedBatches, Inputs, State
+from research.algorithms.batching_step import BatchingStep
 from research.algorithms.federated.engine.aggregation import Aggregation
 from research.algorithms.federated.engine.method import (
     FederatedMethod,
@@ -103,7 +104,7 @@ class _Answers(NamedTuple):
     is_finite: jax.Array
 
 
-class FederatedStep(AlgorithmStep):
+class FederatedStep(BatchingStep):
     """A step of `research.jit` whose calls are rounds. Each takes `{number: examples}`."""
 
     def __init__(self, step: Jit, algorithm: FederatedMethod):
@@ -182,7 +183,7 @@ class FederatedStep(AlgorithmStep):
                 f"this round has {len(clients)} clients, but clients_per_round is {cohort}: give "
                 "so many, or change that setting"
             )
-        self._check_clients([*clients], [*map(_size_of, clients.values())])
+        self._check_clients([*clients], [*map(size_of, clients.values())])
         return self._round_of(others, named, clients)
 
     def _clients_in(self, given: Sequence[Tree], advice: str) -> dict[int, Batch]:
@@ -193,7 +194,15 @@ class FederatedStep(AlgorithmStep):
                 f"with {self._method}, {advice} in the place of the batch, as in "
                 "{0: examples, 7: examples}"
             )
-        return {n: self._examples([each[n] for each in given], any_length=True) for n in given[0]}
+        clients = {n: self._examples([each[n] for each in given], is_client=True) for n in given[0]}
+        count = sum(size_of(examples) > 0 for examples in clients.values())
+        least = max(self._round(self._first).population.min_clients, 1)
+        if count < least:
+            raise UserError(
+                f"{count} of these clients have examples, but a round needs {least}: give more "
+                "clients that have some"
+            )
+        return clients
 
     def _round_of(
         self,
@@ -202,14 +211,16 @@ class FederatedStep(AlgorithmStep):
         clients: dict[int, Batch],
         secret: np.ndarray | None = None,
     ) -> tuple[LocalStep, Inputs]:
-        """Returns the inputs for some `clients`."""
+        """Returns the inputs for some `clients`. One without examples takes no part."""
+        takes_part = {number: size_of(examples) > 0 for number, examples in clients.items()}
         by_shapes: dict[Hashable, dict[int, Batch]] = defaultdict(dict)
-        for number, examples in clients.items():
+        for number in filter(takes_part.get, clients):
+            examples = clients[number]
             by_shapes[*(array.shape[1:] for array in examples.values())][number] = examples
         calls = []
         for alike in by_shapes.values():
             local, shared = self._local_for(others, named, *next(iter(alike.items())))
-            calls.append((local, Inputs(shared, self._cohort(local, [*clients], alike, secret))))
+            calls.append((local, Inputs(shared, self._cohort(local, takes_part, alike, secret))))
         if len(calls) == 1:
             return calls[0]
         if len({_shapes_of_outputs(local) for local, _ in calls}) > 1:
@@ -260,13 +271,14 @@ class FederatedStep(AlgorithmStep):
     def _cohort(
         self,
         local: LocalStep,
-        numbers: list[int],
+        takes_part: dict[int, bool],
         present: dict[int, Batch],
         secret: np.ndarray | None,
     ) -> _Cohort:
-        """Returns the batch for the clients with these `numbers`, of which some are `present`."""
+        """Returns the batch for the clients of a round, of which this program has the `present`."""
+        numbers = [*takes_part]
         sizes = np.zeros(self._round(local).population.cohort, int)
-        sizes[: len(numbers)] = [_size_of(present[n]) if n in present else 0 for n in numbers]
+        sizes[: len(numbers)] = [size_of(present[n]) if n in present else 0 for n in numbers]
         work = self._algorithm.local_work(local.rows)
         steps = np.minimum(-(-sizes // local.rows) * work.epochs, work.max_steps or np.inf)
         by_device = np.minimum(sizes, steps * local.rows).reshape(local.mesh.shape[DEVICE], -1)
@@ -278,7 +290,7 @@ class FederatedStep(AlgorithmStep):
 
         examples = jax.tree.map(lambda *arrays: np.concatenate(arrays), *present.values())
         info, examples = given_round(numbers, sizes, examples, work, on_device)
-        info["sampled"] = np.arange(len(sizes)) < len(numbers)
+        info["sampled"] = np.pad([*takes_part.values()], (0, len(sizes) - len(numbers)))
         last_batches = np.count_nonzero(info["order"], axis=2)
         short = self._short_batches(local, {*np.unique(last_batches).tolist()} - {0, local.rows})
         return _Cohort(info, examples, short, secret)
@@ -340,9 +352,11 @@ class FederatedStep(AlgorithmStep):
             arrays = model.buffers.put(after.buffers, arrays)
         own = after._replace(parameters=(), buffers=(), clients=clients)
         _, batch = self._first_local(local, state, inputs)
-        outputs = _outputs(round_, state.arrays, local.inputs_with(inputs.shared, batch), metrics)
+        of_step = local.inputs_with(inputs.shared, batch)
+        all_answered = results.sums.answered == jnp.sum(info["sampled"])
+        outputs = _outputs(round_, state.arrays, of_step, metrics, all_answered)
         # An algorithm may also give the weight 0 to a client that has answered.
-        is_finite = (results.separate.weight != 0) | (results.sums.answered == len(info["client"]))
+        is_finite = (results.separate.weight != 0) | all_answered | ~info["sampled"]
         answers = jax.lax.with_sharding_constraint(_Answers(info["client"], is_finite), P())
         return State(arrays, own), [*outputs, answers]
 
@@ -393,7 +407,8 @@ def _next_power(base: int, least: float) -> int:
     return next(base**exponent for exponent in itertools.count(1) if base**exponent >= least)
 
 
-def _size_of(examples: Batch) -> int:
+def size_of(examples: Batch) -> int:
+    """Returns the number of a client's `examples`."""
     return len(next(iter(examples.values())))
 
 
@@ -427,7 +442,11 @@ def _dependence_on_size(
 
 
 def _outputs(
-    round_: RoundOfStep, arrays: list[Tree], inputs: list[Tree], metrics: StepMetrics
+    round_: RoundOfStep,
+    arrays: list[Tree],
+    inputs: list[Tree],
+    metrics: StepMetrics,
+    all_answered: jax.Array,
 ) -> list[Tree]:
     """Returns the outputs of a round. Its floats are NaN if it had too few finite updates.
 
@@ -435,9 +454,8 @@ def _outputs(
     such as the next key. It also stands in for an empty sample of a private round.
     """
     local = round_.model.local
-    population = round_.population
-    least = population.min_clients if round_.tolerates_faults else population.cohort
-    has_enough = metrics["clients"] >= least
+    least = round_.population.min_clients
+    has_enough = (metrics["clients"] >= least) & (all_answered | round_.tolerates_faults)
     has_enough &= metrics.get("groups", jnp.inf) >= round_.aggregation.min_updates
     outputs = dict[int, Tree]()
     if not least or len(round_.model.metrics_of_steps) < len(local.roles.outputs):

@@ -25,6 +25,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.around_step import AlgorithmStep, Inputs, State, StepCounter
+from research.algorithms.batching_step import BatchingStep, batch_arguments
 from research.algorithms.functions import with_leading_axis
 from research.algorithms.private.engine.base import PrivateAlgorithm, PrivateGradient
 from research.algorithms.private.engine.clipping import (
@@ -96,7 +97,7 @@ class _DrawnInputs(Inputs, SecretInputs):
     """The inputs of a step with a `DrawnBatch`."""
 
 
-class PrivateStep(AlgorithmStep):
+class PrivateStep(BatchingStep):
     """A step of `research.jit` with differential privacy. It takes only its own `batches`."""
 
     _raises_for_examples = False  # the error would reveal that such an example exists
@@ -193,7 +194,7 @@ class PrivateStep(AlgorithmStep):
         with spelled_as_arguments():
             last = account.last_step(own, first, steps) if first < steps else steps
         samples = Samples(sampler, self._first.rows, last)
-        copies = len(self._batch_arguments)
+        copies = len(batch_arguments(self._first))
 
         def draw(step: int) -> Batch:
             for loop in OwnLoop.open_loops:
@@ -217,7 +218,7 @@ class PrivateStep(AlgorithmStep):
     def _source_of(self, data: Sequence[Tree], transform: Transform | None) -> Source:
         """Returns the user's `data` with their arrays by their numbers among the inputs."""
         local = self._first
-        has_several = len(self._batch_arguments) > 1
+        has_several = len(batch_arguments(self._first)) > 1
         if len(data) == 1 and type(data[0]) is tuple and has_several:
             data = data[0]
         axes = [axis for _, axis in sorted(local.batch_axes.items())]
