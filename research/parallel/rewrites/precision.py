@@ -215,4 +215,6 @@ def wide_sums(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
     def wide_sum(*operands: jax.Array) -> jax.Array:
         return add(*map(widened, operands)).astype(jnp.bfloat16)
 
+    if name == "scatter-add":  # the proof of sparse rows has to see it
+        return inlined(equation, wide_sum, equation.invars, equation.outvars)
     return [as_call(equation, wide_sum)]

@@ -46,6 +46,7 @@ from research.losses import Totals
 from research.losses.loss import divisor, mean_loss
 from research.optimizers import SGD, Optimizer
 from research.parallel.layer_stacks.paths import StackedLists
+from research.parallel.rewrites.sparse_update import FEWEST_ENTRIES
 from research.parallel.spmd.layout import constrain
 from research.privacy import StepKeys
 from research.privacy.noise import key_words
@@ -219,7 +220,9 @@ class LocalTraining(NamedTuple):
         factor = self.learning_rate_factor
         if self.is_split or self.model.skips:  # a skipped gradient is NaN
             return factor
-        return factor + 0 * sum(leaf.ravel()[0] for leaf in jax.tree.leaves(gradient))
+        # A reader of a large table's gradient would rule out its sparse update.
+        small = [leaf for leaf in jax.tree.leaves(gradient) if leaf.size < FEWEST_ENTRIES]
+        return factor + 0 * sum(leaf.ravel()[0] for leaf in small)
 
 
 class LocalResult(NamedTuple):

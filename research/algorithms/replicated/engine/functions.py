@@ -442,11 +442,12 @@ def step_on_devices(
 
     def on_device(step: jax.Array, numbers: jax.Array, stacked: Tree, batch: Tree) -> Any:
         count = replicas.per_device
+        if count == 1:  # nothing stands between a gradient and its update, as sparse rows need
+            number, replica = replica_at((numbers, stacked), 0)
+            state, metrics = communicate(step, number, replica, train(step, number, replica, batch))
+            return jax.tree.map(lambda leaf: leaf[None], state), metrics
         parts = jax.tree.map(lambda r: r.reshape(count, r.shape[0] // count, *r.shape[1:]), batch)
         results = map_models(schedule, partial(train, step), numbers, stacked, parts)
-        if count == 1:
-            state, metrics = communicate(step, *replica_at((numbers, stacked, results), 0))
-            return jax.tree.map(lambda leaf: leaf[None], state), metrics
         return jax.vmap(partial(communicate, step), out_axes=(0, None), axis_name=LOCAL_REPLICA)(
             numbers, stacked, results
         )
