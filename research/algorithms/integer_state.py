@@ -20,7 +20,8 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.algorithms.own_state import Leaf, Role, leaves_of, may_be_legacy_key
 from research.base import Tree
-from research.optimizers.mup.dependencies import Sources, follow_sources
+from research.optimizers.mup.dependencies import Sources
+from research.parallel.jaxprs.graph import follow_sources
 from research.parallel.jaxprs.primitives import DRAWS
 from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.jaxprs.tracing import make_jaxpr
@@ -120,7 +121,9 @@ def _sources_of_draws(jaxpr: Jaxpr, names: Sequence[str], varying: Collection[Va
             seeds.update(name for name in names if name in read)
         return read & varies if is_float(result) else read
 
-    follow_sources(jaxpr, [frozenset({name}) for name in names], of_constant, of_result)
+    follow_sources(
+        jaxpr, [frozenset({name}) for name in names], frozenset(), of_result, of_constant
+    )
     return seeds
 
 

@@ -23,14 +23,15 @@ from research.losses.objective import ROWS
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Atom, Reduction, shape
 from research.parallel.dimensions.splits import Split
-from research.parallel.dimensions.steps import Value, variables
+from research.parallel.dimensions.steps import Value
+from research.parallel.jaxprs.graph import needed_for, reached, results_of, variables
 from research.parallel.jaxprs.primitives import CALLS, RANDOM, RESHAPES
-from research.parallel.jaxprs.rewriting import as_function, needed_for
+from research.parallel.jaxprs.rewriting import as_function
 from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.microbatches.growth import growth_of_results
 from research.parallel.microbatches.mixing import row_axes
 from research.parallel.microbatches.row_sums import RowSums
-from research.parallel.microbatches.tracing import BatchFunction, opened, traced_of
+from research.parallel.microbatches.tracing import BatchFunction, traced_of
 
 PASSING = (
     *RESHAPES,
@@ -81,26 +82,18 @@ class Formulas:
     def __init__(self, function: BatchFunction, weights: Tree, batch: Tree, others: Tree):
         self.program, result = pure_program(function, weights, batch, others, allowed=None)
         traced = traced_of(self.program, result, weights, batch)
-        self.traced = traced = opened(traced, CALLS, keeps_functions_of_jax=False)
-        self._sources = {result: each for each in traced.equations for result in each.outvars}
-        self._of_batch = self._reached(traced.batch)
-        self._of_weights = self._reached(traced.weights)
+        self.traced = traced = traced.opened(CALLS, keeps_functions_of_jax=False)
+        self._of_batch = reached(traced.equations, traced.batch)
+        self._of_weights = reached(traced.equations, traced.weights)
         draws = (each for each in traced.equations if each.primitive.name in RANDOM)
-        self._random = self._reached([result for each in draws for result in each.outvars])
-
-    def _reached(self, sources: Sequence[Var]) -> set[Var]:
-        reached = {*sources}
-        for equation in self.traced.equations:
-            if not reached.isdisjoint(variables(equation.invars)):
-                reached.update(equation.outvars)
-        return reached
+        self._random = reached(traced.equations, results_of(draws))
 
     def _varies(self, atom: Atom) -> bool:
         """Returns whether a value differs between batches. A random mask does too."""
         return isinstance(atom, Var) and (atom in self._of_batch or atom in self._random)
 
     def _operation(self, atom: Atom) -> tuple[str, Sequence[Atom]]:
-        source = self._sources.get(atom) if isinstance(atom, Var) else None
+        source = self.traced.producer(atom)
         return (source.primitive.name, source.invars) if source else ("", ())
 
     def mean_of(self, atom: Atom) -> Mean | None:
@@ -163,7 +156,7 @@ class Formulas:
             return None
         name, operands = self._operation(origin)
         is_quotient = name == "div" and not self._varies(operands[0])
-        is_power = name == "integer_pow" and self._sources[origin].params["y"] == -1
+        is_power = name == "integer_pow" and self.traced.producers[origin].params["y"] == -1
         if (is_quotient or is_power) and self._is_varying_scalar(operands[-1]):
             return operands[-1]
         return None
@@ -247,7 +240,7 @@ class Formulas:
 
     def arithmetic(self, results: Sequence[Atom]) -> Jaxpr:
         """Returns the program of `results`, in which penalties of the weights are constants."""
-        of_arguments = self._reached([*self.traced.weights, *self.traced.others])
+        of_arguments = reached(self.traced.equations, [*self.traced.weights, *self.traced.others])
         fixed = of_arguments - self._of_batch - self._random
         equations = [each for each in self.traced.equations if fixed.isdisjoint(each.outvars)]
         return self.program.replace(eqns=equations, outvars=[*results])
@@ -294,8 +287,7 @@ def _findings(small: Formulas, large: Formulas) -> list[Finding]:
     rows = shape(traced.batch[0])[0]
     proof = Proof(Options(rows, follows_sums=True, allows_extremes=False), traced.constants)
     proof.facts.update(dict.fromkeys(traced.batch, Split(0)))
-    for equation in traced.equations:
-        proof.add(proof.prove(equation, [*map(proof.fact, equation.invars)]))
+    proof.follow(traced.equations)
     # The proof ends at what mixes examples, such as BatchNorm. Their losses are still added up.
     pairs = zip(traced.equations, large.traced.equations, strict=False)
     of_rows = {each.outvars[0] for each, twin in pairs if _adds_rows(each, twin)}

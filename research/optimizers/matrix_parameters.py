@@ -46,9 +46,8 @@ from research.base.scoped import Scoped
 from research.errors import UserError
 from research.models.parameters import Describe, without_model
 from research.optimizers.groups import check_patterns, first_match, name_of, within
-from research.optimizers.mup.dependencies import ALL_CALLS
 from research.parallel.jaxprs.bodies import Body, bodies_of, follow
-from research.parallel.jaxprs.primitives import MATMULS
+from research.parallel.jaxprs.primitives import ALL_CALLS, MATMULS
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.spmd.layout import path_text

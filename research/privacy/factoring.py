@@ -24,8 +24,8 @@ from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import bodies_of, follow
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import pruned, shape_of
 from research.parallel.jaxprs.tracing import make_jaxpr

@@ -31,7 +31,7 @@ from research.models.wrapping.any_module import Structure
 from research.models.wrapping.tracing import trace_of
 from research.optimizers.groups import name_of
 from research.optimizers.mup.activations import Layer, Layers, Output, shapes_in, width_ratio
-from research.optimizers.mup.graph import Graph, Node, Operand, as_vector, size_of
+from research.optimizers.mup.graph import Node, Operand, Recording, as_vector, size_of
 from research.optimizers.optimizer import ScheduledOptimizer
 from research.runs.preparation.mup import result_of, without_kernels
 from research.runs.stepping.stepper import Stepper
@@ -291,7 +291,7 @@ class _Copy:
             state = probe.model(self._stepper.state)
             return Structure(probe.learner.module(state.parameters, state.buffers))
 
-    def _graph(self) -> Graph:
+    def _graph(self) -> Recording:
         """Runs the program with the present weights. Dropout has the same masks in every run."""
         structure = self._structure()
         states = structure.parameters, structure.frozen, structure.buffers
@@ -303,9 +303,9 @@ class _Copy:
             *(Operand(x, Node(has_data=True)) for x in jax.tree.leaves(self._batch)),
             Operand(jnp.int32(0), Node()),  # the step
         ]
-        return Graph(self._program, [x._replace(value=jnp.asarray(x.value)) for x in inputs])
+        return Recording(self._program, [x._replace(value=jnp.asarray(x.value)) for x in inputs])
 
-    def _outputs(self, layers: Layers, graph: Graph) -> dict[Layer, Output]:
+    def _outputs(self, layers: Layers, graph: Recording) -> dict[Layer, Output]:
         outputs = layers.outputs(graph)
         results = [as_vector(x.value) for x in graph.outputs if x.node.is_activation]
         if self._has_outputs and results:  # otherwise the program's result is the loss

@@ -12,7 +12,7 @@ from research import Experiment
 from research.errors import UserError
 from research.optimizers import Parametrization
 from research.optimizers.mup.activations import Layers, shapes_in, width_ratio
-from research.optimizers.mup.graph import Graph, Node, Operand
+from research.optimizers.mup.graph import Node, Operand, Recording
 from research.runs.preparation import mup as preparation
 from tests.runs.mup_models import BASE, MODELS, TOKENS, WIDE, normal
 
@@ -151,7 +151,7 @@ def graph_of(head, width):
     tokens = np.arange(3)
     program = jax.make_jaxpr(lambda table, w, tokens: head(table[tokens], w))(*weights, tokens)
     nodes = Node(weights=("table",)), Node(weights=("w",)), Node(has_data=True)
-    return Graph(program, [*map(Operand, map(jnp.asarray, (*weights, tokens)), nodes)])
+    return Recording(program, [*map(Operand, map(jnp.asarray, (*weights, tokens)), nodes)])
 
 
 def layers_of(head):
@@ -201,7 +201,7 @@ def test_a_layer_has_the_constants_and_norms_that_follow_it():
 def test_the_update_of_a_layer_is_the_product_with_the_change_of_its_weight(layer):
     w, x = np.random.default_rng(0).normal(size=(2, 4, 4)).astype("float32")
     program = jax.make_jaxpr(layer)(w, x)
-    graph = Graph(
+    graph = Recording(
         program, [Operand(w, Node(weights=("w",)), w - 0.5), Operand(x, Node(has_data=True))]
     )
     expected = np.sqrt(np.mean((0.5 * x.sum(1)) ** 2))

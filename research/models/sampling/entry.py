@@ -24,9 +24,9 @@ from research.models.sampling.generation import (
 from research.parallel.decoding.flat_program import flat_program
 from research.parallel.decoding.future import described
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.graph import needed_for, reached
 from research.parallel.jaxprs.primitives import DRAWS
-from research.parallel.jaxprs.rewriting import as_function, equations_of, needed_for
+from research.parallel.jaxprs.rewriting import as_function, equations_of
 from research.parallel.library.losses.trees import EVERYWHERE, hide_static, restore_static
 from research.parallel.steps.modules import merge_modules, split_modules
 
@@ -270,10 +270,8 @@ def _at_first_length(
 
 def _check_positions(program: Jaxpr, length: int) -> None:
     """Raises IndexError if a table of positions is too short. JAX would repeat its last row."""
-    given = {*program.invars}
+    given = reached(program.eqns, program.invars)
     for equation in program.eqns:
-        if not given.isdisjoint(variables(equation.invars)):
-            given.update(equation.outvars)
         if equation.primitive.name != "gather" or equation.params["mode"] == CLIP:
             continue
         table, index = equation.invars

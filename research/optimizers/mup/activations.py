@@ -17,7 +17,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from research.errors import UserError
-from research.optimizers.mup.graph import Contraction, Graph, Identity, Node, size_of
+from research.optimizers.mup.graph import Contraction, Identity, Node, Recording, size_of
 from research.optimizers.mup.products import COPIES, SELECTIONS, SUMS
 
 Kind = Literal["activation", "operand", "score"]
@@ -33,7 +33,7 @@ class Shape(NamedTuple):
 Contractions = Mapping[Identity, Shape]
 
 
-def shapes_in(graph: Graph) -> dict[Identity, Shape]:
+def shapes_in(graph: Recording) -> dict[Identity, Shape]:
     """Returns the sizes of all contractions of a graph."""
     return {
         node.contraction.identity: Shape(node.entries, node.contraction.terms)
@@ -83,7 +83,7 @@ class Output(NamedTuple):
 class Layers:
     """The layers of a model, from the `graph` of one copy and the `shapes` of all copies."""
 
-    def __init__(self, graph: Graph, shapes: Sequence[Contractions]):
+    def __init__(self, graph: Recording, shapes: Sequence[Contractions]):
         self._graph = graph
         shared = set(shapes[0]).intersection(*shapes)
         self._wide = {each for each in shared if len({c[each].entries for c in shapes}) > 1}
@@ -119,7 +119,7 @@ class Layers:
                 f"only some of the `sizes` compute {names[0]} so often: change only their widths"
             )
 
-    def outputs(self, graph: Graph) -> dict[Layer, Output]:
+    def outputs(self, graph: Recording) -> dict[Layer, Output]:
         """Returns the output of each layer in a run of any copy."""
         uses = defaultdict(list)
         for node in graph.nodes:

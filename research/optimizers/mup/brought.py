@@ -19,8 +19,9 @@ from jax.extend.core import Literal, Var
 
 from research.base import Tree
 from research.optimizers.groups import name_of
-from research.optimizers.mup.dependencies import Sources, follow_sources
+from research.optimizers.mup.dependencies import Sources
 from research.optimizers.mup.parametrization import Parametrization
+from research.parallel.jaxprs.graph import follow_sources
 from research.parallel.jaxprs.tracing import make_jaxpr
 
 
@@ -36,7 +37,7 @@ def brought_weights(init: Callable[[jax.Array], Tree]) -> set[str]:
         value = atom.val if isinstance(atom, Literal) else values.get(atom)
         return frozenset({"uniform" if _is_uniform(value) else "varied"})
 
-    reads = follow_sources(program, [frozenset()], of_constant)
+    reads = follow_sources(program, [frozenset()], frozenset(), of_constant=of_constant)
     # Alone, an array of ones is an initializer. Beside trained weights, it is one of them.
     if not any("varied" in read for read in reads):
         return set()

@@ -4,46 +4,26 @@
 A norm over a weight or over all weights grows with the width in its own way, so it has neither.
 """
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Hashable
 
 import jax
 import jax.numpy as jnp
 import optax
-from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import JaxprEqn, Var
 
 from research.base import Tree
 from research.errors import UserError
 from research.optimizers.groups import name_of
 from research.optimizers.weight_average import is_schedule_free
-from research.parallel.jaxprs.bodies import bodies_of, follow
-from research.parallel.jaxprs.primitives import MATMULS, OTHER_CALLS, WITH_BODIES
+from research.parallel.jaxprs.graph import follow_sources
+from research.parallel.jaxprs.primitives import MATMULS
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import Path
 
-ALL_CALLS = (*WITH_BODIES, *OTHER_CALLS, "shard_map")
 REDUCTIONS = "reduce_sum", "reduce_max", "reduce_min", "sort", "top_k"
 
 
 Sources = frozenset[Hashable]
-
-
-def follow_sources(
-    jaxpr: Jaxpr,
-    arguments: Sequence[Sources],
-    of_constant: Callable[[Var | Literal], Sources] = lambda atom: frozenset(),
-    of_result: Callable[[JaxprEqn, Var, Sources], Sources] = lambda equation, result, read: read,
-) -> list[Sources]:
-    """Returns what each result of a program is computed from, also inside of calls and branches.
-    `of_result` may change the sources that an equation without a body has `read`."""
-
-    def rule(equation: JaxprEqn, operands: list[Sources]) -> list[Sources]:
-        if bodies := bodies_of(equation, ALL_CALLS):
-            branches = [follow(x.jaxpr, x.inputs(operands), rule, of_constant) for x in bodies]
-            return [frozenset().union(*results) for results in zip(*branches, strict=True)]
-        read = frozenset().union(*operands)
-        return [of_result(equation, result, read) for result in equation.outvars]
-
-    return follow(jaxpr, arguments, rule, of_constant)
 
 
 def orthogonalized_weights(
@@ -63,7 +43,8 @@ def orthogonalized_weights(
         return optimizer.update(gradients, state, zeros, value=jnp.zeros(()))[0]
 
     jaxpr = make_jaxpr(first_update)(shapes).jaxpr
-    origins = follow_sources(jaxpr, [frozenset({path}) for path in paths], of_result=_marked)
+    gradients: list[Sources] = [frozenset({path}) for path in paths]
+    origins = follow_sources(jaxpr, gradients, frozenset(), _marked)
     for path, origin in zip(paths, origins, strict=True):
         _check_covered(path, origin, is_muon)
     return {path for path, origin in zip(paths, origins, strict=True) if "matmul" in origin}

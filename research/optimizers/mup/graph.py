@@ -21,6 +21,7 @@ from jax.extend import core
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.optimizers.mup.products import COPIES, is_kernel, terms_of
+from research.parallel.dimensions.execution import bind
 from research.parallel.jaxprs.bodies import bodies_of, condition_of, follow
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM, MATMULS, OTHER_CALLS
 from research.parallel.jaxprs.rewriting import equations_of, place_of
@@ -92,7 +93,7 @@ class Operand(NamedTuple):
         )
 
 
-class Graph:
+class Recording:
     """The operations of one run of a program, on which its results depend."""
 
     def __init__(self, program: Jaxpr, inputs: Sequence[Operand]):
@@ -139,7 +140,7 @@ class Graph:
             return self._while(equation, operands)
         if primitive.name == "sharding_constraint":  # one device has all values
             return operands
-        values = _apply(equation, [operand.value for operand in operands])
+        values = bind(equation, [operand.value for operand in operands])
         results = [self._result(equation, operands, value) for value in values]
         is_of_weights = any(result.node.is_weight for result in results)  # as in a transposition
         may_be_summed = primitive.name in ("mul", *COPIES)
@@ -150,7 +151,7 @@ class Graph:
         if all(initial is None for initial in counted):
             return results
         before = [x.value if old is None else old for x, old in zip(operands, counted, strict=True)]
-        initials = _apply(equation, before)
+        initials = bind(equation, before)
         return [x._replace(initial=old) for x, old in zip(results, initials, strict=True)]
 
     def _scan(self, equation: JaxprEqn, operands: list[Operand]) -> list[Operand]:
@@ -241,19 +242,13 @@ class Graph:
         )
 
 
-def _apply(equation: JaxprEqn, values: Sequence[jax.Array]) -> list[jax.Array]:
-    primitive = equation.primitive
-    results = primitive.bind(*values, **primitive.get_bind_params(equation.params))
-    return results if primitive.multiple_results else [results]
-
-
 def _size_of_update(contraction: JaxprEqn, operands: Sequence[Operand]) -> float:
     """Returns the size of ΔW·x for a matmul with a weight, or for the sum of a product with one."""
     for side, operand in enumerate(operands):
         if operand.initial is not None and (operand.node.is_weight or len(operands) == 1):
             values = [each.value for each in operands]
             values[side] = operand.value - operand.initial
-            return size_of(_apply(contraction, values)[0])
+            return size_of(bind(contraction, values)[0])
     return math.nan
 
 

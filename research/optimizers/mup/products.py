@@ -22,9 +22,8 @@ from typing import NamedTuple
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
-from research.optimizers.mup.dependencies import ALL_CALLS
 from research.parallel.jaxprs.bodies import Body, bodies_of, follow
-from research.parallel.jaxprs.primitives import MATMULS, RESHAPES, SLICES
+from research.parallel.jaxprs.primitives import ALL_CALLS, MATMULS, RESHAPES, SLICES
 from research.parallel.jaxprs.rewriting import is_float, place_of, shape_of
 
 Names = frozenset[str]

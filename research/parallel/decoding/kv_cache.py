@@ -30,9 +30,10 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.propagation import Propagation
 from research.parallel.dimensions.rules import CUMULATIVE, Reduction, shape
 from research.parallel.dimensions.splits import Split, divide, unfolded
-from research.parallel.dimensions.steps import Late, Part, Program, Step, Value, variables
+from research.parallel.dimensions.steps import Late, Part, Program, Step, Value
+from research.parallel.jaxprs.graph import needed_for, variables
 from research.parallel.jaxprs.primitives import ELEMENTWISE, RESHAPES
-from research.parallel.jaxprs.rewriting import Atom, needed_for, shape_of
+from research.parallel.jaxprs.rewriting import Atom, shape_of
 from research.parallel.kernels.grouped_matmul import grouped
 
 TOKENS = Split(axis=1)

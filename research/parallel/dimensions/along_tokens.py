@@ -26,9 +26,9 @@ from research.hosts.system import jax_internals
 from research.parallel.dimensions.propagation import Places, Splits, splits_of
 from research.parallel.dimensions.rules import CUMULATIVE, Reduction, shape
 from research.parallel.dimensions.splits import Split, divide
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.tokens import Tokens, walks_along, whole_axis
 from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import LOOPS, MATMULS
 from research.parallel.jaxprs.rewriting import shape_of
 

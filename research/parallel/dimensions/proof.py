@@ -10,7 +10,7 @@ late values inside is cut in two halves. So the layers of a scan still run in pa
 formula of its sums to a penalty: the first half returns the sums, and the second has the formula.
 """
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import compress
@@ -22,17 +22,9 @@ from research.parallel.dimensions import sorted_rows
 from research.parallel.dimensions.derivatives import differentiable, rule_programs
 from research.parallel.dimensions.rules import Atom, Reduction, shape
 from research.parallel.dimensions.splits import Split, divide
-from research.parallel.dimensions.steps import (
-    Fact,
-    Late,
-    Loop,
-    Program,
-    Step,
-    Value,
-    variables,
-    whole_program,
-)
+from research.parallel.dimensions.steps import Fact, Late, Loop, Program, Step, Value, whole_program
 from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM, WITH_BODIES
 from research.parallel.jaxprs.rewriting import (
     JAX,
@@ -99,6 +91,11 @@ class Proof:
             self.facts.update(zip(step.equation.outvars, step.results, strict=True))
             self.sources.update(dict.fromkeys(step.equation.outvars, step))
 
+    def follow(self, equations: Iterable[JaxprEqn]) -> None:
+        """Proves and adds some `equations`, in their order."""
+        for equation in equations:
+            self.add(self.prove(equation, [*map(self.fact, equation.invars)]))
+
     def prove(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
         """Returns the steps of an equation whose operands have these `facts`."""
         name = equation.primitive.name
@@ -125,8 +122,7 @@ class Proof:
             constants = dict(zip(body.constvars, body.consts, strict=False))
             known = dict(zip(body.invars, facts, strict=True))
             proof = Proof(options, constants, known, _bodies=self._bodies)
-            for equation in body.eqns:
-                proof.add(proof.prove(equation, [*map(proof.fact, equation.invars)]))
+            proof.follow(body.eqns)
             self._bodies[key] = body, proof
         return self._bodies[key][1]
 

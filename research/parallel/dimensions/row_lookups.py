@@ -17,6 +17,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.jaxprs.graph import Graph
 from research.parallel.jaxprs.rewriting import Nesting, inlined, rewritten_program
 
 Origins = Mapping[Var, JaxprEqn | np.ndarray]
@@ -33,7 +34,7 @@ def with_batched_lookups(program: Jaxpr) -> Jaxpr:
 
     @cache
     def origins_in(jaxpr: Jaxpr) -> Origins:
-        return constants | {result: each for each in jaxpr.eqns for result in each.outvars}
+        return constants | Graph.of(jaxpr).producers
 
     def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         if not equation.primitive.name.startswith(("gather", "scatter")):

@@ -10,9 +10,10 @@ from jax.extend.core import JaxprEqn, Var
 
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.splits import Form, Split
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CALLS, DRAWS
 from research.parallel.jaxprs.rewriting import is_float
-from research.parallel.jaxprs.side_effects import with_effects
+from research.parallel.jaxprs.side_effects import has_effect
 
 
 @dataclass(frozen=True)
@@ -95,7 +96,7 @@ class Step:
     def prints(self) -> bool:
         if self.bodies:
             return any(step.prints for body in self.bodies for step in body.steps)
-        return any(with_effects([self.equation]))
+        return has_effect(self.equation)
 
     @property
     def draws_rows(self) -> bool:
@@ -134,11 +135,6 @@ class Program:
             step.draws_rows or step.function or any(body.needs_rows for body in step.bodies)
             for step in self.steps
         )
-
-
-def variables(atoms: Iterable[Atom]) -> list[Var]:
-    """Returns the `atoms` that are no literals."""
-    return [atom for atom in atoms if isinstance(atom, Var)]
 
 
 def all_steps(steps: Iterable[Step]) -> Iterator[Step]:

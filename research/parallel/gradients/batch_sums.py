@@ -22,15 +22,9 @@ from research.base import Tree
 from research.parallel.dimensions.execution import in_one_part, keeps_its_mesh, run
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
-from research.parallel.dimensions.steps import (
-    Fact,
-    Part,
-    Program,
-    variables,
-    whole_program,
-    with_derivative,
-)
+from research.parallel.dimensions.steps import Fact, Part, Program, whole_program, with_derivative
 from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.rewriting import Note, place_of, pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.microbatches.phases import Plan
@@ -299,7 +293,6 @@ class BatchSums:
     def notes(self) -> list[Note]:
         """Returns a note for each large value that is assembled from its rows, and for a network
         that must run before the parts."""
-        sources = {v: each for each in self._plan.traced.equations for v in each.outvars}
         notes = []
         for share in self._shares:
             size = math.prod(shape(share.variable)) * share.dtype.itemsize
@@ -308,7 +301,7 @@ class BatchSums:
                     f"an array {[*shape(share.variable)]} of {size / 1e6:,.0f} MB is assembled "
                     "from the microbatches, because it is returned or is read as a whole"
                 )
-                source = sources.get(share.variable)
+                source = self._plan.traced.producer(share.variable)
                 notes.append(Note(text, place_of(source) if source else None, False))
         early = (step.equation for step in self._plan.before.steps)
         if first := next((equation for equation in early if work_of(equation) > 0), None):

@@ -14,11 +14,11 @@ from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
+from research.parallel.jaxprs.graph import Graph, needed_for
 from research.parallel.jaxprs.primitives import PLAIN_CALLS
-from research.parallel.jaxprs.rewriting import as_function, needed_for
+from research.parallel.jaxprs.rewriting import as_function
 from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost, Padding
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.microbatches.tracing import Traced, opened
 from research.parallel.padding.examples import LENGTHS
 from research.parallel.rewrites.order import PADDING, RewriteSettings
 
@@ -57,7 +57,7 @@ def probed_saving(step: Callable[[Tree], Tree], call: Tree, is_of_replica: bool)
 
     def saved_shares(call: Tree) -> list[jax.Array]:
         program = make_jaxpr(lambda: step(call))()
-        traced = opened(Traced.of(program), PLAIN_CALLS)
+        traced = Graph.of(program).opened(PLAIN_CALLS)
         marks = [
             equation.outvars[0]
             for equation in traced.equations

@@ -17,6 +17,7 @@ LOOPS = "scan", "while"
 CONTROL_FLOW = *LOOPS, "cond"
 WITH_BODIES = *CALLS, *CUSTOM, *CONTROL_FLOW
 """Primitives whose bodies see whole arrays. That of a `shard_map` sees one device's shard."""
+ALL_CALLS = *WITH_BODIES, *OTHER_CALLS, "shard_map"
 
 # Arithmetic ---------------------------------------------------------------------------------------
 

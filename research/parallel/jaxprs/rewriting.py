@@ -7,7 +7,7 @@ A rewrite gets one equation at a time, and returns the equations that replace it
     d = neg c              d = neg c
 
 `call_rewritten` and `with_rewrites` apply rewrites to a function. `inlined` and `as_call` build the
-new equations from a Python function. The other functions answer questions about a program.
+new equations from a Python function. `graph.py` says what depends on what.
 """
 
 import operator
@@ -35,8 +35,7 @@ from research.base import Tree, paths
 from research.errors import user_place
 from research.hosts.group.log import warn_of_cost
 from research.hosts.system import jax_internals
-from research.parallel.jaxprs.bodies import Body, bodies_of
-from research.parallel.jaxprs.primitives import CALLS, CONTROL_FLOW, CUSTOM, LINEAR
+from research.parallel.jaxprs.primitives import CUSTOM, LINEAR
 from research.parallel.jaxprs.surroundings import AROUND
 from research.parallel.jaxprs.tracing import make_jaxpr
 
@@ -388,20 +387,20 @@ def inlined(
     """Returns the equations of `outputs = function(*inputs)`, with the scopes and the source line
     of `equation`. Without `outputs`, the results are new variables."""
     with jax_internals.context_of(equation):
-        # JAX caches traces by function. A new lambda gets variables that no other call shares.
+        # JAX caches traces by function, although its closure may have changed.
         trace = make_jaxpr(lambda *x: function(*x))
         jaxpr = trace(*(atom.aval for atom in inputs)).jaxpr
-    outer_atoms = dict(zip([*jaxpr.invars, *jaxpr.outvars], [*inputs, *outputs], strict=False))
-
-    def renamed(atoms: Sequence[Atom]) -> list[Atom]:
-        return [outer_atoms.get(atom, atom) if isinstance(atom, Var) else atom for atom in atoms]
-
-    def moved_outside(inner: JaxprEqn) -> JaxprEqn:
-        results = cast(list[Var], renamed(inner.outvars))
-        return inner.replace(renamed(inner.invars), results, source_info=source)
-
     source = jax_internals.source_of(equation)
-    return [*map(moved_outside, jaxpr.eqns)]
+    return [inner.replace(source_info=source) for inner in copied(jaxpr, inputs, outputs)]
+
+
+def copied(program: Jaxpr, inputs: Sequence[Atom], outputs: Sequence[Atom]) -> Iterator[JaxprEqn]:
+    """Yields the equations of `outputs = program(*inputs)`. All other results are new variables."""
+    names = dict(zip([*program.invars, *program.outvars], [*inputs, *outputs], strict=False))
+    for equation in program.eqns:
+        operands = [names.get(x, x) if isinstance(x, Var) else x for x in equation.invars]
+        results = [names.setdefault(result, Var(result.aval)) for result in equation.outvars]
+        yield equation.replace(operands, cast(list[Var], results))
 
 
 def as_call(equation: JaxprEqn, function: Callable[..., Tree]) -> JaxprEqn:
@@ -432,7 +431,7 @@ def as_function(
     return partial(jaxpr_as_fun(part), *constants.values())
 
 
-# What depends on what
+# Whole programs
 
 
 def equations_of(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
@@ -451,103 +450,6 @@ def pruned(
     needed = [True] * len(jaxpr.outvars) if outputs is None else list(outputs)
     with use_abstract_mesh(AbstractMesh((), ())):  # a `shard_map` in it may have other devices
         return dce_jaxpr(jaxpr, needed, **options)
-
-
-def needed_for(
-    equations: Sequence[JaxprEqn],
-    outputs: Iterable[Atom],
-    must_run: Callable[[JaxprEqn], bool] = lambda _: False,
-) -> list[JaxprEqn]:
-    """Returns the `equations` on which the `outputs` depend. Unlike `pruned`, it drops effects,
-    except for equations that `must_run`."""
-    needed = {output for output in outputs if isinstance(output, Var)}
-    kept = []
-    for equation in reversed(equations):
-        if not needed.isdisjoint(equation.outvars) or must_run(equation):
-            needed.update(operand for operand in equation.invars if isinstance(operand, Var))
-            kept.append(equation)
-    return kept[::-1]
-
-
-def depending_on(equations: Iterable[JaxprEqn], sources: Iterable[Var]) -> list[JaxprEqn]:
-    """Returns the `equations` that depend on the `sources`."""
-    reached = {*sources}
-    dependent = []
-    for equation in equations:
-        if any(_are_among(equation.invars, reached)):
-            reached.update(equation.outvars)
-            dependent.append(equation)
-    return dependent
-
-
-def connected(
-    equations: Sequence[JaxprEqn], given: Iterable[Atom], backward: bool = False
-) -> set[Var]:
-    """Returns the floats to which a derivative flows from the `given` ones.
-
-    With `backward`, it follows a gradient from results to operands.
-    """
-    reached = _float_variables(given)
-    for equation in reversed(equations) if backward else equations:
-        sources, targets = _sources_and_targets(equation, backward)
-        is_reached = _are_among(sources, reached)
-        if not any(is_reached) or equation.primitive.name == "stop_gradient":
-            continue
-        if bodies := bodies_of(equation, (*CALLS, *CONTROL_FLOW)):
-            targets = [
-                target
-                for body in bodies
-                for target in _connected_through(equation, body, is_reached, backward)
-            ]
-        reached |= _float_variables(targets)
-    return reached
-
-
-def _connected_through(
-    equation: JaxprEqn, body: Body, is_reached: list[bool], backward: bool
-) -> list[Atom]:
-    """Returns the results that a `body` connects with the reached operands, or the reverse.
-
-    A scan that carries (x, norm of x) connects the first x with both results. But a gradient flows
-    from the last x only to the first x, and never through the norm.
-    """
-    jaxpr = body.jaxpr
-    first_carry = len(jaxpr.invars) - body.num_stacks - body.num_carried
-    sources, targets = _sources_and_targets(jaxpr, backward)
-    carry = [(first_carry + number, number) for number in range(body.num_carried)]
-    if backward:
-        outside = body.inputs(equation.invars)
-        carry = [(source, target) for target, source in carry]
-    else:
-        outside = [*equation.outvars]
-        is_reached = body.inputs(is_reached)
-    is_reached = [*is_reached]
-    while True:
-        found = _are_among(targets, connected(jaxpr.eqns, compress(sources, is_reached), backward))
-        added = [source for source, target in carry if found[target] and not is_reached[source]]
-        if not added:
-            break
-        for source in added:
-            is_reached[source] = True
-    for source, target in carry:  # a loop may have no iteration
-        found[target] = is_reached[source]
-    return [*compress(outside, found)]
-
-
-def _sources_and_targets(
-    node: Jaxpr | JaxprEqn, backward: bool
-) -> tuple[Sequence[Atom], Sequence[Atom]]:
-    if backward:
-        return node.outvars, node.invars
-    return node.invars, node.outvars
-
-
-def _float_variables(atoms: Iterable[Atom]) -> set[Var]:
-    return {atom for atom in atoms if isinstance(atom, Var) and is_float(atom)}
-
-
-def _are_among(atoms: Sequence[Atom], variables: set[Var]) -> list[bool]:
-    return [isinstance(atom, Var) and atom in variables for atom in atoms]
 
 
 # Single equations and variables

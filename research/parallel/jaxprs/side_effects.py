@@ -146,6 +146,11 @@ def with_effects(equations: Iterable[JaxprEqn]) -> Iterator[JaxprEqn]:
             yield from with_effects(body.eqns)
 
 
+def has_effect(equation: JaxprEqn) -> bool:
+    """Returns whether an equation is or contains such an operation."""
+    return any(with_effects([equation]))
+
+
 def unknown_effect(equation: JaxprEqn) -> UserError:
     """Returns the error for an operation whose effect a part of a program cannot have."""
     name = equation.primitive.name

@@ -17,8 +17,8 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import Body, bodies_of
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import Atom, as_call, inlined, shape_of
 from research.parallel.jaxprs.tracing import make_jaxpr

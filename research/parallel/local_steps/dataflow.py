@@ -25,7 +25,8 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var, get_opaque_trace_state
 from research.base import Tree
 from research.errors import place_of_caller
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.bodies import Body, bodies_of, condition_of
+from research.parallel.jaxprs.graph import follow_sources
+from research.parallel.jaxprs.primitives import WITH_BODIES
 from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.library.checking.comparison import Call
@@ -138,9 +139,9 @@ class Dataflow:
     def smooth_sources(self) -> list[Sources]:
         """The direct sources that reach each output through floats, and so by no comparison."""
 
-        def rule(equation: JaxprEqn, operands: Sources) -> Sources:
+        def rule(equation: JaxprEqn, result: Var, operands: Sources) -> Sources:
             is_smooth = any(map(is_float, equation.outvars))
-            return self._outside_of_losses(equation, operands) if is_smooth else 0
+            return self._outside_of_losses(equation, result, operands) if is_smooth else 0
 
         return _walk(self.program, self._inputs, rule)
 
@@ -150,7 +151,7 @@ class Dataflow:
         shift = self.gradient.bit_length()  # the higher bits are the inputs that have met the batch
         losses = []
 
-        def rule(equation: JaxprEqn, operands: Sources) -> Sources:
+        def rule(equation: JaxprEqn, result: Var, operands: Sources) -> Sources:
             if equation.primitive.name == "name" and equation.params["name"] == LOSS:
                 losses.append(operands)
             if operands & batch and any(map(shape, equation.outvars)):
@@ -175,7 +176,7 @@ class Dataflow:
         gradients = jax.tree.map(lambda w: checkpoint_name(jnp.zeros_like(w), GRADIENT), weights)
         return (checkpoint_name(loss, LOSS), aux), gradients
 
-    def _of_equation(self, equation: JaxprEqn, operands: Sources) -> Sources:
+    def _of_equation(self, equation: JaxprEqn, result: Var, operands: Sources) -> Sources:
         name = equation.primitive.name
         if name == "name" and equation.params["name"] == GRADIENT:
             return self.gradient
@@ -187,7 +188,7 @@ class Dataflow:
             return 2 * self.gradient - 1
         return operands
 
-    def _outside_of_losses(self, equation: JaxprEqn, operands: Sources) -> Sources:
+    def _outside_of_losses(self, equation: JaxprEqn, result: Var, operands: Sources) -> Sources:
         name = equation.primitive.name
         is_nan_test = name == "ne" and equation.invars[0] is equation.invars[1]
         if name == "is_finite" or is_nan_test:  # a guard against NaN reads the whole state
@@ -202,46 +203,11 @@ def _mark(cut: int, position: int) -> str:
     return f"weight {position} of gradient {cut}"
 
 
-Rule = Callable[[JaxprEqn, Sources], Sources]
-"""Returns the sources of the results of an equation without bodies, given those of its operands."""
-
-
-def _walk(program: Jaxpr, inputs: Sequence[Sources], rule: Rule) -> list[Sources]:
-    """Returns the sources of a program's outputs."""
-    known = dict(zip(program.invars, inputs, strict=True))
-
-    def sources_of(atoms: Sequence[object]) -> list[Sources]:
-        return [known.get(atom, 0) if isinstance(atom, Var) else 0 for atom in atoms]
-
-    for equation in program.eqns:
-        operands = sources_of(equation.invars)
-        if bodies := bodies_of(equation):
-            branches = [_through(body, equation, operands, rule) for body in bodies]
-            results = [*map(_joined, zip(*branches, strict=True))]
-        else:
-            results = [rule(equation, _joined(operands))] * len(equation.outvars)
-        known.update(zip(equation.outvars, results, strict=True))
-    return sources_of(program.outvars)
-
-
-def _through(body: Body, equation: JaxprEqn, operands: list[Sources], rule: Rule) -> list[Sources]:
-    """Returns the sources of a body's outputs after any number of iterations. They include the
-    sources of the decision which branch runs, or how often a loop does."""
-    constants, carry, stacks = body.split(operands)
-    while True:
-        outputs = _walk(body.jaxpr, [*constants, *carry, *stacks], rule)
-        grown = [*map(or_, carry, outputs)]
-        if grown == carry:
-            break
-        carry = grown
-
-    decision = 0
-    if equation.primitive.name == "cond":
-        decision = operands[0]
-    if equation.primitive.name == "while":
-        of_test = operands[: equation.params["cond_nconsts"]]
-        [decision] = _walk(condition_of(equation).jaxpr, [*of_test, *carry], rule)
-    return [sources | decision for sources in (*carry, *outputs[len(carry) :])]
+def _walk(
+    program: Jaxpr, inputs: Sequence[Sources], rule: Callable[[JaxprEqn, Var, Sources], Sources]
+) -> list[Sources]:
+    """Returns the sources of a program's outputs. The `rule` gives those of one result."""
+    return follow_sources(program, inputs, 0, rule, calls=WITH_BODIES, counts_decisions=True)
 
 
 def _joined(sets: Iterable[Sources]) -> Sources:

@@ -25,9 +25,10 @@ from research.parallel.compiling.excess_traffic import SMALL_STEP
 from research.parallel.dimensions.execution import keeps_its_mesh, run
 from research.parallel.dimensions.proof import as_steps
 from research.parallel.dimensions.rules import Atom
-from research.parallel.dimensions.steps import Part, Program, variables
+from research.parallel.dimensions.steps import Part, Program
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.rewriting import is_float, needed_for, place_of, shape_of
+from research.parallel.jaxprs.graph import Graph, needed_for, variables
+from research.parallel.jaxprs.rewriting import is_float, place_of, shape_of
 from research.parallel.library.losses.trees import names_of
 from research.parallel.local_steps.dataflow import Dataflow, as_sources
 from research.parallel.local_steps.statistics import EXTREMES, Kind, Statistic, Statistics
@@ -221,7 +222,7 @@ class Results:
     def _ingredients(self) -> dict[Var, _Value]:
         """The last values that combine on the way to the other outputs, if nothing gives them."""
         program = self._whole.program
-        sources = {result: each for each in program.eqns for result in each.outvars}
+        sources = Graph.of(program).producers
         is_of_replica = self._twins is not None and self._twins.growth < 1
         paired = self._found.variables if self._found and is_of_replica else {}
         seen = _computable(program, [*self._known, *self._returned])

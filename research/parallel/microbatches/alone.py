@@ -32,7 +32,8 @@ from research.parallel.dimensions.propagation import Places, Propagation, Splits
 from research.parallel.dimensions.rules import Atom, Reduction, rule_of, shape
 from research.parallel.dimensions.sorted_rows import filled_with
 from research.parallel.dimensions.splits import Split
-from research.parallel.dimensions.steps import Fact, Late, Part, Step, Value, variables
+from research.parallel.dimensions.steps import Fact, Late, Part, Step, Value
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.rewriting import is_float, shape_of
 from research.parallel.microbatches.growth import Growth, growth_of_results
 from research.parallel.microbatches.own_draws import draws_in, with_own_draws

@@ -45,6 +45,7 @@ from research.parallel.dimensions.rules import CUMULATIVE, Atom, Reduction, shap
 from research.parallel.dimensions.sorted_rows import Positions
 from research.parallel.dimensions.splits import Split, divide, shape_of_part
 from research.parallel.dimensions.steps import Step, all_steps
+from research.parallel.jaxprs.graph import needed_for
 from research.parallel.jaxprs.primitives import WITH_BODIES
 from research.parallel.jaxprs.rewriting import (
     JAX,
@@ -52,7 +53,6 @@ from research.parallel.jaxprs.rewriting import (
     derivative_of,
     is_custom_gradient,
     is_float,
-    needed_for,
     place_of,
     pruned,
     shape_of,

@@ -26,10 +26,10 @@ from research.parallel.dimensions.steps import (
     Step,
     Value,
     all_steps,
-    variables,
     whole_program,
 )
 from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.microbatches.own_draws import draws_in
 from research.parallel.microbatches.tracing import Traced

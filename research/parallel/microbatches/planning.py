@@ -16,17 +16,13 @@ from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
 from research.base import Tree
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
-from research.parallel.dimensions.steps import Late, Program, Step, variables, with_derivative
+from research.parallel.dimensions.steps import Late, Program, Step, with_derivative
+from research.parallel.jaxprs.graph import needed_for, operands_of, variables
 from research.parallel.jaxprs.primitives import CALLS
-from research.parallel.jaxprs.rewriting import (
-    equations_of,
-    has_custom_gradient,
-    is_custom_gradient,
-    needed_for,
-)
+from research.parallel.jaxprs.rewriting import equations_of, has_custom_gradient, is_custom_gradient
 from research.parallel.microbatches.alone import Alone
 from research.parallel.microbatches.phases import Phases, Plan, work_of_step
-from research.parallel.microbatches.tracing import BatchFunction, Traced, opened, trace
+from research.parallel.microbatches.tracing import BatchFunction, Traced, trace
 
 
 @dataclass(frozen=True)
@@ -94,7 +90,7 @@ def _exact_attempts(first: _Attempt, request: Request) -> Iterator[_Attempt]:
     traced = first.plan.traced
     # A checkpoint may hold statistics of the data, which can run before the parts.
     if any(equation.primitive.name == "remat2" for equation in traced.equations):
-        yield _proven(opened(traced, CALLS), Options(first.plan.count))
+        yield _proven(traced.opened(CALLS), Options(first.plan.count))
     # A `custom_vjp` may add the gradient of an auxiliary loss, which is a multiple of a sum.
     if any(step.is_late and has_custom_gradient(step.equation) for step in first.phases.steps):
         yield _proven(traced, Options(first.plan.count, follows_sums=True))
@@ -114,7 +110,7 @@ def _alone(exact: _Attempt, request: Request) -> _Attempt | None:
     layers = exact.phases.layers_in(exact.plan.after) + _readers_of_blocks(exact, request)
     results = [result for step in layers for result in step.equation.outvars]
     upstream = needed_for(traced.equations, results)
-    network = {*results, *(v for equation in upstream for v in variables(equation.invars))}
+    network = {*results, *operands_of(upstream)}
     twin = _twin(request, exact.plan.count // request.microbatches)
     if not twin.outputs and not _has_network(twin, traced, network):
         return None

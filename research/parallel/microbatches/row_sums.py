@@ -39,8 +39,7 @@ class RowSums:
         traced = trace(lambda _, batch, key: function(batch, key), (), shapes, key)
         proof = Proof(Options(count, follows_sums=True, allows_extremes=False), traced.constants)
         proof.facts.update(dict.fromkeys(traced.batch, Split(0)))
-        for equation in traced.equations:
-            proof.add(proof.prove(equation, [*map(proof.fact, equation.invars)]))
+        proof.follow(traced.equations)
         outputs = [Value(atom, proof.fact(atom)) for atom in traced.outputs]
         if any(value.form not in (None, Reduction.SUM) for value in outputs):
             return None

@@ -27,9 +27,9 @@ from research.parallel.dimensions.splits import Forms, Split, divide
 from research.parallel.dimensions.tokens import KEEP_THE_AXIS
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.graph import Graph
 from research.parallel.jaxprs.primitives import DRAWS, PLAIN_CALLS, RANDOM
 from research.parallel.jaxprs.rewriting import is_float
-from research.parallel.microbatches.tracing import Traced, opened
 
 REDUCTIONS = "dot_general", "reduce_max", "reduce_sum"
 """Primitives that may reduce the tokens, because we know which of their terms have no effect."""
@@ -101,7 +101,7 @@ class Node:
 class Flow:
     """A program without plain calls, and the tokens in its variables."""
 
-    traced: Traced
+    traced: Graph
     shortest: int
     """The length from which an axis is cut to a window. Shorter ones are only followed."""
     facts: dict[Var, Input] = field(default_factory=dict)
@@ -134,7 +134,7 @@ def flow_of(
     calls: Sequence[str] = PLAIN_CALLS,
 ) -> Flow:
     """Returns the flow of a program whose `calls` are opened. Raises NoWindow."""
-    traced = opened(Traced.of(program), calls, keeps_functions_of_jax=False)
+    traced = Graph.of(program).opened(calls, keeps_functions_of_jax=False)
     flow = Flow(traced, shortest, dict(zip(program.invars, inputs, strict=True)))
     for equation in traced.equations:
         operands = [*map(flow.fact, equation.invars)]

@@ -24,7 +24,7 @@ from jax.typing import ArrayLike
 
 from research.parallel.dimensions.rules import RULES, Atom, shape
 from research.parallel.dimensions.splits import unfolded
-from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import MATMULS, RESHAPES
 from research.parallel.jaxprs.rewriting import JAX, is_from, shape_of
 from research.parallel.padding.axes import Flow, Node, Places

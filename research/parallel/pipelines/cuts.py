@@ -1,6 +1,5 @@
 """The three parts of a cut program, and the values that its stages send (see `cutting.py`)."""
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, cast
@@ -12,12 +11,12 @@ from jax.typing import DTypeLike
 
 from research.base import Tree
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.rewriting import connected, has_custom_gradient, shape_of
-from research.parallel.jaxprs.side_effects import with_effects
+from research.parallel.jaxprs.graph import connected, depending_on, needed_for, readers_in, reads
+from research.parallel.jaxprs.rewriting import has_custom_gradient, shape_of
+from research.parallel.jaxprs.side_effects import has_effect
 from research.parallel.kernels.float8 import is_float8_matmul
 from research.parallel.layer_stacks.remat import Policy
-from research.parallel.pipelines.flat import reads
-from research.parallel.pipelines.graph import LayerGraph, Operation, needed_operations
+from research.parallel.pipelines.graph import LayerGraph, Operation, equations_in, needed_operations
 from research.parallel.pipelines.pipeline import unless_dummy
 from research.parallel.pipelines.recomputation import Remat, with_remat
 
@@ -147,17 +146,10 @@ class Cut:
         """The shapes of the values that stages send."""
         return [shape_of(slot).shape for slot in self._slots]
 
-    def after_layers(self) -> list[Operation] | None:
-        """Returns the operations of the `rest` that depend on the layers (None: it prints)."""
-        reached = {*self.sent}
-        operations = []
-        for operation in needed_operations(self.rest, present(self.results), keeps_effects=True):
-            if any(with_effects([operation.equation])):
-                return None
-            if reads(operation.equation, reached):
-                reached.update(operation.equation.outvars)
-                operations.append(operation)
-        return operations
+    def after_layers(self) -> list[JaxprEqn] | None:
+        """Returns the equations of the `rest` that depend on the layers (None: it prints)."""
+        needed = needed_for(equations_in(self.rest), present(self.results), must_run=has_effect)
+        return None if any(map(has_effect, needed)) else depending_on(needed, self.sent)
 
     def states_sharding(self) -> bool:
         """Returns whether the model itself splits an array over `tensor`."""
@@ -175,10 +167,7 @@ class Cut:
         A conversion after a lookup or inside a loop does not count. Moved before them, it would
         sum their gradients in 16 bits.
         """
-        readers = defaultdict(list)
-        for equation, _ in self._all_operations():
-            for variable in equation.invars:
-                readers[variable].append(equation)
+        readers = readers_in(equations_in(self._all_operations()))
 
         def dtype_in_use(*variables: Var) -> DTypeLike:
             dtypes = set()

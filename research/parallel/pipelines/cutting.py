@@ -41,6 +41,7 @@ from jax.typing import ArrayLike
 from research.base import Tree
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
+from research.parallel.jaxprs.graph import inputs_of, needed_for, reached, reads, results_of
 from research.parallel.jaxprs.rewriting import (
     place_of,
     shape_of,
@@ -58,8 +59,7 @@ from research.parallel.pipelines.cuts import (
     is_only_effect,
     present,
 )
-from research.parallel.pipelines.flat import reads
-from research.parallel.pipelines.graph import LayerGraph, Operation, inputs_of, needed_operations
+from research.parallel.pipelines.graph import LayerGraph, Operation, equations_in, needed_operations
 from research.parallel.pipelines.kinds import form_of, shared_slots, type_of_value
 from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.pipelines.pipeline import unless_dummy
@@ -138,10 +138,9 @@ class _OfLayers(Cut):
         """Returns the layer of each operation, or None if it is free. The last layer still has the
         rest. Raises UserError unless the layers run one after another."""
         graph = self.graph
-        readers = [equation for equation, _ in graph.operations if reads(equation, graph.layer_of)]
-        results_of_readers = [result for equation in readers for result in equation.outvars]
-        upstream = needed_operations(graph.operations, results_of_readers)
-        feeds_layers = {id(equation) for equation, _ in upstream}
+        equations = equations_in(graph.operations)
+        readers = [equation for equation in equations if reads(equation, graph.layer_of)]
+        feeds_layers = {*needed_for(equations, results_of(readers))}
 
         layer_of = dict(graph.layer_of)  # grows from the parameters to all that depends on them
         owners: list[int | None] = []
@@ -156,7 +155,7 @@ class _OfLayers(Cut):
             owner: int | None
             if needed_layers:
                 owner = self._layer_of(equation, scope, max(needed_layers))
-            elif id(equation) in feeds_layers and self._has_custom_gradient(equation):
+            elif equation in feeds_layers and self._has_custom_gradient(equation):
                 owner = _ENTRY if scope is None else scope  # as a free one, it would run many times
             else:
                 owner = None
@@ -193,7 +192,7 @@ class _OfLayers(Cut):
 
     def _split_rest_from_last_layer(self) -> None:
         """Moves the operations on data that the last layer does not need to the rest."""
-        of_data = _downstream(self.graph.operations, self.graph.others)
+        of_data = reached(equations_in(self.graph.operations), self.graph.others)
         read_by_staying: set[Var] = set()
         for number, (equation, scope) in reversed([*enumerate(self.graph.operations)]):
             if self._owners[number] != self._num_layers - 1:
@@ -244,7 +243,7 @@ class _OfLayers(Cut):
         """
 
         def read_by(layer: int) -> list[Var]:
-            inputs = inputs_of(self._operations_of(layer), ())
+            inputs = inputs_of(equations_in(self._operations_of(layer)))
             return [variable for variable in inputs if variable not in self.graph.layer_of]
 
         of_first = read_by(0)
@@ -313,7 +312,7 @@ class _OfLayers(Cut):
         inputs += self.graph.parameters[layer]
         outputs = self._made_by(layer)
         given = set(inputs)
-        free = [variable for variable in inputs_of(operations, outputs) if variable not in given]
+        free = [v for v in inputs_of(equations_in(operations), outputs) if v not in given]
         return LayerProgram(operations, inputs + free, outputs, free)
 
     @cached_property
@@ -399,15 +398,6 @@ def _chosen(rank: jax.Array, variables: Sequence[Var], free: Known) -> jax.Array
 def _are_equal_constants(first: ArrayLike, second: ArrayLike) -> bool:
     are_known = not isinstance(first, jax.Array) and not isinstance(second, jax.Array)
     return are_known and np.array_equal(first, second)
-
-
-def _downstream(operations: list[Operation], sources: Iterable[Var]) -> set[Var]:
-    """Returns the `sources`, and all values that depend on them."""
-    reached = {*sources}
-    for equation, _ in operations:
-        if reads(equation, reached):
-            reached.update(equation.outvars)
-    return reached
 
 
 def _stopped(values: Iterable[jax.Array], stops: Iterable[bool]) -> Values:

@@ -20,14 +20,11 @@ import jax
 import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
-from research.base import Tree
-from research.parallel.dimensions.rules import Atom
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.graph import flattened, needed_for, operands_of, reads, variables
 from research.parallel.jaxprs.primitives import PLAIN_CALLS
-from research.parallel.jaxprs.rewriting import has_custom_gradient, needed_for, shape_of
-from research.parallel.jaxprs.side_effects import with_effects
-from research.parallel.microbatches.tracing import Traced, opened
+from research.parallel.jaxprs.rewriting import has_custom_gradient, shape_of
+from research.parallel.jaxprs.side_effects import has_effect
 from research.parallel.pipelines.graph import evaluate
 
 MAX_PLACES = 512
@@ -37,28 +34,21 @@ MAX_PLACES = 512
 class FlatProgram:
     """The equations of a `jaxpr` that its outputs need, without the user's calls.
 
-    Some of its inputs or constants are `data` and `weights`. Only a program that will be evaluated
-    needs the values of its `constants`.
+    Some of its inputs or constants are `data` and `weights`.
     """
 
-    def __init__(
-        self,
-        jaxpr: Jaxpr,
-        data: Iterable[Var],
-        weights: Iterable[Var],
-        constants: Sequence[Tree] = (),
-    ):
+    def __init__(self, jaxpr: Jaxpr, data: Iterable[Var], weights: Iterable[Var]):
         self._jaxpr = jaxpr
         self._data = {*data}
         self.weights = {*weights}
-        self._traced = flattened(jaxpr, PLAIN_CALLS, constants)
-        self.outputs = cast(list[Var], self._traced.outputs)
+        self._graph = flattened(jaxpr, PLAIN_CALLS)
+        self.outputs = cast(list[Var], self._graph.outputs)
         self._sort()
 
     def rewrite(self, replacement: Callable[[JaxprEqn], list[JaxprEqn]]) -> None:
         """Replaces each equation by some that have the same results."""
-        equations = [new for old in self._traced.equations for new in replacement(old)]
-        self._traced = _without_literals(replace(self._traced, equations=equations))
+        equations = [new for old in self._graph.equations for new in replacement(old)]
+        self._graph = replace(self._graph, equations=equations).without_literals()
         self._sort()
 
     def _sort(self) -> None:
@@ -69,7 +59,7 @@ class FlatProgram:
         """The values that depend on the weights, and not on the data."""
         bound = []
         binding: set[Var] = set()
-        for equation in self._traced.equations:
+        for equation in self._graph.equations:
             reads_data = reads(equation, self.of_data)
             reads_weights = reads(equation, self.of_weights)
             if reads_data:
@@ -114,53 +104,19 @@ class FlatProgram:
     ) -> list[JaxprEqn]:
         """Returns the equations of a `piece`, after the free ones that they and `outputs` need."""
         bound = self.bound[piece.start : piece.stop]
-        needed = {*outputs, *(v for equation in bound for v in variables(equation.invars))}
-        free = []
-        for equation in reversed(self.free):
-            if any(result in needed and result not in known for result in equation.outvars):
-                needed.update(variables(equation.invars))
-                free.append(equation)
-        return [*reversed(free), *bound]
+        return [*needed_for(self.free, [*outputs, *operands_of(bound)], known=known), *bound]
 
     def evaluate(
         self, piece: range, known: dict[Var, jax.Array], outputs: Sequence[Var]
     ) -> list[jax.Array]:
         """Runs a `piece`, given the inputs and the live values that it reads."""
         equations = self.equations_of(piece, outputs, known)
-        return evaluate(self._jaxpr, equations, self._traced.constants | known, outputs)
-
-
-def flattened(
-    jaxpr: Jaxpr,
-    calls: Sequence[str],
-    constants: Sequence[Tree] = (),
-    keeps_functions_of_jax: bool = True,
-) -> Traced:
-    """Returns what the outputs and the effects of a program need, without `calls` and literals."""
-    values = dict(zip(jaxpr.constvars, constants, strict=False))
-    flat = opened(replace(Traced.of(jaxpr), constants=values), calls, keeps_functions_of_jax)
-    kept = needed_for(flat.equations, flat.outputs, lambda each: any(with_effects([each])))
-    return _without_literals(replace(flat, equations=kept))
-
-
-def _without_literals(traced: Traced) -> Traced:
-    constants = dict(traced.constants)
-
-    def as_variable(atom: Atom) -> Atom:
-        if isinstance(atom, Var):
-            return atom
-        variable = Var(atom.aval)
-        constants[variable] = atom.val
-        return variable
-
-    equations = [each.replace(invars=[*map(as_variable, each.invars)]) for each in traced.equations]
-    outputs = [*map(as_variable, traced.outputs)]
-    return replace(traced, equations=equations, outputs=outputs, constants=constants)
+        return evaluate(self._jaxpr, equations, self._graph.constants | known, outputs)
 
 
 def _runs_once(equation: JaxprEqn) -> bool:
     """A user's `custom_vjp` need not be linear in its cotangent, so pieces cannot share it."""
-    return work_of(equation) > 0 or has_custom_gradient(equation) or any(with_effects([equation]))
+    return work_of(equation) > 0 or has_custom_gradient(equation) or has_effect(equation)
 
 
 def _beside_their_readers(equations: list[JaxprEqn], of_data: set[Var]) -> list[JaxprEqn]:
@@ -177,11 +133,6 @@ def _beside_their_readers(equations: list[JaxprEqn], of_data: set[Var]) -> list[
                 first_reader.get(operand, len(equations)), positions[number]
             )
     return [equations[number] for number in np.argsort(positions, kind="stable")]
-
-
-def reads(equation: JaxprEqn, values: Container[Var]) -> bool:
-    """Returns whether an equation without literals has one of these `values` as an operand."""
-    return any(operand in values for operand in equation.invars)
 
 
 def bytes_of(variable: Var) -> int:

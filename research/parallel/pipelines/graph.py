@@ -25,17 +25,25 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import AbstractValue, ShapedArray
-from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import AbstractMesh
 from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
-from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.bodies import follow, scan_inputs
+from research.parallel.jaxprs.graph import (
+    depending_on,
+    inputs_of,
+    needed_for,
+    reads,
+    results_of,
+    variables,
+)
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of
-from research.parallel.jaxprs.side_effects import pure_program, with_effects
+from research.parallel.jaxprs.side_effects import has_effect, pure_program
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.counters import with_scanned_stacks
@@ -128,7 +136,7 @@ class LayerGraph:
 
         is_plain_function = unrolls and not self._has_scopes
         if is_plain_function and len(self.parameters) > 1:
-            equations = _equations(self.operations)
+            equations = equations_in(self.operations)
             if passes := _find_passes(equations, self.layer_of, self.others):
                 self.operations = _with_scopes(equations, passes)
 
@@ -157,7 +165,7 @@ class LayerGraph:
         self, operations: list[Operation], known: dict[Var, jax.Array], outputs: Sequence[Var]
     ) -> list[jax.Array]:
         """Returns the `outputs` of `operations`, whose inputs are `known` or constants."""
-        return evaluate(self._traced, _equations(operations), self.constants | known, outputs)
+        return evaluate(self._traced, equations_in(operations), self.constants | known, outputs)
 
     # Listing the operations ---------------------------------------------------------------------
 
@@ -169,22 +177,21 @@ class LayerGraph:
         is_model: bool = True,
     ) -> list[Var]:
         """Adds the equations of a `program` with new variables, and returns its outputs."""
-        renamed = dict(zip(program.invars, inputs, strict=True))
-        for variable, value in zip(program.constvars, program.consts, strict=True):
-            renamed[variable] = self._constant(variable.aval, value)
+        constants = {
+            variable: self._constant(variable.aval, value)
+            for variable, value in zip(program.constvars, program.consts, strict=True)
+        }
 
-        def read(atom: Atom) -> Var:
-            if isinstance(atom, Literal):
-                return self._constant(atom.aval, atom.val)
-            return renamed[atom]
+        def as_variable(atom: Atom) -> Var:
+            return constants[atom] if isinstance(atom, Var) else self._constant(atom.aval, atom.val)
 
-        for equation in program.eqns:
+        def add(equation: JaxprEqn, operands: list[Var]) -> list[Var]:
             layer = _scope_of(equation) if scope is None else scope
             if is_model and layer is not None:
                 self._has_scopes = True
-            outputs = self._add_equation(equation, list(map(read, equation.invars)), layer)
-            renamed.update(zip(equation.outvars, outputs, strict=True))
-        return list(map(read, program.outvars))
+            return self._add_equation(equation, operands, layer)
+
+        return follow(program, inputs, add, as_variable)
 
     def _add_equation(self, equation: JaxprEqn, inputs: list[Var], scope: int | None) -> list[Var]:
         """Adds an `equation`, or the operations inside it, and returns its outputs."""
@@ -324,7 +331,7 @@ def evaluate(
     source: Jaxpr, equations: list[JaxprEqn], known: Mapping[Var, ArrayLike], outputs: Sequence[Var]
 ) -> list[jax.Array]:
     """Returns the `outputs` of some `equations` without literals, from the program `source`."""
-    inputs = inputs_of([Operation(equation, None) for equation in equations], outputs)
+    inputs = inputs_of(equations, outputs)
     run = as_function(source, equations, inputs, outputs, constants={})
     if any(OWN_MODULE in jax_internals.scopes_of(equation) for equation in source.eqns):
         run = jax.named_scope(OWN_MODULE)(run)  # the body of an opened scan lacks this scope
@@ -348,32 +355,14 @@ def needed_operations(
     operations: list[Operation], outputs: Iterable[Var], keeps_effects: bool = False
 ) -> list[Operation]:
     """Returns the `operations` on which the `outputs` depend, and possibly those that print."""
-    needed: set[Atom] = set(outputs)
-    kept = []
-    for operation in reversed(operations):
-        equation = operation.equation
-        is_needed = not needed.isdisjoint(equation.outvars)
-        if is_needed or (keeps_effects and any(with_effects([equation]))):
-            needed.update(equation.invars)
-            kept.append(operation)
-    return kept[::-1]
+    equations = equations_in(operations)
+    needed = {*needed_for(equations, outputs, lambda each: keeps_effects and has_effect(each))}
+    return [operation for operation in operations if operation.equation in needed]
 
 
-def inputs_of(operations: list[Operation], outputs: Sequence[Var]) -> list[Var]:
-    """Returns the values that `operations` do not compute, in the order of their first use."""
-    equations = _equations(operations)
-    computed = {variable for equation in equations for variable in equation.outvars}
-    operands = [variable for equation in equations for variable in _operands(equation)]
-    return [v for v in dict.fromkeys([*operands, *outputs]) if v not in computed]
-
-
-def _equations(operations: Iterable[Operation]) -> list[JaxprEqn]:
+def equations_in(operations: Iterable[Operation]) -> list[JaxprEqn]:
+    """Returns some `operations` without their layers."""
     return [operation.equation for operation in operations]
-
-
-def _operands(equation: JaxprEqn) -> list[Var]:
-    """Returns the inputs of an equation of a `LayerGraph`, which has no literals."""
-    return cast(list[Var], equation.invars)
 
 
 def _aval(atom: Atom) -> ShapedArray:
@@ -445,7 +434,7 @@ def _follow_parameters(
     passes: list[_Uses] = []
     activations: dict[Var, int] = {}
     for position, equation in enumerate(equations):
-        layers = {layer_of[variable] for variable in _operands(equation) if variable in layer_of}
+        layers = {layer_of[v] for v in variables(equation.invars) if v in layer_of}
         if from_others.isdisjoint(equation.invars):
             if layers:  # a cast or a transpose of weights counts as weights
                 layer_of.update(dict.fromkeys(equation.outvars, min(layers)))
@@ -456,7 +445,7 @@ def _follow_parameters(
             if not passes or (layer == 0 and passes[-1][-1]):
                 passes.append([[] for _ in range(num_layers)])
             passes[-1][layer].append(position)
-        if layers or any(isinstance(each, Var) and each in activations for each in equation.invars):
+        if layers or reads(equation, activations):
             activations.update(dict.fromkeys(equation.outvars, position))
     return _Dataflow(passes, layer_of, activations)
 
@@ -511,13 +500,11 @@ def _are_independent(equations: list[JaxprEqn], passes: list[_Bounds]) -> bool:
         if later.start <= earlier.ends[-1]:
             return False
         last_layer = equations[earlier.ends[-2] + 1 : earlier.ends[-1] + 1]
-        results = {variable for equation in last_layer for variable in equation.outvars}
-        reached = results & earlier.dataflow.activations.keys()
-        for position in range(earlier.ends[-1] + 1, later.ends[-1] + 1):
-            if not reached.isdisjoint(equations[position].invars):
-                if position >= later.start:
-                    return False
-                reached.update(equations[position].outvars)
+        results = earlier.dataflow.activations.keys() & results_of(last_layer)
+        following = equations[earlier.ends[-1] + 1 : later.ends[-1] + 1]
+        of_later = {*equations[later.start : later.ends[-1] + 1]}
+        if not of_later.isdisjoint(depending_on(following, results)):
+            return False
     return True
 
 

@@ -27,7 +27,8 @@ from research.parallel.dimensions import execution
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, shape_of_part, unfolded
-from research.parallel.dimensions.steps import Fact, Part, Program, Value, variables
+from research.parallel.dimensions.steps import Fact, Part, Program, Value
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.layer_stacks.stacks import Stack
@@ -323,13 +324,12 @@ def _num_tokens(whole: Cut) -> int:
 
 def _sums_over_tokens(whole: Cut, length: int) -> Program | None:
     """Returns the program of some tokens' shares in the results, or None if these are no sums."""
-    operations = whole.after_layers()
-    if operations is None:
+    equations = whole.after_layers()
+    if equations is None:
         return None
     proof = Proof(Options(length, follows_sums=True, allows_extremes=False))
     proof.facts.update(dict.fromkeys(whole.sent, Split(1)))
-    for equation, _ in operations:
-        proof.add(proof.prove(equation, list(map(proof.fact, equation.invars))))
+    proof.follow(equations)
     results = [result for result in whole.results if result is not None]
     if any(proof.fact(result) not in (None, Reduction.SUM) for result in results):
         return None

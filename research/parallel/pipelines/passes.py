@@ -31,8 +31,9 @@ from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
 from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.graph import needed_for, reached
 from research.parallel.jaxprs.primitives import CALLS, MATMULS
-from research.parallel.jaxprs.rewriting import as_function, depending_on, needed_for
+from research.parallel.jaxprs.rewriting import as_function
 from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.spmd.mesh import AXES, platform
 
@@ -69,8 +70,7 @@ class TwoPasses:
         results = program.outvars[: self._num_results]
         residuals = program.outvars[self._num_results :]
 
-        dependent = depending_on(program.eqns, inputs)
-        changing = {*inputs}.union(*(equation.outvars for equation in dependent))
+        changing = reached(program.eqns, inputs)
         constant_equations = [each for each in program.eqns if changing.isdisjoint(each.outvars)]
         saved = list(dict.fromkeys(compress(residuals, _among(changing, residuals))))
         self.shapes = [cast(ShapedArray, variable.aval) for variable in saved]

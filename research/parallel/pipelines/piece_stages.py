@@ -17,7 +17,8 @@ from jax.extend.core import Var
 from jax.tree_util import KeyPath
 
 from research.base import Tree
-from research.parallel.jaxprs.rewriting import connected, shape_of
+from research.parallel.jaxprs.graph import connected
+from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.jaxprs.side_effects import pure_program, with_effects
 from research.parallel.layer_stacks.counters import with_scanned_stacks
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
@@ -125,7 +126,7 @@ class _Pieces:
         inputs = jax.tree.unflatten(jax.tree.structure(arguments), traced.invars)
         parameters, fixed, batch = map(jax.tree.leaves, inputs)
         traced = with_scanned_stacks(traced, [*parameters, *fixed])
-        program = FlatProgram(traced, batch, [*parameters, *fixed], traced.consts)
+        program = FlatProgram(traced, batch, [*parameters, *fixed])
         self._program = program
         self._remat = _remat_on_stage(model.remat, context.schedule, program)
         self._results = jax.tree.unflatten(jax.tree.structure(shapes), program.outputs)

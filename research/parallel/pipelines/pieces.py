@@ -17,10 +17,10 @@ from jax.extend.core import JaxprEqn, Var
 
 from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
-from research.parallel.jaxprs.rewriting import connected, inlined
+from research.parallel.jaxprs.graph import connected, variables
+from research.parallel.jaxprs.rewriting import inlined
 from research.parallel.pipelines.flat import FlatProgram, bytes_of
 
 ANYWHERE = "*"

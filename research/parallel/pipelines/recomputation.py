@@ -20,15 +20,15 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxpr_as_fun, jaxprs_in_params
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import Body, bodies_of, scan_inputs
+from research.parallel.jaxprs.graph import flattened, reached, reads, variables
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.jaxprs.rewriting import equations_of, is_float, is_linear
 from research.parallel.jaxprs.side_effects import PRINTS, pure_program, with_effects
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import Policy
-from research.parallel.pipelines.flat import FlatProgram, bytes_of, flattened, reads
+from research.parallel.pipelines.flat import FlatProgram, bytes_of
 
 NUM_LIMITS = 32
 """Number of limits on a piece's activations that the search tries."""
@@ -58,7 +58,7 @@ def with_remat(function: Callable[[], Tree], data: Tree, remat: Remat) -> Tree:
     inputs = traced.constvars
     batch = {*compress(inputs, (id(value) in of_data for value in traced.consts))}
     weights = [v for v in inputs if v not in batch and is_float(v) and shape(v)]
-    program = FlatProgram(traced, batch, weights, traced.consts)
+    program = FlatProgram(traced, batch, weights)
     program.rewrite(lambda equation: [_with_remat_inside(equation, program, remat)])
 
     segments = segments_of(program, remat.copies, remat.ends_loss)
@@ -212,9 +212,6 @@ def saved_bytes(equations: Sequence[JaxprEqn], data: set[Var]) -> Iterator[int]:
 
 def _saved_in_body(equation: JaxprEqn, body: Body, data: set[Var]) -> int:
     pairs = zip(body.jaxpr.invars, body.inputs(equation.invars), strict=True)
-    reached = {inner for inner, outer in pairs if outer in data}
+    sources = {inner for inner, outer in pairs if outer in data}
     equations = flattened(body.jaxpr, CALLS).equations
-    for inner in equations:
-        if reads(inner, reached):
-            reached.update(inner.outvars)
-    return sum(saved_bytes(equations, reached))
+    return sum(saved_bytes(equations, reached(equations, sources)))

@@ -11,6 +11,7 @@ from jax.extend.core import JaxprEqn, Var
 
 from research.base import Tree
 from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.graph import inputs_of, reached, reads
 from research.parallel.jaxprs.rewriting import is_float, is_linear
 from research.parallel.jaxprs.side_effects import PRINTS, with_effects
 from research.parallel.pipelines.cuts import (
@@ -25,8 +26,7 @@ from research.parallel.pipelines.cuts import (
     is_only_effect,
     present,
 )
-from research.parallel.pipelines.flat import reads
-from research.parallel.pipelines.graph import LayerGraph, Operation, inputs_of, needed_operations
+from research.parallel.pipelines.graph import LayerGraph, Operation, equations_in, needed_operations
 from research.parallel.pipelines.pipeline import at
 
 
@@ -46,24 +46,22 @@ class ScanCut(Cut):
         self.sent = self._slots
         stacked_results = scan.outvars[len(self._slots) :]
 
-        self._of_rows = {*stacked_results}
+        self._of_rows = reached(equations_in(graph.operations), stacked_results)
         """The values that depend on the stacked results."""
-        self._terms: list[Operation] = []
+        self._terms = [each for each in graph.operations if reads(each.equation, self._of_rows)]
         """The operations that compute them. Each stage runs these for its own rows."""
-        self.rest = []
-        for operation in graph.operations:
-            if operation.equation is scan:
-                continue
-            if reads(operation.equation, self._of_rows):
-                self._of_rows.update(operation.equation.outvars)
-                self._terms.append(operation)
-            else:
-                self.rest.append(operation)
+        self._factors = [v for v in inputs_of(equations_in(self._terms)) if v not in self._of_rows]
+        """The other values that these operations read."""
+        self.rest = [
+            operation
+            for operation in graph.operations
+            if operation.equation is not scan and not reads(operation.equation, self._of_rows)
+        ]
 
         outputs = graph.outputs
         self.results = [None if output in self._of_rows else output for output in outputs]
         self._reported = [output for output in outputs if output in self._of_rows]
-        read = inputs_of(self._terms, self._reported)
+        read = inputs_of(equations_in(self._terms), self._reported)
         self._stacked = [rows for rows in stacked_results if rows in read]
         """The stacked results of which a layer returns its row."""
 
@@ -81,8 +79,7 @@ class ScanCut(Cut):
     @cached_property
     def _for_layers(self) -> "_Sources":
         """The values that every stage computes for its layers and their terms."""
-        factors = {*inputs_of(self._terms, ())} - self._of_rows
-        read = {*self._constants, *self._stacks, *factors}
+        read = {*self._constants, *self._stacks, *self._factors}
         return _Sources.of(self.rest, read - self.graph.stacks.keys())
 
     @cached_property
@@ -175,7 +172,7 @@ class ScanCut(Cut):
             zeros = jnp.zeros((self._num_layers + len(rows), *rows.shape[1:]), rows.dtype)
             return jax.lax.dynamic_update_slice_in_dim(zeros, rows, first, 0)[: self._num_layers]
 
-        known = self.free(others, (v for v in inputs_of(self._terms, ()) if v not in self._of_rows))
+        known = self.free(others, self._factors)
         known |= dict(zip(self._stacked, map(among_zeros, written), strict=True))
         values = iter(self.graph.evaluate(self._terms, known, self._reported))
         leaves = [next(values) if result is None else None for result in self.results]
@@ -195,4 +192,4 @@ class _Sources(NamedTuple):
     def of(cls, operations: list[Operation], variables: Iterable[Var]) -> "_Sources":
         outputs = [*variables]
         needed = needed_operations(operations, outputs)
-        return cls(needed, {*inputs_of(needed, outputs)})
+        return cls(needed, {*inputs_of(equations_in(needed), outputs)})

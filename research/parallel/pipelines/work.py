@@ -24,21 +24,24 @@ from jax.sharding import Mesh
 
 from research.base.spelling import setting
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
-from research.parallel.jaxprs.primitives import CALLS
-from research.parallel.jaxprs.rewriting import (
+from research.parallel.jaxprs.graph import (
     connected,
     depending_on,
+    flattened,
     needed_for,
-    place_of,
-    shape_of,
+    operands_of,
+    reads,
+    results_of,
+    variables,
 )
+from research.parallel.jaxprs.primitives import CALLS
+from research.parallel.jaxprs.rewriting import place_of, shape_of
 from research.parallel.layer_stacks.find import Repeated, in_words, rows_taken_by, size_of
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.remat import ByLayer
-from research.parallel.pipelines.flat import FlatProgram, bytes_of, flattened
+from research.parallel.pipelines.flat import FlatProgram, bytes_of
 from research.parallel.pipelines.pieces import ANYWHERE, Piece, cut_into, num_passes
 from research.parallel.pipelines.recomputation import saved_bytes, segments_of
 from research.parallel.pipelines.schedules import PipelineConfig, Schedule
@@ -147,7 +150,7 @@ class Work:
         inputs = jaxpr.invars[len(paths) :]
         self._equations = depending_on(self._flat.equations, inputs)
         """The equations that depend on the batch."""
-        self._data = {*inputs, *_results(self._equations)}
+        self._data = {*inputs, *results_of(self._equations)}
         self._varying = connected(self._flat.equations, self._weights[:num_trained])
         self._varying &= connected(self._flat.equations, self._flat.outputs, backward=True)
 
@@ -238,7 +241,7 @@ class Work:
         layer_of = self._layers_of_weights(layers)
         latest: dict[Var, int] = {}
         for equation in self._equations:
-            operands = _operands([equation])
+            operands = variables(equation.invars)
             before = max((latest.get(operand, -1) for operand in operands), default=-1)
             layer = max((layer_of[v] for v in operands if v in layer_of), default=before)
             if layer < before:
@@ -314,7 +317,7 @@ class Work:
     def _treats_tokens_alone(self, parts: _Parts, stages: int) -> bool:
         """Returns whether all work after the layers multiplies their tokens by weights, as an LM
         head does. The step itself needs a proof for that."""
-        sent = {*_results(parts.inside)} & {*_operands(parts.after)}
+        sent = {*results_of(parts.inside)} & {*operands_of(parts.after)}
         sizes = {shape(array)[:2] for array in sent if len(shape(array)) > 2}
         if len(sizes) != 1:
             return False
@@ -402,7 +405,7 @@ class Work:
 
     def with_remat(self, layers: Repeated | None) -> Estimate:
         """Describes what remat covers. It leaves out the logits, which may be chunked."""
-        network = needed_for(self._equations, _results(filter(work_of, self._equations)))
+        network = needed_for(self._equations, results_of(filter(work_of, self._equations)))
         network = [each for each in network if not self._varying.isdisjoint(each.outvars)]
         sizes = dict(zip(map(id, network), saved_bytes(network, self._data), strict=True))
         if not any(sizes.values()):
@@ -422,22 +425,21 @@ class Work:
     def _parts(self, layers: Repeated) -> _Parts:
         layer_of = self._layers_of_weights(layers)
         dependent = depending_on(self._equations, layer_of)
-        weights = set(map(id, layer_of))
-        uses = [each for each in dependent if not weights.isdisjoint(map(id, each.invars))]
-        inside = needed_for(dependent, _results(uses))
+        uses = [equation for equation in dependent if reads(equation, layer_of)]
+        inside = needed_for(dependent, results_of(uses))
         after = _without(dependent, inside)
         free = _without(self._equations, dependent)
 
         # Only the first layer's input arrives in a message. A stage computes the others itself.
         later_weights = (weight for weight, layer in layer_of.items() if layer > 0)
-        read_later = _operands(depending_on(inside, later_weights))
+        read_later = operands_of(depending_on(inside, later_weights))
         for equation in uses:
             if layers.is_stacked and equation.primitive.name == "scan":
                 inputs = scan_inputs(equation, equation.invars)
                 read_later += variables([*inputs.constants, *inputs.stacks])
         beside = needed_for(free, read_later)
         before = needed_for(free, self._first_message(free, inside, read_later))
-        around = needed_for(free, [*_operands(after), *self._flat.outputs])
+        around = needed_for(free, [*operands_of(after), *self._flat.outputs])
         return _Parts(before, beside, inside, after, around)
 
     def _first_message(
@@ -445,16 +447,16 @@ class Work:
     ) -> list[Var]:
         """Returns the input of the first layer, among the results of the `free` equations."""
         # Values that are computed alike count as one: each layer may cast an encoder's result.
-        forms = {variable: id(variable) for variable in self._data - {*_results(inside)}}
+        forms = {variable: id(variable) for variable in self._data - {*results_of(inside)}}
         for equation in free:
-            operands = map(forms.get, _operands([equation]))
+            operands = map(forms.get, variables(equation.invars))
             form = id(equation) if work_of(equation) else hash((equation.primitive, *operands))
             forms.update(dict.fromkeys(equation.outvars, form))
         later = {*map(forms.get, read_later)}
-        read_first = {v for v in _operands(inside) if v in forms and forms[v] not in later}
+        read_first = {v for v in operands_of(inside) if v in forms and forms[v] not in later}
         # What follows from the input without a matmul, such as a norm, belongs to the layer.
         in_layer = depending_on((each for each in free if not work_of(each)), read_first)
-        return [*read_first.difference(_results(in_layer))]
+        return [*read_first.difference(results_of(in_layer))]
 
     def _layers_of_weights(self, layers: Repeated) -> dict[Var, int]:
         """Returns the layer of each weight, also after a cast. A whole stack has the first one."""
@@ -464,7 +466,9 @@ class Work:
             for layer, number in enumerate(column)
         }
         for equation in depending_on(self._of_weights, layer_of):
-            known = [layer_of[operand] for operand in _operands([equation]) if operand in layer_of]
+            known = [
+                layer_of[operand] for operand in variables(equation.invars) if operand in layer_of
+            ]
             if not known or not shape(equation.outvars[0]):  # such as a term of weight decay
                 continue
             layer_of.update(dict.fromkeys(equation.outvars, max(known)))
@@ -481,11 +485,11 @@ class Work:
         """Returns a phrase that names the weight with the highest `cost` in some `equations`."""
         names = dict(zip(self._weights, map(path_text, self.paths), strict=True))
         for equation in self._of_weights:
-            for operand in filter(names.__contains__, _operands([equation])):
+            for operand in filter(names.__contains__, variables(equation.invars)):
                 names.update(dict.fromkeys(equation.outvars, names[operand]))
         costs = Counter[str]()
         for equation in filter(work_of, equations):
-            for operand in filter(names.__contains__, _operands([equation])):
+            for operand in filter(names.__contains__, variables(equation.invars)):
                 costs[names[operand]] += cost(equation)
         return f", such as that of {max(costs, key=costs.__getitem__)}" if costs else ""
 
@@ -508,11 +512,3 @@ def _chunk_share(layers: Repeated, schedule: Schedule) -> float:
 def _without(equations: Iterable[JaxprEqn], others: Iterable[JaxprEqn]) -> list[JaxprEqn]:
     excluded = {*map(id, others)}
     return [equation for equation in equations if id(equation) not in excluded]
-
-
-def _operands(equations: Iterable[JaxprEqn]) -> list[Var]:
-    return variables(operand for equation in equations for operand in equation.invars)
-
-
-def _results(equations: Iterable[JaxprEqn]) -> list[Var]:
-    return [result for equation in equations for result in equation.outvars]

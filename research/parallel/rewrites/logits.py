@@ -25,14 +25,14 @@ from research.parallel.dimensions.execution import bind, run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place, shape_of_part
-from research.parallel.dimensions.steps import Part, Program, Step, Value, variables
+from research.parallel.dimensions.steps import Part, Program, Step, Value
+from research.parallel.jaxprs.graph import needed_for, results_of, variables
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import (
     PACKAGE,
     equations_of,
     has_custom_gradient,
     is_float,
-    needed_for,
     shape_of,
 )
 from research.parallel.kernels.log_normalizer import log_normalizer
@@ -45,8 +45,8 @@ from research.parallel.kernels.sharded_head import (
 )
 from research.parallel.rewrites.patterns import (
     Costly,
-    Graph,
     NearMiss,
+    PatternGraph,
     Replacement,
     has_size,
     is_call_of,
@@ -81,7 +81,7 @@ CHEAP = {*ELEMENTWISE, "broadcast_in_dim", "reshape"}
 
 
 def find_head(
-    max_logits: int, graph: Graph, head: JaxprEqn, has_remat: bool = False
+    max_logits: int, graph: PatternGraph, head: JaxprEqn, has_remat: bool = False
 ) -> Replacement | None:
     """Returns a replacement for a `head` of which a device would hold more than `max_logits`."""
     if _needs_chunks(max_logits, graph, head):
@@ -94,9 +94,9 @@ def find_head(
     return Costly(replacement, "logits", Region.after(graph, head).gigabytes(_num_devices()))
 
 
-def _is_other_head(max_logits: int, graph: Graph, matmul: JaxprEqn) -> bool:
+def _is_other_head(max_logits: int, graph: PatternGraph, matmul: JaxprEqn) -> bool:
     """Returns whether a `matmul` seems to be a large head, in a form that gets no chunks."""
-    if id(matmul) in graph.edits or _times_the_limit(max_logits, matmul) == 1:
+    if matmul in graph.edits or _times_the_limit(max_logits, matmul) == 1:
         return False
     (summed, _), (batch_axes, _) = matmul.params["dimension_numbers"]
     width = math.prod(shape(matmul.invars[0])[axis] for axis in summed)
@@ -115,7 +115,7 @@ def _is_other_head(max_logits: int, graph: Graph, matmul: JaxprEqn) -> bool:
     return {"exp", "reduce_max"} <= {reader.primitive.name for reader in readers}
 
 
-def _leave(graph: Graph, head: JaxprEqn) -> str:
+def _leave(graph: PatternGraph, head: JaxprEqn) -> str:
     if not _is_linear(head):
         raise NearMiss("it is not written as [..., tokens, width] @ [width, vocabulary]")
     if any(map(sums_products, graph.large_readers(head))):
@@ -123,8 +123,8 @@ def _leave(graph: Graph, head: JaxprEqn) -> str:
     raise NearMiss("no softmax reads its logits within the same `jit`, checkpoint or loop")
 
 
-def _needs_chunks(max_logits: int, graph: Graph, head: JaxprEqn) -> bool:
-    if id(head) in graph.edits:
+def _needs_chunks(max_logits: int, graph: PatternGraph, head: JaxprEqn) -> bool:
+    if head in graph.edits:
         return False  # it runs in the chunks of another head
     return _fewest_chunks(max_logits, head) > 1 and _ends_in_softmax(graph, head)
 
@@ -155,14 +155,14 @@ def _num_devices() -> int:
     return math.prod(map(num_parts, ("batch", "sequence", "vocab")))
 
 
-def _ends_in_softmax(graph: Graph, equation: JaxprEqn) -> bool:
+def _ends_in_softmax(graph: PatternGraph, equation: JaxprEqn) -> bool:
     """Returns whether a softmax reads the result of an `equation`, and no matmul does."""
     readers = graph.large_readers(equation)
     has_softmax = any(e.primitive.name == "exp" or is_call_of(e, NORMALIZER) for e in readers)
     return has_softmax and not any(map(sums_products, readers))
 
 
-def _replace(max_logits: int, spare_bytes: float, graph: Graph, head: JaxprEqn) -> str:
+def _replace(max_logits: int, spare_bytes: float, graph: PatternGraph, head: JaxprEqn) -> str:
     """Tries the regions of a head from the largest to the smallest."""
     fewest = _fewest_chunks(max_logits, head)
     alone = Region.after(graph, head)
@@ -196,7 +196,7 @@ def _replace(max_logits: int, spare_bytes: float, graph: Graph, head: JaxprEqn) 
     return _replace_region(graph, alone, num_chunks(alone), has_loss=False)
 
 
-def _with_partner(max_logits: int, graph: Graph, head: JaxprEqn, smallest: int) -> Region:
+def _with_partner(max_logits: int, graph: PatternGraph, head: JaxprEqn, smallest: int) -> Region:
     """Returns the region of a `head`, through values of at least the `smallest` size. A second head
     belongs to it if their values meet there, as those of a student and its teacher do."""
     readers = graph.readers_down_to(smallest, head)
@@ -219,7 +219,7 @@ def _scales_with_cotangent(region: Region) -> bool:
     return has_range and not any(map(has_custom_gradient, region.equations))
 
 
-def _replace_region(graph: Graph, region: Region, fewest: int, has_loss: bool) -> str:
+def _replace_region(graph: PatternGraph, region: Region, fewest: int, has_loss: bool) -> str:
     heads = region.matmuls
     sizes = shape(heads[0].outvars[0])
     operands = variables(operand for head in heads for operand in head.invars)
@@ -397,7 +397,7 @@ def _entries(gather: Step, operands: list[jax.Array], part: Part) -> list[jax.Ar
 # A slice of the tokens ----------------------------------------------------------------------------
 
 
-def find_sliced_head(max_logits: int, graph: Graph, head: JaxprEqn) -> Replacement | None:
+def find_sliced_head(max_logits: int, graph: PatternGraph, head: JaxprEqn) -> Replacement | None:
     """Returns a replacement for a large `head` if the loss reads only some of its tokens."""
     if _fewest_chunks(max_logits, head) == 1:
         return None
@@ -417,7 +417,7 @@ def _sliced_axis(equation: JaxprEqn) -> int | None:
     return axes[0] if len(axes) == 1 and axes[0] < len(before) - 1 else None
 
 
-def _slice_first(graph: Graph, head: JaxprEqn, slices: list[JaxprEqn]) -> str:
+def _slice_first(graph: PatternGraph, head: JaxprEqn, slices: list[JaxprEqn]) -> str:
     """Computes only the tokens of some equal `slices`. They are one part in the table's sense."""
     first = slices[0]
     if any(each.invars[0] is not first.invars[0] or each.params != first.params for each in slices):
@@ -431,7 +431,7 @@ def _slice_first(graph: Graph, head: JaxprEqn, slices: list[JaxprEqn]) -> str:
     chain = [head, *needed_for([*graph.after(head)], first.invars)]
     proof = Proof(Options(count))
     proof.add([*map(Step.whole, chain)])
-    computed = {result for equation in chain for result in equation.outvars}
+    computed = {*results_of(chain)}
     program = proof.program([Value(first.invars[0], Split(axis))], early=computed)
     if any(atom in computed for atom, _ in program.inputs):
         raise NearMiss("an operation before the slice may mix tokens")

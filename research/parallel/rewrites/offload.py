@@ -34,12 +34,11 @@ from research.hosts.system import jax_internals
 from research.hosts.system.device_memory import PINNED_HOST, fetched, is_on_host
 from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.graph import flattened, variables
 from research.parallel.jaxprs.primitives import CUSTOM, ELEMENTWISE, PLAIN_CALLS
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.pipelines.flat import flattened
 from research.parallel.spmd.layout import axes_of_dimension
 
 Space = jax.memory.Space
@@ -87,7 +86,7 @@ def with_streaming(program: Jaxpr) -> Jaxpr:
     if not any(map(is_on_host, program.consts)):
         return program
     calls = *PLAIN_CALLS, *CUSTOM
-    flat = flattened(program, calls, program.consts, keeps_functions_of_jax=False)
+    flat = flattened(program, calls, keeps_functions_of_jax=False)
     step = _Step(flat.equations, flat.constants, variables(flat.outputs))
     return make_jaxpr(step.results)()
 

@@ -5,10 +5,9 @@ program. It returns None, or a `Replacement`. That calls `graph.replace`, or rai
 user gets a note in both cases. docs/add_rewrite.md has an example.
 """
 
-from collections import ChainMap, defaultdict
+from collections import ChainMap
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from dataclasses import dataclass
-from heapq import heappop, heappush
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -19,8 +18,8 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
-from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.graph import Graph, needed_for, operands_of, results_of, variables
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
     JAX,
@@ -29,7 +28,7 @@ from research.parallel.jaxprs.rewriting import (
     Nesting,
     Note,
     Rewrite,
-    needed_for,
+    copied,
     place_of,
     shape_of,
 )
@@ -51,7 +50,7 @@ Origin = Tree
 Replacement = Callable[[], "str | Fallback"]
 """Replaces a pattern, and returns the words that follow its name in a note."""
 
-Find = Callable[["Graph", JaxprEqn], Replacement | None]
+Find = Callable[["PatternGraph", JaxprEqn], Replacement | None]
 
 
 class NearMiss(Exception):
@@ -88,46 +87,32 @@ class Costly:
         return f"one copy of its {self.arrays} takes about {self.gigabytes:.2g} GB on a device"
 
 
-class Graph:
-    """The equations of one program, with JAX's functions, such as `softmax`, opened.
+class PatternGraph(Graph):
+    """The graph of one program, with JAX's functions, such as `softmax`, opened. It collects the
+    edits that replace patterns."""
 
-    Variables and equations are keyed by `id`, because literals and equations have no hash.
-    """
-
-    def __init__(self, program: Jaxpr, *outer_origins: MutableMapping[int, Origin]):
-        self.shifts: set[int] = set()
+    def __init__(self, program: Jaxpr, *outer_origins: MutableMapping[Var, Origin]):
+        self.shifts: set[JaxprEqn] = set()
         """The maxima that opened softmaxes subtract. JAX's own rule takes no derivative by them."""
-        self.opened = {
-            id(equation): opened_call(equation, self.shifts) for equation in program.eqns
-        }
+        self.parts = {equation: opened_call(equation, self.shifts) for equation in program.eqns}
         """The equations that stand for each equation of the program."""
-        self.equations = [equation for parts in self.opened.values() for equation in parts]
-        self._positions = {id(equation): at for at, equation in enumerate(self.equations)}
-        self.edits: dict[int, list[JaxprEqn]] = {}
+        equations = [equation for parts in self.parts.values() for equation in parts]
+        constants = dict(zip(program.constvars, program.consts, strict=True))
+        super().__init__(program.invars, equations, program.outvars, constants)
+        self.edits: dict[JaxprEqn, list[JaxprEqn]] = {}
         """The equations that replace one of these."""
-        self.exposed: set[int] = set()
+        self.exposed: set[Var] = set()
         """The variables that replacements read."""
-        self.readers: dict[int, list[JaxprEqn | None]] = defaultdict(list)
-        """The equations that read each variable. None is the caller of the program."""
-        for equation in self.equations:
-            for operand in equation.invars:
-                self.readers[id(operand)].append(equation)
-        for output in program.outvars:
-            self.readers[id(output)].append(None)
-        origins: dict[int, Origin] = {id(v): e for e in self.equations for v in e.outvars}
-        self._inner = {*origins}
-        origins |= zip(map(id, program.constvars), program.consts, strict=True)
-        self.origins = ChainMap(origins, *outer_origins)
+        self.origins: ChainMap[Var, Origin] = ChainMap(self.producers, constants, *outer_origins)
         self.roles: Callable[[], Roles] = lambda: Roles(set(), set(), set(), set(), set())
         """Returns the roles of the program's variables. Few patterns need them."""
         self.footprint = Footprint(program)
         """The memory of the outermost program."""
-        self.outer: Graph | None = None
+        self.outer: PatternGraph | None = None
         """The graph around this one, if their call can pass further operands."""
         self.borrowed: dict[Atom, Var] = {}
         """A further input of the program for each variable of the `outer` one that it now reads."""
-        results = (result for equation in program.eqns for result in equation.outvars)
-        self._variables = {*map(id, [*program.constvars, *program.invars, *results])}
+        self._variables = {*constants, *program.invars, *results_of(program.eqns)}
 
     def can_read(self, atom: Atom) -> bool:
         """Returns whether a replacement may take an `atom` as an input. A mask that is computed
@@ -135,13 +120,11 @@ class Graph:
         return self._has(atom) or (self.outer is not None and self.outer._can_lend(atom))
 
     def _has(self, atom: Atom) -> bool:
-        return isinstance(atom, Literal) or id(atom) in self._variables or id(atom) in self._inner
+        return isinstance(atom, Literal) or atom in self._variables or atom in self.producers
 
     def _can_lend(self, atom: Atom) -> bool:
         # JAX's functions before the call have been handed out, and cannot be opened any more.
-        return id(atom) in self._variables or (
-            self.outer is not None and self.outer._can_lend(atom)
-        )
+        return atom in self._variables or (self.outer is not None and self.outer._can_lend(atom))
 
     def as_local(self, atom: Atom) -> Atom:
         """Returns an `atom` that the program `can_read` as one of its own."""
@@ -151,47 +134,12 @@ class Graph:
 
     def is_learned(self, atom: Atom) -> bool:
         """Returns whether a variable depends on a parameter, also within an opened function."""
-        sources = (
-            operand for each in needed_for(self.equations, [atom]) for operand in each.invars
-        )
+        sources = operands_of(needed_for(self.equations, [atom]))
         return not self.roles().learned.isdisjoint(variables([atom, *sources]))
 
     def origin(self, atom: Atom) -> Origin:
         """Returns the equation or the constant behind a variable, or None for an input."""
-        return atom.val if isinstance(atom, Literal) else self.origins.get(id(atom))
-
-    def position(self, equation: JaxprEqn) -> int:
-        """Returns the index of one of the `equations`."""
-        return self._positions[id(equation)]
-
-    def after(
-        self, first: JaxprEqn, follows: Callable[[JaxprEqn], bool] = lambda equation: True
-    ) -> Iterator[JaxprEqn]:
-        """Yields the equations that depend on `first` through equations that it `follows`."""
-        return self.after_any([first], follows)
-
-    def after_any(
-        self, first: Sequence[JaxprEqn], follows: Callable[[JaxprEqn], bool] = lambda equation: True
-    ) -> Iterator[JaxprEqn]:
-        """Yields the equations that come `after` any of the `first` ones."""
-        # Only readers are visited. A walk over all equations would be quadratic in the layers.
-        waiting: list[int] = []  # a heap of positions
-        reached: set[int] = set()
-
-        def reach_readers(equation: JaxprEqn) -> None:
-            readers = (reader for result in equation.outvars for reader in self.readers[id(result)])
-            positions = {self.position(reader) for reader in readers if reader is not None}
-            for position in positions - reached:
-                reached.add(position)
-                heappush(waiting, position)
-
-        for equation in first:
-            reach_readers(equation)
-        while waiting:
-            equation = self.equations[heappop(waiting)]
-            if follows(equation):
-                reach_readers(equation)
-            yield equation
+        return atom.val if isinstance(atom, Literal) else self.origins.get(atom)
 
     def large_readers(self, matmul: JaxprEqn) -> list[JaxprEqn]:
         """Returns all equations that read the result of a `matmul`, directly or through results
@@ -219,18 +167,15 @@ class Graph:
         Raises NearMiss if anything else reads another of their results, and TypeError if `new`
         returns other shapes or dtypes.
         """
-        replaced = {*map(id, old)}
-        inner = {id(result) for equation in old for result in equation.outvars}
-        inner -= {*map(id, outputs)}
-        if any(id(reader) not in replaced for key in inner for reader in self.readers[key]):
+        if not {*self.results_leaving(old)} <= {*variables(outputs)}:
             raise NearMiss(
                 "something else reads one of its intermediate results", "use only its output"
             )
         # The new equations take the place of the last old one, where all inputs exist. Equations
         # before it that read an output move behind it.
-        between = takewhile(lambda e: e is not old[-1], self.after_any(old) if len(old) > 1 else ())
-        moved = [equation for equation in between if id(equation) not in replaced]
-        if any(id(equation) in self.edits or equation.effects for equation in (*old, *moved)):
+        between = takewhile(lambda e: e is not old[-1], self.after(*old) if len(old) > 1 else ())
+        moved = [equation for equation in between if equation not in old]
+        if any(equation in self.edits or equation.effects for equation in (*old, *moved)):
             raise NearMiss(
                 "it is interleaved with another pattern or an effect", "move those out of it"
             )
@@ -244,9 +189,9 @@ class Graph:
         if traced.constvars:
             raise NearMiss("one of its functions has an array as a constant")
         inputs = [*map(self.as_local, inputs)]
-        self.exposed.update(map(id, inputs))
-        self.edits |= {id(equation): [] for equation in (*old, *moved)}
-        self.edits[id(old[-1])] = [*_inlined(traced, old[-1], inputs, outputs), *moved]
+        self.exposed.update(variables(inputs))
+        self.edits |= {equation: [] for equation in (*old, *moved)}
+        self.edits[old[-1]] = [*_inlined(traced, old[-1], inputs, outputs), *moved]
 
 
 def _with_new_results(function: Callable[..., Tree]) -> Callable[..., list[jax.Array]]:
@@ -278,19 +223,18 @@ class _PatternRewrite:
         self._name = name
         self._find = find
         self._notes = notes
-        self._graphs: dict[tuple[int, ...], Graph] = {}
-        self._borrowers: dict[tuple[int, ...], Graph] = {}
+        self._graphs: dict[tuple[int, ...], PatternGraph] = {}
+        self._borrowers: dict[tuple[int, ...], PatternGraph] = {}
         self._roles_in = RoleFinder()
 
     def __call__(self, updated: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         graph = self._graph(nesting)
         _, equation = nesting[-1]  # as in the graph, before its bodies were `updated`
-        parts = graph.opened[id(equation)]
-        inner = {id(result) for part in parts for result in part.outvars}
-        inner -= {*map(id, equation.outvars)}
-        if inner.isdisjoint(graph.exposed) and not any(id(part) in graph.edits for part in parts):
+        parts = graph.parts[equation]
+        inner = {*results_of(parts)} - {*equation.outvars}
+        if inner.isdisjoint(graph.exposed) and not any(part in graph.edits for part in parts):
             return self._with_borrowed(updated, nesting)  # JAX's function stays closed
-        return [new for part in parts for new in graph.edits.get(id(part), [part])]
+        return [new for part in parts for new in graph.edits.get(part, [part])]
 
     def _with_borrowed(self, call: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         """Returns a `call` that also passes the variables that its body borrows, if it has any."""
@@ -303,7 +247,7 @@ class _PatternRewrite:
         options["jaxpr"] = extended
         return [call.replace(invars=[*borrower.borrowed, *call.invars], params=options)]
 
-    def _graph(self, nesting: Nesting) -> Graph:
+    def _graph(self, nesting: Nesting) -> PatternGraph:
         """Returns the searched graph of the innermost program."""
         around = nesting[:-1]
         program = nesting[-1][0]
@@ -315,15 +259,15 @@ class _PatternRewrite:
             outer = self._graph(around)
             _, call = around[-1]
             origins = map(outer.origin, _unchanged_operands(call))
-            passed = dict(zip(map(id, program.invars), origins, strict=False))
-            graph = Graph(program, passed, outer.origins)
+            passed = dict(zip(program.invars, origins, strict=False))
+            graph = PatternGraph(program, passed, outer.origins)
             graph.footprint = outer.footprint
             # The effects of a ref name it by its position among the operands.
             if call.primitive.name in ("scan", "jit", "remat2") and not call.effects:
                 graph.outer = outer
                 self._borrowers[key[:-1]] = graph
         else:
-            graph = Graph(program)
+            graph = PatternGraph(program)
         graph.roles = lambda: self._roles_in(nesting)
         self._graphs[key] = graph
         for equation in graph.equations:
@@ -406,7 +350,7 @@ def is_call_of(equation: JaxprEqn, *sources: str) -> bool:
     return any(text in source for text in sources)
 
 
-def opened_call(call: JaxprEqn, shifts: set[int]) -> list[JaxprEqn]:
+def opened_call(call: JaxprEqn, shifts: set[JaxprEqn]) -> list[JaxprEqn]:
     """Returns the equations of one of JAX's own functions, or any other equation as it is.
 
     Adds the maximum of each softmax to `shifts`.
@@ -418,14 +362,14 @@ def opened_call(call: JaxprEqn, shifts: set[int]) -> list[JaxprEqn]:
     if call.effects or not may_open:
         return [call]
     program = (call.params.get("jaxpr") or call.params["call_jaxpr"]).jaxpr
-    computed = {id(result) for equation in program.eqns for result in equation.outvars}
-    computes_each_output = len(computed & {*map(id, program.outvars)}) == len(program.outvars)
+    computed = {*results_of(program.eqns)} & {*variables(program.outvars)}
+    computes_each_output = len(computed) == len(program.outvars)
     if program.constvars or not computes_each_output:
         return [call]
     inlined = _inlined(program, call, call.invars, call.outvars)
     parts = [part for equation in inlined for part in opened_call(equation, shifts)]
     if is_call_of(call, SOFTMAX):
-        shifts.update(id(part) for part in parts if part.primitive.name == "reduce_max")
+        shifts.update(part for part in parts if part.primitive.name == "reduce_max")
     return parts
 
 
@@ -433,12 +377,10 @@ def _inlined(
     program: Jaxpr, call: JaxprEqn, inputs: Sequence[Atom], outputs: Sequence[Atom]
 ) -> Iterator[JaxprEqn]:
     """Yields the equations of `program`, with the scopes and the source line of `call`."""
-    inner = map(id, [*program.invars, *program.outvars])
-    names: dict[int, Tree] = dict(zip(inner, [*inputs, *outputs], strict=True))
-    for equation in program.eqns:
-        operands = [names.get(id(atom), atom) for atom in equation.invars]
-        results = [names.setdefault(id(result), Var(result.aval)) for result in equation.outvars]
-        yield call.replace(operands, results, equation.primitive, equation.params, equation.effects)
+    for inner in copied(program, inputs, outputs):
+        yield call.replace(
+            inner.invars, inner.outvars, inner.primitive, inner.params, inner.effects
+        )
 
 
 def _unchanged_operands(call: JaxprEqn) -> Sequence[Atom]:

@@ -30,7 +30,7 @@ from jax.extend.core import JaxprEqn, Var
 from research.base import Tree
 from research.hosts.system.jax_internals import scopes_of
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CALLS, CONTROL_FLOW, MATMULS
 from research.parallel.jaxprs.rewriting import (
     Nesting,

@@ -15,9 +15,14 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
 from research.parallel.dimensions.rules import Atom
-from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import bodies_of, condition_of
-from research.parallel.jaxprs.primitives import MATMULS, OTHER_CALLS, RESHAPES, SLICES, WITH_BODIES
+from research.parallel.jaxprs.graph import variables
+from research.parallel.jaxprs.primitives import (
+    ALL_CALLS,
+    MATMULS,
+    RESHAPES,
+    SLICES,
+)
 from research.parallel.jaxprs.rewriting import Nesting, is_float
 
 MOVES = *RESHAPES, *SLICES
@@ -68,7 +73,7 @@ class RoleFinder:
 
 def _inherited(outer: Roles, call: JaxprEqn, body: Jaxpr) -> Roles:
     """Returns the roles that the inputs and the outputs of a `body` have in the program around."""
-    bodies = bodies_of(call, (*WITH_BODIES, *OTHER_CALLS, "shard_map"))
+    bodies = bodies_of(call, ALL_CALLS)
     if call.primitive.name == "while" and body is not bodies[0].jaxpr:
         bodies = [condition_of(call)]
     operands = bodies[0].inputs(call.invars) if bodies else []  # the same for all branches

@@ -38,10 +38,11 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, divide, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Part, Program, Step, Value, with_derivative
-from research.parallel.jaxprs.rewriting import Atom, inlined, is_float, needed_for, shape_of
+from research.parallel.jaxprs.graph import needed_for, operands_of
+from research.parallel.jaxprs.rewriting import Atom, inlined, is_float, shape_of
 from research.parallel.jaxprs.widening import wide_array
 from research.parallel.kernels.log_normalizer import LOG_NORMALIZER
-from research.parallel.rewrites.patterns import Graph, has_size
+from research.parallel.rewrites.patterns import PatternGraph, has_size
 
 Arrays = list[jax.Array]
 Numbered = dict[int, jax.Array]
@@ -93,30 +94,23 @@ class Region(NamedTuple):
     """The equations at which it begins. Distillation has two, with results of one shape."""
 
     @classmethod
-    def after(cls, graph: Graph, matmul: JaxprEqn) -> "Region":
+    def after(cls, graph: PatternGraph, matmul: JaxprEqn) -> "Region":
         """Returns the region that begins at a `matmul`."""
         return cls.between(graph, [matmul], graph.large_readers(matmul))
 
     @classmethod
     def between(
-        cls, graph: Graph, matmuls: Sequence[JaxprEqn], readers: Sequence[JaxprEqn]
+        cls, graph: PatternGraph, matmuls: Sequence[JaxprEqn], readers: Sequence[JaxprEqn]
     ) -> "Region":
         """Returns the region from some `matmuls` to these `readers`.
 
         It also has the small values on the way to a reader, such as the maximum of a row.
         """
         last = max(map(graph.position, readers), default=0)
-        later = [*takewhile(lambda each: graph.position(each) < last, graph.after_any(matmuls))]
-        between = needed_for(later, [operand for each in readers for operand in each.invars])
-        inside = {id(equation): equation for equation in [*matmuls, *readers, *between]}
-        equations = sorted(inside.values(), key=graph.position)
-        outputs = [
-            result
-            for equation in equations
-            for result in equation.outvars
-            if not {*map(id, graph.readers[id(result)])} <= inside.keys()
-        ]
-        return cls(equations, outputs, matmuls)
+        later = [*takewhile(lambda each: graph.position(each) < last, graph.after(*matmuls))]
+        between = needed_for(later, operands_of(readers))
+        equations = sorted({*matmuls, *readers, *between}, key=graph.position)
+        return cls(equations, graph.results_leaving(equations), matmuls)
 
     @property
     def size(self) -> int:
@@ -130,7 +124,7 @@ class Region(NamedTuple):
 
 
 def program_of_tile(
-    graph: Graph,
+    graph: PatternGraph,
     region: Region,
     axis: int,
     tiles: Tiles,
@@ -169,12 +163,12 @@ def program_of_tile(
     return proof.program(values, early=large, of_batch=large)
 
 
-def with_constant_shift(graph: Graph, step: Step) -> Step:
+def with_constant_shift(graph: PatternGraph, step: Step) -> Step:
     """Returns a step that stops the gradient, if it is the maximum that a softmax subtracts.
 
     That gradient is zero, but takes several passes over a tile to compute.
     """
-    if id(step.equation) not in graph.shifts:
+    if step.equation not in graph.shifts:
         return step
 
     def maximum(operands: Arrays, _: Part) -> Arrays:

@@ -27,6 +27,7 @@ from research.base import Tree
 from research.base.configuration import multiples_near
 from research.base.spelling import setting
 from research.errors import UserError
+from research.parallel.jaxprs.graph import Graph
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.spmd.mesh import AXES
 
@@ -204,7 +205,7 @@ def with_stated_sharding(
             return jax.tree.map(usual, y), others
         traced, shapes = make_jaxpr(lambda: layer(x, row), return_shape=True)()
         y, others = jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(traced)())
-        sources = {result: equation for equation in traced.eqns for result in equation.outvars}
+        sources = Graph.of(traced).producers
         results = iter(traced.jaxpr.outvars)  # the leaves of `y` come first
 
         def as_stated(array: jax.Array) -> jax.Array:

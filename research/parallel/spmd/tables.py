@@ -25,6 +25,7 @@ from jax.sharding import AbstractMesh, Mesh
 
 from research.hosts.system.hardware import GPUS, calibrated
 from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.graph import reached, variables
 from research.parallel.jaxprs.primitives import MATMULS
 from research.parallel.spmd.layout import parts_of
 
@@ -63,11 +64,9 @@ def _follow(
     """Counts the lookups of a program that runs so many `times`, and returns the `tables` with
     their converted or scaled copies. Ids that do not depend on the `given` values are constants."""
     tables = dict(tables)
+    given = reached(jaxpr.eqns, given)
     for equation in jaxpr.eqns:
-        operands = [atom for atom in equation.invars if isinstance(atom, Var)]
-        if not given.isdisjoint(operands):
-            given.update(equation.outvars)
-        read = [operand for operand in operands if operand in tables]
+        read = [operand for operand in variables(equation.invars) if operand in tables]
         if not read:
             continue
         if bodies := bodies_of(equation):

@@ -19,10 +19,10 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 from research.parallel.dimensions.propagation import Places, Propagation, Splits, splits_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Split
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.tokens import find_tokens
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.rewriting import depending_on, is_float
+from research.parallel.jaxprs.graph import depending_on, variables
+from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.library.losses.undivided_work import LITTLE_WORK
 
 NEARLY_ALL = 0.9

@@ -24,14 +24,9 @@ from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.dimensions import execution
 from research.parallel.dimensions.proof import as_steps
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.rewriting import (
-    as_function,
-    closed_derivatives,
-    needed_for,
-    without_closures,
-)
+from research.parallel.jaxprs.graph import needed_for, variables
+from research.parallel.jaxprs.rewriting import as_function, closed_derivatives, without_closures
 from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
 from research.parallel.library.losses.explicit_axes import ON_OUR_MESH, call_with_explicit_axes
 from research.parallel.library.losses.trees import EVERYWHERE, hide_static, restore_static

@@ -27,8 +27,8 @@ from jax.sharding import use_abstract_mesh
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.system.jax_internals import is_tracing
-from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
 from research.parallel.library.checking.comparison import Call

@@ -22,11 +22,11 @@ from research.errors import place_of_caller
 from research.hosts.system.jax_internals import is_tracing
 from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import bodies_of, follow
+from research.parallel.jaxprs.graph import needed_for, operands_of, results_of
 from research.parallel.jaxprs.primitives import ELEMENTWISE
-from research.parallel.jaxprs.rewriting import needed_for, shape_of
+from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.jaxprs.tracing import abstract_value, make_jaxpr
 from research.parallel.library.checking.comparison import Call
 from research.parallel.library.losses.explicit_axes import call_with_explicit_axes
@@ -138,8 +138,8 @@ def _batch_leaves(program: Jaxpr, loss: TracedLoss, number: int) -> frozenset[in
         inner = (each for body in bodies_of(equation) for each in body.jaxpr.eqns)
         return equation.params.get("name") in marks or any(map(has_mark, inner))
 
-    marked = [result for equation in filter(has_mark, program.eqns) for result in equation.outvars]
-    read = {v for equation in needed_for(program.eqns, marked) for v in variables(equation.invars)}
+    marked = results_of(filter(has_mark, program.eqns))
+    read = {*operands_of(needed_for(program.eqns, marked))}
     return frozenset(leaf for leaf, variable in enumerate(program.invars) if variable in read)
 
 

@@ -1,4 +1,4 @@
-"""`Graph.replace` guards a new rewrite against the mistakes that are easy to make."""
+"""`PatternGraph.replace` guards a new rewrite against the mistakes that are easy to make."""
 
 import jax
 import jax.numpy as jnp
@@ -10,7 +10,7 @@ from research.parallel.rewrites.patterns import replacing
 
 def without_double_negation(function, new=lambda x: x):
     def find(graph, first):
-        second = graph.readers[id(first.outvars[0])][0]
+        second = next(iter(graph.readers[first.outvars[0]]), None)
         if second is None or {first.primitive.name, second.primitive.name} != {"neg"}:
             return None
         return lambda: graph.replace([first, second], new, first.invars, second.outvars) or "ends"

@@ -24,7 +24,7 @@ from research.errors import UserError, in_one_line, place_of_error
 from research.learner import Batch, StepMetrics, Sums, TrainState
 from research.losses import Totals
 from research.models.model import Extras
-from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.local_steps.direction import check_direction

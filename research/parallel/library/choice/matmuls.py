@@ -16,15 +16,14 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import Body, bodies_of
+from research.parallel.jaxprs.graph import connected, flattened, variables
 from research.parallel.jaxprs.primitives import CUSTOM, MATMULS, PLAIN_CALLS, WITH_BODIES
-from research.parallel.jaxprs.rewriting import connected, shape_of
+from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.jaxprs.widening import is_narrow
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, Policy, saves
-from research.parallel.pipelines.flat import flattened
 from research.parallel.pipelines.recomputation import saved_bytes
 from research.parallel.spmd.layout import axes_of_spec
 

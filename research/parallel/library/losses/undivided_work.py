@@ -16,12 +16,11 @@ from jax.sharding import Mesh
 from research.base.configuration import multiples_near
 from research.base.spelling import setting
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.tokens import find_tokens
 from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.graph import Graph, needed_for, reads, variables
 from research.parallel.jaxprs.primitives import CALLS, DRAWS
-from research.parallel.jaxprs.rewriting import needed_for, place_of
-from research.parallel.microbatches.tracing import Traced, opened
+from research.parallel.jaxprs.rewriting import place_of
 from research.parallel.spmd.layout import LAYOUT
 
 LITTLE_WORK = 0.25
@@ -31,13 +30,13 @@ STATE_A_SHARDING = "sharding_constraint", "shard_map"
 
 def warning_of_undivided_work(loss: Jaxpr, num_weights: int, rows: int) -> str | None:
     """Returns the warning for a `loss` that takes its weights first, and a batch of `rows`."""
-    flat = opened(Traced.of(loss), CALLS)
+    flat = Graph.of(loss).opened(CALLS)
     equations = needed_for(flat.equations, flat.outputs)
     # A further argument may have a row for each example too, as the carry of an RNN does.
     of_batch = {array for array in loss.invars[num_weights:] if shape(array)[:1] == (rows,)}
     undivided: list[JaxprEqn] = []
     for equation in equations:
-        reads_batch = not of_batch.isdisjoint(variables(equation.invars))
+        reads_batch = reads(equation, of_batch)
         if reads_batch and _looks_up_other_rows(equation, of_batch, rows):
             reads_batch = False
         if reads_batch or _may_be_split(equation, rows):

@@ -12,7 +12,7 @@ from jax.sharding import Mesh, NamedSharding
 from research.base import Tree
 from research.hosts.group.log import warn_of_cost
 from research.hosts.system.device_memory import is_on_host
-from research.parallel.jaxprs.rewriting import connected
+from research.parallel.jaxprs.graph import connected
 from research.parallel.layer_stacks.paths import Path, ends_of
 from research.parallel.library.losses.trees import ARRAYS, names_of, shapes_of
 from research.parallel.library.losses.user_loss import Others, UserLoss

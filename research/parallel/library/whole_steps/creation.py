@@ -25,8 +25,8 @@ from jax.sharding import NamedSharding
 from research.base import Tree
 from research.hosts.system.device_memory import PINNED_HOST, fetched
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
-from research.parallel.jaxprs.rewriting import as_function, inlined, needed_for, shape_of
+from research.parallel.jaxprs.graph import inputs_of, needed_for, variables
+from research.parallel.jaxprs.rewriting import as_function, inlined, shape_of
 from research.parallel.pipelines.kinds import Form, form_of
 from research.parallel.spmd.mesh import platform
 
@@ -153,9 +153,7 @@ def _pieces(equations: Sequence[JaxprEqn], returned: set[Var]) -> list[_Piece]:
     pieces = []
     for _, backward in sorted(members.items()):
         own = backward[::-1]
-        computed = {result for equation in own for result in equation.outvars}
-        operands = (operand for equation in own for operand in variables(equation.invars))
-        pieces.append(_Piece(own, [*dict.fromkeys(x for x in operands if x not in computed)]))
+        pieces.append(_Piece(own, inputs_of(own)))
     return pieces
 
 

@@ -16,7 +16,7 @@ from jax.extend.core import JaxprEqn
 from research.parallel.dimensions.rules import rule_of, shape
 from research.parallel.dimensions.steps import Program
 from research.parallel.layer_stacks.remat import ATTENDED
-from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
+from research.parallel.rewrites.patterns import NearMiss, PatternGraph, has_size, sums_products
 from research.parallel.rewrites.tiling import (
     Arrays,
     Region,
@@ -35,7 +35,9 @@ FEWEST_BLOCKS = 8
 """A block grows only while the queries still make so many blocks."""
 
 
-def replace_by_blocks(graph: Graph, region: Region, smallest_block: int, devices: int) -> None:
+def replace_by_blocks(
+    graph: PatternGraph, region: Region, smallest_block: int, devices: int
+) -> None:
     """Replaces the `region` of an attention by a loop over blocks of queries. So many `devices`
     divide its scores.
 
@@ -79,7 +81,7 @@ def _largest_block(num_queries: int, num_scores: int) -> int:
     return min(LARGEST_BLOCK, fitting, num_queries // FEWEST_BLOCKS)
 
 
-def _masks_and_biases(graph: Graph, region: Region, pairs: int) -> list[JaxprEqn]:
+def _masks_and_biases(graph: PatternGraph, region: Region, pairs: int) -> list[JaxprEqn]:
     """Returns the equations outside of the `region` that compute its masks and biases, last first.
 
     `pairs` is the number of queries times that of keys. The search goes back through arrays with at
@@ -94,7 +96,7 @@ def _masks_and_biases(graph: Graph, region: Region, pairs: int) -> list[JaxprEqn
         if id(equation) in inside or needed.isdisjoint(map(id, equation.outvars)):
             continue
         has_rule = rule_of(equation) is not None or equation.primitive.name == "jit"
-        if not has_rule or equation.effects or id(equation) in graph.edits:
+        if not has_rule or equation.effects or equation in graph.edits:
             continue
         # A matmul belongs to the scores only if it is as large, as for relative positions.
         if has_size(equation.outvars, region.size if sums_products(equation) else pairs):

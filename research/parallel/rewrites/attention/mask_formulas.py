@@ -32,7 +32,7 @@ from research.parallel.rewrites.attention.masks import (
     repeats,
 )
 from research.parallel.rewrites.attention.pattern import Attention, Axis, Labelled, Term
-from research.parallel.rewrites.patterns import Graph
+from research.parallel.rewrites.patterns import PatternGraph
 
 OPERATIONS = *IN_NUMPY, "abs", "rem", "sign", "floor"
 """The elementwise primitives of a formula. Integer division needs the last ones."""
@@ -101,7 +101,7 @@ class Formula:
         return result
 
 
-def formula_of(graph: Graph, attention: Attention, mask: Labelled) -> Formula:
+def formula_of(graph: PatternGraph, attention: Attention, mask: Labelled) -> Formula:
     """Returns the formula of a `mask` that all heads share."""
     axes = [
         () if repeats(graph, mask.array, number) == size else axis
@@ -112,7 +112,7 @@ def formula_of(graph: Graph, attention: Attention, mask: Labelled) -> Formula:
     return formula
 
 
-def _formula(graph: Graph, tokens: set[int], atom: Atom, axes: list[Axis]) -> Formula | None:
+def _formula(graph: PatternGraph, tokens: set[int], atom: Atom, axes: list[Axis]) -> Formula | None:
     """Returns the formula of an array, or None if it needs variables that are out of reach."""
     leaf = Formula(atom, axes)
     origin = graph.origin(atom)
@@ -120,7 +120,9 @@ def _formula(graph: Graph, tokens: set[int], atom: Atom, axes: list[Axis]) -> Fo
     return expanded or (leaf if graph.can_read(atom) else None)
 
 
-def _expanded(graph: Graph, tokens: set[int], leaf: Formula, equation: JaxprEqn) -> Formula | None:
+def _expanded(
+    graph: PatternGraph, tokens: set[int], leaf: Formula, equation: JaxprEqn
+) -> Formula | None:
     """Returns a `leaf` in terms of the operands of its `equation`, or None if it stays a leaf."""
     name = equation.primitive.name
     if name == "iota":

@@ -26,7 +26,7 @@ from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.rules import Atom, rule_of, shape
 from research.parallel.jaxprs.rewriting import shape_of
-from research.parallel.rewrites.patterns import ELEMENTWISE, Graph
+from research.parallel.rewrites.patterns import ELEMENTWISE, PatternGraph
 
 COMPARISONS = ("eq", "ne", "lt", "le", "gt", "ge")
 IN_NUMPY: dict[str, Callable[..., np.ndarray]] = {
@@ -68,7 +68,7 @@ class Diagonals(NamedTuple):
     values: np.ndarray
 
 
-def constant(graph: Graph, atom: Atom) -> float | None:
+def constant(graph: PatternGraph, atom: Atom) -> float | None:
     """Returns the real number that all entries of an array have, if the trace shows it."""
     if jax.dtypes.issubdtype(shape_of(atom).dtype, np.complexfloating):
         return None
@@ -80,7 +80,7 @@ def constant(graph: Graph, atom: Atom) -> float | None:
 class MaskReader:
     """Finds the cases of arrays at the first `length` queries and keys."""
 
-    graph: Graph
+    graph: PatternGraph
     length: int
 
     def cases(self, atom: Atom, axes: Axes) -> list[Diagonals] | None:
@@ -199,7 +199,7 @@ def _has_exact_integers(array: Diagonals, dtype: np.dtype) -> bool:
     return bool(largest < EXACT_POSITIONS[dtype] and (values == values.round()).all())
 
 
-def repeats(graph: Graph, atom: Atom, axis: int) -> int:
+def repeats(graph: PatternGraph, atom: Atom, axis: int) -> int:
     """Returns the size of the groups along `axis` in which an array has equal values."""
     origin = graph.origin(atom)
     if not isinstance(origin, JaxprEqn) or origin.primitive.name not in KEEP_REPEATS:
@@ -215,7 +215,7 @@ def repeats(graph: Graph, atom: Atom, axis: int) -> int:
     return math.gcd(*counts)
 
 
-def is_same_array(graph: Graph, left: Atom, right: Atom) -> bool:
+def is_same_array(graph: PatternGraph, left: Atom, right: Atom) -> bool:
     """Returns whether two arrays are the same moves and conversions of one variable."""
     if left is right:
         return True

@@ -29,7 +29,7 @@ from jax.extend.core import JaxprEqn
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.rewrites.attention.masks import constant, is_same_array
-from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
+from research.parallel.rewrites.patterns import NearMiss, PatternGraph, has_size, sums_products
 
 Axis = tuple[int, ...]
 """The labels of an axis, the major one first."""
@@ -169,7 +169,7 @@ class Attention(NamedTuple):
 # From the first matmul to the second one ----------------------------------------------------------
 
 
-def match_softmax(graph: Graph, first: JaxprEqn) -> Softmax:
+def match_softmax(graph: PatternGraph, first: JaxprEqn) -> Softmax:
     """Follows the result of the `first` matmul up to the next one.
 
     Raises NearMiss if anything but a scale, a cap, masks, biases, sinks and a softmax reads it.
@@ -190,8 +190,8 @@ def match_softmax(graph: Graph, first: JaxprEqn) -> Softmax:
 
     last = equations[-1]
     # A kernel returns only the output, so no value between the matmuls may have another reader.
-    readers = {id(reader) for variable in values for reader in graph.readers[variable]}
-    if not (sums_products(last) and readers <= {*map(id, equations)}):
+    is_read = any(id(result) in values for result in graph.results_leaving(equations))
+    if is_read or not sums_products(last):
         raise NearMiss(*IS_READ)
     side = 0 if id(last.invars[0]) in values else 1
     if id(last.invars[1 - side]) in values:
@@ -207,7 +207,7 @@ def _axes_of(labels: Sequence[int], sizes: Sequence[int]) -> list[Axis]:
 
 
 def _step(
-    graph: Graph, equation: JaxprEqn, operands: list[Value | None], sizes: Sequence[int]
+    graph: PatternGraph, equation: JaxprEqn, operands: list[Value | None], sizes: Sequence[int]
 ) -> Value:
     """Returns the result of an equation between the matmuls. Those of its `operands` that do not
     come from the scores are None."""
@@ -279,7 +279,7 @@ def _without_sinks(equation: JaxprEqn, weights: Value) -> Value | None:
     return None
 
 
-def _is_lowest(graph: Graph, floor: Atom) -> bool:
+def _is_lowest(graph: PatternGraph, floor: Atom) -> bool:
     """Returns whether no score is below the `floor` of a maximum, such as its initial value. A
     higher floor could let all powers of a row vanish, which they do not in a kernel."""
     number = constant(graph, floor)
@@ -355,7 +355,7 @@ def _broadcast(equation: JaxprEqn, axes: list[Axis], new: Axis) -> list[Axis]:
 
 
 def _scaled_or_masked(
-    graph: Graph, equation: JaxprEqn, operands: list[Value | None]
+    graph: PatternGraph, equation: JaxprEqn, operands: list[Value | None]
 ) -> Value | None:
     """Returns the result of an equation that scales, caps or masks the scores, or else None."""
     name = equation.primitive.name
@@ -388,7 +388,9 @@ def _scaled_or_masked(
     return scores._replace(terms=(*scores.terms, term))
 
 
-def _after_softmax(graph: Graph, equation: JaxprEqn, operands: list[Value | None]) -> Value | None:
+def _after_softmax(
+    graph: PatternGraph, equation: JaxprEqn, operands: list[Value | None]
+) -> Value | None:
     """Returns the result of an equation that leaves the weights of visible keys as they are."""
     name = equation.primitive.name
     weights = next(value for value in operands if value is not None)

@@ -91,8 +91,8 @@ from research.parallel.rewrites.attention.user_cudnn import divide_over_context
 from research.parallel.rewrites.patterns import (
     Costly,
     Fallback,
-    Graph,
     NearMiss,
+    PatternGraph,
     Replacement,
     is_call_of,
     sums_products,
@@ -143,7 +143,7 @@ def _wanted_by(equation: JaxprEqn) -> Wanted | None:
 
 
 def find_attention(
-    graph: Graph, first: JaxprEqn, options: AttentionOptions = DEFAULTS
+    graph: PatternGraph, first: JaxprEqn, options: AttentionOptions = DEFAULTS
 ) -> Replacement | None:
     """Returns a replacement if attention over a long sequence may begin at the `first` equation.
 
@@ -163,7 +163,7 @@ def find_attention(
     if not _has_more_tokens(first, _longest_plain_sequence(options)):
         return None
     readers = graph.large_readers(first)
-    if any(id(reader) in graph.edits for reader in readers):
+    if any(reader in graph.edits for reader in readers):
         return None  # a second matmul into the same scores, as for relative positions
     # A softmax needs an `exp` and a sum. They may lie in a call, such as a user's own `jit`.
     bodies = [body for reader in readers for body in jaxprs_in_params(reader.params)]
@@ -176,7 +176,7 @@ def find_attention(
     return Costly(replace, "scores", region.gigabytes(_num_devices()), subject)
 
 
-def _subject_of_warning(graph: Graph, first: JaxprEqn, options: AttentionOptions) -> str:
+def _subject_of_warning(graph: PatternGraph, first: JaxprEqn, options: AttentionOptions) -> str:
     """Returns the name of an attention that is slow without a fused kernel, and "" for others."""
     is_long = _has_more_tokens(first, LONGEST_WHOLE) and has_fused_kernel(platform())
     expects_kernel = options.wanted == "auto" and was_bfloat16(graph, first.invars[0])
@@ -211,7 +211,7 @@ def _longest_plain_sequence(options: AttentionOptions) -> int:
     return LONGEST_WHOLE if platform() == "cpu" else BLOCK - 1
 
 
-def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str | Fallback:
+def _replace(graph: PatternGraph, region: Region, options: AttentionOptions) -> str | Fallback:
     """Replaces the attention in a `region`. Returns the text of its note.
 
     If no kernel takes it and its scores do not fit, its own equations run on blocks of queries.
@@ -243,7 +243,7 @@ def _without_kernel(text: str, miss: NearMiss) -> str | Fallback:
     return Fallback(f"{text}, {WITHOUT_KERNEL} {miss}", miss)
 
 
-def _scores(graph: Graph, region: Region, options: AttentionOptions) -> Scores:
+def _scores(graph: PatternGraph, region: Region, options: AttentionOptions) -> Scores:
     """Returns what a device would store for the attention in a `region`."""
     first = region.equations[0]
     count = num_side_by_side() * region.size // _num_devices()
@@ -255,7 +255,7 @@ def _scores(graph: Graph, region: Region, options: AttentionOptions) -> Scores:
 
 
 def _replace_by_kernel(
-    graph: Graph, region: Region, scores: Scores, options: AttentionOptions
+    graph: PatternGraph, region: Region, scores: Scores, options: AttentionOptions
 ) -> str | Fallback:
     """Replaces an attention by a kernel, and returns the text of its note. Raises NearMiss."""
     softmax = match_softmax(graph, region.equations[0])
@@ -321,7 +321,7 @@ class _Match(NamedTuple):
         return self.softmax.weights.scale if self.masking.is_added else 0
 
 
-def _check_terms(graph: Graph, match: _Match) -> None:
+def _check_terms(graph: PatternGraph, match: _Match) -> None:
     """Raises NearMiss if no kernel takes the cap or the sinks together with the other terms."""
     attention = match.attention
     masking = match.masking
@@ -339,7 +339,7 @@ def _check_terms(graph: Graph, match: _Match) -> None:
         )
 
 
-def _copies_of_heads(graph: Graph, attention: Attention) -> int:
+def _copies_of_heads(graph: PatternGraph, attention: Attention) -> int:
     """Returns how many neighboring heads are copies of one, in both the keys and the values."""
     counts = [
         repeats(graph, operand.array, operand.axes.index((label,)))
@@ -351,7 +351,7 @@ def _copies_of_heads(graph: Graph, attention: Attention) -> int:
     return math.gcd(*counts) if counts else 1
 
 
-def _dtype(graph: Graph, attention: Attention, options: AttentionOptions) -> jnp.dtype:
+def _dtype(graph: PatternGraph, attention: Attention, options: AttentionOptions) -> jnp.dtype:
     """Returns the dtype in which a kernel gets its arrays."""
     operands = attention.query.array, attention.key.array, attention.value.array
     dtype = jnp.result_type(*(shape_of(operand).dtype for operand in operands))
@@ -379,7 +379,7 @@ class _Choice(NamedTuple):
 
 
 def _choose_kernel(
-    graph: Graph, match: _Match, scores: Scores, options: AttentionOptions
+    graph: PatternGraph, match: _Match, scores: Scores, options: AttentionOptions
 ) -> _Choice:
     """Returns the best kernel.
 
@@ -487,7 +487,7 @@ def _gains_from_blocks(match: _Match, is_long: bool) -> bool:
 
 
 def _misfit(
-    graph: Graph, match: _Match, scores: Scores, options: AttentionOptions
+    graph: PatternGraph, match: _Match, scores: Scores, options: AttentionOptions
 ) -> Obstacle | None:
     """Returns a reason against a fused kernel that only the traced program shows."""
     masking = match.masking

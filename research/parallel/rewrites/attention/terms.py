@@ -23,7 +23,7 @@ import numpy as np
 from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.rules import Atom, shape
-from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.kernels.attention_choice import NO_BIAS, ONE_PRODUCT
 from research.parallel.kernels.attention_inputs import Band
@@ -37,7 +37,7 @@ from research.parallel.rewrites.attention.masks import (
     repeats,
 )
 from research.parallel.rewrites.attention.pattern import HIDDEN, Attention, Labelled, Term
-from research.parallel.rewrites.patterns import Graph, NearMiss
+from research.parallel.rewrites.patterns import NearMiss, PatternGraph
 
 LARGEST_SCORE = 2.0**12
 """Bound of the scores that an added mask must absorb in a row that it hides wholly. -1e9 in
@@ -84,7 +84,7 @@ class _Mask(NamedTuple):
     """Whether all data leave it visible."""
 
 
-def read_terms(graph: Graph, attention: Attention, terms: tuple[Term, ...]) -> Masking:
+def read_terms(graph: PatternGraph, attention: Attention, terms: tuple[Term, ...]) -> Masking:
     """Returns the meaning of some `terms`. Raises NearMiss if no kernel computes the same."""
     is_square = attention.sizes[attention.queries] == attention.sizes[attention.keys]
     # Only a square has a band. With a length of 1, the reader tells only which values occur.
@@ -190,7 +190,7 @@ def _fill_of_hidden_rows(masks: list[_Mask]) -> float:
     return first.fill
 
 
-def is_repeated(graph: Graph, operand: Labelled, labels: list[int]) -> bool:
+def is_repeated(graph: PatternGraph, operand: Labelled, labels: list[int]) -> bool:
     """Returns whether the program has only broadcast an `operand` along these `labels`."""
     return all(
         repeats(graph, operand.array, number) == size
@@ -199,7 +199,7 @@ def is_repeated(graph: Graph, operand: Labelled, labels: list[int]) -> bool:
     )
 
 
-def _is_learned_bias(graph: Graph, bias: Atom) -> bool:
+def _is_learned_bias(graph: PatternGraph, bias: Atom) -> bool:
     """Returns whether a bias is learned, and a kernel may round it like any other weight.
 
     It is a parameter, is looked up in one as in T5, or has been rounded already as in AlphaFold.
@@ -211,13 +211,13 @@ def _is_learned_bias(graph: Graph, bias: Atom) -> bool:
     return (is_parameter or is_looked_up or was_bfloat16(graph, bias)) and graph.is_learned(bias)
 
 
-def was_bfloat16(graph: Graph, atom: Atom) -> bool:
+def was_bfloat16(graph: PatternGraph, atom: Atom) -> bool:
     """Returns whether all entries of an array are numbers of bfloat16."""
     dtypes = (shape_of(form).dtype for form in _earlier_forms(graph, atom))
     return next((dtype == jnp.bfloat16 for dtype in dtypes if dtype != jnp.float32), False)
 
 
-def _earlier_forms(graph: Graph, atom: Atom) -> list[Atom]:
+def _earlier_forms(graph: PatternGraph, atom: Atom) -> list[Atom]:
     """Returns an array, and those of which it is a move or a conversion, the earliest one last."""
     origin = graph.origin(atom)
     if isinstance(origin, JaxprEqn) and origin.primitive.name in (*MOVES, "convert_element_type"):

@@ -23,7 +23,7 @@ from research.parallel.kernels.attention_inputs import Band, Form, Operands, Ter
 from research.parallel.kernels.attention_kernel import Kernel
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.cudnn_attention import obstacle_to_cudnn
-from research.parallel.rewrites.patterns import Graph, NearMiss
+from research.parallel.rewrites.patterns import NearMiss, PatternGraph
 from research.parallel.spmd.layout import axes_of_spec, partition_spec
 
 KERNELS = ("dot_product_attention_fwd_wrapper", "dot_product_attention_bwd_wrapper")
@@ -78,7 +78,7 @@ def on_each_device(
     )(*operands)
 
 
-def divide_over_context(graph: Graph, call: JaxprEqn) -> str:
+def divide_over_context(graph: PatternGraph, call: JaxprEqn) -> str:
     """Lets the devices along `context` divide a user's own `call` of cuDNN. Returns its note."""
     options = call.params["call_jaxpr"].eqns[0].params  # of cuDNN's primitive in JAX's function
     query, _, value, *further = call.invars

@@ -17,15 +17,8 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.hosts.system.jax_internals import mesh_of
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.rewriting import (
-    Atom,
-    Nesting,
-    Note,
-    Rewrite,
-    inlined,
-    needed_for,
-    place_of,
-)
+from research.parallel.jaxprs.graph import needed_for
+from research.parallel.jaxprs.rewriting import Atom, Nesting, Note, Rewrite, inlined, place_of
 from research.parallel.layer_stacks.remat import SAVED
 from research.parallel.rewrites.patterns import stays_as_written
 from research.parallel.spmd.layout import Axes, constrain_only

@@ -9,7 +9,6 @@
 between them as the program of the experts, which can then run on any rows in any order.
 """
 
-from collections.abc import Mapping
 from typing import NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
@@ -18,12 +17,10 @@ from research.hosts.system.jax_internals import mesh_of
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.sorted_rows import is_histogram
 from research.parallel.dimensions.steps import Step
-from research.parallel.jaxprs.rewriting import JAX, is_from, needed_for, shape_of
+from research.parallel.jaxprs.graph import Graph, needed_for
+from research.parallel.jaxprs.rewriting import JAX, is_from, shape_of
 from research.parallel.rewrites.experts.by_row import is_by_row
 from research.parallel.spmd.mesh import AXES
-
-Sources = Mapping[int, JaxprEqn]
-"""The equation that computes each variable, by the variable's `id`."""
 
 
 class Inputs(NamedTuple):
@@ -71,7 +68,7 @@ class _NoMixture(Exception):
     """The equations before a gather or a scatter are not those of the pattern."""
 
 
-def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture | None:
+def match_mixture(program: Jaxpr, graph: Graph, last: JaxprEqn) -> Mixture | None:
     """Returns the mixture of a `program` that ends in its equation `last`, if there is one."""
     if not _moves_rows(last):
         return None
@@ -79,11 +76,11 @@ def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture |
     if not mesh.empty and {*AXES} != {*mesh.auto_axes, *mesh.manual_axes}:
         return None  # the model has a mesh of its own
     adds = _name(last) == "scatter-add"
-    index, k = _as_quotient(sources, last.invars[1])
+    index, k = _as_quotient(graph, last.invars[1])
     if not adds and k != 1:
         return None
-    order = index if adds else _sorted_by(sources, index)
-    if order is None or not _is_argsort(sources, order) or len(shape(order)) != 1:
+    order = index if adds else _sorted_by(graph, index)
+    if order is None or not _is_argsort(graph, order) or len(shape(order)) != 1:
         return None
     if shape(last.invars[0])[0] * k != shape(order)[0]:
         return None
@@ -92,7 +89,7 @@ def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture |
     matmuls = [equation for equation in needed_for(program.eqns, [rows]) if is_ragged(equation)]
     if not matmuls:
         return None
-    walk = _Walk(sources, order, sizes=matmuls[-1].invars[2])
+    walk = _Walk(graph, order, sizes=matmuls[-1].invars[2])
     try:
         output = walk.copy(rows)
     except _NoMixture:
@@ -111,7 +108,7 @@ def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture |
         adds=adds,
         order=order,
         sizes=walk.sizes,
-        chosen=_counted_keys(program, sources, order, walk.sizes),
+        chosen=_counted_keys(graph, order, walk.sizes),
         numbers=walk.numbers,
         unsorted=walk.unsorted,
         program=of_experts,
@@ -120,17 +117,17 @@ def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture |
     )
 
 
-def _counted_keys(program: Jaxpr, sources: Sources, order: Atom, sizes: Atom) -> Atom | None:
-    keys = _sorted_by(sources, order)
-    steps = {result: Step.whole(each) for each in program.eqns for result in each.outvars}
+def _counted_keys(graph: Graph, order: Atom, sizes: Atom) -> Atom | None:
+    keys = _sorted_by(graph, order)
+    steps = {result: Step.whole(equation) for result, equation in graph.producers.items()}
     return keys if keys is not None and is_histogram(sizes, keys, steps) else None
 
 
 class _Walk:
     """Copies the equations that compute sorted rows, back to the gathers that have sorted them."""
 
-    def __init__(self, sources: Sources, order: Atom, sizes: Atom):
-        self._sources = sources
+    def __init__(self, graph: Graph, order: Atom, sizes: Atom):
+        self._graph = graph
         self._order = order
         self._num_rows = shape(order)[0]
         self.sizes = sizes
@@ -152,7 +149,7 @@ class _Walk:
         if rows is self._order:
             self.copies[rows] = _new_input(self.inputs.tokens, self.numbers)
             return
-        source = self._sources.get(id(rows))
+        source = self._graph.producer(rows)
         if source is None:  # an input of the program, whose order nobody knows
             raise _NoMixture
         if is_ragged(source):
@@ -162,9 +159,9 @@ class _Walk:
             operands = [self.copy(left), _new_input(self.inputs.matrices, matrices)]
         elif _moves_rows(source) and _name(source) != "scatter-add":
             table, index = source.invars[:2]
-            base, k = _as_quotient(self._sources, index)
+            base, k = _as_quotient(self._graph, index)
             if k == 1:
-                base, k = _as_repeated_range(self._sources, base)
+                base, k = _as_repeated_range(self._graph, base)
             if base is self._order and shape(table)[0] * k == self._num_rows:  # x[order // k]
                 self.copies[rows] = Var(rows.aval)
                 self.inputs.tokens[self.copies[rows]] = table
@@ -195,31 +192,31 @@ def _new_input(inputs: dict[Var, Atom], outer: Atom) -> Var:
 # Indexes ------------------------------------------------------------------------------------------
 
 
-def _as_quotient(sources: Sources, index: Atom) -> tuple[Atom, int]:
+def _as_quotient(graph: Graph, index: Atom) -> tuple[Atom, int]:
     """Returns (x, k) such that `index` is x // k, provided that x is not negative."""
-    source = sources.get(id(index))
+    source = graph.producer(index)
     if source is None:
         return index, 1
     name = _name(source)
     operands = source.invars
     if name == "broadcast_in_dim" and shape(index) == (*shape(operands[0]), 1):
-        return _as_quotient(sources, operands[0])  # a gather takes indexes [n, 1]
+        return _as_quotient(graph, operands[0])  # a gather takes indexes [n, 1]
     if name == "convert_element_type" and _is_long_integer(operands[0]) and _is_long_integer(index):
-        return _as_quotient(sources, operands[0])  # with x64, JAX narrows each index
-    if name == "select_n" and _wraps_negative_indexes(sources, source):
-        return _as_quotient(sources, operands[1])
+        return _as_quotient(graph, operands[0])  # with x64, JAX narrows each index
+    if name == "select_n" and _wraps_negative_indexes(graph, source):
+        return _as_quotient(graph, operands[1])
     if name == "floor_divide" and (divisor := _integer(operands[1]) or 0) > 0:
-        base, earlier = _as_quotient(sources, operands[0])
+        base, earlier = _as_quotient(graph, operands[0])
         return base, earlier * divisor
     return index, 1
 
 
-def _as_repeated_range(sources: Sources, index: Atom) -> tuple[Atom, int]:
+def _as_repeated_range(graph: Graph, index: Atom) -> tuple[Atom, int]:
     """Returns (x, k) if `index` is `repeat(arange(n), k)[x]`, which is x // k. Else k is 1."""
     chain = []
     atom = index
     for name in "gather", "reshape", "broadcast_in_dim", "iota":
-        source = sources.get(id(atom))
+        source = graph.producer(atom)
         if source is None or _name(source) != name:
             return index, 1
         chain.append(source)
@@ -232,29 +229,30 @@ def _as_repeated_range(sources: Sources, index: Atom) -> tuple[Atom, int]:
     is_of_range = len(sizes) == 2 and shape(broadcast.invars[0]) == sizes[:1]
     if not (is_repeat and is_of_range and _moves_rows(gather) and len(shape(index)) == 1):
         return index, 1
-    base, k = _as_quotient(sources, gather.invars[1])
+    base, k = _as_quotient(graph, gather.invars[1])
     return base, k * sizes[1]
 
 
-def _wraps_negative_indexes(sources: Sources, select: JaxprEqn) -> bool:
+def _wraps_negative_indexes(graph: Graph, select: JaxprEqn) -> bool:
     """Returns whether this is `where(x < 0, anything, x)`, as JAX adds it to each index."""
-    test = sources.get(id(select.invars[0]))
+    test = graph.producer(select.invars[0])
     if test is None or _name(test) != "lt":
         return False
     return test.invars[0] is select.invars[1] and _integer(test.invars[1]) == 0
 
 
-def _sorted_by(sources: Sources, index: Atom) -> Atom | None:
+def _sorted_by(graph: Graph, index: Atom) -> Atom | None:
     """Returns the array whose ascending `argsort` is `index`, if there is one."""
-    if not _is_argsort(sources, index):
+    argsort = graph.producer(index)
+    if argsort is None or _name(argsort) != "argsort":
         return None
-    argsort = sources[id(index)]
     is_descending = any(_name(equation) == "rev" for equation in argsort.params["jaxpr"].eqns)
     return None if is_descending else argsort.invars[0]
 
 
-def _is_argsort(sources: Sources, atom: Atom) -> bool:
-    return id(atom) in sources and _name(sources[id(atom)]) == "argsort"
+def _is_argsort(graph: Graph, atom: Atom) -> bool:
+    source = graph.producer(atom)
+    return source is not None and _name(source) == "argsort"
 
 
 def _is_long_integer(atom: Atom) -> bool:

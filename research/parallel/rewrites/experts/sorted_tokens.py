@@ -25,15 +25,8 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.base import Tree
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.rewriting import (
-    Nesting,
-    Note,
-    Rewrite,
-    inlined,
-    needed_for,
-    place_of,
-    shape_of,
-)
+from research.parallel.jaxprs.graph import Graph, needed_for
+from research.parallel.jaxprs.rewriting import Nesting, Note, Rewrite, inlined, place_of, shape_of
 from research.parallel.kernels.expert_exchange import dispatch
 from research.parallel.kernels.grouped_matmul import grouped, obstacle_to_kernel
 from research.parallel.rewrites.experts.by_row import call_by_row
@@ -92,11 +85,11 @@ def _replacements(program: Jaxpr) -> dict[Var, _Replacement]:
     """Returns the replacements in a `program`, by the results of their last equations."""
     if not any(map(is_ragged, program.eqns)):
         return {}
-    sources = {id(result): equation for equation in program.eqns for result in equation.outvars}
+    graph = Graph.of(program)
     found: dict[Var, _Replacement] = {}
     rewritten: list[JaxprEqn] = []
     for equation in program.eqns:
-        mixture = match_mixture(program, sources, equation)
+        mixture = match_mixture(program, graph, equation)
         if mixture is None:
             rewritten.append(equation)
             continue

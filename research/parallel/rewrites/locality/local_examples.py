@@ -51,10 +51,10 @@ from research.parallel.dimensions.propagation import Places, Propagation, Splits
 from research.parallel.dimensions.rules import WINDOWS, rule_of, shape
 from research.parallel.dimensions.safe_splits import RUNS_WHOLE, split_along, stays_split
 from research.parallel.dimensions.splits import Split, divide
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.tokens import Tokens, find_tokens, walks_along
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.graph import reached, results_of, variables
 from research.parallel.jaxprs.primitives import CUSTOM, LOOPS
 from research.parallel.jaxprs.rewriting import (
     Atom,
@@ -580,12 +580,8 @@ def _stated_otherwise(program: Jaxpr, places: Places) -> set[Var]:
 
 def _dependent(program: Jaxpr, arrays: Iterable[Var]) -> set[Var]:
     """Returns the values that depend on some `arrays`, or on any constraint."""
-    dependent = set(arrays)
-    for equation in program.eqns:
-        is_stated = equation.primitive.name == "sharding_constraint"
-        if is_stated or not dependent.isdisjoint(variables(equation.invars)):
-            dependent.update(equation.outvars)
-    return dependent
+    stated = (each for each in program.eqns if each.primitive.name == "sharding_constraint")
+    return reached(program.eqns, [*arrays, *results_of(stated)])
 
 
 def _weights_of(equation: JaxprEqn, operands: Splits) -> Atom | None:

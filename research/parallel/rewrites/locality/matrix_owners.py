@@ -28,8 +28,9 @@ from research.parallel.dimensions.execution import bind, run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import OF_MATRICES, shape
 from research.parallel.dimensions.splits import Split
-from research.parallel.dimensions.steps import Part, Program, Value, variables
+from research.parallel.dimensions.steps import Part, Program, Value
 from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CONTROL_FLOW, PLAIN_CALLS
 from research.parallel.jaxprs.rewriting import Atom, equations_of, inlined, with_bodies
 from research.parallel.pipelines.kinds import Form, form_of
@@ -214,7 +215,7 @@ def _program_of_stack(job: _Job) -> Program | None:
     alone = _with_new_operands(job.equation)
     matrices = cast(Var, alone.invars[job.operand])
     proof = Proof(Options(job.num_matrices), facts={matrices: Split(0)})
-    proof.add(proof.prove(alone, [*map(proof.fact, alone.invars)]))
+    proof.follow([alone])
     outputs = [Value(result, proof.fact(result)) for result in alone.outvars]
     if any(form not in (None, Split(0)) for _, form in outputs):
         return None

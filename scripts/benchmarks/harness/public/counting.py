@@ -16,8 +16,9 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxprs_i
 
 from harness.public.programs import has_pipeline
 from research.parallel.jaxprs.bodies import Body, bodies_of, condition_of
+from research.parallel.jaxprs.graph import needed_for
 from research.parallel.jaxprs.primitives import WITH_BODIES
-from research.parallel.jaxprs.rewriting import equations_of, needed_for, pruned
+from research.parallel.jaxprs.rewriting import equations_of, pruned
 
 Lazy = Callable[[], np.ndarray]
 """Returns a value that is computed at its first use."""
