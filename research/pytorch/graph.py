@@ -155,7 +155,7 @@ def _apply(rule: Rule, node: Node, arguments: dict[str, Tree], draw: Draws | Non
     if "draw" in parameters_of(rule):
         arguments["draw"] = draw
     # Generation names the line of an operation that looks ahead.
-    scope = jax.named_scope(f"{{{node.origin}}}") if OUTERMOST.value.is_decoded else nullcontext()
+    scope = jax.named_scope(f"{{{node.origin}}}") if OUTERMOST.value.is_plain else nullcontext()
     try:
         with RUNNING.changed(origin=node.origin), scope:
             result = rule(**arguments)

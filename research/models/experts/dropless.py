@@ -15,7 +15,6 @@ from jax.sharding import PartitionSpec
 
 from research.models.experts.routing import Routing
 from research.models.kernels.elementwise import scale_rows
-from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.kernels.expert_exchange import AXIS, dispatch
 from research.parallel.kernels.grouped_matmul import Choice, grouped
 from research.parallel.spmd.layout import axes_of_spec, partition_spec
@@ -42,12 +41,7 @@ def mix(
     def body(x: Any, experts: Any, shares: Any, weights: Any, *, device: Any = None) -> jax.Array:
         tokens, choices = x.reshape(-1, x.shape[-1]), experts.reshape(-1, experts.shape[-1])
         devices = count // len(weights["up"])
-        if OUTERMOST.value.is_decoded and devices == 1:  # a form that `sorted_rows.py` proves
-            order = jnp.argsort(choices.ravel())
-            sizes = jnp.bincount(choices.ravel(), length=count)
-            outputs = apply(tokens[order // choices.shape[1]], weights, sizes)[jnp.argsort(order)]
-        else:
-            outputs = dispatch(apply, tokens, choices, weights, count, devices, device)
+        outputs = dispatch(apply, tokens, choices, weights, count, devices, device)
         return jnp.sum(scale_rows(outputs.reshape(*experts.shape, -1), shares), axis=2)
 
     if mesh.empty or mesh.size == 1:

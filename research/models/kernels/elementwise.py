@@ -23,8 +23,8 @@ import jax
 import jax.numpy as jnp
 
 from research.models.frozen import is_frozen
+from research.parallel.jaxprs.named_operations import named_operation
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
-from research.parallel.kernels.named_operations import named_operation
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.mesh import platform
 

@@ -45,7 +45,6 @@ from research.models.wrapping.sharding_annotations import (
     translating_constraints,
 )
 from research.parallel.jaxprs.rewriting import with_rewrites
-from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.pipelines.pipeline import OVERWRITTEN
 from research.parallel.rewrites.order import rewrites_for
@@ -179,11 +178,10 @@ def predicted(call: Callable[[Any], Any], module: nnx.Module, is_exported: bool 
     that works only on these devices, or with this version of JAX.
     """
     compute, parts = compute_of(module), nnx.split(module)
-    is_plain = OUTERMOST.value.is_decoded or (is_exported and platform() == "gpu")
     settings = rewrites_of(compute)._replace(
         float8=False,
-        attention=compute.fused_attention and not is_plain,
-        experts=compute.local_experts and not (is_exported or OUTERMOST.value.is_decoded),
+        attention=compute.fused_attention and not (is_exported and platform() == "gpu"),
+        experts=compute.local_experts and not is_exported,
         max_logits=None,
         is_portable=is_exported,
         has_remat=True,  # a prediction saves nothing either

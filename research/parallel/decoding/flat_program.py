@@ -42,7 +42,7 @@ def flat_program(forward: Callable[..., jax.Array], length: int, *weights: jax.A
         inline = make_jaxpr(lambda *inputs: _Inliner(inputs[0]).call(nested, inputs))
         return inline(tokens, *weights)
 
-    with OUTERMOST(OUTERMOST.value._replace(is_counted=True, is_decoded=True)):
+    with OUTERMOST(OUTERMOST.value._replace(is_plain=True)):
         try:
             # On a mesh, our layers call a `shard_map`, through which no proof follows the tokens.
             with use_abstract_mesh(AbstractMesh((), ())):

@@ -61,16 +61,13 @@ class Outermost(NamedTuple):
     """Whether XLA will get deterministic kernels, for which we choose other ones."""
     is_reference: bool = False
     """Whether it runs on one device for a comparison, so that a sharded loss is plain JAX."""
-    is_counted: bool = False
-    """Whether only the choice of a plan reads it. A kernel would hide its matmuls from that, so
-    layers use the plain operations that their kernels stand for."""
-    is_decoded: bool = False
-    """Whether generation reads it, whose proof needs plain attention and a plain sort by expert."""
+    is_plain: bool = False
+    """Whether the choice of a plan or the proof of generation reads it. No pass then adds a
+    kernel, and each kernel traces the plain operations that it stands for."""
 
     @property
     def skips_padding(self) -> bool:
-        """Whether its losses may skip padding. No proof follows the tokens through a `shard_map`,
-        so a lookup leaves that out where it can."""
+        """Whether its losses may skip padding."""
         return self.padding is not Padding.COMPUTED
 
 

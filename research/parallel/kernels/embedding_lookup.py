@@ -34,8 +34,8 @@ from jax.sharding import PartitionSpec as P
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import shape
+from research.parallel.jaxprs.named_operations import named_operation
 from research.parallel.jaxprs.rewriting import Atom, Nesting, as_call
-from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.sharded_head import (
     added_at_labels,
@@ -52,9 +52,11 @@ def take_rows(table: jax.Array, indexes: jax.Array) -> jax.Array:
     if mesh.empty or mesh.size == 1:
         return _take_locally(table, indexes)
     split = _split(table, indexes, mesh)
-    if not split.rows and (not split.batch or OUTERMOST.value.skips_padding):
+    if not (split.rows or split.batch):
         return _take_locally(table, indexes)
-    return _take(table, indexes, split)
+    sharded = partial(_take, split=split)
+    plain = sharded if split.rows else _take_locally  # XLA cannot look up in a split table
+    return named_operation(plain, partial(_backward, split), forward=sharded)(table, indexes)
 
 
 @jax.custom_jvp
@@ -92,7 +94,6 @@ def _split(table: jax.Array, indexes: jax.Array, mesh: AbstractMesh) -> _Split:
     return _Split(tokens, axes_of_dimension(rows), batch, scattered, parts)
 
 
-@partial(jax.custom_vjp, nondiff_argnums=(2,))
 def _take(table: jax.Array, indexes: jax.Array, split: _Split) -> jax.Array:
     dtype = table.dtype
     table = summable(table)
@@ -111,12 +112,6 @@ def _take(table: jax.Array, indexes: jax.Array, split: _Split) -> jax.Array:
         check_vma=False,
     )(_part_numbers(split), table, indexes)
     return embeddings.astype(dtype)
-
-
-def _forward(
-    table: jax.Array, indexes: jax.Array, split: _Split
-) -> tuple[jax.Array, tuple[jax.Array, jax.Array]]:
-    return _take(table, indexes, split), (table, indexes)
 
 
 def _backward(
@@ -149,9 +144,6 @@ def _backward(
         check_vma=False,
     )(_part_numbers(split), indexes, gradient)
     return sums, None
-
-
-_take.defvjp(_forward, _backward)
 
 
 def _local_row(part: jax.Array, height: int, indexes: jax.Array) -> tuple[jax.Array, jax.Array]:

@@ -38,6 +38,7 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from research.base import Tree
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.kernels.choices import has_fault, run_alone
 from research.parallel.kernels.custom_kernels import difference
 from research.parallel.layer_stacks.remat import SAVED
@@ -379,6 +380,11 @@ def dispatch(
     of the `devices` that share `count` experts, and has their `weights`. `apply` also gets rows of
     zeros, whose outputs are not used.
     """
+    if OUTERMOST.value.is_plain and devices == 1:  # the form that `sorted_rows.py` proves
+        order = jnp.argsort(experts.ravel())
+        sizes = jnp.bincount(experts.ravel(), length=count)
+        rows = jax.tree.map(lambda x: x[order // (experts.size // len(x))], tokens)
+        return apply(rows, weights, sizes)[jnp.argsort(order)]
     by_expert = sort_by_expert(experts.ravel(), count)
     if not _uses_rounds(devices):
         return _apply_padded(apply, tokens, experts, by_expert, weights, devices)

@@ -73,7 +73,7 @@ def grouped(
     Only a CPU allows further rows, which give zeros. Raises UserError if the `choice` is pallas,
     but no such kernel applies.
     """
-    if OUTERMOST.value.is_counted:
+    if OUTERMOST.value.is_plain:
         return jax.lax.ragged_dot(rows, weights, sizes)
     if platform() == "cpu" and choice != "pallas":
         return multiply(TILES, rows, weights, sizes)

@@ -34,7 +34,7 @@ def reads_once() -> bool:
 
     A GPU is limited by its memory here. Over a split vocabulary, they would be no all-reduces.
     """
-    return platform() == "gpu" and not is_split("vocab") and not OUTERMOST.value.is_counted
+    return platform() == "gpu" and not is_split("vocab") and not OUTERMOST.value.is_plain
 
 
 def _log_normalizer_in_one_pass(logits: jax.Array) -> jax.Array:

@@ -69,9 +69,11 @@ def plan_for(request: Request) -> Plan | NoPlan:
 
 
 def exact_plan_for(request: Request) -> Plan | None:
-    """Returns the plan of a function in one of the exact ways, if there is one."""
+    """Returns the plan of a function in one of the exact ways, if there is one. Kernels that
+    stop the proof give way to their plain forms."""
     traced = trace(request.function, *request.shapes)
-    attempts = _exact_attempts(_proven(traced, Options(shape(traced.batch[0])[0])), request)
+    options = Options(shape(traced.batch[0])[0], opens_kernels=True)
+    attempts = _exact_attempts(_proven(traced, options), request)
     return next((each.plan for each in attempts if _runs_network_in_parts(each, request)), None)
 
 
@@ -88,12 +90,13 @@ def _proven(traced: Traced, options: Options) -> _Attempt:
 def _exact_attempts(first: _Attempt, request: Request) -> Iterator[_Attempt]:
     yield first
     traced = first.plan.traced
+    options = replace(first.phases.proof.options, allows_extremes=True)
     # A checkpoint may hold statistics of the data, which can run before the parts.
     if any(equation.primitive.name == "remat2" for equation in traced.equations):
-        yield _proven(traced.opened(CALLS), Options(first.plan.count))
+        yield _proven(traced.opened(CALLS), options)
     # A `custom_vjp` may add the gradient of an auxiliary loss, which is a multiple of a sum.
     if any(step.is_late and has_custom_gradient(step.equation) for step in first.phases.steps):
-        yield _proven(traced, Options(first.plan.count, follows_sums=True))
+        yield _proven(traced, replace(options, follows_sums=True))
     # The network may get every second example, or the groups of a reshaped batch.
     for step in first.phases.layers_in(first.plan.after)[:1]:
         data = (v for v in variables(step.equation.invars) if v in first.phases.of_data)
@@ -102,7 +105,7 @@ def _exact_attempts(first: _Attempt, request: Request) -> Iterator[_Attempt]:
             count not in (0, first.plan.count)
             and count % (request.microbatches * request.devices) == 0
         ):
-            yield _proven(traced, Options(count))
+            yield _proven(traced, replace(options, count=count))
 
 
 def _alone(exact: _Attempt, request: Request) -> _Attempt | None:

@@ -20,17 +20,16 @@ from research.parallel.dimensions.splits import Split, shape_of_part
 from research.parallel.dimensions.steps import Part, Program, Value, all_steps
 from research.parallel.dimensions.tokens import find_tokens
 from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.named_operations import as_plain_call, is_named_operation
 from research.parallel.jaxprs.rewriting import (
     SOFTMAX,
     Nesting,
-    as_call,
     inlined,
     is_from,
     rewritten_program,
     shape_of,
 )
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.kernels.named_operations import is_named_operation
 from research.parallel.microbatches.phases import Plan
 from research.parallel.padding.axes import Flow, Input, NoWindow, Place, flow_of
 from research.parallel.padding.liveness import margins_of
@@ -126,7 +125,7 @@ def _opened_kernel(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
     """Replaces a named operation or JAX's softmax by its formula, since no bounds pass through a
     custom derivative."""
     if is_named_operation(equation):
-        return [as_call(equation, jaxpr_as_fun(equation.params["call_jaxpr"]))]
+        return [as_plain_call(equation)]
     if equation.primitive.name != "custom_jvp_call" or not is_from(body_of(equation), SOFTMAX):
         return None
     formula = jaxpr_as_fun(rewritten_program(equation.params["call_jaxpr"], _constant_maximum))

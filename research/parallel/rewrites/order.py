@@ -23,6 +23,7 @@ from research.parallel.dimensions.safe_splits import safely_split
 from research.parallel.jaxprs.conversions import types_in_use
 from research.parallel.jaxprs.rewriting import Note, Rewrite, call_rewritten, with_rewrites
 from research.parallel.jaxprs.side_effects import checkpoint_without_refs, manual_callbacks
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import whole_tables
 from research.parallel.rewrites import sparse_update
@@ -90,6 +91,9 @@ class RewriteSettings(NamedTuple):
     has_algorithm: bool = False
     shards: Sequence[jax.ShapeDtypeStruct] = ()
     """The shapes and shardings of the weights, which tell which device can own a matrix."""
+
+    def without_kernels(self) -> "RewriteSettings":
+        return self._replace(attention=False, experts=False, max_logits=None)
 
 
 class Stage(Enum):
@@ -291,6 +295,8 @@ def rewrites_for(
     settings: RewriteSettings, notes: list[Note], stage: Stage = Stage.LOSS
 ) -> list[Rewrite]:
     """Returns the rewrites of a `stage` that apply, in their order. They append to `notes`."""
+    if OUTERMOST.value.is_plain:
+        settings = settings.without_kernels()
     rows = [row for row in PASSES if row.stage is stage and row.applies(settings)]
     return [row.rewrite(settings, notes) for row in rows if row.rewrite]
 
@@ -326,7 +332,7 @@ def call_with_passes(
 
 def types_of_weights(settings: RewriteSettings, loss: Callable[..., Tree], *shapes: Tree) -> Tree:
     """Returns the `types_in_use` of `loss(weights, ...)` in the precision of these `settings`."""
-    precision = settings._replace(attention=False, experts=False, max_logits=None)
+    precision = settings.without_kernels()
 
     def forward(weights: Tree, *others: Tree) -> Tree:
         call = partial(loss, weights, *others)

@@ -26,6 +26,7 @@ from jax.sharding import AbstractMesh, Mesh
 from research.hosts.system.hardware import GPUS, calibrated
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.graph import reached, variables
+from research.parallel.jaxprs.named_operations import is_named_operation
 from research.parallel.jaxprs.primitives import MATMULS
 from research.parallel.spmd.layout import parts_of
 
@@ -69,7 +70,10 @@ def _follow(
         read = [operand for operand in variables(equation.invars) if operand in tables]
         if not read:
             continue
-        if bodies := bodies_of(equation):
+        if equation.primitive.name in (*MATMULS, "shard_map") or is_named_operation(equation):
+            for operand in read:
+                tables[operand].needs_whole = True
+        elif bodies := bodies_of(equation):
             for body in bodies:
                 pairs = [*zip(body.jaxpr.invars, body.inputs(equation.invars), strict=True)]
                 inputs = {inner: outer for inner, outer in pairs if isinstance(outer, Var)}
@@ -89,9 +93,6 @@ def _follow(
             is_of_batch = isinstance(equation.invars[1], Var) and equation.invars[1] in given
             lookups.rows += times * rows / (shares if is_of_batch else 1)
             lookups.itemsize = jnp.result_type(read[0].aval).itemsize
-        elif equation.primitive.name in (*MATMULS, "shard_map"):
-            for operand in read:
-                tables[operand].needs_whole = True
         else:
             for result in equation.outvars:
                 if math.prod(_shape(result)) == math.prod(_shape(read[0])):

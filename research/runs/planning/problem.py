@@ -73,7 +73,7 @@ def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Pro
     sizes = experiment.batch_sizes.parts.values()
     mesh = as_mesh({}, [device])
     structure = Structure(module)
-    with located(user_class(module)), OUTERMOST(Outermost(is_counted=True)):
+    with located(user_class(module)), OUTERMOST(Outermost(is_plain=True)):
         trace = trace_of(structure, call, specification.batch(max(sizes)), mesh)
 
     def loss(parameters: Tree, batch: Batch, frozen: Tree, buffers: Tree, step: Tree) -> jax.Array:

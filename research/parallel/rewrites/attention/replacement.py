@@ -132,7 +132,7 @@ def asking_for(kernel: Wanted, attend: Callable[..., jax.Array]) -> Callable[...
     The rewrite raises UserError if a fused kernel that is named does not apply.
     """
     # A run on CPUs does not even search a small model for its attention.
-    if kernel in NAMES and platform() == "cpu" and not OUTERMOST.value.is_counted:
+    if kernel in NAMES and platform() == "cpu" and not OUTERMOST.value.is_plain:
         raise refusal(kernel, Obstacle("does not run on a CPU"))
     return jax.named_call(attend, name=f"wants_{kernel}")
 

@@ -8,22 +8,27 @@ a pass that cannot keep the kernel may run the body in its place.
 from collections.abc import Callable
 
 import jax
-from jax.extend.core import JaxprEqn
+from jax.extend.core import JaxprEqn, jaxpr_as_fun
 
 from research.base import Tree
-from research.parallel.jaxprs.rewriting import is_from
+from research.parallel.jaxprs.rewriting import as_call, is_from
 
 
 def named_operation(
-    plain: Callable[..., jax.Array], backward: Callable[[Tree, jax.Array], Tree]
+    plain: Callable[..., jax.Array],
+    backward: Callable[[Tree, jax.Array], Tree],
+    forward: Callable[..., jax.Array] | None = None,
 ) -> Callable[..., jax.Array]:
-    """Returns `plain`, whose gradients are `backward(arguments, cotangent)`, up to rounding."""
+    """Returns `plain`, whose gradients are `backward(arguments, cotangent)`, up to rounding.
+
+    A differentiated program computes the values by `forward` (None: by `plain`).
+    """
 
     def operation(*arguments: Tree) -> jax.Array:  # a program knows it by this file's name
         return plain(*arguments)
 
     kernel = jax.custom_vjp(operation)
-    kernel.defvjp(lambda *arguments: (plain(*arguments), arguments), backward)
+    kernel.defvjp(lambda *arguments: ((forward or plain)(*arguments), arguments), backward)
     return kernel
 
 
@@ -31,3 +36,8 @@ def is_named_operation(equation: JaxprEqn) -> bool:
     """Returns whether an equation has the values and the derivative of its `call_jaxpr`."""
     is_custom = equation.primitive.name == "custom_vjp_call"
     return is_custom and is_from(equation.params["call_jaxpr"], __file__)
+
+
+def as_plain_call(operation: JaxprEqn) -> JaxprEqn:
+    """Returns an ordinary call of the plain body of a named `operation`."""
+    return as_call(operation, jaxpr_as_fun(operation.params["call_jaxpr"]))
