@@ -224,6 +224,40 @@ def test_single_examples_get_the_dtype_and_remat(options):
     assert_close(*results, tolerance=0.01 if "dtype" in options else 2e-5)  # bfloat16 has 8 bits
 
 
+def language_model_step(weights, tokens):
+    def of_batch(weights):
+        x = weights["table"][tokens]  # [batch, tokens, width]
+        scores = jnp.einsum("bqw,bkw->bqk", x @ weights["query"], x)
+        is_visible = jnp.tril(jnp.ones(scores.shape[1:], bool))
+        x += jax.nn.softmax(jnp.where(is_visible, scores, -jnp.inf)) @ x
+        logits = x @ weights["head"]
+        return optax.softmax_cross_entropy_with_integer_labels(logits, tokens).mean()
+
+    _, gradients = research.value_and_grad(of_batch)(weights)
+    return jax.tree.map(jnp.subtract, weights, gradients)
+
+
+def test_single_examples_get_blockwise_attention_and_a_chunked_head():
+    length, words = 1280, 24  # attention is blockwise above 1,024 tokens
+    random = np.random.default_rng(0)
+    shapes = {"table": (words, 4), "query": (4, 4), "head": (4, words)}
+    weights = {name: random.normal(size=shape).astype("f4") for name, shape in shapes.items()}
+    tokens = random.integers(words, size=(4, length), dtype=np.int32)
+    algorithm = DPSGD(noise_multiplier=2.0, clip_norm=0.1, microbatch=2, seed=0)
+
+    results = []
+    for kernels in (False, True):
+        options = {"mesh": {"data": 2}, "kernels": kernels, "max_logits": length * words // 4}
+        step = research.jit(language_model_step, algorithm=algorithm, **options)
+        state = step.init(lambda: weights, tokens)
+        batch = next(step.batches(state, tokens, steps=1, accept="simulated-privacy"))
+        program = step.lower(state, batch).as_text()
+        assert (f"x{length}x{length}xf32" not in program) == kernels
+        assert (f"x{length}x{words}xf32" not in program) == kernels
+        results.append(step.unreplicate(step(state, batch)))
+    assert_close(*results, tolerance=2e-5)  # sums of float32 in another order
+
+
 MEAN = DATA.mean(0)
 
 

@@ -52,15 +52,15 @@ from research.losses import Totals
 from research.losses.loss import mean_loss
 from research.models.model import Extras
 from research.optimizers import SGD
-from research.parallel.jaxprs.rewriting import place_of
+from research.parallel.jaxprs.rewriting import Note, place_of, with_rewrites
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.library.settings import Settings
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.pipelines.recomputation import Remat, with_remat
+from research.parallel.rewrites.order import RewriteSettings, call_with_passes, rewrites_for
 from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig
-from research.parallel.steps.as_written import in_stated_dtype
-from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
+from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective, by_jax
 from research.parallel.steps.jit import Jit
 from research.privacy import Account, Event, Groups, Ledger, StepKeys, accounting, initial_past
 from research.privacy.secret_file import load_secret, write_secret
@@ -451,12 +451,15 @@ def _gradient_of_example(
 
     def stop_at_loss(objective: Objective, weights: Tree, usual: Differentiate) -> NoReturn:
         def without_aux(weights: Tree) -> tuple[jax.Array, None]:
+            notes = list[Note]()
+            rewrites = rewrites_for(settings.rewrites, notes)
+            loss = with_rewrites(lambda: objective(weights)[0], weights, rewrites, notes)
             if policy is None:
-                return objective(weights)[0], None
-            remat = Remat(policy, ends_loss=True)
-            return with_remat(lambda: objective(weights)[0], example, remat), None
+                return loss(), None
+            return with_remat(loss, example, Remat(policy, ends_loss=True)), None
 
-        (loss, _), gradients = in_stated_dtype(settings, without_aux, weights)
+        guards = RewriteSettings(is_mixed=settings.dtype is not None)
+        (loss, _), gradients = call_with_passes(guards, partial(by_jax, without_aux, weights))
         gradients = local.from_cut(gradients, [*map(jnp.zeros_like, arrays)], weights)
         raise _ReachedLoss(loss.astype(jnp.float32), gradients)
 
