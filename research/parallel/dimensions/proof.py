@@ -25,7 +25,6 @@ from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import Fact, Late, Loop, Program, Step, Value, whole_program
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.graph import variables
-from research.parallel.jaxprs.named_operations import as_plain_call, is_named_operation
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM, WITH_BODIES
 from research.parallel.jaxprs.rewriting import (
     JAX,
@@ -57,8 +56,6 @@ class Options:
     """Whether parts may compute shares of a maximum. That divides its gradient wrongly at ties."""
     is_derivative: bool = False
     """Whether the program is the rule of a derivative, which nobody differentiates again."""
-    opens_kernels: bool = False
-    """Whether a named operation may run as its plain body, if its kernel cannot run in parts."""
 
 
 def follow(program: Jaxpr, facts: Sequence[Fact], count: int) -> "Proof":
@@ -161,8 +158,6 @@ class Proof:
             steps = []
         elif name in CUSTOM:
             steps = self._custom_derivative(equation, facts)
-            if not steps and self.options.opens_kernels and is_named_operation(equation):
-                steps = self._call(as_plain_call(equation), facts)
         else:
             steps = self._cond(equation, facts) if name == "cond" else self._while(equation, facts)
         # Two calls share the variables of a body, so a sort within it has no name outside.

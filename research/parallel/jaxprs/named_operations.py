@@ -11,7 +11,7 @@ import jax
 from jax.extend.core import JaxprEqn, jaxpr_as_fun
 
 from research.base import Tree
-from research.parallel.jaxprs.rewriting import as_call, is_from
+from research.parallel.jaxprs.rewriting import Nesting, as_call, is_from
 
 
 def named_operation(
@@ -38,6 +38,8 @@ def is_named_operation(equation: JaxprEqn) -> bool:
     return is_custom and is_from(equation.params["call_jaxpr"], __file__)
 
 
-def as_plain_call(operation: JaxprEqn) -> JaxprEqn:
-    """Returns an ordinary call of the plain body of a named `operation`."""
-    return as_call(operation, jaxpr_as_fun(operation.params["call_jaxpr"]))
+def plain_form(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+    """Is the rewrite that replaces a named operation by an ordinary call of its body."""
+    if not is_named_operation(equation):
+        return None
+    return [as_call(equation, jaxpr_as_fun(equation.params["call_jaxpr"]))]

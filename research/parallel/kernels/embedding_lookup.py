@@ -52,11 +52,12 @@ def take_rows(table: jax.Array, indexes: jax.Array) -> jax.Array:
     if mesh.empty or mesh.size == 1:
         return _take_locally(table, indexes)
     split = _split(table, indexes, mesh)
-    if not (split.rows or split.batch):
+    if split.rows:  # XLA cannot partition the plain form
+        return _take(table, indexes, split)
+    if not split.batch:
         return _take_locally(table, indexes)
-    sharded = partial(_take, split=split)
-    plain = sharded if split.rows else _take_locally  # XLA cannot look up in a split table
-    return named_operation(plain, partial(_backward, split), forward=sharded)(table, indexes)
+    forward = partial(_take, split=split)
+    return named_operation(_take_locally, partial(_backward, split), forward)(table, indexes)
 
 
 @jax.custom_jvp
@@ -94,6 +95,7 @@ def _split(table: jax.Array, indexes: jax.Array, mesh: AbstractMesh) -> _Split:
     return _Split(tokens, axes_of_dimension(rows), batch, scattered, parts)
 
 
+@partial(jax.custom_vjp, nondiff_argnums=(2,))
 def _take(table: jax.Array, indexes: jax.Array, split: _Split) -> jax.Array:
     dtype = table.dtype
     table = summable(table)
@@ -112,6 +114,12 @@ def _take(table: jax.Array, indexes: jax.Array, split: _Split) -> jax.Array:
         check_vma=False,
     )(_part_numbers(split), table, indexes)
     return embeddings.astype(dtype)
+
+
+def _forward(
+    table: jax.Array, indexes: jax.Array, split: _Split
+) -> tuple[jax.Array, tuple[jax.Array, jax.Array]]:
+    return _take(table, indexes, split), (table, indexes)
 
 
 def _backward(
@@ -144,6 +152,9 @@ def _backward(
         check_vma=False,
     )(_part_numbers(split), indexes, gradient)
     return sums, None
+
+
+_take.defvjp(_forward, _backward)
 
 
 def _local_row(part: jax.Array, height: int, indexes: jax.Array) -> tuple[jax.Array, jax.Array]:

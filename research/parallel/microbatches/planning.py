@@ -18,11 +18,18 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.steps import Late, Program, Step, with_derivative
 from research.parallel.jaxprs.graph import needed_for, operands_of, variables
+from research.parallel.jaxprs.named_operations import plain_form
 from research.parallel.jaxprs.primitives import CALLS
-from research.parallel.jaxprs.rewriting import equations_of, has_custom_gradient, is_custom_gradient
+from research.parallel.jaxprs.rewriting import (
+    equations_of,
+    has_custom_gradient,
+    is_custom_gradient,
+    rewritten_program,
+)
+from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.microbatches.alone import Alone
 from research.parallel.microbatches.phases import Phases, Plan, work_of_step
-from research.parallel.microbatches.tracing import BatchFunction, Traced, trace
+from research.parallel.microbatches.tracing import BatchFunction, Traced, trace, traced_of
 
 
 @dataclass(frozen=True)
@@ -69,11 +76,12 @@ def plan_for(request: Request) -> Plan | NoPlan:
 
 
 def exact_plan_for(request: Request) -> Plan | None:
-    """Returns the plan of a function in one of the exact ways, if there is one. Kernels that
-    stop the proof give way to their plain forms."""
-    traced = trace(request.function, *request.shapes)
-    options = Options(shape(traced.batch[0])[0], opens_kernels=True)
-    attempts = _exact_attempts(_proven(traced, options), request)
+    """Returns the plan of a function in one of the exact ways, if there is one. Named
+    operations run in their plain forms."""
+    weights, batch, others = request.shapes
+    program, result = pure_program(request.function, weights, batch, others)
+    traced = traced_of(rewritten_program(program, plain_form), result, weights, batch)
+    attempts = _exact_attempts(_proven(traced, Options(shape(traced.batch[0])[0])), request)
     return next((each.plan for each in attempts if _runs_network_in_parts(each, request)), None)
 
 
@@ -90,13 +98,12 @@ def _proven(traced: Traced, options: Options) -> _Attempt:
 def _exact_attempts(first: _Attempt, request: Request) -> Iterator[_Attempt]:
     yield first
     traced = first.plan.traced
-    options = replace(first.phases.proof.options, allows_extremes=True)
     # A checkpoint may hold statistics of the data, which can run before the parts.
     if any(equation.primitive.name == "remat2" for equation in traced.equations):
-        yield _proven(traced.opened(CALLS), options)
+        yield _proven(traced.opened(CALLS), Options(first.plan.count))
     # A `custom_vjp` may add the gradient of an auxiliary loss, which is a multiple of a sum.
     if any(step.is_late and has_custom_gradient(step.equation) for step in first.phases.steps):
-        yield _proven(traced, replace(options, follows_sums=True))
+        yield _proven(traced, Options(first.plan.count, follows_sums=True))
     # The network may get every second example, or the groups of a reshaped batch.
     for step in first.phases.layers_in(first.plan.after)[:1]:
         data = (v for v in variables(step.equation.invars) if v in first.phases.of_data)
@@ -105,7 +112,7 @@ def _exact_attempts(first: _Attempt, request: Request) -> Iterator[_Attempt]:
             count not in (0, first.plan.count)
             and count % (request.microbatches * request.devices) == 0
         ):
-            yield _proven(traced, replace(options, count=count))
+            yield _proven(traced, Options(count))
 
 
 def _alone(exact: _Attempt, request: Request) -> _Attempt | None:

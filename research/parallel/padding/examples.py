@@ -20,7 +20,7 @@ from research.parallel.dimensions.splits import Split, shape_of_part
 from research.parallel.dimensions.steps import Part, Program, Value, all_steps
 from research.parallel.dimensions.tokens import find_tokens
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.named_operations import as_plain_call, is_named_operation
+from research.parallel.jaxprs.named_operations import is_named_operation, plain_form
 from research.parallel.jaxprs.rewriting import (
     SOFTMAX,
     Nesting,
@@ -121,11 +121,11 @@ class Example:
         return run_in_window(self.flow, _all_inputs(parts, inputs, rows), cut, start)
 
 
-def _opened_kernel(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+def _opened_kernel(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
     """Replaces a named operation or JAX's softmax by its formula, since no bounds pass through a
     custom derivative."""
     if is_named_operation(equation):
-        return [as_plain_call(equation)]
+        return plain_form(equation, nesting)
     if equation.primitive.name != "custom_jvp_call" or not is_from(body_of(equation), SOFTMAX):
         return None
     formula = jaxpr_as_fun(rewritten_program(equation.params["call_jaxpr"], _constant_maximum))
