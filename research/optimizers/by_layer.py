@@ -16,12 +16,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.extend.core import Literal, Var, jaxpr_as_fun
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from research.base import Tree
 from research.errors import UserError
+from research.parallel.jaxprs.bodies import follow
 from research.parallel.jaxprs.primitives import ELEMENTWISE
-from research.parallel.jaxprs.rewriting import equations_of, shape_of
+from research.parallel.jaxprs.rewriting import as_function, equations_of, shape_of
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import Rows, StackedLists, keys_of
 from research.parallel.layer_stacks.rows import Position, arranged, layer_at
@@ -114,34 +115,28 @@ def _on_layers(function: Callable[..., Any], trees: Tree, lists: StackedLists) -
 
 def _run(program: Any, arguments: list[Any], done: dict[Any, Any]) -> list[Any]:
     """Returns the results of a closed jaxpr, for arrays and `_Layer`s."""
-    values = dict(
-        zip([*program.constvars, *program.invars], [*program.consts, *arguments], strict=True)
-    )
+    constants = dict(zip(program.constvars, program.consts, strict=True))
 
-    def read(x: Any) -> Any:  # equal literals become one object
-        is_literal = isinstance(x, Literal)
-        return (
-            done.setdefault((x.aval, np.asarray(x.val).tobytes()), x.val)
-            if is_literal
-            else values[x]
-        )
+    def constant(atom: Var | Literal) -> Any:
+        if isinstance(atom, Var):
+            return constants[atom]
+        # Equal literals become one object.
+        return done.setdefault((atom.aval, np.asarray(atom.val).tobytes()), atom.val)
 
-    for each in program.eqns:
-        inputs, name = [*map(read, each.invars)], each.primitive.name
+    def results(equation: JaxprEqn, inputs: list[Any]) -> list[Any]:
+        name = equation.primitive.name
         if name == "jit":
-            results = _run(each.params["jaxpr"], inputs, done)
-        elif name == "cond" and not each.effects:  # as in `vmap`, all branches run
-            cases = zip(*(_run(b, inputs[1:], done) for b in each.params["branches"]), strict=True)
-            results = [_once(name, jax.lax.select_n, [inputs[0], *case], done) for case in cases]
-        else:
-            own = [Var(variable.aval) for variable in each.invars]
-            alone = program.replace(
-                constvars=[], invars=own, outvars=each.outvars, eqns=[each.replace(invars=own)]
-            )
-            operation = object() if each.effects else (name, str(each.params))
-            results = _once(operation, jaxpr_as_fun(alone), inputs, done)
-        values.update(zip(each.outvars, results, strict=True))
-    return [*map(read, program.outvars)]
+            return _run(equation.params["jaxpr"], inputs, done)
+        if name == "cond" and not equation.effects:  # as in `vmap`, all branches run
+            branches = [_run(branch, inputs[1:], done) for branch in equation.params["branches"]]
+            cases = zip(*branches, strict=True)
+            return [_once(name, jax.lax.select_n, [inputs[0], *case], done) for case in cases]
+        own = [Var(operand.aval) for operand in equation.invars]
+        alone = as_function(program, [equation.replace([*own])], own, equation.outvars, {})
+        operation = object() if equation.effects else (name, str(equation.params))
+        return _once(operation, alone, inputs, done)
+
+    return follow(program, arguments, results, constant)
 
 
 def _once(operation: Any, function: Callable[..., Any], inputs: list[Any], done: Any) -> Any:

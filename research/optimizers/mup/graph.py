@@ -24,7 +24,7 @@ from research.optimizers.mup.products import COPIES, is_kernel, terms_of
 from research.parallel.dimensions.execution import bind
 from research.parallel.jaxprs.bodies import bodies_of, condition_of, follow
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM, MATMULS, OTHER_CALLS
-from research.parallel.jaxprs.rewriting import equations_of, place_of
+from research.parallel.jaxprs.rewriting import place_of, with_nested
 
 Form = Literal["lookup", "matmul", "sum"]
 
@@ -260,8 +260,7 @@ def _factors_of(node: Node) -> Sequence[Node]:
 
 
 def _hides_contractions(equation: JaxprEqn) -> bool:
-    bodies = core.jaxprs_in_params(equation.params)
-    inner = {each.primitive.name for body in bodies for each in equations_of(body)}
+    inner = {each.primitive.name for each in with_nested([equation])}
     return is_kernel(equation) or not inner.isdisjoint((*MATMULS, "reduce_sum"))
 
 

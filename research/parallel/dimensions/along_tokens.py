@@ -28,9 +28,9 @@ from research.parallel.dimensions.rules import CUMULATIVE, Reduction, shape
 from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.tokens import Tokens, walks_along, whole_axis
 from research.parallel.jaxprs.bodies import bodies_of
-from research.parallel.jaxprs.graph import variables
+from research.parallel.jaxprs.graph import reads, variables
 from research.parallel.jaxprs.primitives import LOOPS, MATMULS
-from research.parallel.jaxprs.rewriting import shape_of
+from research.parallel.jaxprs.rewriting import bytes_of
 
 
 class Region(NamedTuple):
@@ -95,7 +95,7 @@ class Regions:
     def _best_region(self, equation: JaxprEqn) -> Region | None:
         """Returns None for a call without a free dimension, whose body may have regions."""
         with_tokens = [array for array in variables(equation.invars) if array in self._places]
-        largest = max(with_tokens, key=_bytes)
+        largest = max(with_tokens, key=bytes_of)
         offers = [self._offer(equation, largest, axis) for axis in range(len(shape(largest)))]
         if best := min(filter(None, offers), key=lambda offer: offer.cost, default=None):
             return best.region
@@ -116,7 +116,7 @@ class Regions:
         zone, places = self._zone(equation, start, size, devices)
         # An array that lacks the dimension goes to all devices, and any other to one of them.
         costs = {
-            each: _bytes(each) * (1 if each in places else parts)
+            each: bytes_of(each) * (1 if each in places else parts)
             for member in zone
             for each in _arrays_of(member)
             if each in self._places
@@ -208,11 +208,10 @@ def _counts_tokens(loop: JaxprEqn, tokens: Tokens, operands: Splits) -> bool:
     changing = inputs[len(inputs) - body.num_carried - body.num_stacks :]
     counters = {array for array in changing if not shape(array)}
     for equation in body.jaxpr.eqns:
-        if not counters.isdisjoint(variables(equation.invars)):
+        if reads(equation, counters):
             counters.update(result for result in equation.outvars if not shape(result))
     return any(
-        not counters.isdisjoint(variables(equation.invars))
-        and _has_window(equation, tokens, splits)
+        reads(equation, counters) and _has_window(equation, tokens, splits)
         for equation, splits in _inside(loop, tokens, operands)
     )
 
@@ -242,10 +241,6 @@ def _stays_with_tokens(equation: JaxprEqn, operands: Splits) -> bool:
         return True
     (summed, _), (batch_axes, _) = equation.params["dimension_numbers"]
     return bool(summed) and not batch_axes
-
-
-def _bytes(array: Var) -> int:
-    return shape_of(array).size * shape_of(array).dtype.itemsize
 
 
 def _arrays_of(equation: JaxprEqn) -> list[Var]:

@@ -21,7 +21,7 @@ from jax.extend.core import JaxprEqn, Literal, Var
 from research.parallel.dimensions.rules import Atom, Reduction, shape
 from research.parallel.dimensions.splits import Form, Split, divide
 from research.parallel.dimensions.steps import Fact, Step
-from research.parallel.jaxprs.rewriting import JAX, is_from
+from research.parallel.jaxprs.rewriting import operation_of
 
 Sources = Mapping[Var, Step]
 """The step that computes each variable."""
@@ -71,7 +71,7 @@ def orders_in(facts: Sequence[Fact]) -> set[Order]:
 
 def step_of_pattern(equation: JaxprEqn, facts: Sequence[Fact], sources: Sources) -> Step | None:
     """Returns the step of an equation that begins, serves or ends the pattern, or else None."""
-    name = _name(equation)
+    name = operation_of(equation)
     if name == "argsort":
         return _argsort(equation, facts[0], sources)
     if name == "ragged_dot_general":
@@ -134,7 +134,7 @@ def _argsort(equation: JaxprEqn, fact: Fact, sources: Sources) -> Step | None:
 
 def _index(equation: JaxprEqn, facts: Sequence[Fact]) -> Step | None:
     """Follows the positions on their way to a gather or a scatter."""
-    name = _name(equation)
+    name = operation_of(equation)
     first = facts[0]
     if not isinstance(first, Positions):
         return None
@@ -232,23 +232,23 @@ def _counted(sizes: Atom, sources: Sources) -> Atom | None:
         return None
     if _widens(source):
         return _counted(source.invars[0], sources)
-    if _name(source) == "reduce_sum" and len(shape(sizes)) == 1:
+    if operation_of(source) == "reduce_sum" and len(shape(sizes)) == 1:
         one_hot = _source(source.invars[0], sources)
-        if one_hot is None or _name(one_hot) != "_one_hot":
+        if one_hot is None or operation_of(one_hot) != "_one_hot":
             return None
         keys = one_hot.invars[0]
         counts_all = source.params["axes"] == (*range(len(shape(keys))),)
-        classes = (inner for inner in one_hot.params["jaxpr"].eqns if _name(inner) == "iota")
+        classes = (inner for inner in one_hot.params["jaxpr"].eqns if operation_of(inner) == "iota")
         is_last = [iota.params["dimension"] for iota in classes] == [len(shape(keys))]
         return _chosen(keys, sources) if counts_all and is_last else None
-    if _name(source) != "scatter-add" or len(shape(sizes)) != 1:
+    if operation_of(source) != "scatter-add" or len(shape(sizes)) != 1:
         return None
     start, index, terms = source.invars
     if filled_with(start, sources) != 0 or filled_with(terms, sources) != 1:
         return None
     index = _unwrapped(_unchanged(index, sources), sources)
     clip = _source(index, sources)  # as in `jnp.bincount`
-    if clip and _name(clip) == "clip" and [*map(_number, clip.invars[1:])] == [0]:
+    if clip and operation_of(clip) == "clip" and [*map(_number, clip.invars[1:])] == [0]:
         is_lower_bound = clip.params["jaxpr"].eqns[-1].primitive.name == "max"
         return _unchanged(clip.invars[0], sources) if is_lower_bound else None
     return _chosen(index, sources)
@@ -257,10 +257,10 @@ def _counted(sizes: Atom, sources: Sources) -> Atom | None:
 def _unwrapped(index: Atom, sources: Sources) -> Atom:
     """Returns x for `where(x < 0, anything, x)`."""
     select = _source(index, sources)
-    if select is None or _name(select) != "select_n":
+    if select is None or operation_of(select) != "select_n":
         return index
     test = _source(select.invars[0], sources)
-    if test is None or _name(test) != "lt" or _number(test.invars[1]) != 0:
+    if test is None or operation_of(test) != "lt" or _number(test.invars[1]) != 0:
         return index
     return select.invars[1] if test.invars[0] is select.invars[1] else index
 
@@ -271,7 +271,9 @@ def _chosen(keys: Atom, sources: Sources) -> Atom | None:
     source = _source(origin, sources)
     if source is None:
         return None
-    is_index = _name(source) in ("argmax", "argmin", "top_k") and origin is source.outvars[-1]
+    is_index = (
+        operation_of(source) in ("argmax", "argmin", "top_k") and origin is source.outvars[-1]
+    )
     return origin if is_index else None
 
 
@@ -280,7 +282,9 @@ def _unchanged(atom: Atom, sources: Sources) -> Atom:
     source = _source(atom, sources)
     if source is None:
         return atom
-    keeps_entries = _name(source) in ("reshape", "squeeze", "broadcast_in_dim") or _widens(source)
+    keeps_entries = operation_of(source) in ("reshape", "squeeze", "broadcast_in_dim") or _widens(
+        source
+    )
     if keeps_entries and math.prod(shape(source.invars[0])) == math.prod(shape(atom)):
         return _unchanged(source.invars[0], sources)
     return atom
@@ -295,7 +299,7 @@ def _widens(equation: JaxprEqn) -> bool:
 def _is_uniform(atom: Atom, axis: int, sources: Sources) -> bool:
     """Returns whether a whole value is the same in all rows along `axis`."""
     source = _source(atom, sources)
-    if source is None or _name(source) != "broadcast_in_dim":
+    if source is None or operation_of(source) != "broadcast_in_dim":
         return False
     sizes = dict(zip(source.params["broadcast_dimensions"], shape(source.invars[0]), strict=True))
     return sizes.get(axis, 1) == 1
@@ -306,7 +310,7 @@ def filled_with(atom: Atom, sources: Sources) -> object:
     if isinstance(atom, Literal):
         return None if shape(atom) else np.asarray(atom.val).item()
     source = _source(atom, sources)
-    if source is None or _name(source) not in ("broadcast_in_dim", "convert_element_type"):
+    if source is None or operation_of(source) not in ("broadcast_in_dim", "convert_element_type"):
         return None
     return filled_with(source.invars[0], sources)
 
@@ -314,12 +318,6 @@ def filled_with(atom: Atom, sources: Sources) -> object:
 def _source(atom: Atom, sources: Sources) -> JaxprEqn | None:
     step = sources.get(atom) if isinstance(atom, Var) else None
     return None if step is None or step.is_half or step.function else step.equation
-
-
-def _name(equation: JaxprEqn) -> str:
-    """Returns the name of the primitive, or of the function of JAX that `equation` calls."""
-    is_of_jax = equation.primitive.name == "jit" and is_from(equation.params["jaxpr"], JAX)
-    return equation.params["name"] if is_of_jax else equation.primitive.name
 
 
 def _dtype(atom: Atom) -> np.dtype:

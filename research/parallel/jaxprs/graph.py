@@ -10,7 +10,7 @@ equation. Only `connected` and `follow_sources` look into bodies.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from heapq import heappop, heappush
@@ -225,7 +225,7 @@ def reached(equations: Iterable[JaxprEqn], sources: Iterable[Var]) -> set[Var]:
     return sources.union(results_of(depending_on(equations, sources)))
 
 
-def follow_sources[Sources: (int, frozenset)](
+def follow_sources[Sources: int | frozenset[Hashable]](
     program: Jaxpr,
     inputs: Sequence[Sources],
     nothing: Sources,
@@ -271,7 +271,7 @@ def follow_sources[Sources: (int, frozenset)](
         if counts_decisions and equation.primitive.name == "while":
             of_test = operands[: equation.params["cond_nconsts"]]
             [decision] = walk(condition_of(equation).jaxpr, [*of_test, *carry])
-        return [sources | decision for sources in (*carry, *outputs[len(carry) :])]
+        return [or_(sources, decision) for sources in (*carry, *outputs[len(carry) :])]
 
     return walk(program, inputs)
 

@@ -436,11 +436,16 @@ def as_function(
 
 def equations_of(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
     """Yields the equations of a traced program, with those of its loops and calls."""
-    for equation in jaxpr.eqns:
+    return with_nested(jaxpr.eqns)
+
+
+def with_nested(equations: Iterable[JaxprEqn]) -> Iterator[JaxprEqn]:
+    """Yields some `equations`, with those of their loops and calls."""
+    for equation in equations:
         yield equation
         for value in jax.tree.leaves(equation.params):
             if hasattr(value, "eqns"):
-                yield from equations_of(value)
+                yield from with_nested(value.eqns)
 
 
 def pruned(
@@ -499,6 +504,22 @@ def shape_of(variable: Atom) -> jax.ShapeDtypeStruct:
     aval = _type_of(variable)
     sharding = aval.sharding if any(aval.sharding.spec) else None
     return jax.ShapeDtypeStruct(aval.shape, aval.dtype, sharding=sharding)
+
+
+def size_of(variable: Atom) -> int:
+    """Returns the number of entries of a variable. A token has none."""
+    return getattr(variable.aval, "size", 0)
+
+
+def bytes_of(variable: Atom) -> int:
+    """Returns the memory that a variable takes."""
+    return size_of(variable) * _type_of(variable).dtype.itemsize
+
+
+def operation_of(equation: JaxprEqn) -> str:
+    """Returns the name of the primitive, or of the function of JAX that `equation` calls."""
+    is_of_jax = equation.primitive.name == "jit" and is_from(equation.params["jaxpr"], JAX)
+    return equation.params["name"] if is_of_jax else equation.primitive.name
 
 
 def _type_of(array: Atom) -> ShapedArray:

@@ -20,7 +20,7 @@ from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.bodies import Body, bodies_of
 from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CALLS
-from research.parallel.jaxprs.rewriting import Atom, as_call, inlined, shape_of
+from research.parallel.jaxprs.rewriting import Atom, as_call, inlined, shape_of, with_bodies
 from research.parallel.jaxprs.tracing import make_jaxpr
 
 Values = Sequence[np.ndarray | None]
@@ -62,7 +62,7 @@ def _with_scans(program: Jaxpr, inputs: Values, stacks: set[Var]) -> Jaxpr | Non
             [body] = bodies_of(equation)
             pairs = zip(body.jaxpr.invars, equation.invars, strict=True)
             inside = {inner for inner, outer in pairs if isinstance(outer, Var) and outer in stacks}
-            if new := _with_scans(equation.params[_key_of_body(equation)], values, inside):
+            if new := _with_scans(body.jaxpr, values, inside):
                 changed[position] = _with_body(equation, new)
     if not changed:
         return None
@@ -158,14 +158,8 @@ def _reads_current_row(equation: JaxprEqn, operands: Values) -> bool:
     return is_counter and tuple(equation.params["slice_sizes"]) == (1, *row)
 
 
-def _key_of_body(call: JaxprEqn) -> str:
-    return "jaxpr" if "jaxpr" in call.params else "call_jaxpr"
-
-
 def _with_body(call: JaxprEqn, jaxpr: Jaxpr) -> JaxprEqn:
-    key = _key_of_body(call)
-    new = jaxpr.with_consts(call.params[key].consts)
-    return call.replace(params={**call.params, key: new})
+    return with_bodies(call, lambda body: jaxpr.with_consts(body.consts))
 
 
 # The values of indexes ----------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import jax
-from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core import JaxprEqn, Var
 
 from research.base import Tree
 from research.parallel.dimensions.proof import Options, Proof
@@ -21,10 +21,10 @@ from research.parallel.jaxprs.graph import needed_for, operands_of, variables
 from research.parallel.jaxprs.named_operations import plain_form
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
-    equations_of,
     has_custom_gradient,
     is_custom_gradient,
     rewritten_program,
+    with_nested,
 )
 from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.microbatches.alone import Alone
@@ -168,9 +168,7 @@ def _needs_whole_gradient(whole: Traced, twin: Traced) -> bool:
 
 
 def _custom_gradients(traced: Traced) -> Iterator[JaxprEqn]:
-    for equation in traced.equations:
-        inner = (each for body in jaxprs_in_params(equation.params) for each in equations_of(body))
-        yield from filter(is_custom_gradient, (equation, *inner))
+    return filter(is_custom_gradient, with_nested(traced.equations))
 
 
 def _has_network(twin: Traced, whole: Traced, network: set[Var]) -> bool:

@@ -67,7 +67,7 @@ class Cut:
 
     def _follow_gradients(self) -> None:
         graph = self.graph
-        equations = [operation.equation for operation in graph.operations]
+        equations = equations_in(graph.operations)
         # A caller may differentiate by an array that the function closes over.
         traced = [v for v, value in graph.constants.items() if isinstance(value, jax.core.Tracer)]
         self._varying = connected(equations, [*graph.trained, *self._shared, *traced])

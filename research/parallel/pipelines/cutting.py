@@ -42,10 +42,7 @@ from research.base import Tree
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
 from research.parallel.jaxprs.graph import inputs_of, needed_for, reached, reads, results_of
-from research.parallel.jaxprs.rewriting import (
-    place_of,
-    shape_of,
-)
+from research.parallel.jaxprs.rewriting import place_of, shape_of
 from research.parallel.jaxprs.side_effects import PRINTS, unknown_effect, with_effects
 from research.parallel.pipelines.cuts import (
     Cut,

@@ -23,7 +23,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.graph import flattened, needed_for, operands_of, reads, variables
 from research.parallel.jaxprs.primitives import PLAIN_CALLS
-from research.parallel.jaxprs.rewriting import has_custom_gradient, shape_of
+from research.parallel.jaxprs.rewriting import bytes_of, has_custom_gradient
 from research.parallel.jaxprs.side_effects import has_effect
 from research.parallel.pipelines.graph import evaluate
 
@@ -133,9 +133,3 @@ def _beside_their_readers(equations: list[JaxprEqn], of_data: set[Var]) -> list[
                 first_reader.get(operand, len(equations)), positions[number]
             )
     return [equations[number] for number in np.argsort(positions, kind="stable")]
-
-
-def bytes_of(variable: Var) -> int:
-    """Returns the size of a value."""
-    array = shape_of(variable)
-    return array.size * array.dtype.itemsize

@@ -31,6 +31,7 @@ from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.hosts.system import jax_internals
+from research.parallel.dimensions.proof import body_of
 from research.parallel.dimensions.rules import Atom
 from research.parallel.jaxprs.bodies import follow, scan_inputs
 from research.parallel.jaxprs.graph import (
@@ -42,7 +43,7 @@ from research.parallel.jaxprs.graph import (
     variables,
 )
 from research.parallel.jaxprs.primitives import CALLS
-from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of
+from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of, size_of
 from research.parallel.jaxprs.side_effects import has_effect, pure_program
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
@@ -198,7 +199,7 @@ class LayerGraph:
         name = equation.primitive.name
         reads_stack = any(variable in self.stacks for variable in inputs)
         if name in CALLS:
-            body = equation.params.get("jaxpr") or equation.params["call_jaxpr"]
+            body = body_of(equation)
             layers = {self.layer_of[variable] for variable in inputs if variable in self.layer_of}
             is_around_layers = reads_stack or len(layers) > 1 or _has_scopes(body)
             if is_around_layers:
@@ -461,7 +462,7 @@ def _sizes_alive(equations: list[JaxprEqn], activations: dict[Var, int]) -> np.n
     last_use = {v: position for position, equation in enumerate(equations) for v in equation.invars}
     changes = np.zeros(len(equations) + 1)
     for variable, position in activations.items():
-        size = getattr(variable.aval, "size", 0)
+        size = size_of(variable)
         changes[position] += size
         changes[last_use.get(variable, -1)] -= size  # what no equation reads lives to the end
     return np.cumsum(changes)

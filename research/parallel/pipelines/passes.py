@@ -29,6 +29,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.base import Tree
 from research.hosts.system import jax_internals
+from research.parallel.dimensions.proof import body_of
 from research.parallel.dimensions.rules import Atom
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.graph import needed_for, reached
@@ -194,7 +195,7 @@ class _Split:
             if equation.primitive.name == "scan":
                 inner = _SplitScan(equation, urgent, late)
             else:
-                inner = _Split(_body(equation), urgent, late)
+                inner = _Split(body_of(equation), urgent, late)
             if any(inner.late) or any(late):
                 self._add_in_parts(equation, inner, late)
                 return inner.late
@@ -266,7 +267,7 @@ class _SplitScan:
         urgent = _urgent_in_body(scan, urgent)
         late = list(late)
         while True:  # a carry that is late in one iteration is so in all
-            self._body = _Split(_body(scan), urgent, late, late_outputs=late[carry])
+            self._body = _Split(body_of(scan), urgent, late, late_outputs=late[carry])
             self._late_carry = self._body.late[: self._num_carried]
             if late[carry] == self._late_carry:
                 break
@@ -354,7 +355,7 @@ def _urgent_variables(jaxpr: Jaxpr, outputs: Sequence[bool]) -> set[_Name]:
         if not any(results):
             continue
         if _has_body(equation):
-            operands = _urgent_inputs(_body(equation), _urgent_in_body(equation, results))
+            operands = _urgent_inputs(body_of(equation), _urgent_in_body(equation, results))
         elif equation.primitive.name == BARRIER:
             operands = results  # each result is one operand
         else:
@@ -372,7 +373,7 @@ def _urgent_in_body(equation: JaxprEqn, outputs: list[bool]) -> list[bool]:
     carry = _carry_of(equation)
     if all(outputs[: carry.stop - carry.start]):
         return outputs
-    with_carries = _either(outputs, _urgent_inputs(_body(equation), outputs)[carry])
+    with_carries = _either(outputs, _urgent_inputs(body_of(equation), outputs)[carry])
     return outputs if with_carries == outputs else _urgent_in_body(equation, with_carries)
 
 
@@ -381,11 +382,6 @@ def _urgent_in_body(equation: JaxprEqn, outputs: list[bool]) -> list[bool]:
 
 def _has_body(equation: JaxprEqn) -> bool:
     return equation.primitive.name in ("scan", *CALLS)
-
-
-def _body(equation: JaxprEqn) -> Jaxpr:
-    """Returns the program of a call or a scan."""
-    return equation.params.get("jaxpr") or equation.params["call_jaxpr"]
 
 
 def _carry_of(equation: JaxprEqn) -> slice:

@@ -20,8 +20,8 @@ from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.graph import connected, variables
-from research.parallel.jaxprs.rewriting import inlined
-from research.parallel.pipelines.flat import FlatProgram, bytes_of
+from research.parallel.jaxprs.rewriting import bytes_of, inlined
+from research.parallel.pipelines.flat import FlatProgram
 
 ANYWHERE = "*"
 """The value of the setting `blocks` with which a program is cut into pieces, and not at a list."""

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import jax
 import numpy as np
-from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxpr_as_fun, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.hosts.system import jax_internals
@@ -24,11 +24,11 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import Body, bodies_of, scan_inputs
 from research.parallel.jaxprs.graph import flattened, reached, reads, variables
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
-from research.parallel.jaxprs.rewriting import equations_of, is_float, is_linear
+from research.parallel.jaxprs.rewriting import bytes_of, is_float, is_linear, with_nested
 from research.parallel.jaxprs.side_effects import PRINTS, pure_program, with_effects
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import Policy
-from research.parallel.pipelines.flat import FlatProgram, bytes_of
+from research.parallel.pipelines.flat import FlatProgram
 
 NUM_LIMITS = 32
 """Number of limits on a piece's activations that the search tries."""
@@ -122,10 +122,8 @@ def _stands_alone(equation: JaxprEqn, program: FlatProgram) -> bool:
         return False
     if equation.primitive.name == "cond":
         return True
-    inner = (each for body in jaxprs_in_params(equation.params) for each in equations_of(body))
-    return any(
-        each.primitive.name == "scan" or _repeats_matmuls(each) for each in (equation, *inner)
-    )
+    parts = with_nested([equation])
+    return any(each.primitive.name == "scan" or _repeats_matmuls(each) for each in parts)
 
 
 def _repeats_matmuls(equation: JaxprEqn) -> bool:

@@ -37,11 +37,11 @@ from research.parallel.jaxprs.graph import (
     variables,
 )
 from research.parallel.jaxprs.primitives import CALLS
-from research.parallel.jaxprs.rewriting import place_of, shape_of
+from research.parallel.jaxprs.rewriting import bytes_of, place_of, shape_of
 from research.parallel.layer_stacks.find import Repeated, in_words, rows_taken_by, size_of
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.remat import ByLayer
-from research.parallel.pipelines.flat import FlatProgram, bytes_of
+from research.parallel.pipelines.flat import FlatProgram
 from research.parallel.pipelines.pieces import ANYWHERE, Piece, cut_into, num_passes
 from research.parallel.pipelines.recomputation import saved_bytes, segments_of
 from research.parallel.pipelines.schedules import PipelineConfig, Schedule

@@ -18,7 +18,7 @@ from functools import partial
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, jaxprs_in_params
+from jax.extend.core import JaxprEqn
 
 from research.base import Tree
 from research.parallel.dimensions.execution import bind, run
@@ -30,10 +30,10 @@ from research.parallel.jaxprs.graph import needed_for, results_of, variables
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import (
     PACKAGE,
-    equations_of,
     has_custom_gradient,
     is_float,
     shape_of,
+    with_nested,
 )
 from research.parallel.kernels.log_normalizer import log_normalizer
 from research.parallel.kernels.sharded_head import (
@@ -107,11 +107,8 @@ def _is_other_head(max_logits: int, graph: PatternGraph, matmul: JaxprEqn) -> bo
     if find_sliced_head(max_logits, graph, matmul):
         return False  # it has a note already
     readers = graph.large_readers(matmul)
-    bodies = [body for reader in readers for body in jaxprs_in_params(reader.params)]
-    inner = [equation for body in bodies for equation in equations_of(body)]
-    results = (result for each in (matmul, *readers) for result in each.outvars)
-    if not any(each.primitive.name in MATMULS for each in readers + inner):
-        return not roles.last.isdisjoint(results)
+    if not any(each.primitive.name in MATMULS for each in with_nested(readers)):
+        return not roles.last.isdisjoint(results_of([matmul, *readers]))
     return {"exp", "reduce_max"} <= {reader.primitive.name for reader in readers}
 
 

@@ -31,6 +31,7 @@ from research.parallel.jaxprs.rewriting import (
     copied,
     place_of,
     shape_of,
+    size_of,
 )
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.rewrites.footprint import Footprint
@@ -144,7 +145,7 @@ class PatternGraph(Graph):
     def large_readers(self, matmul: JaxprEqn) -> list[JaxprEqn]:
         """Returns all equations that read the result of a `matmul`, directly or through results
         that are as large. The search ends at the next matmul."""
-        size = matmul.outvars[0].aval.size  # type: ignore[attr-defined]
+        size = size_of(matmul.outvars[0])
         return self.readers_down_to(size, matmul)
 
     def readers_down_to(self, size: int, matmul: JaxprEqn) -> list[JaxprEqn]:
@@ -339,7 +340,7 @@ def sums_products(equation: JaxprEqn) -> bool:
 
 def has_size(atoms: Sequence[Atom], size: int) -> bool:
     """Returns whether one of the `atoms` has at least `size` values."""
-    return any(getattr(atom.aval, "size", 0) >= size for atom in atoms)
+    return any(size_of(atom) >= size for atom in atoms)
 
 
 def is_call_of(equation: JaxprEqn, *sources: str) -> bool:

@@ -17,13 +17,8 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 from research.parallel.dimensions.rules import Atom
 from research.parallel.jaxprs.bodies import bodies_of, condition_of
 from research.parallel.jaxprs.graph import variables
-from research.parallel.jaxprs.primitives import (
-    ALL_CALLS,
-    MATMULS,
-    RESHAPES,
-    SLICES,
-)
-from research.parallel.jaxprs.rewriting import Nesting, is_float
+from research.parallel.jaxprs.primitives import ALL_CALLS, MATMULS, RESHAPES, SLICES
+from research.parallel.jaxprs.rewriting import Nesting, is_float, size_of
 
 MOVES = *RESHAPES, *SLICES
 SENSITIVE = ("sin", "cos", "cholesky", "solve", "inv", "slogdet", "eigh", "svd", "qr")
@@ -100,9 +95,9 @@ def _follow_origins(roles: Roles, equation: JaxprEqn) -> None:
     if not roles.learned.isdisjoint(operands):
         roles.learned.update(filter(is_float, equation.outvars))
     # A result of a weight's size is that weight, converted or rescaled.
-    sizes = {_size(weight) for weight in roles.weights.intersection(operands)}
+    sizes = {size_of(weight) for weight in roles.weights.intersection(operands)}
     if sizes and name not in MATMULS:
-        roles.weights.update(v for v in equation.outvars if name in MOVES or _size(v) in sizes)
+        roles.weights.update(v for v in equation.outvars if name in MOVES or size_of(v) in sizes)
     source_type = getattr(equation.invars[0].aval, "dtype", None) if equation.invars else None
     widens = name == "convert_element_type" and source_type == jnp.bfloat16
     if widens or (name in MOVES and not roles.widened.isdisjoint(operands)):
@@ -118,10 +113,6 @@ def _follow_uses(roles: Roles, equation: JaxprEqn) -> None:
     for role in (roles.sensitive, roles.last):
         if not role.isdisjoint(equation.outvars) and not _has_matmul(equation):
             role.update(filter(is_float, operands))
-
-
-def _size(variable: Var) -> int:
-    return getattr(variable.aval, "size", 0)
 
 
 def _has_matmul(equation: JaxprEqn) -> bool:

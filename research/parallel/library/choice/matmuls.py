@@ -20,7 +20,7 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import Body, bodies_of
 from research.parallel.jaxprs.graph import connected, flattened, variables
 from research.parallel.jaxprs.primitives import CUSTOM, MATMULS, PLAIN_CALLS, WITH_BODIES
-from research.parallel.jaxprs.rewriting import shape_of
+from research.parallel.jaxprs.rewriting import shape_of, size_of
 from research.parallel.jaxprs.widening import is_narrow
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, Policy, saves
@@ -232,15 +232,15 @@ def _softmaxes(equations: Sequence[JaxprEqn], flow: _Flow) -> dict[int, _Softmax
     owners: dict[Var, _Softmax] = {}
     for equation in equations:
         owned = [operand for operand in variables(equation.invars) if operand in owners]
-        owner = owners[max(owned, key=_size)] if owned else None
+        owner = owners[max(owned, key=size_of)] if owned else None
         if owner is not None:
             owner.equations.append(equation)
         if equation.primitive.name in MATMULS:
             begun.append(_Softmax(equation, []))
             owners[equation.outvars[0]] = begun[-1]
         elif owner is not None:
-            size = _size(owner.first.outvars[0])
-            owners |= {result: owner for result in equation.outvars if _size(result) >= size}
+            size = size_of(owner.first.outvars[0])
+            owners |= {result: owner for result in equation.outvars if size_of(result) >= size}
 
     found: dict[int, _Softmax] = {}
     for softmax in begun:
@@ -264,7 +264,7 @@ def _matmul(
     if softmax is not None and softmax.is_attention:
         role = "scores" if equation is softmax.first else "attended"
         scores = softmax.first.outvars[0]
-        width = work_of(softmax.first) // _size(scores)
+        width = work_of(softmax.first) // size_of(scores)
         attention = Attention(max(shape(scores)), width, has_cap=softmax.has("tanh"))
         is_masked = softmax.has("select_n")
     elif softmax is not None:
@@ -272,7 +272,7 @@ def _matmul(
 
     narrow = rounds or any(is_narrow(shape_of(factor).dtype) for factor in factors)
     itemsize = 2 if narrow else shape_of(result).dtype.itemsize
-    inputs = sum(_size(factor) for factor in factors if factor in flow.data)
+    inputs = sum(size_of(factor) for factor in factors if factor in flow.data)
     policies = REMAT_POLICIES | ({"own": place.policy} if place.policy else {})
     saved_by = {name for name, policy in policies.items() if saves(policy, equation)}
     gradients = sum(factor in flow.varying for factor in factors)
@@ -284,14 +284,10 @@ def _matmul(
         gradients=gradients if result in flow.varying else 0,
         itemsize=itemsize,
         input_bytes=place.runs * inputs * itemsize,
-        result_values=place.runs * _size(result),
+        result_values=place.runs * size_of(result),
         residual_bytes=0,
         saved_by=frozenset(saved_by),
         weights=frozenset[int]().union(*(flow.weights.get(factor, ()) for factor in factors)),
         attention=attention,
         place=place,
     )
-
-
-def _size(array: Var) -> int:
-    return getattr(array.aval, "size", 0)

@@ -34,12 +34,12 @@ from typing import NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, jaxprs_in_params
+from jax.extend.core import JaxprEqn
 
 from research.errors import UserError
 from research.hosts.system.jax_internals import scopes_of
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.rewriting import JAX, equations_of, shape_of
+from research.parallel.jaxprs.rewriting import JAX, shape_of, with_nested
 from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.attention_choice import (
@@ -166,9 +166,7 @@ def find_attention(
     if any(reader in graph.edits for reader in readers):
         return None  # a second matmul into the same scores, as for relative positions
     # A softmax needs an `exp` and a sum. They may lie in a call, such as a user's own `jit`.
-    bodies = [body for reader in readers for body in jaxprs_in_params(reader.params)]
-    inner = [equation for body in bodies for equation in equations_of(body)]
-    if not {"exp", "reduce_sum"} <= {each.primitive.name for each in readers + inner}:
+    if not {"exp", "reduce_sum"} <= {each.primitive.name for each in with_nested(readers)}:
         return None
     region = Region.after(graph, first)
     replace = partial(_replace, graph, region, options)

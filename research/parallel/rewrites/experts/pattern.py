@@ -18,7 +18,7 @@ from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.sorted_rows import is_histogram
 from research.parallel.dimensions.steps import Step
 from research.parallel.jaxprs.graph import Graph, needed_for
-from research.parallel.jaxprs.rewriting import JAX, is_from, shape_of
+from research.parallel.jaxprs.rewriting import operation_of, shape_of
 from research.parallel.rewrites.experts.by_row import is_by_row
 from research.parallel.spmd.mesh import AXES
 
@@ -75,7 +75,7 @@ def match_mixture(program: Jaxpr, graph: Graph, last: JaxprEqn) -> Mixture | Non
     mesh = mesh_of(last)
     if not mesh.empty and {*AXES} != {*mesh.auto_axes, *mesh.manual_axes}:
         return None  # the model has a mesh of its own
-    adds = _name(last) == "scatter-add"
+    adds = operation_of(last) == "scatter-add"
     index, k = _as_quotient(graph, last.invars[1])
     if not adds and k != 1:
         return None
@@ -157,7 +157,7 @@ class _Walk:
             if not _is_plain(source) or sizes is not self.sizes:
                 raise _NoMixture
             operands = [self.copy(left), _new_input(self.inputs.matrices, matrices)]
-        elif _moves_rows(source) and _name(source) != "scatter-add":
+        elif _moves_rows(source) and operation_of(source) != "scatter-add":
             table, index = source.invars[:2]
             base, k = _as_quotient(self._graph, index)
             if k == 1:
@@ -197,7 +197,7 @@ def _as_quotient(graph: Graph, index: Atom) -> tuple[Atom, int]:
     source = graph.producer(index)
     if source is None:
         return index, 1
-    name = _name(source)
+    name = operation_of(source)
     operands = source.invars
     if name == "broadcast_in_dim" and shape(index) == (*shape(operands[0]), 1):
         return _as_quotient(graph, operands[0])  # a gather takes indexes [n, 1]
@@ -217,7 +217,7 @@ def _as_repeated_range(graph: Graph, index: Atom) -> tuple[Atom, int]:
     atom = index
     for name in "gather", "reshape", "broadcast_in_dim", "iota":
         source = graph.producer(atom)
-        if source is None or _name(source) != name:
+        if source is None or operation_of(source) != name:
             return index, 1
         chain.append(source)
         atom = next(iter(source.invars), atom)
@@ -236,7 +236,7 @@ def _as_repeated_range(graph: Graph, index: Atom) -> tuple[Atom, int]:
 def _wraps_negative_indexes(graph: Graph, select: JaxprEqn) -> bool:
     """Returns whether this is `where(x < 0, anything, x)`, as JAX adds it to each index."""
     test = graph.producer(select.invars[0])
-    if test is None or _name(test) != "lt":
+    if test is None or operation_of(test) != "lt":
         return False
     return test.invars[0] is select.invars[1] and _integer(test.invars[1]) == 0
 
@@ -244,15 +244,17 @@ def _wraps_negative_indexes(graph: Graph, select: JaxprEqn) -> bool:
 def _sorted_by(graph: Graph, index: Atom) -> Atom | None:
     """Returns the array whose ascending `argsort` is `index`, if there is one."""
     argsort = graph.producer(index)
-    if argsort is None or _name(argsort) != "argsort":
+    if argsort is None or operation_of(argsort) != "argsort":
         return None
-    is_descending = any(_name(equation) == "rev" for equation in argsort.params["jaxpr"].eqns)
+    is_descending = any(
+        operation_of(equation) == "rev" for equation in argsort.params["jaxpr"].eqns
+    )
     return None if is_descending else argsort.invars[0]
 
 
 def _is_argsort(graph: Graph, atom: Atom) -> bool:
     source = graph.producer(atom)
-    return source is not None and _name(source) == "argsort"
+    return source is not None and operation_of(source) == "argsort"
 
 
 def _is_long_integer(atom: Atom) -> bool:
@@ -265,12 +267,6 @@ def _integer(atom: Atom) -> int | None:
 
 
 # Equations ----------------------------------------------------------------------------------------
-
-
-def _name(equation: JaxprEqn) -> str:
-    """Returns the name of the primitive, or of the function of JAX that `equation` calls."""
-    is_of_jax = equation.primitive.name == "jit" and is_from(equation.params["jaxpr"], JAX)
-    return equation.params["name"] if is_of_jax else equation.primitive.name
 
 
 def is_ragged(equation: JaxprEqn) -> bool:
@@ -298,7 +294,7 @@ def _is_plain(ragged: JaxprEqn) -> bool:
 
 def _moves_rows(equation: JaxprEqn) -> bool:
     """Returns whether `equation` is `x[index]` or `x.at[index].add(rows)`, for an index [n]."""
-    name = _name(equation)
+    name = operation_of(equation)
     if name == "_take":  # `jnp.take` ends in a gather of its first operand
         [body] = jaxprs_in_params(equation.params)
         is_direct = bool(body.eqns) and body.eqns[-1].invars[0] is body.invars[0]

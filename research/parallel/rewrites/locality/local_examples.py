@@ -56,13 +56,7 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import bodies_of
 from research.parallel.jaxprs.graph import reached, results_of, variables
 from research.parallel.jaxprs.primitives import CUSTOM, LOOPS
-from research.parallel.jaxprs.rewriting import (
-    Atom,
-    Nesting,
-    is_float,
-    place_of,
-    rewritten_program,
-)
+from research.parallel.jaxprs.rewriting import Atom, Nesting, is_float, place_of, rewritten_program
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import is_in_own_module
 from research.parallel.microbatches.own_draws import draws_in
