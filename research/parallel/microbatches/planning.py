@@ -11,22 +11,25 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import jax
-from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core import JaxprEqn, Var
 
 from research.base import Tree
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
-from research.parallel.dimensions.steps import Late, Program, Step, variables, with_derivative
+from research.parallel.dimensions.steps import Late, Program, Step, with_derivative
+from research.parallel.jaxprs.graph import needed_for, operands_of, variables
+from research.parallel.jaxprs.named_operations import plain_form
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
-    equations_of,
     has_custom_gradient,
     is_custom_gradient,
-    needed_for,
+    rewritten_program,
+    with_nested,
 )
+from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.microbatches.alone import Alone
 from research.parallel.microbatches.phases import Phases, Plan, work_of_step
-from research.parallel.microbatches.tracing import BatchFunction, Traced, opened, trace
+from research.parallel.microbatches.tracing import BatchFunction, Traced, trace, traced_of
 
 
 @dataclass(frozen=True)
@@ -73,8 +76,11 @@ def plan_for(request: Request) -> Plan | NoPlan:
 
 
 def exact_plan_for(request: Request) -> Plan | None:
-    """Returns the plan of a function in one of the exact ways, if there is one."""
-    traced = trace(request.function, *request.shapes)
+    """Returns the plan of a function in one of the exact ways, if there is one. Named
+    operations run in their plain forms."""
+    weights, batch, others = request.shapes
+    program, result = pure_program(request.function, weights, batch, others)
+    traced = traced_of(rewritten_program(program, plain_form), result, weights, batch)
     attempts = _exact_attempts(_proven(traced, Options(shape(traced.batch[0])[0])), request)
     return next((each.plan for each in attempts if _runs_network_in_parts(each, request)), None)
 
@@ -94,7 +100,7 @@ def _exact_attempts(first: _Attempt, request: Request) -> Iterator[_Attempt]:
     traced = first.plan.traced
     # A checkpoint may hold statistics of the data, which can run before the parts.
     if any(equation.primitive.name == "remat2" for equation in traced.equations):
-        yield _proven(opened(traced, CALLS), Options(first.plan.count))
+        yield _proven(traced.opened(CALLS), Options(first.plan.count))
     # A `custom_vjp` may add the gradient of an auxiliary loss, which is a multiple of a sum.
     if any(step.is_late and has_custom_gradient(step.equation) for step in first.phases.steps):
         yield _proven(traced, Options(first.plan.count, follows_sums=True))
@@ -114,7 +120,7 @@ def _alone(exact: _Attempt, request: Request) -> _Attempt | None:
     layers = exact.phases.layers_in(exact.plan.after) + _readers_of_blocks(exact, request)
     results = [result for step in layers for result in step.equation.outvars]
     upstream = needed_for(traced.equations, results)
-    network = {*results, *(v for equation in upstream for v in variables(equation.invars))}
+    network = {*results, *operands_of(upstream)}
     twin = _twin(request, exact.plan.count // request.microbatches)
     if not twin.outputs and not _has_network(twin, traced, network):
         return None
@@ -162,9 +168,7 @@ def _needs_whole_gradient(whole: Traced, twin: Traced) -> bool:
 
 
 def _custom_gradients(traced: Traced) -> Iterator[JaxprEqn]:
-    for equation in traced.equations:
-        inner = (each for body in jaxprs_in_params(equation.params) for each in equations_of(body))
-        yield from filter(is_custom_gradient, (equation, *inner))
+    return filter(is_custom_gradient, with_nested(traced.equations))
 
 
 def _has_network(twin: Traced, whole: Traced, network: set[Var]) -> bool:
