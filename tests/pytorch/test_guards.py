@@ -126,6 +126,18 @@ def test_a_guard_holds_for_microbatches_on_stages(function):
         step(model, X, with_label(-1))
 
 
+def test_a_sharded_loss_raises_the_message():
+    graph, weights = nnx.split(research.from_torch(Loss(raises), X, LABELS, check=False))
+
+    def loss(weights, batch):
+        return nnx.merge(graph, weights)(*batch)
+
+    sharded = research.shard(loss, weights, (X, LABELS), mesh={"data": 2}, microbatches=2)
+    assert np.isfinite(sharded.value_and_grad(weights, (X, LABELS))[0])
+    with pytest.raises(UserError, match="labels must be classes"):
+        sharded.value_and_grad(weights, (X, with_label(4)))
+
+
 def refuses_large_activations(h, labels):
     if h.abs().max() > 100:
         raise ValueError("the activations {h} are too large")

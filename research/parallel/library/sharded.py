@@ -72,6 +72,7 @@ from research.parallel.library.whole_steps.mesh_step import (
     agrees,
     report_slow_batch,
 )
+from research.parallel.library.whole_steps.model_checks import has_checks
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages, check_enough_layers
@@ -139,6 +140,7 @@ class Sharded:
         self._usual_rows = settings.usual_rows or rows
         jaxpr = loss.jaxpr(example, self.mesh)
         self._tolerance = tolerance_of(jaxpr, settings)
+        self._has_checks = has_checks(jaxpr)
         work = sum(map(work_of, jaxpr.eqns))
         self._may_skip_padding = is_worth_probing(work, example.batch, self.mesh, settings.dtype)
         if loss.explicit_axes:
@@ -570,6 +572,7 @@ class Sharded:
             needs=self._needs,
             notes=self.notes,
             may_skip_padding=self._may_skip_padding,
+            has_checks=self._has_checks,
         )
 
     def check(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> bool:

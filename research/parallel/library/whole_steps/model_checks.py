@@ -23,6 +23,7 @@ from research.errors import UserError
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, equations_of, pruned
 from research.parallel.jaxprs.side_effects import CALLBACKS, with_effects
+from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
 from research.parallel.library.checking.comparison import Call
 from research.parallel.rewrites.offload import fetched, is_on_host
 
@@ -89,7 +90,8 @@ def _with_checks(step: Callable[[Call], Tree], call: Call) -> None:
         needed, _ = pruned(program, instantiate=True)
         return needed.with_consts(program.consts)
 
-    with ON_CHECK(check):
+    # A sharded loss then runs as it is written, without a pipeline and its dummy values.
+    with ON_CHECK(check), OUTERMOST(Outermost(is_reference=True)):
         call_rewritten(checks, _without_reports, finish=only_checks)
 
 
