@@ -1,7 +1,7 @@
 """`research.generate`: traces a user's model, and hands it to the loop over tokens."""
 
 import math
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence, Set
 from contextlib import nullcontext
 from functools import lru_cache, partial
 from typing import NamedTuple
@@ -57,7 +57,7 @@ def generate(
     temperature: float = 1.0,
     top_k: int | None = None,
     top_p: float | None = None,
-    stop_tokens: Sequence[int] = (),
+    stop_tokens: Collection[int] = (),
     answers: int = 1,
     context: int | None = None,
 ) -> Generation:
@@ -84,7 +84,8 @@ def generate(
         The new tokens of each answer, their number and their log probabilities.
 
     Raises:
-        UserError: if the model looks ahead, draws random numbers, or has too short a context.
+        UserError: if the model looks ahead, draws random numbers, or has too short a context. Also
+            if a prompt has a token outside of its vocabulary.
 
     Example:
         >>> import jax
@@ -95,6 +96,7 @@ def generate(
     """
     sampling = Sampling(temperature, top_k, top_p)
     _check_settings(sampling, key, max_new_tokens=max_new_tokens, answers=answers)
+    decoding = Decoding(sampling, _sorted_tokens(stop_tokens))
     rows = _rows_of(prompts)
     longest = max(map(len, rows))
     needed = longest + max_new_tokens
@@ -112,7 +114,7 @@ def generate(
 
     with _mesh_of(arrays):
         traced = _traced(structure, arrays, lengths, is_module=weights is None)
-        decoding = Decoding(sampling, tuple(map(int, np.ravel(stop_tokens))))
+        _check_vocabulary(rows, traced.model.vocabulary)
         pieces = _generator(traced.model).pieces(
             state=[*arrays, *traced.constants],
             prompts=rows,
@@ -161,6 +163,25 @@ def _rows_of(prompts: Tree) -> list[np.ndarray]:
     return rows
 
 
+def _sorted_tokens(stop_tokens: Tree) -> tuple[int, ...]:
+    tokens = np.ravel([*stop_tokens] if isinstance(stop_tokens, Set) else stop_tokens)
+    if tokens.size and tokens.dtype.kind not in "iu":
+        raise UserError(
+            f"stop_tokens must be integers, but is {stop_tokens!r:.40}: pass tokens such as "
+            "[tokenizer.eos_token_id]"
+        )
+    return tuple(sorted(tokens.tolist()))
+
+
+def _check_vocabulary(rows: list[np.ndarray], size: int) -> None:
+    for number, row in enumerate(rows):
+        if row.max() >= size:
+            raise UserError(
+                f"prompt {number} has the token {row.max()}, but the model's tokens end at "
+                f"{size - 1}: encode it with the model's own tokenizer"
+            )
+
+
 def _mesh_of(arrays: Sequence[jax.Array]) -> Tree:
     """Returns the context of the mesh on which the weights are sharded, unless one is set."""
     shardings = (getattr(array, "sharding", None) for array in arrays)
@@ -179,6 +200,7 @@ class TracedModel:
     def __init__(self, program: Jaxpr):
         tokens, *weights = program.invars
         self.capacity = shape(tokens)[1]
+        self.vocabulary = _vocabulary_of(program)
         self._program = program.replace(constvars=[], invars=[*weights, *program.constvars, tokens])
         self._key = str(self._program), *map(id, _unprinted(self._program))
 
@@ -190,6 +212,22 @@ class TracedModel:
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, TracedModel) and self._key == other._key
+
+
+def _vocabulary_of(program: Jaxpr) -> int:
+    """Returns the number of tokens that a model can read. Its embedding may have more rows than it
+    has logits, such as one for a start token."""
+    sizes = [shape(program.outvars[0])[-1]]
+    from_tokens = {program.invars[0]}
+    for equation in program.eqns:
+        if from_tokens.isdisjoint(variables(equation.invars)):
+            continue
+        table = equation.invars[0]
+        if equation.primitive.name == "gather" and from_tokens.isdisjoint(variables([table])):
+            axes = equation.params["dimension_numbers"].start_index_map
+            sizes += [shape(table)[axis] for axis in axes]
+        from_tokens.update(equation.outvars)
+    return max(sizes)
 
 
 def _unprinted(program: Jaxpr) -> list[object]:

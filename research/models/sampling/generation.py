@@ -171,7 +171,7 @@ class Generator:
             if seen.has_nan.any():
                 raise UserError(
                     "the model's logits are NaN: check its weights, and that the prompts fit its "
-                    "vocabulary and its context"
+                    "context"
                 )
             places = starts[:, None] + done + np.arange(size)
             arrays = seen.tokens, seen.log_probabilities

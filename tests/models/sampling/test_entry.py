@@ -83,7 +83,7 @@ def test_answers_are_those_of_repeated_prompts_and_end_at_a_stop_token():
     whole = sample(np.repeat([[3, 1], [4, 2]], 3, axis=0), 10, temperature=2.0)
     assert len(np.unique(whole.tokens, axis=0)) == 6
     stops = whole.tokens[:, 4].tolist()
-    stopped = sample([[3, 1], [4, 2]], 10, temperature=2.0, answers=3, stop_tokens=stops)
+    stopped = sample([[3, 1], [4, 2]], 10, temperature=2.0, answers=3, stop_tokens={*stops})
     for row, tokens in enumerate(whole.tokens):
         length = 1 + next(place for place, token in enumerate(tokens) if token in stops)
         assert stopped.lengths[row] == length
@@ -275,13 +275,20 @@ def test_a_model_may_read_only_whole_contexts():
         ({"temperature": -1}, "temperature must be"),
         ({"temperature": 1}, "needs a random key"),
         ({"model": lambda tokens: tokens}, "maps tokens"),
-        ({"model": lambda tokens: jnp.take(jnp.eye(2), tokens, axis=0)}, "logits are NaN"),
+        ({"model": lambda tokens: jnp.log(-jnp.eye(3)[tokens])}, "logits are NaN"),
+        ({"model": lambda tokens: jnp.eye(2)[tokens]}, "prompt 0 has the token 2, .* end at 1"),
+        ({"stop_tokens": ["."]}, "stop_tokens must be integers"),
     ],
 )
 def test_a_mistake_gets_one_sentence(change, message):
     arguments = {"model": partial(MODEL, WEIGHTS), "prompts": [[2]], "max_new_tokens": 2}
     with pytest.raises(UserError, match=message):
         greedy(**arguments | change)
+
+
+def test_a_prompt_may_have_a_start_token_without_a_logit():
+    successors = jnp.eye(2)[np.array([1, 0, 1])]  # token 2 only begins a text
+    assert greedy(lambda tokens: successors[tokens], [[2]], 2).tokens.tolist() == [[1, 0]]
 
 
 def test_dropout_and_a_surrounding_jit_are_refused():
