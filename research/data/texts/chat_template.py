@@ -25,6 +25,7 @@ from research.data.texts.flags import TEXTS, with_masks
 from research.data.texts.omissions import PROBE, Field, omissions, unknown_keys
 from research.data.tokenizers.tokenizer import SubwordTokenizer
 from research.errors import UserError
+from research.migrations.chats import is_read_anew
 
 PLAIN_TEMPLATE = (
     r"{{ bos_token or '' }}"
@@ -101,7 +102,7 @@ class ChatTemplate:
         self.omitted: dict[Field, list[str]] = {}
         """Places of the conversations in which the template has left out each field."""
         self.has_adjusted = False
-        """Whether flags, parsed arguments or a missing end have changed any tokens or targets."""
+        """Whether versions up to 0.13.0 gave any conversation other tokens or targets."""
 
     @property
     def end_tokens(self) -> list[int]:
@@ -168,7 +169,7 @@ class ChatTemplate:
         """
         given = conversation
         messages, masks = with_masks(given.messages, given.place)
-        self.has_adjusted |= bool(masks) or any(m.get("masked") for m in messages)
+        self.has_adjusted |= bool(masks) or any(map(is_read_anew, given.messages))
         conversation = self._with_known_calls(given._replace(messages=messages))
         text, marked = self._render(conversation, conversation.messages)
         if max_bytes and (size := len(text.encode())) > max_bytes:
@@ -310,7 +311,9 @@ class ChatTemplate:
         objects = self._in_known_form(with_arguments(conversation, as_object))
         text = self._text_or_none(objects, objects.messages)
         if text is None or any(str(each) in text for each in parsed if each):  # Python's spelling
-            return self._in_known_form(with_arguments(conversation, as_text))
+            texts = with_arguments(conversation, as_text)
+            self.has_adjusted |= texts != conversation
+            return self._in_known_form(texts)
         self.has_adjusted |= bool(parsed)
         return objects
 

@@ -20,6 +20,9 @@ from research.errors import UserError
 NO_TEXTS = {"weight", "label", "kto_tag", "history", "chat_template_kwargs", *MEDIA}
 """Fields that a spreadsheet can only spell. Messages and tools may be JSON text in any file."""
 
+FIELDS = frozenset({*LISTS, *itertools.chain(*PAIRS), *NO_TEXTS, "system", "context", "tools"})
+"""The usual fields of a conversation."""
+
 
 def find_conversations(source: str) -> Found:
     """Returns the files of a path, a folder or a pattern. Raises UserError if there are none."""
@@ -75,11 +78,23 @@ def read_records(
     for place, row in itertools.chain(start, records):
         content = next(lines, b"") if is_stored and place.startswith("line") else b""
         if not content:
-            content = json.dumps(row, default=repr).encode()
-            row = json.loads(json.dumps(row, default=_as_written))
+            row, content = _as_json(row, [*FIELDS, "documents", "functions", *names])
         if not isinstance(row, dict | list):
             raise UserError(f"{place} is no JSON object: write each conversation in its own line")
         yield place, row if isinstance(row, dict) else {"messages": row}, content
+
+
+def _as_json(row: object, fields: list[str | None]) -> tuple[Any, bytes]:
+    """Returns a row with the types of JSON, and its bytes for a digest. Versions up to 0.13.0 read
+    Python's spelling of a date, so the bytes differ from theirs if one is in these `fields`."""
+    content = json.dumps(row, default=repr).encode()
+    written = json.dumps(row, default=_as_written).encode()
+    plain = json.loads(written)
+    if written != content and isinstance(plain, dict):
+        earlier = json.loads(content)
+        if [*map(earlier.get, fields)] == [*map(plain.get, fields)]:
+            return plain, content
+    return plain, written
 
 
 def _as_written(value: object) -> str:
@@ -92,8 +107,7 @@ def _as_written(value: object) -> str:
 def _with_values(cells: dict[str, str]) -> dict[str, Any]:
     """Returns a row of a spreadsheet, with the numbers, truth values and lists that its cells spell
     in the fields that are no texts. A header such as `Prompt` names the field `prompt`."""
-    known = {*LISTS, *itertools.chain(*PAIRS), *NO_TEXTS, "system", "context", "tools"}
-    known -= cells.keys()
+    known = FIELDS - cells.keys()
     cells = {name.lower() if name.lower() in known else name: cell for name, cell in cells.items()}
     row: dict[str, Any] = dict(cells)
     for name in cells.keys() & NO_TEXTS:

@@ -96,8 +96,12 @@ def _upgrades_of_data(folder: RunFolder, stored: Json, setup: RunSetup) -> list[
         return ["a stream is no longer read into memory"]
     if isinstance(config, TextConfig) and has_first_token and may_have_same_files:
         return ["documents begin with the tokenizer's first token"]
-    if isinstance(config, ChatConfig) and has_same_files:
-        return ["flags, nulls and the arguments of calls are read anew, and each answer has an end"]
+    if isinstance(config, ChatConfig) and may_have_same_files:
+        return [
+            "flags, nulls and dates are read anew, as are thoughts in parts, the arguments of "
+            "calls and a message with two texts or two kinds of calls",
+            "each answer has an end",
+        ]
     if getattr(config, "source", None) in ("python_stdlib", CLEAN_STDLIB):
         then = folder.read("environment").get("versions", {}).get("python")
         now = platform.python_version()

@@ -4,6 +4,7 @@ import hashlib
 import json
 import math
 from dataclasses import replace
+from datetime import date
 
 import numpy as np
 import pyarrow as pa
@@ -418,6 +419,34 @@ def test_bits_per_byte_count_no_name_of_a_token(home):
     data = chats(home, numbered()).load()
     bits = text_metrics(math.log(2), data, batch=2, limit=0)["bits_per_byte"]
     assert bits == pytest.approx(5 / 4)  # one bit for each of the 4 bytes of "Yes.", and the end
+
+
+@pytest.mark.parametrize(
+    ("answer", "is_read_anew"),
+    [
+        (ANSWER | {"weight": 1, "train": True}, False),
+        (ANSWER | {"weight": 1, "train": False}, True),  # the weight decided
+        ({"from": "gpt", "value": "Yes.", "content": "Yes."}, False),
+        ({"from": "gpt", "value": "No.", "content": "Yes."}, True),  # the value was learned
+        (call({"a": 1}) | {"function_call": {"name": "drop", "arguments": {}}}, True),
+        (ANSWER | {"reasoning_content": [{"type": "text", "text": "Hm."}]}, True),
+    ],
+)
+def test_the_digest_of_a_file_changes_with_the_meaning_of_its_messages(home, answer, is_read_anew):
+    data = chats(home, [{"messages": [QUESTION, answer]}, *numbered()], context=32).load()
+    assert data.has_digest(hashlib.sha256((home / "rows.jsonl").read_bytes()).hexdigest()) != (
+        is_read_anew
+    )
+
+
+@pytest.mark.parametrize(("column", "is_read_anew"), [("created", False), ("completion", True)])
+def test_the_digest_of_a_table_changes_if_a_date_is_learned(home, column, is_read_anew):
+    """Earlier releases learned `datetime.date(2024, 1, 5)`, and had the digest of that spelling."""
+    rows = [{"prompt": "Day?", "completion": "5", column: date(2024, 1, n)} for n in range(1, 29)]
+    pyarrow.parquet.write_table(pa.Table.from_pylist(rows), home / "rows.parquet")
+    data = ChatConfig(str(home / "rows.parquet"), str(home / "model"), batch=1).load()
+    earlier = "".join(json.dumps(row, default=repr) for row in rows)
+    assert data.has_digest(hashlib.sha256(earlier.encode()).hexdigest()) != is_read_anew
 
 
 def test_a_stored_run_says_why_its_examples_have_changed(home):
