@@ -38,25 +38,17 @@ def with_frozen_parameters(module: nnx.Module) -> nnx.Module:
     has_other_class = nnx.All(is_frozen, nnx.Not(nnx.Param))
     if not any(has_other_class(path, node) for path, node in nnx.iter_graph(module)):
         return module
-
-    def as_parameter(_: object, variable: nnx.Variable) -> nnx.Param:
-        parameter = nnx.Param(variable.get_value())
-        freeze(parameter)
-        return parameter
-
-    graph, *states = nnx.split(module, has_other_class, ...)
-    frozen, others = states
-    return nnx.merge(graph, nnx.map_state(as_parameter, frozen), others, copy=True)
-
-
-def with_frozen_variables[Module: nnx.Module](module: Module) -> Module:
-    """Returns a copy of `module` for a user's own step, in which no frozen weight is a `Param`."""
     copy = nnx.clone(module)
-    for path, variable in nnx.iter_graph(copy):
-        if isinstance(variable, nnx.Param) and is_frozen(path, variable):
-            # A new variable would be sharded again by its annotations, which needs their mesh.
-            object.__setattr__(variable, "__class__", Frozen)
+    set_class_of_frozen(copy, nnx.Param)
     return copy
+
+
+def set_class_of_frozen(module: nnx.Module, kind: type[nnx.Variable]) -> None:
+    """Makes each frozen weight of `module` a variable of this `kind`, with the same metadata."""
+    for path, variable in nnx.iter_graph(module):
+        if is_frozen(path, variable):
+            # A new variable would be sharded again by its annotations, which needs their mesh.
+            object.__setattr__(variable, "__class__", kind)
 
 
 class FrozenWeights:

@@ -24,7 +24,7 @@ from jax.ad_checkpoint import checkpoint_name
 from research.base.configuration import PositiveFloat, PositiveInt, choices
 from research.base.meanings import SHAPES, declare
 from research.errors import UserError
-from research.models.frozen import freeze
+from research.models.frozen import Frozen, freeze, is_frozen, set_class_of_frozen
 from research.models.specification import Specification
 from research.models.wrapping.building import build_module
 from research.parallel.layer_stacks.remat import ADAPTED_MATMUL
@@ -47,10 +47,15 @@ class Adapter:
     """Digest of the pretrained weights. A run stores it, and refuses other weights later."""
 
     def adapt(self, module: nnx.Module, rngs: nnx.Rngs) -> None:
-        """Freezes the parameters of `module`, except those of the layers that are trained whole.
+        """Prepares `module` for your own step: only the weights to train remain `nnx.Param`.
 
         Raises UserError if there is no layer with one of the names.
         """
+        self._adapt(module, rngs)
+        set_class_of_frozen(module, Frozen)
+
+    def _adapt(self, module: nnx.Module, rngs: nnx.Rngs) -> None:
+        """Marks the parameters as frozen, except those of the layers that are trained whole."""
         parameters = _nodes(module, nnx.Param)
         layers = dict.fromkeys(path.rpartition(".")[0] or path for path in parameters)
         for name in self.trained:
@@ -73,14 +78,14 @@ class Adapter:
 class Head(Adapter):
     """Only the head is trained, on the features of the frozen model."""
 
-    def adapt(self, module: nnx.Module, rngs: nnx.Rngs) -> None:
+    def _adapt(self, module: nnx.Module, rngs: nnx.Rngs) -> None:
         """Freezes all other layers. Raises UserError if the head is unknown."""
         if not self.trained and not getattr(module, "new_layers", ()):
             raise UserError(
                 f"--adapter head does not know the head of a {type(module).__name__}: name it with "
                 "--adapter.trained, or use --adapter lora"
             )
-        super().adapt(module, rngs)
+        super()._adapt(module, rngs)
 
 
 @dataclass(frozen=True)
@@ -95,11 +100,8 @@ class LoRA(Adapter):
     """Names of the adapted layers, such as `query` or `mlp`, which means all layers in it (empty:
     all linear layers, or all convolutions of a model without any)."""
 
-    def adapt(self, module: nnx.Module, rngs: nnx.Rngs) -> None:
-        """Freezes the parameters of `module`, and adds adapters to the chosen layers.
-
-        Raises UserError if there is no layer with one of the names.
-        """
+    def _adapt(self, module: nnx.Module, rngs: nnx.Rngs) -> None:
+        """Freezes the parameters of `module`, and adds adapters to the chosen layers."""
         layers = {
             path: layer
             for path, layer in _nodes(module, nnx.Module).items()
@@ -113,7 +115,7 @@ class LoRA(Adapter):
                 f"--adapter lora finds no nnx.Linear, nnx.LinearGeneral or nnx.Conv to adapt in "
                 f"{type(module).__name__}: build it from these layers, or leave --adapter out"
             )
-        super().adapt(module, rngs)
+        super()._adapt(module, rngs)
         linear = [path for path, layer in layers.items() if not isinstance(layer, nnx.Conv)]
         named = [path for path in layers if any(_contains(path, name) for name in self.matrices)]
         for path in named or linear or layers:
@@ -133,7 +135,7 @@ class AdaptedModel:
     def build(self, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
         """Returns the model with frozen parameters and adapters."""
         module = build_module(self.model, specification, rngs)
-        self.lora.adapt(module, rngs)
+        self.lora._adapt(module, rngs)  # a run finds all its weights by the class `nnx.Param`
         return module
 
 
@@ -295,7 +297,7 @@ class LowRankSum:
 def unmerged(module: nnx.Module) -> dict[str, Any]:
     """Returns the parameters of a model as a nested dict, with a `LowRankSum` for each adapted
     matrix."""
-    parameters = nnx.to_pure_dict(nnx.state(module, nnx.Param))
+    parameters = nnx.to_pure_dict(nnx.state(module, nnx.Any(nnx.Param, is_frozen)))
     for path, layer in nnx.iter_graph(module):
         if isinstance(layer, AdaptedLinear | AdaptedLinearGeneral | AdaptedConv):
             place: Any = parameters

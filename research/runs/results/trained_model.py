@@ -1,15 +1,13 @@
 """The model of a checkpoint, which is called on encoded inputs or predicts for raw records.
 
-    predictions = research.load(run).predict("new.csv")
-    predictions["prediction"], predictions["probability_yes"]
-
-`trained_modules` returns the Flax modules in the state of any algorithm, with arrays on the host.
+predictions = research.load(run).predict("new.csv")
+predictions["prediction"], predictions["probability_yes"]
 """
 
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Protocol, TypedDict, Unpack, cast
+from typing import Protocol, Self, TypedDict, Unpack, cast
 
 import jax
 import numpy as np
@@ -32,7 +30,7 @@ from research.hosts.group.log import inform
 from research.hosts.group.processes import to_host
 from research.learner.learner import Learner
 from research.losses import BinaryCrossEntropy, Objective, Totals
-from research.models.frozen import with_frozen_variables
+from research.models.frozen import Frozen, set_class_of_frozen
 from research.models.model import inputs_of
 from research.models.wrapping.modes import in_mode
 from research.parallel.layer_stacks.rows import Layers
@@ -103,7 +101,7 @@ class TrainedModel:
         self._call_packed = functions.jit(call)
 
     @classmethod
-    def of(cls, loaded: LoadedRun, schema: Callable[[], Schema]) -> "TrainedModel":
+    def of(cls, loaded: LoadedRun, schema: Callable[[], Schema]) -> Self:
         """Returns the model of a loaded checkpoint."""
         data = loaded.experiment.data
         return cls(loaded.functions, loaded.mesh, loaded.state, loaded.step, schema, data)
@@ -251,8 +249,17 @@ class TrainedModel:
 
     @property
     def modules(self) -> list[nnx.Module]:
-        """The Flax module with its trained weights, or one for each member of an ensemble."""
-        return trained_modules(self._functions, self._state)
+        """The Flax module with its trained weights on the host, or one for each member of an
+        ensemble that is not frozen. With several processes, all must ask for it."""
+        modules = self._stored_modules()
+        for module in modules:
+            arrays = nnx.state(module, nnx.Not(nnx.RngState))
+            nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), arrays))
+        return modules
+
+    def _stored_modules(self) -> list[nnx.Module]:
+        """Returns the `modules`, with their arrays where they are."""
+        return stored_modules(self._functions, self._state)
 
     @property
     def module(self) -> nnx.Module:
@@ -261,7 +268,9 @@ class TrainedModel:
             raise UserError("this ensemble has several modules: use `model.modules`")
         [module] = self.modules
         with in_mode(module, train=False):
-            return with_frozen_variables(module)
+            copy = nnx.clone(module)
+        set_class_of_frozen(copy, Frozen)
+        return copy
 
     def trees(self, member: int | None = None) -> Trees:
         """Returns the trained `parameters` and `state` of `Experiment.from_loss`, on the devices.
@@ -322,18 +331,6 @@ class TrainedModel:
     @functools.cached_property
     def _combine(self) -> Callable[[Tree], jax.Array]:
         return jax.jit(self._ensemble.combine)
-
-
-def trained_modules(functions: Functions, state: Tree) -> list[nnx.Module]:
-    """Returns the trained model, or the members of an ensemble that are not frozen.
-
-    With several processes, all must call this.
-    """
-    modules = stored_modules(functions, state)
-    for module in modules:
-        arrays = nnx.state(module, nnx.Not(nnx.RngState))
-        nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), arrays))
-    return modules
 
 
 def predict(model: TrainedModel, records: NewRecords, source: object) -> Predictions:

@@ -19,7 +19,7 @@ from research.algorithms import (
 )
 from research.data import Quantity
 from research.errors import UserError
-from research.experiment import LoRA, MeshConfig
+from research.experiment import Head, LoRA, MeshConfig
 from research.models.frozen import is_frozen
 from research.models.specification import Specification
 from research.models.wrapping.lora import AdaptedModel, merged
@@ -155,6 +155,18 @@ def test_a_users_own_module_gets_adapters() -> None:
     nnx.update(plain, merged(module))
     assert np.abs(plain(images) - before).max() > 0.01
     np.testing.assert_allclose(module(images), plain(images), atol=1e-5)
+
+
+@pytest.mark.parametrize("adapter", [LoRA(trained=("head",)), Head(trained=("head",))])
+def test_an_own_step_gets_no_gradient_of_a_frozen_weight(adapter) -> None:
+    module = Own(nnx.Rngs(0))
+    adapter.adapt(module, nnx.Rngs(1))
+    gradient = nnx.grad(lambda module: module(np.ones((1, 5, 5, 2), np.float32)).sum())
+    paths = [path for path, _ in nnx.to_flat_state(nnx.eval_shape(gradient, module))]
+    assert {path for path in paths if "lora" not in path[-1]} == {
+        ("head", "kernel"),
+        ("head", "bias"),
+    }
 
 
 def test_a_layer_that_does_not_exist_is_refused() -> None:
