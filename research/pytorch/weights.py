@@ -6,7 +6,7 @@ the sharding that the step needs.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -35,7 +35,7 @@ from research.pytorch.twin import copy_with, first_names, objects_of, tensors_of
 
 def initial_values(module: torch.nn.Module, safetensors: str | Path | None) -> dict[str, Tree]:
     """Returns an array for each of the `tensors_of(module)`, or a shape if it has no values."""
-    tensors = tensors_of(module) | computed_buffers(module)
+    tensors = tensors_of(module) | computed_buffers(module, stored=module.state_dict())
     values: dict[str, Tree] = {}
     if safetensors is not None:
         values |= _stored_values(module, tensors, str(safetensors))
@@ -54,10 +54,9 @@ def variable_like(tensor: torch.Tensor) -> jax.ShapeDtypeStruct:
     return like.update(dtype=wide_dtype(like.dtype)) if tensor.requires_grad else like
 
 
-def computed_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Returns the buffers on `meta` that no checkpoint has, such as the frequencies of a rotary
+def computed_buffers(module: torch.nn.Module, stored: Container[str]) -> dict[str, torch.Tensor]:
+    """Returns the buffers on `meta` that are not `stored`, such as the frequencies of a rotary
     embedding. A model of `transformers` computes them in `initialize_weights`."""
-    stored = module.state_dict().keys()
     names = {name for name, x in module.named_buffers() if x.is_meta and name not in stored}
     if not names or not hasattr(module, "initialize_weights"):
         return {}

@@ -20,6 +20,7 @@ import transformers  # noqa: E402
 WORDS = ["<pad>", "<s>", "</s>", "<unk>", *"abcdefghijklmnopqrst"]
 SIZES = {"vocab_size": 32, "hidden_size": 16, "num_attention_heads": 2, "num_hidden_layers": 1}
 NEOX = transformers.GPTNeoXConfig(**SIZES, intermediate_size=16, initializer_range=0.2)
+LLAMA = transformers.LlamaConfig(**SIZES, intermediate_size=16, initializer_range=0.2)
 ELECTRA = transformers.ElectraConfig(
     **SIZES, intermediate_size=16, embedding_size=8, initializer_range=0.2
 )
@@ -127,6 +128,31 @@ def test_a_language_model_goes_through_lora_to_transformers_and_peft(tmp_path):
     documents = np.array([[0, 0, 0, 1, 1, 1, 1, 1]] * 2, np.int32)
     packed = model({"inputs": TOKENS, "documents": documents})
     assert_close(packed[:, 3:], model(TOKENS[:, 3:]))
+
+
+@pytest.mark.slow_cases("converted")
+@pytest.mark.parametrize("config", [LLAMA, NEOX], ids=["ported", "converted"])
+def test_an_export_takes_the_weights_of_an_own_loop(config, tmp_path):
+    base = publish(tmp_path / "base", config)
+    run = train(tmp_path, *conversations(tmp_path / "chat.jsonl"), *LORA, "--run.steps", 0)
+    module = research.load(run).module
+    for _, variable in nnx.to_flat_state(nnx.state(module, nnx.Param)):
+        variable.set_value(variable.get_value() + 0.02)  # as training would
+    expected = nnx.jit(type(module).__call__)(module, TOKENS)
+    assert np.abs(expected - logits_of(base, input_ids=TOKENS).numpy()).max() > 0.01
+
+    merged = research.export(run, tmp_path / "merged", module=module)
+    assert_close(logits_of(LanguageModel.from_pretrained(merged), input_ids=TOKENS), expected)
+    assert "your own loop" in (merged / "origins.json").read_text()
+    adapter = research.export(run, tmp_path / "adapter", only_adapter=True, module=module)
+    adapted = peft.PeftModel.from_pretrained(base, adapter)
+    assert_close(logits_of(adapted, input_ids=TOKENS), expected)
+
+    with pytest.raises(UserError, match="`module` is for one model of `transformers`"):
+        research.export(run, tmp_path / "other", format="jax", module=module)
+    variable.set_value(variable.get_value()[..., :1])
+    with pytest.raises(UserError, match="has the shape .* in `module`"):
+        research.export(run, tmp_path / "other", module=module)
 
 
 @pytest.mark.exhaustive
@@ -252,6 +278,7 @@ def test_no_kernel_is_fetched_for_a_setting(tmp_path):
     ("config", "changes", "message"),
     [
         (ELECTRA, {}, "reads later tokens"),
+        (NEOX, {"model_type": "big_bird", "is_decoder": True}, "in Python: choose another --model"),
         (NEOX, {"model_type": "own", "auto_map": {"AutoConfig": "a.B"}}, "code is never run"),
         (NEOX, {"model_type": "deberta"}, "no causal language model of the family deberta"),
         (NEOX, {"quantization_config": {"bits": 4}}, "has quantization_config"),

@@ -18,6 +18,7 @@ from research.models.huggingface.transformer_weights import TransformerWeights
 from tests.pytorch.all_families import families, shrunk, verdict_of
 from tests.pytorch.test_hub import (
     ELECTRA,
+    LLAMA,
     LORA,
     NEOX,
     SIZES,
@@ -36,7 +37,6 @@ from tests.pytorch.test_hub import (
 # isort: split
 from research.pytorch.hub.architecture import Architecture, separates_documents  # it needs PyTorch
 
-LLAMA = transformers.LlamaConfig(**SIZES, intermediate_size=16, initializer_range=0.2)
 BERT = transformers.BertConfig(**SIZES, intermediate_size=16, initializer_range=0.2)
 GPT2 = transformers.GPT2Config(**SIZES, initializer_range=0.2, bos_token_id=1, eos_token_id=2)
 PORTED_AND_CONVERTED = {"ids": ["ported", "converted"]}
@@ -117,6 +117,11 @@ def test_a_config_that_differs_between_layers_is_probed():
     config = shrunk(transformers.AutoConfig.for_model("gemma4_unified_text"), "tokens")
     module = Architecture(config.to_json_string(), "tokens").on_meta()
     assert separates_documents(module)
+
+
+def test_a_causal_mask_among_the_stored_buffers_is_probed():
+    config = shrunk(transformers.MiniMaxConfig(), "tokens")
+    assert not separates_documents(Architecture(config.to_json_string(), "tokens").on_meta())
 
 
 def test_a_written_tokenizer_pads_on_the_side_of_its_class(tmp_path):

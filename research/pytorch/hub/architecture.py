@@ -231,7 +231,7 @@ def separates_documents(module: transformers.PreTrainedModel) -> bool:
         position_ids    0  1  0  1
         reads           no no yes no
     """
-    buffers = computed_buffers(module)
+    buffers = computed_buffers(module, stored=())  # the files may hold a causal mask too
     # All weights are views of the same random numbers, so a model of any size fits.
     size = max(parameter.numel() for parameter in module.parameters())
     numbers = torch.empty(size).uniform_(-0.05, 0.05, generator=torch.Generator().manual_seed(0))

@@ -10,6 +10,7 @@ import torch
 import transformers
 from flax import nnx
 
+from research.errors import UserError
 from research.hosts.group.processes import on_process_0
 from research.models.classifiers import ImageClassifierConfig
 from research.models.huggingface.classifier_weights import Outputs
@@ -27,7 +28,15 @@ DEVIATION = 0.02
 
 @cache  # a run calls `build` several times
 def _converted(architecture: Architecture) -> TorchModule:
-    return from_torch(architecture.on_meta(), **architecture.example(), check=False)
+    module = architecture.on_meta()
+    try:
+        return from_torch(module, **architecture.example(), check=False)
+    except UserError as error:  # its fix is for the author of a module
+        cause, _, _ = error.args[0].removeprefix(f"{error.place}: ").rpartition(": ")
+        raise UserError(
+            f"{type(module).__name__} cannot be converted from PyTorch, because {cause}: choose "
+            "another --model"
+        ) from error
 
 
 @cache

@@ -10,8 +10,11 @@ import contextlib
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
+
+from flax import nnx
 
 from research.base.destinations import writing
 from research.base.file_status import exists
@@ -66,6 +69,7 @@ from research.runs.results.export_jax import (
     export_function,
     origins_of_function,
 )
+from research.runs.results.export_own_module import OWN_STEPS, OwnWeights
 from research.runs.results.load import ChosenMesh, chosen_step, on_mesh
 from research.runs.results.sample import has_tokenizer, read_tokenizer
 from research.runs.results.trained_model import TrainedModel
@@ -87,6 +91,7 @@ def export(
     inputs: Any = None,
     mesh: ChosenMesh = None,
     accept: str | Sequence[str] = (),
+    module: nnx.Module | None = None,
 ) -> Path:
     """Writes the model of a run and its schema into the folder `destination`.
 
@@ -107,6 +112,8 @@ def export(
         mesh: the devices onto which the weights are read, as in `load`.
         accept: the names of risks to accept, beside those in the run's settings. A private model
             whose ε does not hold needs `simulated-privacy`.
+        module: the run's `module` after your own loop has trained it further. The export then has
+            its weights. This works for `transformers` and for adapters, but not in the format jax.
 
     Returns:
         The folder `destination`.
@@ -136,15 +143,28 @@ def export(
     if step is None:
         _check_finished(folder, loaded.step)
     origins = examined_if_private(folder)
+    if module is not None:
+        origins = [*origins, OWN_STEPS]
     guarantee = guarantee_of(folder, loaded, step, origins)
     earlier_files = _files_in(destination)
     experiment = loaded.experiment
-    model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
+    schema = partial(stored_schema, folder, loaded.step)
+    model = TrainedModel.of(loaded, schema)
     model.check_predicts()
     kind = _kind_of(model, experiment, is_named, only_adapter, format)
+    name = f"step {loaded.step}"
+    if module is not None:
+        if kind == "for JAX" or model.is_ensemble:
+            raise UserError(
+                "`module` is for one model of `transformers` or its adapter: save any other one "
+                "with `research.open_run`"
+            )
+        model = OwnWeights.of(loaded, schema)
+        model.take(module, has_adapter=experiment.adapter is not None)
+        name = f"your own steps after {name}"
     with (
         accepting_in(folder.path, [*experiment.run.accept, *accept]) as met,
-        _exporting(destination, folder, f"step {loaded.step} {kind}", guarantee, experiment),
+        _exporting(destination, folder, f"{name} {kind}", guarantee, experiment),
     ):
         if kind != "for JAX":
             tokenizer = read_tokenizer(folder) if has_tokenizer(folder) else None
@@ -174,7 +194,7 @@ def export(
             origins = without_digests(origins, protected_data(folder))
         on_process_0(lambda: _publish_origins(origins, destination))
         _write_risks(risks, destination, is_private=guarantee is not None)
-    log(f"exported step {loaded.step} of {folder.path} to {destination}")
+    log(f"exported {name} of {folder.path} to {destination}")
     print_guarantee(guarantee)
     if guarantee is not None:
         report_pretraining(origins)

@@ -22,7 +22,6 @@ from research.models.wrapping.lora import LoRA
 from research.parallel.layer_stacks.rows import Layers
 from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.folder import write_atomically
-from research.runs.preparation.restore import stored_modules
 from research.runs.results.export_hugging_face import add_tokenizer, fits_hugging_face, outputs_of
 from research.runs.results.export_jax import Weights, arrays_by_name, as_layers, write_weights
 from research.runs.results.trained_model import TrainedModel
@@ -40,7 +39,7 @@ def export_adapter(
     model, adapter, base = experiment.model, experiment.adapter, experiment.run.initialize_from
     if adapter is None:
         raise UserError("this run trained a whole model, not an adapter: leave --only-adapter out")
-    modules = stored_modules(trained._functions, trained._state)
+    modules = trained._stored_modules()
     is_one_lora = isinstance(adapter, LoRA) and not adapter.trained and not trained.is_ensemble
     peft_knows_names = isinstance(model, TransformerConfig | ConvertedConfig)
     if is_one_lora and peft_knows_names and fits_hugging_face(trained, experiment):

@@ -43,6 +43,8 @@ def check_export(trained: TrainedModel, experiment: Experiment, folder: Path) ->
     tolerance = share * max(np.abs(expected).max(), 1.0)
 
     def difference(**options: object) -> float:
+        if task == "text-classification":
+            options |= {"truncation": True, "max_length": inputs.shape[1]}
         exported = predictions_of(folder, task, given, kind == "outputs", options)
         # The mean over positions forgives a token for which rounding has chosen another expert.
         return float(np.abs(exported - expected).max(-1).mean())
@@ -76,9 +78,11 @@ def _example(trained: TrainedModel, model: object) -> tuple[np.ndarray, str, obj
         pixels = model.pixels(jax.numpy.asarray(images)).transpose(0, 3, 1, 2)
         return images, "image-classification", pixels
     if isinstance(inputs, TextInputs):
-        texts = ("a", "b") if len(inputs.columns) == 2 else "a"
+        # A model that pools its tokens, such as Funnel, cannot read a single word.
+        is_pair = len(inputs.columns) == 2
+        texts = ("a b", "c d") if is_pair else "a b c d"
         tokens, _ = tokenizer_of(inputs).encode_padded([texts], inputs.context)
-        given = "a" if texts == "a" else {"text": "a", "text_pair": "b"}
+        given = {"text": texts[0], "text_pair": texts[1]} if is_pair else texts
         return tokens, "text-classification", given
     if specification.example_of("tokens")["targets"].shape != specification.shape:
         return None

@@ -21,7 +21,7 @@ from research.data.tokenizers.tokenizer import (
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import inform
-from research.hosts.group.processes import is_first, on_process_0, to_host
+from research.hosts.group.processes import on_process_0
 from research.models import TransformerConfig, huggingface
 from research.models.classifiers import ClassifierConfig, ImageClassifierConfig
 from research.models.huggingface import find_model
@@ -31,12 +31,11 @@ from research.models.huggingface.classifier_weights import (
     export_processor,
 )
 from research.models.huggingface.families import write_config
-from research.models.wrapping.lora import unmerged
+from research.models.wrapping.lora import merged, unmerged
 from research.pytorch.hub.configs import ConvertedConfig
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.json_files import read_json
 from research.runs.preparation.pretrained import is_hugging_face
-from research.runs.preparation.restore import stored_modules
 from research.runs.results.export_check import check_export
 from research.runs.results.trained_model import TrainedModel
 
@@ -93,7 +92,7 @@ def export_for_hugging_face(
     if isinstance(model, TransformerConfig):
         if tokenizer is None:
             raise UserError("this run has no tokenizer for a Hugging Face folder: use --format jax")
-        module = stored_modules(functions, state)[0]
+        module = trained._stored_modules()[0]
         if isinstance(module, nnx.Module):
             parameters = unmerged(module)
         else:
@@ -125,7 +124,7 @@ def _export_classifier(trained: TrainedModel, model: object, source: Path, folde
         if isinstance(model, ImageClassifierConfig):
             on_process_0(lambda: export_processor(model, source, folder))
     else:
-        parameters = to_host(trained._functions.parameters(trained._state), keep=is_first())
+        parameters = merged(trained.module)
         on_process_0(lambda: export_classifier(model, parameters, outputs, source, folder))
     if not isinstance(model, ImageClassifierConfig):
         on_process_0(lambda: _add_tokenizer_of_classifier(model, trained.schema, source, folder))

@@ -41,7 +41,6 @@ from research.privacy.brought_arrays import Program, origins_in_programs
 from research.privacy.origins import Origin
 from research.run_folder.storage.arrays.translation import as_key, is_key
 from research.runs.origins.arrays import constants_of_libraries
-from research.runs.preparation.restore import stored_modules
 from research.runs.preparation.saved_experiment import SCHEMA
 from research.runs.results.trained_model import TrainedModel
 
@@ -67,7 +66,7 @@ def export_function(
 
     Returns the reason if there is no function. With several processes, all must call this.
     """
-    modules = stored_modules(model._functions, model._state)
+    modules = model._stored_modules()
     types = model.input_types if inputs is None else _types_of(inputs)
     call = _call_of(modules[0], function)
     weights, pure = _pure_function(model, modules, call, function is None and inputs is None)
@@ -103,7 +102,7 @@ def origins_of_function(
     """Returns the origins of the arrays that a named `function` has brought into `function.jax`."""
     if function is None or problem:
         return []
-    modules = stored_modules(model._functions, model._state)
+    modules = model._stored_modules()
     weights, pure = _pure_function(model, modules, _call_of(modules[0], function), decodes=False)
     shapes = {name: jax.ShapeDtypeStruct(a.shape, a.dtype) for name, a in weights.items()}
     types = model.input_types if inputs is None else _types_of(inputs)
