@@ -1,6 +1,6 @@
 """The scripts in `scripts/examples/` learn, and end as their docstrings say.
 
-CI trains three of them briefly on two devices. `make test-all` runs them as a user does.
+CI trains four of them briefly on two devices. `make test-all` runs them as a user does.
 """
 
 import ast
@@ -12,14 +12,25 @@ import sys
 from pathlib import Path
 
 import jax
+import numpy as np
 import pytest
+import transformers
 from safetensors.numpy import load_file
 
 import research
-from scripts.examples import diloco, dp_sgd, federated_study, image_classifier, language_model, lora
+from scripts.examples import (
+    diloco,
+    dp_sgd,
+    federated_study,
+    grpo,
+    image_classifier,
+    language_model,
+    lora,
+)
 
 ROOT = Path(__file__).parents[1]
 SCRIPTS = sorted((ROOT / "scripts" / "examples").glob("*.py"))
+TEXT = str(ROOT / "LICENSE")
 
 BETTER_THAN_CHANCE = 0.3
 """An accuracy that guessing one of ten digits does not reach."""
@@ -52,15 +63,37 @@ def test_the_image_classifier_learns_in_an_epoch(capsys):
     assert accuracy > BETTER_THAN_CHANCE
 
 
-@pytest.mark.exhaustive  # it trains and exports twice
-def test_lora_exports_a_trained_adapter():
-    text = str(ROOT / "LICENSE")
+def tiny_model():
+    """Returns the folder of a random language model of bytes."""
     tiny = research.Experiment(
         model=research.TransformerConfig(layers=1, width=16, heads=2),
-        data=research.TextConfig(source=text, tokenizer="byte", context=32, batch=8),
+        data=research.TextConfig(source=TEXT, tokenizer="byte", context=64, batch=8),
         run=research.RunConfig(steps=0, evaluate_batches=1, sample_tokens=0),
     )
-    lora.main(str(research.export(research.train(tiny), "base")), text, steps=2)
+    return str(research.export(research.train(tiny), "base"))
+
+
+def test_grpo_makes_rewarded_answers_more_likely(monkeypatch):
+    pytest.importorskip("torch")
+    monkeypatch.setattr(grpo, "CONTEXT", 64)  # a token is a byte
+    monkeypatch.setattr(grpo, "reward_of", lambda answer, _: answer[0].isascii())
+    grpo.main(tiny_model(), TEXT, steps=2)
+    saved = jax.tree.leaves_with_path(research.load("runs/grpo").restore())
+    assert not any("kernel" in jax.tree_util.keystr(path) for path, _ in saved)
+
+    def share_of_ascii(folder):
+        tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+        prompt, _ = grpo.draw_task(grpo.NAMES, np.random.default_rng(0))
+        model = transformers.AutoModelForCausalLM.from_pretrained(folder)
+        logits = model(tokenizer(prompt, return_tensors="pt").input_ids).logits
+        return logits[0, -1].softmax(0)[:128].sum().item()
+
+    assert share_of_ascii("runs/grpo_model") > share_of_ascii("base")
+
+
+@pytest.mark.exhaustive  # it trains and exports twice
+def test_lora_exports_a_trained_adapter():
+    lora.main(tiny_model(), TEXT, steps=2)
     adapter = load_file("runs/lora_adapter/adapter_model.safetensors")
     # LoRA starts one of its two factors at zero.
     assert adapter and all(factor.any() for factor in adapter.values())
@@ -103,7 +136,9 @@ def test_an_example_is_in_the_index_and_names_no_mesh(script):
     "script",
     [
         pytest.param(
-            script, id=script.stem, marks=[pytest.mark.downloads] * (script.stem == "lora")
+            script,
+            id=script.stem,
+            marks=[pytest.mark.downloads] if script.stem in ("grpo", "lora") else [],
         )
         for script in SCRIPTS
     ],
