@@ -17,7 +17,7 @@ from research.models.classifiers import (
     ImageNetResNetConfig,
     ViTConfig,
 )
-from research.models.huggingface.config_json import Settings
+from research.models.huggingface.config_json import Settings, completed
 from research.models.huggingface.tensors import read_json
 
 TIMM_RESNETS = {
@@ -75,7 +75,9 @@ def read_classifier(folder: Path) -> Classifier | None:
     kind = str(settings.get("model_type", "timm_wrapper" if settings.get("architecture") else ""))
     if kind == "timm_wrapper":
         return _timm_resnet(settings)
-    return CLASSIFIERS[kind](settings) if kind in CLASSIFIERS else None
+    if kind not in CLASSIFIERS:
+        return None
+    return CLASSIFIERS[kind](Settings(completed(settings.values), settings.path))
 
 
 # Images -------------------------------------------------------------------------------------------
@@ -111,9 +113,9 @@ def _resnet(settings: Settings) -> Classifier:
     settings.require("downsample_in_first_stage", False)
     settings.require("downsample_in_bottleneck", False)
     config = ImageNetResNetConfig(
-        depths=tuple(settings.get("depths", (3, 4, 6, 3))),
-        widths=tuple(settings.get("hidden_sizes", (256, 512, 1024, 2048))),
-        stem_width=settings.positive_int("embedding_size", 64),
+        depths=tuple(settings.get("depths")),
+        widths=tuple(settings.get("hidden_sizes")),
+        stem_width=settings.positive_int("embedding_size"),
         bottleneck=settings.require("layer_type", "bottleneck", "basic") == "bottleneck",
         mean=HALVES,
         deviation=HALVES,
@@ -152,8 +154,9 @@ def _resnet_names(
 def _vit(settings: Settings) -> Classifier:
     settings.require("num_channels", 3)
     settings.require("qkv_bias", True)
-    size, patch = settings.positive_int("image_size", 224), settings.positive_int("patch_size", 16)
-    config = ViTConfig(patch=patch, grid=size // patch, size=size, **_encoder(settings, 0.0))
+    size = settings.positive_int("image_size")
+    patch = settings.positive_int("patch_size")
+    config = ViTConfig(patch=patch, grid=size // patch, size=size, **_encoder(settings))
     config = replace(config, crop=None, interpolation="bilinear", mean=HALVES, deviation=HALVES)
     names = {
         "patches": "vit.embeddings.patch_embeddings.projection",
@@ -220,10 +223,10 @@ def _bert(settings: Settings) -> Classifier:
     config = BertConfig(
         family=family,
         vocabulary_size=settings.positive_int("vocab_size"),
-        positions=settings.positive_int("max_position_embeddings", 512),
-        segments=settings.positive_int("type_vocab_size", 2),
+        positions=settings.positive_int("max_position_embeddings"),
+        segments=settings.positive_int("type_vocab_size"),
         padding=settings.get("pad_token_id", 0 if kind == "bert" else 1),
-        **_encoder(settings, 0.1),
+        **_encoder(settings),
     )
     names = {
         **_embedding_names(family),
@@ -240,14 +243,14 @@ def _distilbert(settings: Settings) -> Classifier:
     settings.require("activation", "gelu")
     config = BertConfig(
         family="distilbert",
-        layers=settings.positive_int("n_layers", 6),
-        width=settings.positive_int("dim", 768),
-        heads=settings.positive_int("n_heads", 12),
-        hidden=settings.positive_int("hidden_dim", 3072),
-        dropout=settings.number("dropout", 0.1),
-        attention_dropout=settings.number("attention_dropout", 0.1),
+        layers=settings.positive_int("n_layers"),
+        width=settings.positive_int("dim"),
+        heads=settings.positive_int("n_heads"),
+        hidden=settings.positive_int("hidden_dim"),
+        dropout=settings.number("dropout"),
+        attention_dropout=settings.number("attention_dropout"),
         vocabulary_size=settings.positive_int("vocab_size"),
-        positions=settings.positive_int("max_position_embeddings", 512),
+        positions=settings.positive_int("max_position_embeddings"),
         segments=0,
         padding=settings.get("pad_token_id", 0),
     )
@@ -268,16 +271,16 @@ def _embedding_names(family: str) -> dict[str, str]:
     }
 
 
-def _encoder(settings: Settings, dropout: float) -> dict[str, Any]:
+def _encoder(settings: Settings) -> dict[str, Any]:
     settings.require("hidden_act", "gelu")
     return {
-        "layers": settings.positive_int("num_hidden_layers", 12),
-        "width": settings.positive_int("hidden_size", 768),
-        "heads": settings.positive_int("num_attention_heads", 12),
-        "hidden": settings.positive_int("intermediate_size", 3072),
-        "epsilon": settings.number("layer_norm_eps", 1e-12),
-        "dropout": settings.number("hidden_dropout_prob", dropout),
-        "attention_dropout": settings.number("attention_probs_dropout_prob", dropout),
+        "layers": settings.positive_int("num_hidden_layers"),
+        "width": settings.positive_int("hidden_size"),
+        "heads": settings.positive_int("num_attention_heads"),
+        "hidden": settings.positive_int("intermediate_size"),
+        "epsilon": settings.number("layer_norm_eps"),
+        "dropout": settings.number("hidden_dropout_prob"),
+        "attention_dropout": settings.number("attention_probs_dropout_prob"),
     }
 
 

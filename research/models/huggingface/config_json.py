@@ -90,7 +90,7 @@ class Settings:
             raise UserError(f"{key} in {self.path} must be a whole number above 0, but is {value}")
         return value
 
-    def number(self, key: str, default: float) -> float:
+    def number(self, key: str, default: float | None = None) -> float:
         """Returns a number."""
         value = self.get(key, default)
         if not isinstance(value, int | float) or isinstance(value, bool):
