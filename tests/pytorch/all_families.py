@@ -39,6 +39,7 @@ WIDTHS = (
     *("hidden_size", "d_model", "embedding_size", "word_embed_proj_dim", "ffn_dim"),
     *("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size", "d_ff"),
     *("encoder_ffn_dim", "decoder_ffn_dim", "q_lora_rank", "kv_lora_rank"),
+    *("hidden_size_per_layer_input", "entity_vocab_size", "d_latents"),
 )
 COUNTS = (
     *("num_hidden_layers", "encoder_layers", "decoder_layers", "num_experts_per_tok"),
@@ -50,9 +51,9 @@ SMALL = {
     **dict.fromkeys(COUNTS, 2),
     **dict.fromkeys(("num_experts", "num_local_experts", "n_routed_experts"), 4),
     **dict.fromkeys(("n_group", "topk_group"), 1),
-    **dict.fromkeys(("head_dim", "v_head_dim"), 8),
-    **dict.fromkeys(("rotary_dim", "qk_rope_head_dim", "qk_nope_head_dim"), 4),
-    "vocab_size": 32,
+    **dict.fromkeys(("head_dim", "v_head_dim", "qk_rope_head_dim"), 8),
+    **dict.fromkeys(("rotary_dim", "qk_nope_head_dim"), 4),
+    **dict.fromkeys(("vocab_size", "vocab_size_per_layer_input"), 32),
     "embed_dim": 24,  # Swin divides it among 3 heads
     "mamba_n_heads": 4,
     "image_size": 32,
@@ -62,7 +63,12 @@ SMALL = {
     "is_decoder": True,  # for an encoder as a language model
     "initializer_range": 0.2,  # so that each layer changes the logits
 }
-MAX_PARAMETERS = 2e7
+TIED = (
+    *("image_size", "head_dim", "num_experts_per_tok", "embedding_size", "vocab_size"),
+    *("num_hidden_layers", "hidden_size"),
+)
+"""Settings to which a family may have tied others. It keeps one if it has no smaller model."""
+MAX_PARAMETERS = 3e7
 
 
 class Verdict(NamedTuple):
@@ -77,27 +83,34 @@ def families() -> list[tuple[str, str]]:
     return pairs
 
 
-def shrunk(config, task):
-    """Returns a default config with small sizes, also in those of its parts."""
+def shrunk(config, task, kept=None):
+    """Returns a default config with small sizes, also in those of its parts. One setting may be
+    `kept`."""
     defaults = config.to_dict()
     settings = {}
     for name, size in SMALL.items():
         own_name = config.attribute_map.get(name, name)
-        if own_name in defaults and not isinstance(defaults[own_name], list | tuple):
+        is_number = own_name in defaults and not isinstance(defaults[own_name], list | tuple)
+        if is_number and name != kept:
             settings[own_name] = size
     if task != "tokens":
         settings.pop("is_decoder", None)
     for name in config.sub_configs:
         if getattr(config, name) is not None:
-            settings[name] = shrunk(getattr(config, name), task).to_dict()
+            settings[name] = shrunk(getattr(config, name), task, kept).to_dict()
     return type(config)(**settings)
+
+
+def size_of_images(config):
+    return int(np.max(getattr(config, "image_size", None) or SMALL["image_size"]))
 
 
 def logits_in(folder, task):
     """Returns the logits that `transformers` computes with the model in `folder`."""
     module = TASKS[task].auto_class.from_pretrained(folder)
     if task == "images":
-        pixels = np.random.default_rng(0).random((2, 3, 32, 32), np.float32)
+        size = size_of_images(module.config)
+        pixels = np.random.default_rng(0).random((2, 3, size, size), np.float32)
         return logits_of(module, pixel_values=pixels)
     # A hybrid of two layers may have no attention, and its cache then fails.
     module.config.get_text_config().use_cache = False
@@ -108,8 +121,18 @@ def logits_in(folder, task):
 
 def publish_tiny(task, family, folder):
     """Writes a tiny model of a family, and returns its logits as `transformers` reads it."""
+    default = transformers.AutoConfig.for_model(family)
+    errors = []
+    for kept in (None, *TIED):
+        try:
+            return publish_config(task, shrunk(default, task, kept), folder)
+        except Exception as error:  # each family validates its settings in its own way
+            errors.append(error)
+    raise errors[0]
+
+
+def publish_config(task, config, folder):
     auto_class = TASKS[task].auto_class
-    config = shrunk(transformers.AutoConfig.for_model(family), task)
     config.num_labels = 10 if task == "images" else 3  # as the data have, so that the head is kept
     with torch.device("meta"):
         size = auto_class.from_config(config).num_parameters()
@@ -117,7 +140,8 @@ def publish_tiny(task, family, folder):
         raise ValueError(f"it has {size:,} parameters")
     publish(folder, config, auto_class)
     if task == "images":
-        transformers.BitImageProcessorPil(size=32, crop_size=32).save_pretrained(folder)
+        side = size_of_images(config)
+        transformers.BitImageProcessorPil(size=side, crop_size=side).save_pretrained(folder)
     return logits_in(folder, task)
 
 
