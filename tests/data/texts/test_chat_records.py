@@ -381,6 +381,16 @@ def test_a_run_that_cannot_choose_its_context_asks_for_it(home):
         deployable(across_owners, sites=2)
 
 
+@pytest.mark.exhaustive
+def test_the_epsilon_of_a_run_does_not_cover_the_steps_of_an_own_loop(home):
+    settings = RunConfig(steps=1, tensorboard=False, sample_tokens=0, public_tokenizer=True)
+    data = chats(home, numbered(), context=32, validation_fraction=0.3)
+    run = research.train(Experiment(TINY, data, algorithm=DPSGD(), run=settings))
+    research.export(run, "private")
+    with pytest.raises(UserError, match="nothing shows .* without the private data"):
+        research.export(run, "continued", module=run.module)
+
+
 # Documents ----------------------------------------------------------------------------------------
 
 DOCUMENTS = [f"Report {number} of many." for number in range(100, 140)]
