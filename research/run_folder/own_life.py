@@ -79,7 +79,7 @@ def running(
             attach_folder_features(loop)
             loop.on_start += [take_snapshots, name_slow_process]
             # Flax leaves cycles that hold weights.
-            loop.on_reading += [first_state.cache_clear, gc.collect]
+            loop.on_reading += [first_state.cache_clear, gc.collect, tree.forget_unused]
             loop.first_step = first_step
             loop.created_rates = _rates_in(tree.by_name(first_state()), tree)
             if is_first():

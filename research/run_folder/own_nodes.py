@@ -9,6 +9,7 @@ one trunk would have two. So each checkpoint describes the objects of the record
     fields      static fields that the loop has set to other numbers or texts, as `eval()` does.
 """
 
+import sys
 import weakref
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
@@ -66,6 +67,8 @@ class OwnNodes:
         self._nodes = {place: visit.node for place, visit in visits.items() if visit.node}
         self._leaves = [place for place, visit in visits.items() if not visit.node]
         self._objects = _references(visits, among=visits)
+        self._variables = _variables_in_containers(visits)
+        """A model outside of the state may own them, as with `nnx.state(model, nnx.Param)`."""
         self.first = self.identities(state)
         """The objects of the created state."""
         self.watches: list[Watch] = []
@@ -74,8 +77,16 @@ class OwnNodes:
         for place, node in self._nodes.items():
             self.watches += _watches_of_fields(place, visits[place].value, node, seen)
 
+    def forget_unused(self) -> None:
+        """Frees the variables that nothing else holds. They allow no weak references."""
+        lone = {ROOT: object()}
+        for place in [*self._variables]:
+            if sys.getrefcount(self._variables[place]) <= sys.getrefcount(lone[ROOT]):
+                del self._variables[place]
+
     def identities(self, state: Tree) -> Identities:
         """Returns which objects of `state` are shared, and which are still the first ones."""
+        self.forget_unused()
         identities = Identities(shared={}, in_place=[])
         first_places: dict[int, str] = {}
         visits = _visits(state)
@@ -134,6 +145,8 @@ class OwnNodes:
                 return built[first_place]
             if place in self._objects:
                 original = self._object_at(place) if place in in_place else None
+            elif original is None and place in in_place:
+                original = self._variables.get(place)
             if id(original) in filled:  # the loop has separated what was one object at first
                 original = None
             filled.add(id(original))
@@ -156,7 +169,7 @@ class OwnNodes:
         return state
 
     def _object_at(self, place: str) -> Tree:
-        return self._objects[place]() if place in self._objects else None
+        return self._objects[place]() if place in self._objects else self._variables.get(place)
 
 
 def _visits(value: Tree, place: str = ROOT, parents: tuple[int, ...] = ()) -> dict[str, _Visit]:
@@ -212,6 +225,19 @@ def _references(
             with suppress(TypeError):  # a dict or a variable of NNX is found through its parent
                 references[place] = weakref.ref(visit.value)
     return references
+
+
+def _variables_in_containers(visits: Mapping[str, _Visit]) -> dict[str, Tree]:
+    """Returns the boxes of single arrays that are in no module, each at its first place."""
+    places: dict[int, str] = {}
+    for parent, node in visits.values():
+        if node is None or not isinstance(parent, Mapping | list | tuple):
+            continue
+        for place in node.children:
+            child = visits[place].value
+            if hasattr(type(child), "get_raw_value"):  # a variable of NNX
+                places.setdefault(id(child), place)
+    return {place: visits[place].value for place in places.values()}
 
 
 def _watches_of_fields(place: str, value: Tree, node: _Node, seen: set[int]) -> Iterator[Watch]:

@@ -184,6 +184,10 @@ class OwnTree:
         leaves = self.by_name(created)
         return {n: _numbers(leaves[n]) for n in self._stored if isinstance(leaves[n], NUMBERS)}
 
+    def forget_unused(self) -> None:
+        """Frees the parts of the created state that the program does not hold."""
+        self._nodes.forget_unused()
+
     def started(self, state: Tree) -> Tree:
         """Returns the created `state` in the same objects in which a resume would return it."""
         return self._nodes.build(jax.tree.leaves(state), self._nodes.first, fields={})

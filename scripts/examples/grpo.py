@@ -114,8 +114,7 @@ def main(name="distilbert/distilgpt2", text="python_stdlib", steps=10):
     generator = np.random.default_rng(0)
     with research.open_run("runs/grpo", steps, data=generator, log_every=1) as run:
         # This view shares the model's variables. Checkpoints thus leave out the frozen weights.
-        adapter = nnx.state(model, nnx.Param)
-        state = run.restore_or(lambda: (adapter, optimizer))
+        state = run.restore_or(lambda: (nnx.state(model, nnx.Param), optimizer))
         for step in run:
             tasks = [draw_task(NAMES, generator) for _ in range(PROMPTS)]
             key = jax.random.fold_in(jax.random.key(0), step)

@@ -1,10 +1,12 @@
 """A state of `open_run` comes back whole, or is refused in the step that changes it."""
 
 import dataclasses
+import gc
 import json
 import os
 import subprocess
 import sys
+import weakref
 from functools import partial
 
 import jax
@@ -55,6 +57,27 @@ def test_shared_layers_and_views_outside_of_the_state_learn_across_resumes(tmp_p
     like = Head(new_trunk()), Head(new_trunk())
     actor, critic = research.load(tmp_path).restore(like)
     assert actor.trunk is critic.trunk and actor.trunk.bias[0] == 3 and like[0].trunk.bias[0] == 0
+
+
+def test_a_resume_fills_a_model_of_which_the_state_is_only_a_view(tmp_path):
+    for steps in (2, 3):
+        view = partial(nnx.state, model := Head(new_trunk()), nnx.Param)
+        with open_run(tmp_path, steps) as run:
+            run.restore_or(view)
+            for _ in run:
+                model.trunk.bias[...] += 1
+                run.record(view())
+        assert model.trunk.bias[0] == steps
+
+
+def test_variables_that_only_the_created_state_has_are_freed():
+    state = nnx.state(new_trunk())
+    array = weakref.ref(state["bias"].get_raw_value())
+    tree = OwnTree(state)
+    del state
+    gc.collect()
+    tree.forget_unused()
+    assert array() is None
 
 
 @pytest.mark.parametrize("new", [new_trunk, lambda: {"w": 1.0}, lambda: [1.0], partial(np.ones, 1)])
