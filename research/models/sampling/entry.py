@@ -24,7 +24,7 @@ from research.models.sampling.generation import (
 from research.parallel.decoding.flat_program import flat_program
 from research.parallel.decoding.future import described
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.graph import needed_for, reached
+from research.parallel.jaxprs.graph import needed_for, reached, variables
 from research.parallel.jaxprs.primitives import DRAWS
 from research.parallel.jaxprs.rewriting import as_function, equations_of
 from research.parallel.library.losses.trees import EVERYWHERE, hide_static, restore_static
