@@ -121,9 +121,8 @@ def _sources_of_draws(jaxpr: Jaxpr, names: Sequence[str], varying: Collection[Va
             seeds.update(name for name in names if name in read)
         return read & varies if is_float(result) else read
 
-    follow_sources(
-        jaxpr, [frozenset({name}) for name in names], frozenset(), of_result, of_constant
-    )
+    inputs: list[Sources] = [frozenset({name}) for name in names]
+    follow_sources(jaxpr, inputs, frozenset(), of_result, of_constant)
     return seeds
 
 

@@ -37,7 +37,8 @@ def brought_weights(init: Callable[[jax.Array], Tree]) -> set[str]:
         value = atom.val if isinstance(atom, Literal) else values.get(atom)
         return frozenset({"uniform" if _is_uniform(value) else "varied"})
 
-    reads = follow_sources(program, [frozenset()], frozenset(), of_constant=of_constant)
+    nothing: Sources = frozenset()
+    reads = follow_sources(program, [nothing], nothing, of_constant=of_constant)
     # Alone, an array of ones is an initializer. Beside trained weights, it is one of them.
     if not any("varied" in read for read in reads):
         return set()

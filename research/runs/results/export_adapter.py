@@ -11,6 +11,7 @@ from pathlib import Path
 import jax
 from flax import nnx
 
+from research.base import Tree
 from research.base.configuration import to_json
 from research.data.tokenizers.tokenizer import Tokenizer
 from research.errors import UserError
@@ -39,7 +40,7 @@ def export_adapter(
     model, adapter, base = experiment.model, experiment.adapter, experiment.run.initialize_from
     if adapter is None:
         raise UserError("this run trained a whole model, not an adapter: leave --only-adapter out")
-    modules = trained._stored_modules()
+    modules: list[Tree] = trained._stored_modules()
     is_one_lora = isinstance(adapter, LoRA) and not adapter.trained and not trained.is_ensemble
     peft_knows_names = isinstance(model, TransformerConfig | ConvertedConfig)
     if is_one_lora and peft_knows_names and fits_hugging_face(trained, experiment):
