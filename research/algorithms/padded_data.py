@@ -20,12 +20,12 @@ from research.hosts.group.processes import on_process_0
 from research.learner import Batch, Learner
 from research.parallel.gradients.padding_probe import (
     LEAST_SHARE,
+    Probe,
     Saving,
     is_worth_probing,
-    probed_saving,
 )
 from research.parallel.jaxprs.surroundings import Padding
-from research.parallel.padding.examples import LENGTHS
+from research.parallel.padding.program import LENGTHS
 from research.parallel.spmd.layout import BatchLayout
 
 FIRST_LOOK = 16
@@ -57,8 +57,10 @@ def saving_of_run(learner: Learner, train: Source, rows: int) -> Saving:
     batch = layout.place(map_arrays(lambda x: x[np.arange(rows) % len(x)], examples))
     try:
         with jax.set_mesh(mesh), learner.compiler.tracing():
-            return probed_saving(gradients, batch, is_of_replica=True)
-    except UserError:  # microbatches refuse a loss with effects, and the step raises all others
+            # Examples that the probe has repeated would seem to share all their tokens.
+            may_share = len(jax.tree.leaves(examples)[0]) >= rows
+            return Probe(gradients, is_of_replica=True).saving(batch, may_share)
+    except UserError:  # the step raises it again
         return Saving(Padding.COMPUTED)
 
 

@@ -38,15 +38,13 @@ from research.parallel.gradients.ways import (
     Mixing,
     Obstacle,
     Way,
-    shortened_way,
-    skips_padding,
     warn_of_whole_batch,
     way_of,
 )
-from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
 from research.parallel.layer_stacks.paths import Path, keys_of
 from research.parallel.layer_stacks.remat import check_two_policies
 from research.parallel.layer_stacks.stacks import is_below
+from research.parallel.padding.steps import capacity_of_losses
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers, total_of
 from research.parallel.pipelines.pipeline import OVERWRITTEN, on_current_mesh
@@ -140,11 +138,9 @@ class ModuleLoss:
         # The "gradient" of a float8 layer's scales is their new value.
         parameters = parameters | self.placed.structure.overwritten(buffers)
         with located(user_class(self.placed.shapes)):
-            way = self._way(self._loss(objective, train), parameters, buffers, batch, backward)
+            way = self._way(self._loss(objective, train), parameters, buffers, batch)
             passes = self
-            if way.windows is not None:  # its proof holds for the stored dtypes
-                passes = replace(self, division=replace(self.division, keeps_sent_dtypes=False))
-                self.placed.compiler.skips_padding |= OUTERMOST.value.padding is not Padding.PROBED
+            self.placed.compiler.skips_padding |= capacity_of_losses() is not None
             if way.obstacle is not None:
                 warn_of_whole_batch(way.obstacle, has_stages=self.stages is not None)
                 passes = replace(self, stages=None)
@@ -163,9 +159,7 @@ class ModuleLoss:
         gradients, buffers = with_overwritten(gradients, buffers)
         return gradients, (sums, buffers)
 
-    def _way(
-        self, loss: PureLoss, parameters: Tree, buffers: Tree, batch: Batch, backward: bool
-    ) -> Way:
+    def _way(self, loss: PureLoss, parameters: Tree, buffers: Tree, batch: Batch) -> Way:
         facts = self.analysis
         microbatches = self.division.microbatches
 
@@ -176,9 +170,6 @@ class ModuleLoss:
             return find(loss.as_scalar, arguments, microbatches, self._in_blocks(trained))
 
         is_by_microbatch = facts.loss_by_microbatch and loss.objective.may_compare_examples
-        may_shorten = backward and not is_by_microbatch and OVERWRITTEN not in parameters
-        if may_shorten and skips_padding() and (shortened := way_by(shortened_way)):
-            return shortened
         if microbatches == 1 and not self.division.in_bucket:
             return Way()
         # A `Loss` takes any number of examples, so a proof for a few of them saves that for all.

@@ -17,11 +17,10 @@ from research.data import IID
 from research.losses import CrossEntropy
 from research.models.classifiers import BertConfig
 from research.models.kernels import elementwise
-from research.parallel.gradients import padding_probe, shortened
+from research.parallel.gradients import padding_probe
 from research.parallel.gradients.padding_probe import Saving
 from research.parallel.jaxprs.surroundings import Padding
 from research.parallel.library.whole_steps import mesh_step
-from research.parallel.padding import examples
 from tests.laws.padded_losses import (
     FORMS,
     HIDING_ATTENTIONS,
@@ -39,8 +38,6 @@ from tests.run_folder.test_own_run import open_run
 @pytest.fixture(autouse=True)
 def _small_steps_skip_padding(monkeypatch):
     monkeypatch.setattr(padding_probe, "LEAST_WORK", 0)
-    monkeypatch.setattr(shortened, "FEWEST_TOKENS_ON_CPUS", 1)  # each example has its own window
-    monkeypatch.setattr(examples, "EIGHTHS", (2,))  # which compiles faster
 
 
 def step_of(loss, **options):
@@ -122,7 +119,6 @@ PLANS = [
 
 @pytest.mark.parametrize("options", exhaustive_after(1, PLANS), ids=str)
 def test_devices_skip_padding_together(monkeypatch, options, capsys):
-    monkeypatch.setattr(examples, "EIGHTHS", (4,))
     assert_same_results(PaddedLoss("causal keys", "dropout", "preference"), FORMS[1:], **options)
     assert SKIPS in capsys.readouterr().err
 
@@ -171,7 +167,6 @@ def test_a_loss_with_an_effect_runs_once_and_as_written():
 
 def test_a_value_that_all_examples_share_counts_once_in_any_order_of_the_rows(monkeypatch, capsys):
     """Example 0 is the second one in the microbatch of the longest examples."""
-    monkeypatch.setattr(shortened, "MOST_MICROBATCHES", 4)
 
     def loss(w, x, mask):
         def layer(x, matrix):
@@ -288,7 +283,6 @@ RUNS = {
 
 @pytest.mark.parametrize("name", exhaustive_after(1, [*RUNS]))
 def test_a_run_skips_padding(monkeypatch, capsys, tmp_path, name):
-    monkeypatch.setattr(examples, "EIGHTHS", (4,))
     kind, settings = RUNS[name]
 
     def train(folder):
@@ -337,6 +331,6 @@ def test_a_run_that_skips_padding_resumes_exactly(tmp_path, capsys):
     ids=["dense", "sharded replicas", "private"],
 )
 def test_a_run_that_must_not_skip_padding_is_not_probed(monkeypatch, form, settings):
-    monkeypatch.setattr(padded_data, "probed_saving", lambda *_, **__: pytest.fail("a probe"))
+    monkeypatch.setattr(padded_data, "Probe", lambda *_, **__: pytest.fail("a probe"))
     training = research.prepare(padded_run("decoder", form, **settings)).training
     assert training.saving.padding is Padding.COMPUTED

@@ -97,7 +97,7 @@ def _taken(whole: jax.Array, value: Value, part: Part) -> jax.Array:
 
 def in_one_part(shared: jax.Array, rows: jax.Array) -> jax.Array:
     """Returns a value that all parts have in the part with row 0, and zeros in the others, so that
-    their sum counts it once. The `rows` may have any order: skipped padding sorts them."""
+    their sum counts it once."""
     return jnp.where(jnp.any(rows == 0), shared, jnp.zeros_like(shared))
 
 

@@ -6,7 +6,7 @@ instead, once after the last microbatch. `scattered_once` is for stages 1 and 2 
 each device a shard of any such sum.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from itertools import compress
 
@@ -41,14 +41,12 @@ Gradient = tuple[Tree, Tree]
 GradientFunction = Callable[[Tree, Batch], Gradient]
 """`gradient(parameters, batch)`."""
 
-BRANCH = "branch"
-"""The entry of a batch that chooses among several objectives. It is equal within a microbatch."""
 LARGEST_IN_BUCKET = 2**18
 """Number of values above which copying an array costs more than a message of its own."""
 
 
 def accumulated_gradient(
-    objectives: Sequence[Objective],
+    objective: Objective,
     parameters: Tree,
     batch: Batch,
     microbatches: int,
@@ -64,8 +62,8 @@ def accumulated_gradient(
     """
 
     def over_microbatches(parameters: Tree, batch: Batch) -> Gradient:
-        gradients = [partial(jax.grad(each, has_aux=True), parameters) for each in objectives]
-        return _accumulated(gradients, batch, microbatches)
+        gradient = partial(jax.grad(objective, has_aux=True), parameters)
+        return _accumulated(gradient, batch, microbatches)
 
     def of_device(*arguments: Tree) -> Tree:
         gradients, report = over_microbatches(*arguments)
@@ -101,31 +99,21 @@ def bucketed_sum(tree: Tree, axis: str) -> Tree:
     )
 
 
-def chosen(branches: Sequence[Callable[[Batch], Tree]], part: Batch) -> Tree:
-    """Returns the result of the one among the `branches` that a microbatch asks for."""
-    if len(branches) == 1:
-        return branches[0](part)
-    return jax.lax.switch(part[BRANCH][0], branches, part)
-
-
 def _accumulated(
-    branches: Sequence[Callable[[Batch], Gradient]], batch: Batch, microbatches: int
+    gradient: Callable[[Batch], Gradient], batch: Batch, microbatches: int
 ) -> Gradient:
-    """Returns the sums of the microbatches' gradients, each from one of the `branches`."""
+    """Returns the sums of the microbatches' gradients."""
     if microbatches == 1:
-        return chosen(branches, batch)
+        return gradient(batch)
     split_batch = jax.tree.map(lambda rows: into_microbatches(rows, microbatches), batch)
-    shapes, report = jax.eval_shape(branches[0], at(split_batch, 0))
+    shapes, report = jax.eval_shape(gradient, at(split_batch, 0))
     sums, _ = sums_and_rows(report)
 
-    def add(gradient: Callable[[Batch], Gradient], total: Tree, part: Batch) -> tuple[Tree, Tree]:
+    def accumulate(total: Tree, part: Batch) -> tuple[Tree, Tree]:
         gradients, report = gradient(part)
         sums, rows = sums_and_rows(report)
         with jax.named_scope("accumulation"):
             return jax.tree.map_with_path(add_gradient, total, (gradients, sums)), rows
-
-    def accumulate(total: Tree, part: Batch) -> tuple[Tree, Tree]:
-        return chosen([partial(add, gradient, total) for gradient in branches], part)
 
     start = empty_sums(shapes), zeros(sums)
     (gradients, sums), rows = jax.lax.scan(accumulate, start, split_batch)
@@ -134,7 +122,7 @@ def _accumulated(
 
 
 def scattered_gradient(
-    objectives: Sequence[Objective],
+    objective: Objective,
     parameters: Tree,
     batch: Batch,
     microbatches: int,
@@ -145,13 +133,13 @@ def scattered_gradient(
     within `scattered_once`."""
     is_local = "fsdp" in jax.sharding.get_abstract_mesh().manual_axes
 
-    def gradient(objective: Objective, rows: Batch) -> Gradient:
+    def gradient(rows: Batch) -> Gradient:
         with whole_parameters():
             gradients, report = jax.grad(objective, has_aux=True)(parameters, rows)
         gradients = gradients if is_local else placed_like(gradients, shards)
         return jax.tree.map(lambda g, shard: g.astype(shard.dtype), gradients, shards), report
 
-    return _accumulated([partial(gradient, each) for each in objectives], batch, microbatches)
+    return _accumulated(gradient, batch, microbatches)
 
 
 def scattered_once(

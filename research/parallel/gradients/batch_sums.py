@@ -9,7 +9,7 @@ advance if the loss is linear in the shares, and otherwise after a first forward
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import compress
@@ -39,8 +39,6 @@ from research.parallel.pipelines.pipeline import ByExample, on_current_mesh
 from research.parallel.spmd.layout import constrain_only, num_parts
 
 Arrays = list[jax.Array]
-RunPart = Callable[[Arrays], Arrays]
-"""Computes the outputs of the plan's `parts` from their inputs."""
 EXTREMES = {Reduction.MAX: jnp.max, Reduction.MIN: jnp.min}
 WORTH_A_NOTE = 2**20
 """Number of bytes from which an assembled value gets a note."""
@@ -180,14 +178,10 @@ class BatchSums:
         return inputs
 
     def of_part(
-        self, inputs: Arrays, cotangents: ForParts, rows: jax.Array, run_part: RunPart | None
+        self, inputs: Arrays, cotangents: ForParts, rows: jax.Array
     ) -> tuple[Arrays, list[jax.Array | ByExample]]:
         """Returns the terms to differentiate for these `rows`, and the terms of the totals."""
-        if run_part is None:
-            values = run(self.parts_here(), inputs, Part(len(rows), self._plan.count, rows))
-        else:
-            values = run_part(inputs)
-
+        values = run(self._parts_here(), inputs, Part(len(rows), self._plan.count, rows))
         objective = []
         terms: list[jax.Array | ByExample] = []
         for share, value, cotangent in zip(self._shares, values, cotangents.joined(), strict=True):
@@ -198,7 +192,7 @@ class BatchSums:
                 objective.append(jnp.sum(cotangent * term).real)
         return objective, terms
 
-    def parts_here(self) -> Program:
+    def _parts_here(self) -> Program:
         """Returns the `parts` for the current mesh, whose stages and devices may be manual."""
         mesh = jax.sharding.get_abstract_mesh()
         if mesh not in self._plans:

@@ -7,19 +7,18 @@ The engine takes and returns the weights as they are *stored*: in nested dicts, 
 stacks, and these in any order that its stages know. A front end says how its loss reads them.
 
 Each way states the work of a part as an `OfPart`. `_summed` hands that to `step.py`, which rewrites
-it, cuts it into layers, and runs it over the batch.
+it, cuts it into layers, and runs it over the batch. Before that, the part may get the lists of
+tokens from `padding/`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 
 from research.base import Tree
-from research.parallel.gradients.padding_probe import mark_saved_shares
 from research.parallel.gradients.planned import (
     Differentiated,
     OfPart,
@@ -27,9 +26,9 @@ from research.parallel.gradients.planned import (
     examples_of_stage,
     with_row_numbers,
 )
-from research.parallel.gradients.shortened import ShortenedLoss
 from research.parallel.gradients.step import (
     Division,
+    Function,
     SummedFunction,
     Weights,
     summed_forward,
@@ -39,6 +38,14 @@ from research.parallel.gradients.ways import Way
 from research.parallel.jaxprs.rewriting import Note
 from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
 from research.parallel.microbatches.tracing import BatchFunction
+from research.parallel.padding.steps import (
+    ListedLoss,
+    PartFunction,
+    as_loss,
+    capacity_of_losses,
+    mark_demand,
+    unless_void,
+)
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch
 from research.parallel.pipelines.stages import Stages
@@ -78,19 +85,29 @@ class Engine:
 
     def __call__(self, call: LossCall, way: Way, backward: bool) -> Differentiated:
         """Returns the results of the loss, and after a `backward` pass its gradient."""
-        add_up = partial(self._summed, call, way)
+        padding = OUTERMOST.value.padding
+        if padding is Padding.COMPUTED:
+            return self._by_way(call, way, backward)
+        if padding is Padding.PROBED:
+            return as_loss(partial(self._probed, call, way))
+        return as_loss(partial(self._by_way, call, way, backward))
+
+    def _probed(self, call: LossCall, way: Way) -> Differentiated:
+        """Marks what the lists need, and returns values of the right types."""
+        weights = call.stored
+        if self.layers is not None:
+            weights = Weights(*map(self.layers.stack.listed, weights))
+        function = _reading(call, partial(_as_written, call.loss))
+        mark_demand(*self._for_proofs(function, weights, _numbered(call)), way.microbatches)
+        _, result = function(weights, _numbered(call))
+        return Differentiated(result, call.stored.trained, direct=None)
+
+    def _by_way(self, call: LossCall, way: Way, backward: bool) -> Differentiated:
+        add_up = partial(self._added_up, call, way)
         if way.proven is None:
-            as_written = partial(_as_written, call.loss)
-            result, gradients = add_up([as_written], _numbered(call), backward)
+            result, gradients = add_up(partial(_as_written, call.loss), _numbered(call), backward)
             return Differentiated(result, gradients, direct=None)
-        if way.windows is None:
-            planned = PlannedLoss(*way.proven, add_up, self.notes)
-        else:
-            planned = ShortenedLoss(*way.proven, add_up, self.notes, *way.windows)
-            if OUTERMOST.value.padding is Padding.PROBED:  # only the marks will run
-                mark_saved_shares(planned.saved_shares())
-                result = jax.tree.map(jnp.zeros_like, way.proven.plan.traced.result)
-                return Differentiated(result, call.stored.trained, direct=None)
+        planned = PlannedLoss(*way.proven, add_up, self.notes)
         if backward:
             return planned.result_and_gradients()
         return Differentiated(planned.result(), through_parts=None, direct=None)
@@ -102,15 +119,12 @@ class Engine:
         def of_part(weights: Tree, part: Batch, others: Tree) -> tuple[Tree, Tree]:
             return call.loss(weights, part["examples"], others)
 
-        return self._function(call, of_part, self.layers)(call.stored.trained, _numbered(call))
+        model = self._model(call, _reading(call, of_part), self.layers)
+        return model(call.stored.trained, _numbered(call))
 
-    def _function(
-        self, call: LossCall, of_part: OfPart, layers: ModelLayers | None
+    def _model(
+        self, call: LossCall, function: Function, layers: ModelLayers | None
     ) -> SummedFunction:
-        def function(listed: Weights, part: Batch) -> tuple[Tree, Tree]:
-            weights, others = call.read(listed)
-            return of_part(weights, part, others)
-
         return SummedFunction(
             function,
             self.rewrites,
@@ -122,10 +136,42 @@ class Engine:
             remat=self.remat,
         )
 
-    def _summed(
-        self, call: LossCall, way: Way, branches: Sequence[OfPart], batch: Batch, backward: bool
+    def _added_up(
+        self, call: LossCall, way: Way, of_part: OfPart, batch: Batch, backward: bool
     ) -> tuple[Tree, Tree]:
-        """Is an `AddUp`: the sum of the reports over the parts, and the gradient of the terms."""
+        """Is an `AddUp`, which tries lists of tokens first."""
+        function = _reading(call, of_part)
+        as_written = partial(self._summed, call, way, function, batch, backward)
+        if (capacity := capacity_of_losses()) is None:
+            return as_written()
+        loss = ListedLoss(capacity)
+
+        def on_lists(weights: Weights, part: Batch) -> tuple[Tree, Tree]:
+            (terms, report), is_void = loss(*self._for_proofs(function, weights, part))
+            return terms, (report, is_void)
+
+        (report, num_void), gradients = self._summed(call, way, on_lists, batch, backward)
+        if not loss.has_lists:
+            return report, gradients
+        return unless_void((report, gradients), num_void > 0, as_written)
+
+    def _for_proofs(
+        self, function: Function, weights: Weights, part: Batch
+    ) -> tuple[PartFunction, tuple[Tree, Batch]]:
+        """Returns a function of the weights that no proof may read. A frozen array may be a mask,
+        but the lists cannot depend on the arrays of single layers in a scan."""
+        if self.layers is not None:
+            return function, (weights, part)
+
+        def of_trained(trained: Tree, part: Batch) -> tuple[Tree, Tree]:
+            return function(Weights(trained, weights.frozen), part)
+
+        return of_trained, (weights.trained, part)
+
+    def _summed(
+        self, call: LossCall, way: Way, function: Function, batch: Batch, backward: bool
+    ) -> tuple[Tree, Tree]:
+        """Returns the sum of the reports over the parts, and the gradient of the terms."""
         division = replace(
             self.division,
             microbatches=way.microbatches,
@@ -140,20 +186,26 @@ class Engine:
                 # Gradients leave a device only as float32 sums, so a pass needs no wide stacks.
                 layers = replace(layers, are_rounded=True)
                 division = replace(division, scanned=layers.stack.path)
-        models = [self._function(call, of_part, layers) for of_part in branches]
+        model = self._model(call, function, layers)
 
         on_stages = None
         if self.stages is not None:
-            [model] = models
             on_stages = partial(
                 model.on_stages, self.stages, by_device=way.is_separable, backward=backward
             )
         parameters = call.stored.trained
         if not backward:
-            return summed_forward(models, on_stages, division, parameters, batch), None
-        objectives = [model.objective for model in models]
-        gradients, report = summed_gradient(objectives, on_stages, division, parameters, batch)
+            return summed_forward(model, on_stages, division, parameters, batch), None
+        gradients, report = summed_gradient(model.objective, on_stages, division, parameters, batch)
         return report, gradients
+
+
+def _reading(call: LossCall, of_part: OfPart) -> Function:
+    def function(listed: Weights, part: Batch) -> tuple[Tree, Tree]:
+        weights, others = call.read(listed)
+        return of_part(weights, part, others)
+
+    return function
 
 
 def _numbered(call: LossCall) -> Batch:

@@ -1,40 +1,51 @@
-"""Decides by one batch whether a step or a run skips padding.
+"""Chooses the capacity of the lists of tokens by a batch.
 
-Skipping compiles the loss for several lengths, which is a waste if batches are full. So the step is
-traced once without any backward pass, and each loss marks the share of tokens that it would save.
-Only the few equations behind these marks are run.
+A step is traced once without any backward pass, and each loss marks what its lists would need. Only
+the few equations behind these marks are run. A step does so before each call. A run and an
+algorithm keep the capacity of one batch, with a margin.
 """
 
+import json
+import math
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 import jax
-from jax.ad_checkpoint import checkpoint_name
+import numpy as np
 from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
 from research.parallel.jaxprs.primitives import PLAIN_CALLS
 from research.parallel.jaxprs.rewriting import as_function, needed_for
-from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost, Padding
+from research.parallel.jaxprs.surroundings import (
+    OUTERMOST,
+    Capacities,
+    Capacity,
+    Outermost,
+    Padding,
+)
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.microbatches.tracing import Traced, opened
-from research.parallel.padding.examples import LENGTHS
+from research.parallel.padding.program import LENGTHS, Demand
+from research.parallel.padding.steps import OF_FORWARD, OF_LOSS
 from research.parallel.rewrites.order import PADDING, RewriteSettings
 
 LEAST_WORK = 10**9
 """Number of multiplications in a loss below which further programs take longer than they save."""
-LEAST_SHARE = 0.25
-"""Share of the tokens from which skipping pays for the sort and the microbatches."""
-LEAST_AT_START = 0.05
-"""Further share from which windows may begin later, and so need a causal mask each."""
-_SAVED = "saved_share_of_tokens"
+LEAST_SHARE = 0.2
+"""Share of the token-wise multiplications from which a list pays for its gathers."""
+STEPS_OF_CAPACITY = 8
+"""Number of capacities that a step may take. Each is compiled when a batch first needs it."""
+STEPS_WITH_MARGIN = 32
+"""The same for a capacity that stays, of which only one is compiled."""
 
 
 class Saving(NamedTuple):
-    """The padding that a step should skip, and its share of the probed batch's tokens."""
+    """The lists that a step should use, and the share of its token-wise work that they save."""
 
-    padding: Padding
+    padding: Padding | Capacities
     share: float = 0
 
 
@@ -46,39 +57,64 @@ def is_worth_probing(work: int, batch: Tree, mesh: Mesh, dtype: str | None) -> b
     return has_tokens and work >= LEAST_WORK and can_skip
 
 
-def mark_saved_shares(shares: jax.Array) -> None:
-    """Shows the probe what a loss saves at the ends of its examples, and at both sides."""
-    checkpoint_name(shares, _SAVED)
+def stored_padding(text: str | None) -> Padding | Capacities | None:
+    """Returns the decision that a run has stored. Earlier releases stored no capacities."""
+    if text == Padding.COMPUTED.value:
+        return Padding.COMPUTED
+    if text is None or not text.startswith("["):
+        return None
+    return Capacities(*(fields and Capacity(*fields) for fields in json.loads(text)))
 
 
-def probed_saving(step: Callable[[Tree], Tree], call: Tree, is_of_replica: bool) -> Saving:
-    """Returns what `step(call)` can save. Of several losses, the one with most padding decides.
-    If the step `is_of_replica`, an algorithm runs it in a `shard_map` over that axis."""
+class Probe:
+    """Counts the tokens of `step(call)`. If the step `is_of_replica`, an algorithm runs it in a
+    `shard_map` over that axis, and for batches that nobody counts."""
 
-    def saved_shares(call: Tree) -> list[jax.Array]:
-        program = make_jaxpr(lambda: step(call))()
-        traced = opened(Traced.of(program), PLAIN_CALLS)
-        marks = [
-            equation.outvars[0]
-            for equation in traced.equations
-            if equation.primitive.name == "name" and equation.params["name"] == _SAVED
-        ]
-        equations = needed_for(traced.equations, marks)
-        if any(equation.effects for equation in equations):  # they must happen only once
-            return []
-        return as_function(program, equations, [], marks, traced.constants)()
+    def __init__(self, step: Callable[[Tree], Tree], is_of_replica: bool):
+        self._has_margin = is_of_replica
+        marks = partial(_marks, step)
+        if is_of_replica and jax.sharding.get_abstract_mesh().shape["replica"] > 1:
+            marks = jax.shard_map(
+                marks, in_specs=P(), out_specs=P(), axis_names={"replica"}, check_vma=False
+            )
+        self._marks = jax.jit(marks)
 
-    probe = saved_shares
-    if is_of_replica and jax.sharding.get_abstract_mesh().shape["replica"] > 1:
-        probe = jax.shard_map(
-            probe, in_specs=P(), out_specs=P(), axis_names={"replica"}, check_vma=False
-        )
-    with OUTERMOST(Outermost(is_guarded=True, padding=Padding.PROBED)):
-        of_losses = jax.device_get(jax.jit(probe)(call))
-    # Under a `vmap`, a mark has more axes, and every branch would run.
-    shares = [each for each in of_losses if each.shape == (2,)]
-    at_end, at_both = max(shares, key=max, default=(0, 0))
-    saving = Saving(Padding.AT_END, at_end)
-    if at_both >= at_end + LEAST_AT_START:
-        saving = Saving(Padding.AT_BOTH_SIDES, at_both)
-    return saving if saving.share >= LEAST_SHARE else Saving(Padding.COMPUTED)
+    def saving(self, call: Tree, may_share: bool = True) -> Saving:
+        """Returns the smallest capacities that hold the tokens of a `call`."""
+        with OUTERMOST(Outermost(is_guarded=True, padding=Padding.PROBED)):
+            marks = jax.device_get(self._marks(call))
+        loss, of_loss = self._capacity(marks[OF_LOSS], may_share)
+        forward, of_forward = self._capacity(marks[OF_FORWARD], may_share)
+        if not (loss or forward):
+            return Saving(Padding.COMPUTED)
+        return Saving(Capacities(loss, forward), of_loss or of_forward)
+
+    def _capacity(self, marks: list[np.ndarray], may_share: bool) -> tuple[Capacity | None, float]:
+        """Returns the capacity that fits all `marks`, and the share that it saves."""
+        # Under a `vmap`, a mark has more axes, and a batch that does not fit would always run.
+        if not marks or any(mark.ndim > 2 for mark in marks):
+            return None, 0
+        demand = Demand(*np.max(marks, axis=0)[:, int(self._has_margin)])
+        steps = STEPS_WITH_MARGIN if self._has_margin else STEPS_OF_CAPACITY
+
+        def rounded(share: float) -> float:
+            return min(math.ceil(share * steps) / steps, 1)
+
+        shares_prefixes = may_share and rounded(demand.distinct) < rounded(demand.tokens)
+        tokens = rounded(demand.distinct if shares_prefixes else demand.tokens)
+        capacity = Capacity(tokens, rounded(demand.targets), shares_prefixes)
+        saved = float(1 - (1 - demand.head) * capacity.tokens - demand.head * capacity.targets)
+        return (capacity, saved) if saved >= LEAST_SHARE else (None, 0)
+
+
+def _marks(step: Callable[[Tree], Tree], call: Tree) -> dict[str, list[jax.Array]]:
+    program = make_jaxpr(lambda: step(call))()
+    traced = opened(Traced.of(program), PLAIN_CALLS)
+    marks: dict[str, list[jax.Array]] = {OF_LOSS: [], OF_FORWARD: []}
+    for equation in traced.equations:
+        if equation.primitive.name == "name" and equation.params["name"] in marks:
+            equations = needed_for(traced.equations, equation.outvars)
+            if not any(each.effects for each in equations):  # they must happen only once
+                compute = as_function(program, equations, [], equation.outvars, traced.constants)
+                marks[equation.params["name"]] += compute()
+    return marks

@@ -14,7 +14,7 @@ cotangent. It is known in advance here, since the loss is linear in the total. O
 contrastive loss, it takes a first forward pass.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -27,7 +27,7 @@ from research.base import Tree
 from research.base.spelling import setting
 from research.hosts.group.log import warn_of_cost
 from research.parallel.compiling.excess_traffic import SMALL_STEP
-from research.parallel.gradients.batch_sums import BatchSums, ForParts, RunPart
+from research.parallel.gradients.batch_sums import BatchSums, ForParts
 from research.parallel.gradients.step import add_notes
 from research.parallel.jaxprs.rewriting import Note, place_of
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
@@ -47,9 +47,9 @@ OfPart = Callable[[Tree, Batch, Tree], tuple[Tree, Tree]]
 """`of_part(weights, part, others)` returns the terms to differentiate, and a report. Both are
 summed over the parts. A part has its `examples`, and the numbers of their `rows` in the batch."""
 
-AddUp = Callable[[Sequence[OfPart], Batch, bool], tuple[Tree, Tree]]
-"""`add_up(branches, batch, backward)` returns the sum of the reports over the parts, and after a
-`backward` pass the gradient of the terms. Of several `branches`, each microbatch chooses one."""
+AddUp = Callable[[OfPart, Batch, bool], tuple[Tree, Tree]]
+"""`add_up(of_part, batch, backward)` returns the sum of the reports over the parts, and after a
+`backward` pass the gradient of the terms."""
 
 
 class Differentiated(NamedTuple):
@@ -114,16 +114,11 @@ class PlannedLoss:
         # so each part gets its own rows. It closes over the rest, such as the count.
         by_row = jax.tree.map(sharded_as_batch, (self._given.by_row, cotangents.by_row))
         batch = with_row_numbers(by_row, self._num_rows)
-        report, gradients = self._add_up([partial(self._of_part, cotangents)], batch, backward)
+        report, gradients = self._add_up(partial(self._of_part, cotangents), batch, backward)
         return jax.tree.leaves(report), gradients
 
     def _of_part(
-        self,
-        cotangents: ForParts,
-        weights: Tree,
-        part: Batch,
-        others: Tree,
-        run_part: RunPart | None = None,
+        self, cotangents: ForParts, weights: Tree, part: Batch, others: Tree
     ) -> tuple[Tree, Tree]:
         examples: Tree = part["examples"]  # its rows of the arrays `by_row`
         given_rows, cotangent_rows = examples
@@ -132,7 +127,7 @@ class PlannedLoss:
             others = jax.tree.map(on_current_mesh, others)
             inputs = self._sums.inputs(weights, others, replace(self._given, by_row=given_rows))
             cotangents = replace(cotangents, by_row=cotangent_rows)
-            return self._sums.of_part(inputs, cotangents, part["rows"], run_part)
+            return self._sums.of_part(inputs, cotangents, part["rows"])
 
 
 def with_row_numbers(examples: Tree, num_rows: int) -> Batch:

@@ -13,7 +13,7 @@
 
     model = SummedFunction(function, rewrites, layers=layers, frozen=frozen, shards=shards)
     on_stages = partial(model.on_stages, stages, by_device=True) if stages else None
-    summed_gradient([model.objective], on_stages, division, parameters, batch)
+    summed_gradient(model.objective, on_stages, division, parameters, batch)
 
 The parameters are nested dicts with their layers in stacks. See `layer_stacks/`. Further words:
 
@@ -25,7 +25,7 @@ The parameters are nested dicts with their layers in stacks. See `layer_stacks/`
 "Stage" has two meanings. `zero` is the stage of ZeRO, and `stages` are those of a pipeline.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple
@@ -40,7 +40,6 @@ from research.parallel.gradients.accumulation import (
     GradientFunction,
     Objective,
     accumulated_gradient,
-    chosen,
     scattered_gradient,
     scattered_once,
 )
@@ -130,7 +129,7 @@ class Division:
 
 
 def summed_gradient(
-    objectives: Sequence[Objective],
+    objective: Objective,
     on_stages: GradientFunction | None,
     division: Division,
     parameters: Tree,
@@ -138,30 +137,29 @@ def summed_gradient(
 ) -> Gradient:
     """Returns the results of `jax.grad(objective, has_aux=True)(parameters, batch)`.
 
-    Each microbatch chooses one of the `objectives`. With pipeline stages, `on_stages` computes all
-    microbatches in their place.
+    With pipeline stages, `on_stages` computes all microbatches in its place.
     """
     parameters = division.gathered(parameters)
-    gradient = _over_microbatches(objectives, on_stages, division)
+    gradient = _over_microbatches(objective, on_stages, division)
     if division.zero < 3 and division.by_device:  # otherwise, each microbatch scatters its own
         gradient = partial(scattered_once, gradient, division.shards)
     return gradient(parameters, batch)
 
 
 def _over_microbatches(
-    objectives: Sequence[Objective], on_stages: GradientFunction | None, division: Division
+    objective: Objective, on_stages: GradientFunction | None, division: Division
 ) -> GradientFunction:
     """Returns the function that sums the gradient over the microbatches: a pipeline, or a loop."""
     count = division.microbatches
     if on_stages is not None:
         return on_stages if division.zero == 3 else partial(_with_whole_parameters, on_stages)
     if division.zero < 3:
-        return partial(scattered_gradient, objectives, microbatches=count, shards=division.shards)
+        return partial(scattered_gradient, objective, microbatches=count, shards=division.shards)
     # Without a mesh axis `data`, there is no all-reduce that `by_device` could postpone.
     has_data = jax.sharding.get_abstract_mesh().shape.get("data", 1) > 1
     return partial(
         accumulated_gradient,
-        objectives,
+        objective,
         microbatches=count,
         by_device=division.in_bucket or (division.by_device and has_data),
         in_bucket=division.in_bucket,
@@ -279,7 +277,7 @@ class SummedFunction:
             return in_pieces(model, schedule, batch, by_device)
         count = stages.schedule.microbatches
         if backward:
-            return accumulated_gradient([self.objective], parameters, batch, count, by_device=False)
+            return accumulated_gradient(self.objective, parameters, batch, count, by_device=False)
         return None, summed_report(partial(self.report, parameters), batch, count)
 
     def report(self, parameters: Tree, batch: Batch) -> Tree:
@@ -364,7 +362,7 @@ class SummedFunction:
 
 
 def summed_forward(
-    models: Sequence[SummedFunction],
+    model: SummedFunction,
     on_stages: GradientFunction | None,
     division: Division,
     parameters: Tree,
@@ -373,8 +371,7 @@ def summed_forward(
     """Returns the report of `summed_gradient` without a backward pass."""
     parameters = division.gathered(parameters)
     if on_stages is None:
-        reports = [partial(model.report, parameters) for model in models]
-        return summed_report(partial(chosen, reports), batch, division.microbatches)
+        return summed_report(partial(model.report, parameters), batch, division.microbatches)
     _, report = on_stages(parameters, batch)
     return report
 

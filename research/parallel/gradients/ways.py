@@ -3,7 +3,6 @@
     at once       there is one microbatch, or nothing may run in parts
     by a plan     `microbatches/` has proven what runs before, in and after the parts
     by calls      the loss is a sum that accepts any number of examples, so each part calls it
-    shortened     by a plan, and without the tokens that `padding/` proves to reach no result
 
 A run and a step ask the same question here, and give the answer to `engine.py`.
 """
@@ -20,18 +19,14 @@ from research.base.plain_text import listed
 from research.base.spelling import setting
 from research.hosts.group.log import warn_of_cost
 from research.parallel.dimensions.rules import RULES
-from research.parallel.gradients.shortened import microbatches_for
 from research.parallel.jaxprs.primitives import WITH_BODIES
 from research.parallel.jaxprs.rewriting import PACKAGE, caller_of, equations_of, place_of
-from research.parallel.jaxprs.surroundings import OUTERMOST, Padding
 from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.microbatches.phases import Plan
-from research.parallel.microbatches.planning import NoPlan, Request, exact_plan_for, plan_for
+from research.parallel.microbatches.planning import NoPlan, Request, plan_for
 from research.parallel.microbatches.tracing import BatchFunction
-from research.parallel.padding.examples import Example
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.mesh import on_one_device
-from research.parallel.spmd.side_by_side import is_side_by_side
 
 
 class Mixing(Enum):
@@ -53,14 +48,6 @@ class Proven(NamedTuple):
     arguments: tuple[Tree, Tree, Tree]
 
 
-class Windows(NamedTuple):
-    """The proof by which the parts skip padding."""
-
-    example: Example
-    cuts_start: bool
-    """Whether they also skip the padding before an example."""
-
-
 class Obstacle(NamedTuple):
     """The reason why a batch that should be divided runs at once."""
 
@@ -80,7 +67,6 @@ class Way:
     proven: Proven | None = None
     """The plan (None: each microbatch calls the loss, and the results are added)."""
     obstacle: Obstacle | None = None
-    windows: Windows | None = None
 
 
 def way_of(
@@ -111,37 +97,6 @@ def way_of(
     has_own_examples = rows % request.devices == 0  # each device has
     is_separable = plan.alone_from is None and has_own_examples
     return Way(microbatches, is_separable, Proven(request, plan, arguments))
-
-
-def skips_padding() -> bool:
-    """Returns whether the outermost program asks for it, and it can pay here."""
-    mesh = jax.sharding.get_abstract_mesh()
-    # Each microbatch would reduce its gradients over `replica`, and a `vmap` runs every branch.
-    spans_replicas = mesh.shape.get("replica", 1) > 1 and "replica" not in mesh.manual_axes
-    return OUTERMOST.value.skips_padding and not (spans_replicas or is_side_by_side())
-
-
-def shortened_way(
-    loss: BatchFunction,
-    arguments: tuple[Tree, Tree, Tree],
-    microbatches: int,
-    blocks: frozenset[int],
-) -> Way | None:
-    """Returns the way that `skips_padding` in at least so many `microbatches`, if one is proven."""
-    if not skips_padding():
-        return None
-    shapes = jax.tree.map(abstract_value, arguments)
-    request = Request(loss, shapes, microbatches, num_parts("batch"), blocks)
-    plan = exact_plan_for(request)
-    if plan is None or plan.count % (request.devices * microbatches):
-        return None
-    example = Example.of(plan)
-    if example is None:
-        return None
-    count = microbatches_for(plan.count // request.devices, example.length, microbatches)
-    proven = Proven(replace(request, microbatches=count), plan, arguments)
-    cuts_start = OUTERMOST.value.padding is Padding.AT_BOTH_SIDES
-    return Way(count, is_separable=True, proven=proven, windows=Windows(example, cuts_start))
 
 
 def _outside_of_our_layers(request: Request, unproven: JaxprEqn) -> JaxprEqn | None:

@@ -39,13 +39,27 @@ class Budget(NamedTuple):
 
 
 class Padding(Enum):
-    """A loss's treatment of the tokens that reach no result."""
+    """A loss's treatment of the tokens that reach no result, if it has no lists."""
 
     COMPUTED = "computed"
     PROBED = "probed"
-    """The loss only reports the share of such tokens, in a trace that never runs as a whole."""
-    AT_END = "skipped at the end"
-    AT_BOTH_SIDES = "skipped at both sides"
+    """The loss only reports what its lists would need, in a trace that never runs as a whole."""
+
+
+class Capacity(NamedTuple):
+    """The shares of a batch's tokens for which its lists have room."""
+
+    tokens: float
+    targets: float
+    """The share for the LM head."""
+    shares_prefixes: bool
+
+
+class Capacities(NamedTuple):
+    """The capacities for a step's losses, and for its other forward passes (None: no lists)."""
+
+    loss: Capacity | None
+    forward: Capacity | None = None
 
 
 class Outermost(NamedTuple):
@@ -56,7 +70,7 @@ class Outermost(NamedTuple):
     pipeline: object = None
     """The `Stages` that may skip idle passes, because the compiled program will be checked."""
     budget: Budget | None = None
-    padding: Padding = Padding.COMPUTED
+    padding: Padding | Capacities = Padding.COMPUTED
     is_deterministic: bool = False
     """Whether XLA will get deterministic kernels, for which we choose other ones."""
     is_reference: bool = False

@@ -226,7 +226,6 @@ class Sharded:
             mixing=self._mixing(),
             usual_rows=self._usual_rows,
             on_whole_batch=self._note_whole_batch,
-            may_skip_padding=self._may_skip_padding,
         )
 
     def _mixing(self) -> Mixing:

@@ -72,13 +72,6 @@ def plan_for(request: Request) -> Plan | NoPlan:
     return NoPlan(next(iter(causes + layers)) if layers else None)
 
 
-def exact_plan_for(request: Request) -> Plan | None:
-    """Returns the plan of a function in one of the exact ways, if there is one."""
-    traced = trace(request.function, *request.shapes)
-    attempts = _exact_attempts(_proven(traced, Options(shape(traced.batch[0])[0])), request)
-    return next((each.plan for each in attempts if _runs_network_in_parts(each, request)), None)
-
-
 def _proven(traced: Traced, options: Options) -> _Attempt:
     phases = Phases(traced, options)
     for equation in traced.equations:

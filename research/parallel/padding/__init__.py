@@ -1,11 +1,17 @@
-"""Proves which tokens of an example reach no result, and runs the example without them.
+"""Runs the operations that treat each token alone on a list of the tokens that count.
 
-    axes.py        finds the axes of tokens in the program of one example
-    windows.py     runs that program on a window of neighboring tokens
+    tokens [rows, length] -> list [capacity] -> layers -> a shorter list of targets -> LM head
+                                  attention: list -> rows -> list
+
+    axes.py        finds the axes of examples and tokens, by the table of dimensions
+    lists.py       chooses the values that are lists
     bounds.py      computes from the masks where a value is zero, or is hidden from a softmax
-    liveness.py    computes from these bounds which window the example needs
-    examples.py    applies them to the program of a microbatch, and chooses the lengths
+    liveness.py    computes from these bounds which tokens reach a result
+    prefixes.py    computes which tokens are equal to those of another row
+    execution.py   runs the program on the lists
+    program.py     applies all that to one program
+    steps.py       finds these programs in a step, and repeats a batch that has not fitted
 
-The proof is a small program that runs in each step, on the real masks. So it assumes nothing about
-their form. `gradients/shortened.py` sorts the examples by its result.
+The proofs are small programs that run in each step, on the real masks. So they assume nothing about
+their form. `gradients/padding_probe.py` chooses the capacity.
 """

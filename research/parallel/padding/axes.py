@@ -1,21 +1,21 @@
-"""Finds the axes of tokens in the program of one example, and how each equation links them.
+"""Finds the axes of examples and of tokens in a program, and how each equation links them.
 
-    x = table[tokens]        [t, width]      one link, from the indices to the result
-    s = q @ k.T              [t, t]          two links: the queries, and the keys
-    y = softmax(s) @ v       [t, width]      the link of the keys ends in a sum
-    z = y[:-1]               [t - 1, width]  a link with a shift
-    c = y[length - 1]        [width]         no link: it moves tokens, so it gets its operand whole
+    x = table[tokens]        [b, t, width]      two links, from the indices to the result
+    s = q @ k.mT             [b, t, t]          three links: the examples, the queries, the keys
+    y = softmax(s) @ v       [b, t, width]      the link of the keys ends in a sum
+    z = y[:, :-1]            [b, t - 1, width]  a link with a shift
+    c = y[:, ::-1]           [b, t, width]      no link of tokens, since it moves them
 
-A linked equation can run on a window of its tokens, by the table of dimensions. If an activation
-meets any other equation than these and the `MOVES`, all its tokens count, and the search ends.
+The table of dimensions proves each link. An equation needs an operand whole along its other axes.
 
 *Data* follow from the batch and from constants, without weights and matmuls. They cost little, so
 they may do anything with their tokens. All other values are *activations*.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from itertools import compress
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import combinations, compress
 from typing import NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn, Var
@@ -38,27 +38,45 @@ MOVES = *LOOKUPS, "concatenate", "cumsum", "pad", "rev", "slice", "split"
 """Primitives that copy or add tokens, so that their transpose shows which ones they read."""
 
 
-class NoWindow(Exception):
-    """An equation needs all tokens of an activation."""
+class _NoFlow(Exception):
+    """The search cannot follow the tokens through a body."""
 
 
-class Place(NamedTuple):
-    """An axis of tokens: entry i along `axis` belongs to token `i // stride % length`."""
+@dataclass(frozen=True, eq=False)
+class Stream:
+    """The tokens of one call of a network. Its activations can share one list."""
+
+    length: int
+
+
+@dataclass(frozen=True, order=True)
+class Place:
+    """An axis of tokens or examples: entry i along `axis` belongs to `i // stride % length`."""
 
     axis: int
     stride: int
     length: int
+    is_example: bool = False
+    stream: Stream | None = field(default=None, compare=False)
+    """The tokens of an activation have one. It is a guess, which decides only the cost."""
+    offset: int = field(default=0, compare=False)
+    """The position of the first token in the `stream`."""
 
     @property
     def split(self) -> Split:
         return Split(self.axis, self.stride)
+
+    def overlaps(self, other: "Place") -> bool:
+        """Examples and tokens may share an axis, if each has a factor of its own."""
+        minor, major = sorted([self, other])
+        return self.axis == other.axis and major.stride % (minor.stride * minor.length) != 0
 
 
 Places = tuple[Place, ...]
 
 
 class Link(NamedTuple):
-    """The place of the same tokens in each array of an equation that has them."""
+    """The place of the same tokens or examples in each array of an equation that has them."""
 
     operands: tuple[Place | None, ...]
     results: tuple[Place | None, ...]
@@ -69,6 +87,10 @@ class Link(NamedTuple):
     @property
     def is_reduced(self) -> bool:
         return not any(self.results)
+
+    @property
+    def is_example(self) -> bool:
+        return any(place.is_example for place in self.operands + self.results if place)
 
 
 class Input(NamedTuple):
@@ -102,8 +124,6 @@ class Flow:
     """A program without plain calls, and the tokens in its variables."""
 
     traced: Traced
-    shortest: int
-    """The length from which an axis is cut to a window. Shorter ones are only followed."""
     facts: dict[Var, Input] = field(default_factory=dict)
     nodes: list[Node] = field(default_factory=list)
     sources: dict[Var, Node] = field(default_factory=dict)
@@ -117,44 +137,53 @@ class Flow:
     def places(self, atom: Atom) -> Places:
         return self.fact(atom).places
 
-    def long(self, places: Sequence[Place | None]) -> Places:
-        """Returns the `places` that a window cuts."""
-        return tuple(sorted(place for place in places if place and place.length >= self.shortest))
-
     def unlinked(self, node: Node, number: int) -> Places:
         """Returns the places of an operand along which `node` needs it whole."""
         linked = node.of_operand(number)
         return tuple(p for p in self.places(node.equation.invars[number]) if p not in linked)
 
 
-def flow_of(
-    program: Jaxpr,
-    inputs: Sequence[Input],
-    shortest: int,
-    calls: Sequence[str] = PLAIN_CALLS,
-) -> Flow:
-    """Returns the flow of a program whose `calls` are opened. Raises NoWindow."""
+def flow_of(program: Jaxpr, inputs: Sequence[Input], calls: Sequence[str] = PLAIN_CALLS) -> Flow:
+    """Returns the flow of a program whose `calls` are opened."""
     traced = opened(Traced.of(program), calls, keeps_functions_of_jax=False)
-    flow = Flow(traced, shortest, dict(zip(program.invars, inputs, strict=True)))
+    flow = Flow(traced, dict(zip(program.invars, map(_with_streams, inputs), strict=True)))
     for equation in traced.equations:
         operands = [*map(flow.fact, equation.invars)]
         name = equation.primitive.name
         is_data = all(operand.is_data for operand in operands) and not work_of(equation)
-        has_tokens = any(operand.places for operand in operands)
-        if has_tokens and not is_data and name in WITH_FLOWS:
-            node, results = WITH_FLOWS[name](equation, operands, shortest)
-        else:
-            node, results = _linked(equation, flow)
-            if not is_data:
-                _check_moves(node, flow)
+        node, results = _linked(equation, flow)
+        if name in WITH_FLOWS and not is_data and any(operand.places for operand in operands):
+            with suppress(_NoFlow):
+                node, results = WITH_FLOWS[name](equation, operands)
+        if is_data and name == "reshape":
+            results = [_with_all_rows(results[0], equation.outvars[0])]
         is_random = name in (*RANDOM, "threefry2x32")
         is_known = is_data and not is_random and all(operand.is_known for operand in operands)
         flow.nodes.append(node)
         for result, places in zip(equation.outvars, results, strict=True):
-            flow.facts[result] = Input(places, is_data, is_known)
+            flow.facts[result] = _with_streams(Input(places, is_data, is_known))
             flow.sources[result] = node
     flow.results = [*map(flow.places, traced.outputs)]
     return flow
+
+
+def _with_streams(fact: Input) -> Input:
+    """Starts a stream where tokens become an activation."""
+
+    def in_stream(place: Place) -> Place:
+        if fact.is_data or place.is_example or place.stream:
+            return place
+        return replace(place, stream=Stream(place.length))
+
+    return fact._replace(places=tuple(map(in_stream, fact.places)))
+
+
+def _with_all_rows(places: Places, data: Var) -> Places:
+    """After [prompts, answers, tokens] -> [rows, tokens], each answer is an example."""
+    leading = [place for place in places if place.axis == 0]
+    if len(leading) != 1 or not leading[0].is_example or len(places) == 1:
+        return places
+    return Place(0, 1, shape(data)[0], is_example=True), *places[1:]
 
 
 # Primitives ---------------------------------------------------------------------------------------
@@ -164,6 +193,8 @@ def link_of(equation: JaxprEqn, position: int, place: Place) -> Link | None:
     """Returns the link through a `place` of the array at a `position` among the operands and the
     results, if the table of dimensions proves one."""
     name = equation.primitive.name
+    if name == "concatenate" and equation.params["dimension"] == place.axis:
+        return None  # chosen and rejected answers become rows of their own
     splits: list[Split | None] = [None] * (len(equation.invars) + len(equation.outvars))
     splits[position] = place.split
     count = len(equation.invars)
@@ -176,27 +207,43 @@ def link_of(equation: JaxprEqn, position: int, place: Place) -> Link | None:
         return None
 
     def place_in(form: Split | Reduction | None) -> Place | None:
-        return Place(form.axis, form.stride, place.length) if isinstance(form, Split) else None
+        if not isinstance(form, Split):
+            return None
+        return replace(place, axis=form.axis, stride=form.stride)
 
     operands = tuple(map(place_in, forms.operands))
     return Link(operands, tuple(map(place_in, forms.results)), place.length, forms)
 
 
-def _shift(equation: JaxprEqn, place: Place, shortest: int) -> Link | None:
-    """Returns the link of a slice that drops a few tokens, such as `logits[:, :-1]`."""
+def links_to(equation: JaxprEqn, result: Var, places: Places) -> list[Link] | None:
+    """Returns the links of an equation through some `places` of its `result`, if all have one."""
+    position = len(equation.invars) + equation.outvars.index(result)
+    links: list[Link] = []
+    for place in places:
+        link = link_of(equation, position, place)
+        if link is None or not _is_apart(link, links):
+            return None
+        links.append(link)
+    return links
+
+
+def _shift(equation: JaxprEqn, place: Place) -> Link | None:
+    """Returns the link of a slice that drops some tokens, such as `logits[:, :-1]`."""
     if equation.primitive.name != "slice" or shape(equation.invars[0])[place.axis] != place.length:
         return None
     strides = equation.params["strides"]
     length = shape(equation.outvars[0])[place.axis]
-    if length < shortest or (strides is not None and strides[place.axis] != 1):
+    if place.is_example or length < 2 or (strides is not None and strides[place.axis] != 1):
         return None
-    return Link((place,), (place._replace(length=length),), place.length, forms=None)
+    start = equation.params["start_indices"][place.axis] if place.stream else 0
+    result = replace(place, length=length, offset=place.offset + start)
+    return Link((place,), (result,), place.length, forms=None)
 
 
-def is_apart(link: Link, others: Sequence[Link]) -> bool:
-    """Returns whether a `link` has axes of its own, unlike one in the flattened scores."""
+def _is_apart(link: Link, others: Sequence[Link]) -> bool:
+    """Returns whether a `link` has factors of its own in all arrays."""
     return not any(
-        first and second and first.axis == second.axis
+        first and second and first.overlaps(second)
         for other in others
         for first, second in zip(
             link.operands + link.results, other.operands + other.results, strict=True
@@ -207,33 +254,40 @@ def is_apart(link: Link, others: Sequence[Link]) -> bool:
 def _linked(equation: JaxprEqn, flow: Flow) -> tuple[Node, list[Places]]:
     links: list[Link] = []
     kept: list[tuple[Atom, Place]] = []
-    for number, operand in enumerate(equation.invars):
+    # Activations come first, so that the results continue their streams.
+    for number, operand in sorted(
+        enumerate(equation.invars), key=lambda x: flow.fact(x[1]).is_data
+    ):
         for place in flow.places(operand):
             if any(link.operands[number] == place for link in links):
                 continue
-            link = link_of(equation, number, place) or _shift(equation, place, flow.shortest)
-            if link and is_apart(link, links):
+            link = link_of(equation, number, place) or _shift(equation, place)
+            if link and _is_apart(link, links):
                 links.append(link)
             else:
                 kept.append((operand, place))
     node = Node(equation, links)
     results = []
     for number, result in enumerate(equation.outvars):
-        by_axis = {place.axis: _kept(equation, operand, place, result) for operand, place in kept}
-        by_axis |= {place.axis: place for place in node.of_result(number) if place}
-        results.append(tuple(sorted(filter(None, by_axis.values()))))
+        places = [*filter(None, node.of_result(number))]
+        for operand, place in kept:
+            guess = _kept(equation, operand, place, result)
+            if guess and not any(map(guess.overlaps, places)):
+                places.append(guess)
+        results.append(tuple(sorted(places)))
     return node, results
 
 
 def _kept(equation: JaxprEqn, operand: Atom, place: Place, result: Var) -> Place | None:
-    """Returns where the result of an unlinked equation seems to have tokens. Any axis may be cut
-    if its readers allow it, so a wrong guess changes no result."""
+    """Returns where the result of an unlinked equation seems to have tokens. Each reader proves
+    its own links, so a wrong guess changes no result."""
     sizes = shape(result)
     leading = shape(operand)[: place.axis + 1]
     if sizes[: place.axis + 1] == leading:
         return place
-    if equation.primitive.name in KEEP_THE_AXIS and leading[-1] == place.length:
-        return Place(place.axis, 1, sizes[place.axis]) if sizes[place.axis] > 1 else None
+    keeps_axis = equation.primitive.name in KEEP_THE_AXIS and leading[-1] == place.length
+    if keeps_axis and place.axis < len(sizes) and sizes[place.axis] > 1:
+        return Place(place.axis, 1, sizes[place.axis], place.is_example)
     return None
 
 
@@ -244,55 +298,45 @@ def is_move(equation: JaxprEqn, flow: Flow) -> bool:
     return equation.primitive.name in MOVES
 
 
-def _check_moves(node: Node, flow: Flow) -> None:
-    for number, operand in enumerate(node.equation.invars):
-        is_whole = not flow.fact(operand).is_data and flow.long(flow.unlinked(node, number))
-        if is_whole and not is_move(node.equation, flow):
-            raise NoWindow
-
-
 # Equations with bodies ----------------------------------------------------------------------------
 
 
-def _checkpoint(
-    equation: JaxprEqn, operands: list[Input], shortest: int
-) -> tuple[Node, list[Places]]:
-    body = flow_of(body_of(equation), operands, shortest)
+def _checkpoint(equation: JaxprEqn, operands: list[Input]) -> tuple[Node, list[Places]]:
+    body = flow_of(body_of(equation), operands)
     return Node(equation, bodies=[body]), body.results
 
 
-def _custom_jvp(
-    equation: JaxprEqn, operands: list[Input], shortest: int
-) -> tuple[Node, list[Places]]:
+def _custom_jvp(equation: JaxprEqn, operands: list[Input]) -> tuple[Node, list[Places]]:
     """The rule may read other tokens than the function, so it has a flow of its own."""
     rules = rule_programs(equation)
     if rules is None:
-        raise NoWindow
+        raise _NoFlow
     calls = *PLAIN_CALLS, "custom_jvp_call"  # nobody differentiates these programs
-    function = flow_of(body_of(equation), operands, shortest, calls)
+    function = flow_of(body_of(equation), operands, calls)
     varying = compress(operands, differentiable(equation))
     tangents = [operand._replace(is_known=False) for operand in varying]
-    rule = flow_of(rules[0], [*operands, *tangents], shortest, calls)
+    rule = flow_of(rules[0], [*operands, *tangents], calls)
     results = function.results
     _return_with(rule, [*results, *compress(results, map(is_float, equation.outvars))])
     return Node(equation, bodies=[function, rule]), results
 
 
-def _scan(equation: JaxprEqn, operands: list[Input], shortest: int) -> tuple[Node, list[Places]]:
+def _scan(equation: JaxprEqn, operands: list[Input]) -> tuple[Node, list[Places]]:
     fixed, start, stacks = scan_inputs(equation, operands)
     if any(place.axis == 0 for stack in stacks for place in stack.places):
-        raise NoWindow  # it walks along the tokens
+        raise _NoFlow  # it walks along the tokens
     rows = [stack._replace(places=shifted(stack.places, -1), is_known=False) for stack in stacks]
     carry = [operand.places for operand in start]
     while True:
-        body = flow_of(body_of(equation), [*fixed, *map(Input, carry), *rows], shortest)
+        body = flow_of(body_of(equation), [*fixed, *map(Input, carry), *rows])
         pairs = zip(carry, body.results, strict=False)
-        joined = [tuple(sorted({*before, *after})) for before, after in pairs]
-        if any(len({place.axis for place in places}) < len(places) for places in joined):
-            raise NoWindow
+        joined = [tuple(sorted({*before} | {*after})) for before, after in pairs]
+        if any(a.overlaps(b) for places in joined for a, b in combinations(places, 2)):
+            raise _NoFlow
         if joined == carry:
             break
         carry = joined
+    carry = [*map(body.places, scan_inputs(equation, body.traced.inputs).carry)]  # with streams
     stacked = body.results[len(carry) :]
     _return_with(body, [*carry, *stacked])
     return Node(equation, bodies=[body]), [*carry, *(shifted(places, 1) for places in stacked)]
@@ -301,13 +345,13 @@ def _scan(equation: JaxprEqn, operands: list[Input], shortest: int) -> tuple[Nod
 def _return_with(body: Flow, results: list[Places]) -> None:
     """Gives the outputs of a `body` further places."""
     if not all({*own} <= {*wanted} for own, wanted in zip(body.results, results, strict=True)):
-        raise NoWindow
+        raise _NoFlow
     body.results = results
 
 
 def shifted(places: Places, axes: int) -> Places:
     """Returns the `places` after so many leading `axes` are added."""
-    return tuple(place._replace(axis=place.axis + axes) for place in places)
+    return tuple(replace(place, axis=place.axis + axes) for place in places)
 
 
 WITH_FLOWS = {"custom_jvp_call": _custom_jvp, "remat2": _checkpoint, "scan": _scan}

@@ -5,7 +5,7 @@
     s = where(mask, s, -1e9)         [-1e7, 1e7]        [-1e9, -1e9]
     e = exp(s - s.max(-1))           [0, ∞]             [0, 0], if the query sees any key
 
-The bounds of a value have one axis for each of its axes of tokens, and hold along all others. An
+The bounds of a value have one axis for each of its `Place`s, and hold along all others. An
 entry with [0, 0] is zero for any weights, so its derivative is zero too.
 
 This is the one assumption of the proof: weights, and what a network computes without larger
@@ -22,13 +22,13 @@ import numpy as np
 from jax.extend.core import JaxprEqn, Literal, Var
 from jax.typing import ArrayLike
 
+from research.hosts.system import jax_internals
+from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import RULES, Atom, shape
-from research.parallel.dimensions.splits import unfolded
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.primitives import MATMULS, RESHAPES
 from research.parallel.jaxprs.rewriting import JAX, is_from, shape_of
-from research.parallel.padding.axes import Flow, Node, Places
-from research.parallel.padding.windows import Window, links_to
+from research.parallel.padding.axes import Flow, Node, Places, links_to
 
 LARGEST = 1e7
 Reduce = Callable[..., jax.Array]
@@ -74,20 +74,51 @@ def aligned(
 
 def by_token(sizes: Sequence[int], places: Places) -> tuple[tuple[int, ...], list[Hashable]]:
     """Returns a shape in which each of the `places` has an axis alone, and its axes' names."""
-    names: list[Hashable] = [None] * len(sizes)
-    result = tuple(sizes)
-    for place in reversed(places):
-        longer, axis = unfolded(result, place.split, place.length)
-        names[place.axis : place.axis + 1] = [None] * (1 + len(longer) - len(result))
-        names[axis] = place
-        result = longer
-    return result, names
+    factors: list[tuple[int, Hashable]] = []
+    for axis, size in enumerate(sizes):
+        for place in sorted((place for place in places if place.axis == axis), reverse=True):
+            factors += (size // (place.stride * place.length), None), (place.length, place)
+            size = place.stride
+        factors.append((size, None))
+    factors = [(size, name) for size, name in factors if name or size != 1]
+    return tuple(size for size, _ in factors), [name for _, name in factors]
+
+
+class Data:
+    """The whole values of a program. It computes data only when they are read."""
+
+    def __init__(self, flow: Flow, inputs: Sequence[jax.Array | None]):
+        self._flow = flow
+        pairs = zip(flow.traced.inputs, inputs, strict=True)
+        self.values = flow.traced.constants | {v: array for v, array in pairs if array is not None}
+
+    def read(self, atom: Atom) -> jax.Array:
+        if isinstance(atom, Literal):
+            return atom.val
+        pending = [atom]  # a recursion would be as deep as a chain of random keys
+        while pending:
+            last = pending.pop()
+            if last in self.values:
+                continue
+            equation = self._flow.sources[last].equation
+            if missing := [v for v in variables(equation.invars) if v not in self.values]:
+                pending += last, *missing
+                continue
+            with jax_internals.traced_like(equation, jax.sharding.get_abstract_mesh()):
+                results = bind(equation, [*map(self.read, equation.invars)])
+            self.values.update(zip(equation.outvars, results, strict=True))
+        return self.values[atom]
+
+    def known_in(self, body: Flow, operands: Sequence[Atom]) -> list[jax.Array | None]:
+        """Returns the inputs of a `body` that a proof may read."""
+        pairs = zip(body.traced.inputs, operands, strict=True)
+        return [self.read(atom) if body.fact(own).is_known else None for own, atom in pairs]
 
 
 class Intervals:
     """The bounds of a program's values. It computes only those that somebody asks for."""
 
-    def __init__(self, flow: Flow, data: Window):
+    def __init__(self, flow: Flow, data: Data):
         self._flow = flow
         self._data = data
         self._of_data: dict[tuple[Var, Places], Bounds] = {}
@@ -194,7 +225,7 @@ def _by_rule(node: Node, operands: list[Bounds]) -> Bounds:
     name = equation.primitive.name
     first = operands[0]
     if name in COPIES:
-        return _shifted(node, first)
+        return jax.tree.map(partial(after_shift, node), first)
     if name == "select_n":
         return _select(*operands)
     is_real = jnp.issubdtype(shape_of(equation.outvars[0]).dtype, jnp.floating)
@@ -208,19 +239,22 @@ def _by_rule(node: Node, operands: list[Bounds]) -> Bounds:
     return _zero_if_any_is(operands)
 
 
-def _shifted(node: Node, bounds: Bounds) -> Bounds:
-    """Returns the `bounds` of a slice that may drop a few tokens."""
+def after_shift(node: Node, array: jax.Array) -> jax.Array:
+    """Returns an array with one axis for each link, without the tokens that a slice drops."""
+    for axis, link in enumerate(node.links):
+        place = link.operands[0]
+        if place and link.forms is None and jnp.ndim(array) and array.shape[axis] > 1:
+            start = node.equation.params["start_indices"][place.axis]
+            limit = node.equation.params["limit_indices"][place.axis]
+            array = jax.lax.slice_in_dim(array, start, limit, axis=axis)
+    return array
 
-    def sliced(array: jax.Array) -> jax.Array:
-        for axis, link in enumerate(node.links):
-            [place] = link.operands
-            if place and link.forms is None and jnp.ndim(array) and array.shape[axis] > 1:
-                start = node.equation.params["start_indices"][place.axis]
-                limit = node.equation.params["limit_indices"][place.axis]
-                array = jax.lax.slice_in_dim(array, start, limit, axis=axis)
-        return array
 
-    return jax.tree.map(sliced, bounds)
+def may_be_maximum(node: Node, bounds: Bounds) -> jax.Array:
+    """Returns the entries that may win a `reduce_max`, given the `bounds` of its operand."""
+    axes = [axis for axis, link in enumerate(node.links) if link.is_reduced]
+    least = jnp.max(bounds.low, axes, keepdims=True) if jnp.ndim(bounds.low) else bounds.low
+    return jnp.logical_not(bounds.high < least)
 
 
 # The rules. Each is traced once for all layers. ---------------------------------------------------

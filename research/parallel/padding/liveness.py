@@ -1,20 +1,18 @@
-"""Computes how many tokens at each end of an example reach no result.
+"""Computes which tokens each list must hold.
 
 It walks backward through the program, and marks the entries whose values are needed:
 
     total = (loss * mask).sum()       needs the losses where the mask is not zero
     y = probabilities @ values        needs the keys whose probability for a needed query is not 0
 
-A window changes a value only where an equation reduces the tokens, or needs them whole. So it must
-hold all entries that such an equation needs. The other entries may then have any finite values.
+A list holds a token if any of its values is needed there. The other tokens get zeros.
 
-An entry that is known to be zero has to stay zero inside of the window. So a second mark says where
-only the bounds of a value are needed. A hidden score needs no query and no key for that, but the
-maximum of its row must still be that of a visible score.
+An entry that is known to be hidden has to stay hidden. So a second mark says where only the bounds
+of a value are needed. A hidden score needs no query and no key for that, but the maximum of its row
+must still be that of a visible score.
 """
 
 from collections.abc import Sequence
-from functools import partial, reduce
 from itertools import compress
 from typing import NamedTuple
 
@@ -31,20 +29,22 @@ from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.padding.axes import LOOKUPS, Flow, Node, Place, Places, is_move, shifted
 from research.parallel.padding.bounds import (
+    ORDINARY,
     PRODUCTS,
     Bounds,
+    Data,
     Intervals,
     aligned,
     by_token,
     has_rule,
+    may_be_maximum,
 )
-from research.parallel.padding.windows import Window
+from research.parallel.padding.lists import ByList, Listing, Lists, united
 
 Marks = jax.Array | np.bool_
-"""Booleans with one axis for each axis of tokens. A size of 1 or a scalar holds for all tokens."""
+"""Booleans with one axis for each `Place`. A size of 1 or a scalar holds for all tokens."""
 ALL = np.True_
 NONE = np.False_
-NO_LIMIT = np.array([2**20, 2**20], np.int32)
 
 
 class Need(NamedTuple):
@@ -58,31 +58,28 @@ class Need(NamedTuple):
         return Need(*(aligned(marks, old, new, jnp.any) for marks in self))
 
 
-def margins_of(flow: Flow, inputs: Sequence[jax.Array]) -> jax.Array:
-    """Returns how many first and how many last tokens a window may leave out."""
-    liveness = _Liveness(flow, inputs)
+def live_tokens(flow: Flow, lists: Lists, inputs: Sequence[jax.Array]) -> ByList:
+    """Returns the tokens that count."""
+    liveness = _Liveness(flow, lists, inputs)
     for atom in flow.traced.outputs:
-        if isinstance(atom, Var) and not flow.fact(atom).is_data:
-            places = flow.places(atom)
-            if flow.long(places):  # it gets zeros around the window
-                liveness.keep(jnp.logical_not(liveness.bounds.of(atom).is_zero), places, places)
-            liveness.mark(atom, Need(ALL), places)
+        if isinstance(atom, Var) and atom in lists.listings:
+            liveness.bounds.of(atom)  # a masked result needs no token for its zeros
+        liveness.mark(atom, Need(ALL), flow.places(atom))
     liveness.walk()
-    return jnp.asarray(liveness.margins)
+    return liveness.tokens
 
 
 class _Liveness:
     """The needs of one program. It reads only those `inputs` that are known."""
 
-    def __init__(self, flow: Flow, inputs: Sequence[jax.Array | None]):
+    def __init__(self, flow: Flow, lists: Lists, inputs: Sequence[jax.Array | None]):
         self._flow = flow
-        self._data = Window(flow)
-        for variable, array in zip(flow.traced.inputs, inputs, strict=True):
-            if array is not None:
-                self._data.write(variable, (), array)
+        self._lists = lists
+        self._data = Data(flow, inputs)
         self._needs: dict[Var, Need] = {}
+        self._kept: dict[tuple[int, Listing], Marks] = {}
         self.bounds = Intervals(flow, self._data)
-        self.margins: jax.Array | np.ndarray = NO_LIMIT
+        self.tokens: ByList = {}
 
     def mark(self, atom: Atom, need: Need, names: Sequence[Place | None]) -> None:
         """Adds a `need` whose axes are these places of `atom`. Data are exact anyway."""
@@ -90,11 +87,18 @@ class _Liveness:
             need = need.aligned(names, self._flow.places(atom))
             self._needs[atom] = _joined(self._needs.get(atom, Need(NONE)), need)
 
-    def keep(self, marks: Marks, names: Sequence[Place | None], along: Places) -> None:
-        """Makes the window hold the marked entries `along` some places, among the axes' `names`."""
-        for place in self._flow.long(along):
-            tokens = aligned(marks, names, [place], jnp.any)
-            self.margins = _narrowed(self.margins, tokens, place.length)
+    def _keep(self, variable: Var, need: Need) -> None:
+        """Makes the list of a value hold the needed tokens, and those whose bounds exclude 0."""
+        listing = self._lists.listings.get(variable)
+        if listing is None:
+            return
+        marks = need.exact
+        bounds = self.bounds.computed.get(variable)
+        if bounds is not None and need.bounded is not NONE and bounds is not ORDINARY:
+            marks = marks | (need.bounded & ((bounds.low > 0) | (bounds.high < 0)))
+        if (id(marks), listing) not in self._kept:  # most equations hand their marks on
+            self._kept[id(marks), listing] = marks
+            self.tokens = united(self.tokens, listing.in_stream(marks))
 
     def walk(self) -> None:
         for node in reversed(self._flow.nodes):
@@ -102,6 +106,8 @@ class _Liveness:
             if not results or self._flow.fact(results[0]).is_data:
                 continue
             needs = [*map(self._need_of, results)]
+            for result, need in zip(results, needs, strict=True):
+                self._keep(result, need)
             operands = range(len(node.equation.invars))
             if node.bodies:
                 self._through_bodies(node, [need.exact for need in needs])
@@ -115,6 +121,8 @@ class _Liveness:
                 self._through_move(node, [need.exact for need in needs])
             else:
                 self._mark_all(node)
+        for variable in self._flow.traced.inputs:
+            self._keep(variable, self._need_of(variable))
 
     def _need_of(self, variable: Var) -> Need:
         """Returns all needs of a value. Where it is zero, its bounds say all."""
@@ -130,10 +138,7 @@ class _Liveness:
 
     def _mark_all(self, node: Node) -> None:
         for operand in node.equation.invars:
-            places = self._flow.places(operand)
-            if not self._flow.fact(operand).is_data:
-                self.keep(ALL, places, places)
-            self.mark(operand, Need(ALL), places)
+            self.mark(operand, Need(ALL), self._flow.places(operand))
 
     # Primitives -----------------------------------------------------------------------------------
 
@@ -180,21 +185,10 @@ class _Liveness:
 
     def _through_reduction(self, node: Node, need: Need) -> list[Need]:
         operands = self.bounds.of_operands(node)
-        axes = [axis for axis, link in enumerate(node.links) if link.is_reduced]
         if node.equation.primitive.name == "reduce_max":
-            [(low, high)] = operands
-            least = jnp.max(low, axes, keepdims=True) if jnp.ndim(low) else low
-            is_read = _either(*need)
-            terms = jnp.logical_and(is_read, jnp.logical_not(high < least))
-            needs = [Need(terms, is_read)]
-        else:
-            has_zero = reduce(jnp.logical_or, [bounds.is_zero for bounds in operands])
-            terms = jnp.logical_and(need.exact, jnp.logical_not(has_zero))
-            needs = self._through_product(node, need) if len(operands) == 2 else [need]
-        # Two links may have equal places in different operands, so their numbers tell them apart.
-        names = [Place(axis, 1, link.length) for axis, link in enumerate(node.links)]
-        self.keep(terms, names, tuple(names[axis] for axis in axes))
-        return needs
+            is_read = either(*need)
+            return [Need(is_read & may_be_maximum(node, *operands), is_read)]
+        return self._through_product(node, need) if len(operands) == 2 else [need]
 
     def _through_move(self, node: Node, needs: list[Marks]) -> None:
         """The transpose of the equation carries ones back to the entries that it has read."""
@@ -219,7 +213,6 @@ class _Liveness:
                 places = flow.places(operand)
                 sizes, names = by_token(shape(operand), places)
                 marks = aligned(count.reshape(sizes) > 0, names, places, jnp.any)
-                self.keep(marks, places, flow.unlinked(node, number))
                 self.mark(operand, Need(marks), places)
 
     # Equations with bodies ------------------------------------------------------------------------
@@ -238,14 +231,10 @@ class _Liveness:
             self._through_call(rule, [*operands, *varying], [*needs, *of_floats])
 
     def _through_call(self, body: Flow, operands: Sequence[Atom], needs: list[Marks]) -> None:
-        marks, margins = _of_body(body, self._known(body, operands), needs)
-        self.margins = jnp.minimum(self.margins, margins)
+        marks, tokens = self._of_body(body, self._data.known_in(body, operands), needs)
+        self.tokens = united(self.tokens, tokens)
         for operand, own in zip(operands, marks, strict=True):
             self.mark(operand, Need(own), self._flow.places(operand))
-
-    def _known(self, body: Flow, operands: Sequence[Atom]) -> list[jax.Array | None]:
-        pairs = zip(body.traced.inputs, operands, strict=True)
-        return [self._data.read(atom) if body.fact(own).is_known else None for own, atom in pairs]
 
     def _through_scan(self, node: Node, needs: list[Marks]) -> None:
         """Walks backward through the iterations, and collects the needs of all."""
@@ -254,43 +243,37 @@ class _Liveness:
         places = [*map(body.places, body.traced.inputs)]
         fixed, carry, rows = scan_inputs(equation, places)
         carried = slice(len(fixed), len(fixed) + len(carry))
-        known = self._known(body, equation.invars)
+        known = self._data.known_in(body, equation.invars)
 
         def in_full(marks: Marks, own: Places) -> jax.Array:
             return jnp.broadcast_to(marks, [place.length for place in own])
 
         def iteration(later: list[jax.Array], _: None) -> tuple[list[jax.Array], Tree]:
-            marks, margins = _of_body(body, known, [*later, *needs[len(carry) :]])
+            marks, tokens = self._of_body(body, known, [*later, *needs[len(carry) :]])
             inputs = [*map(in_full, marks, places)]
-            return inputs[carried], (inputs, margins)
+            return inputs[carried], (inputs, tokens)
 
         last = [*map(in_full, needs, carry)]
-        first, (inputs, margins) = jax.lax.scan(iteration, last, length=equation.params["length"])
-        self.margins = jnp.minimum(self.margins, margins.min(0, initial=NO_LIMIT[0]))
+        first, (inputs, tokens) = jax.lax.scan(iteration, last, length=equation.params["length"])
+        self.tokens = united(self.tokens, {key: each.any(0) for key, each in tokens.items()})
         marks = [each.any(0) for each in inputs]
         marks[carried] = first
         names = [*fixed, *carry, *(shifted(own, 1) for own in rows)]
         for operand, own, own_names in zip(equation.invars, marks, names, strict=True):
             self.mark(operand, Need(own), own_names)
 
-    def of_inputs(self) -> list[Marks]:
-        return [
-            self._needs.get(variable, Need(NONE)).exact for variable in self._flow.traced.inputs
-        ]
+    def _of_body(
+        self, body: Flow, known: Sequence[jax.Array | None], needs: Sequence[Marks]
+    ) -> tuple[list[Marks], ByList]:
+        """Returns the needs of a body's inputs, and its tokens. No bounds pass in or out."""
+        inner = _Liveness(body, self._lists.of_body(body), known)
+        for atom, marks, places in zip(body.traced.outputs, needs, body.results, strict=True):
+            inner.mark(atom, Need(marks), places)
+        inner.walk()
+        return [inner._needs.get(v, Need(NONE)).exact for v in body.traced.inputs], inner.tokens
 
 
-def _of_body(
-    body: Flow, known: Sequence[jax.Array | None], needs: Sequence[Marks]
-) -> tuple[list[Marks], jax.Array | np.ndarray]:
-    """Returns the needs of a body's inputs, and its margins. No bounds pass in or out."""
-    liveness = _Liveness(body, known)
-    for atom, marks, places in zip(body.traced.outputs, needs, body.results, strict=True):
-        liveness.mark(atom, Need(marks), places)
-    liveness.walk()
-    return liveness.of_inputs(), liveness.margins
-
-
-def _either(first: Marks, second: Marks) -> Marks:
+def either(first: Marks, second: Marks) -> Marks:
     """Most equations hand their marks on unchanged, so most unions need no operation."""
     if first is second or second is NONE:
         return first
@@ -298,7 +281,7 @@ def _either(first: Marks, second: Marks) -> Marks:
 
 
 def _joined(first: Need, second: Need) -> Need:
-    return Need(*map(_either, first, second))
+    return Need(*map(either, first, second))
 
 
 def _unless(is_idle: jax.Array | bool, need: Need) -> Need:
@@ -322,11 +305,3 @@ def _before_shift(node: Node, marks: Marks) -> Marks:
             widths[axis] = start, link.length - start - marks.shape[axis]
             marks = jnp.pad(marks, widths)
     return marks
-
-
-@partial(jax.jit, static_argnames="length")
-def _narrowed(margins: jax.Array, tokens: Marks, length: int) -> jax.Array:
-    """Returns the `margins` that leave out none of the marked `tokens`."""
-    before = jnp.arange(length, dtype=jnp.int32)
-    distances = jnp.stack([before, length - 1 - before])
-    return jnp.minimum(margins, jnp.where(tokens, distances, NO_LIMIT[0]).min(1))

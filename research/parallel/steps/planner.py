@@ -24,6 +24,7 @@ from research.parallel.compiling.checked_programs import Compilation, is_traced
 from research.parallel.compiling.phases import phase
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.work import work_of
+from research.parallel.gradients.padding_probe import is_worth_probing
 from research.parallel.jaxprs.primitives import MATMULS
 from research.parallel.jaxprs.rewriting import equations_of, place_of
 from research.parallel.jaxprs.tracing import abstract_value
@@ -243,11 +244,14 @@ class Planner:
 
         rows = examples.rows if examples else None
         matrices = shards_by_shape(trained, found.program, call, mesh)
+        work = sum(map(work_of, found.program.eqns))
+        batch = [variable.aval for variable, axis in zip(inputs, axes, strict=True) if axis == 0]
         plan = StepPlan(
             shardings=StepShardings(mesh, [], rows, _carried(found, call, mesh), matrices),
             compilation=Compilation(settings.deterministic),
             tolerance=tolerance_of(found.program, settings),
             trace=trace,
+            may_skip_padding=not trained and is_worth_probing(work, batch, mesh, settings.dtype),
         )
         return Planned(plan, main=None, example=None, shards_weights=bool(trained))
 

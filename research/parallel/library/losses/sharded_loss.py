@@ -16,9 +16,9 @@ from research.base.configuration import divisors
 from research.parallel.gradients.engine import Engine, LossCall
 from research.parallel.gradients.planned import sharded_as_batch
 from research.parallel.gradients.step import Division, SummedFunction, Weights
-from research.parallel.gradients.ways import Mixing, shortened_way, warn_of_whole_batch, way_of
+from research.parallel.gradients.ways import Mixing, warn_of_whole_batch, way_of
 from research.parallel.jaxprs.rewriting import Note
-from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Padding
+from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.jaxprs.tracing import abstract_value
 from research.parallel.layer_stacks.stacks import (
     is_below,
@@ -72,7 +72,6 @@ class ShardedLoss:
     """The size of the batch for which the microbatches were stated or chosen."""
     on_whole_batch: Callable[[], None]
     """Called by a traced gradient that drops its microbatches, and with them any pipeline."""
-    may_skip_padding: bool
     fallback: "ShardedLoss | None" = None
     """The same loss cut at equal blocks, for a trace in which stages cannot run unequal pieces."""
 
@@ -136,12 +135,7 @@ class ShardedLoss:
     def _run(self, arguments: Arguments, backward: bool) -> Outcome:
         paths = enumerate(self.nesting.paths)
         blocks = frozenset(number for number, path in paths if is_below(path, LAYERS))
-        way = None
-        if self.may_skip_padding:
-            way = shortened_way(self.loss, arguments, self.division.microbatches, blocks)
-        if OUTERMOST.value.padding is Padding.PROBED and not (way and backward):
-            return Outcome(self.loss(*arguments), arguments.weights)  # of the right types
-        way = way or way_of(self.loss, arguments, self.division.microbatches, blocks, self.mixing)
+        way = way_of(self.loss, arguments, self.division.microbatches, blocks, self.mixing)
         stages = self.stages
         if way.obstacle is not None:
             warn_of_whole_batch(way.obstacle, has_stages=stages is not None)

@@ -5,8 +5,10 @@ That program has the guards and the owners of matrices, and is checked for deadl
 A call like an earlier one takes a shortcut.
 """
 
+import json
 import zlib
 from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial, update_wrapper, wraps
 from itertools import chain
@@ -39,12 +41,19 @@ from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_o
 from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
 from research.parallel.compiling.phases import phase, report_start
 from research.parallel.dimensions.work import work_of
-from research.parallel.gradients.padding_probe import Saving, probed_saving
+from research.parallel.gradients.padding_probe import Probe, Saving, stored_padding
 from research.parallel.gradients.planned import ALONE
 from research.parallel.jaxprs.rewriting import Note, equations_of
 from research.parallel.jaxprs.side_effects import CALLBACKS
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags
-from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost, Padding
+from research.parallel.jaxprs.surroundings import (
+    OUTERMOST,
+    Attempt,
+    Budget,
+    Capacities,
+    Outermost,
+    Padding,
+)
 from research.parallel.library.checking.comparison import (
     Call,
     Function,
@@ -76,6 +85,7 @@ from research.parallel.library.whole_steps.around_loss import (
 )
 from research.parallel.library.whole_steps.model_checks import ModelChecks
 from research.parallel.library.whole_steps.shortcuts import Shortcuts
+from research.parallel.padding.steps import with_listed_forward
 from research.parallel.rewrites.offload import stored_on_host
 from research.parallel.rewrites.order import RewriteSettings, call_with_passes
 from research.parallel.spmd.mesh import describe
@@ -174,8 +184,10 @@ class _Prepared(NamedTuple):
     program: CheckedProgram | BudgetedProgram
     targets: list[NamedSharding | None]
     """The sharding of each argument's leaves."""
-    padding: Padding | None = None
-    """The decision of the first call, if the plan `may_skip_padding`."""
+    padding: Padding | Capacities | None = None
+    """The decision for the last call, if the plan `may_skip_padding`."""
+    probe: Probe | None = None
+    """Decides again for each call."""
     checks: ModelChecks | None = None
 
 
@@ -199,6 +211,7 @@ class MeshStep:
         self._program_of = cache(self._program)
         self._local_arguments = cache(LocalArguments)
         self._known: dict[Signature, _Prepared] = {}
+        self._earlier: dict[tuple[Signature, object], _Prepared] = {}  # by their padding
         self._started: set[Signature] = set()
         self._copies = PlacedCopies()
         self._shortcuts = Shortcuts[_Prepared](self.hidden, self._copies)
@@ -264,7 +277,8 @@ class MeshStep:
     def _run(self, flat: Flat, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
         prepared = self._prepared(flat)
         is_in_trace = is_inner(flat.leaves)
-        if prepared.plan.may_skip_padding and prepared.padding is None and not is_in_trace:
+        is_undecided = prepared.padding is None or prepared.probe is not None
+        if prepared.plan.may_skip_padding and is_undecided and not is_in_trace:
             prepared = self._known[flat.signature] = self._with_padding(prepared, flat)
         plan, program, targets, *_ = prepared
         self._announce((arguments, named), prepared)
@@ -279,7 +293,7 @@ class MeshStep:
         is_slow = self._count(flat.signature)
         # A shortcut neither counts nor checks, and forbids a callback in this thread to use `jit`.
         needs_full_call = is_in_trace or is_slow or plan.has_checks or self._calls_python
-        if program.last_dispatch and not needs_full_call:
+        if program.last_dispatch and not needs_full_call and prepared.probe is None:
             self._shortcuts.add((arguments, named), call, prepared, program.last_dispatch)
         return restore_static(result) if self._has_static_results else result
 
@@ -296,32 +310,55 @@ class MeshStep:
             return checks.around(run, call, flat.leaves)
 
     def _with_padding(self, prepared: _Prepared, flat: Flat) -> _Prepared:
-        """Returns the program that skips padding, if the batch of a first call has enough."""
+        """Returns the program whose lists of tokens hold the batch of this call."""
         plan = prepared.plan
         moves = map(plan.shardings.needed_by, flat.leaves, prepared.targets)
         call = flat.call(self._copies.placed(flat.leaves, moves))
+        with spelled_as_arguments(), mesh_context(plan.mesh), plan.compilation.tracing():
+            probe = prepared.probe
+            if probe is None:
+                probe, (padding, share) = self._first_saving(plan, flat, call)
+            else:
+                padding, share = Saving(probe.saving(call).padding)
+        if padding == prepared.padding:
+            return prepared
+        self._earlier[flat.signature, prepared.padding] = prepared
+        if (earlier := self._earlier.get((flat.signature, padding))) and earlier.plan is plan:
+            return earlier
+        program = self._program_of(plan)
+        if padding is not Padding.COMPUTED:
+            # Lists may exceed the memory. The usual program raises any error that is the user's.
+            with suppress(UserError):
+                _on_mesh(plan.mesh, self._program_of(plan, padding).trace, call)
+                program = self._program_of(plan, padding)
+                if share:
+                    inform(f"the step skips padding and repeated tokens: {share:.0%} at first")
+        return prepared._replace(program=program, padding=padding, probe=probe)
+
+    def _first_saving(self, plan: StepPlan, flat: Flat, call: Call) -> tuple[Probe | None, Saving]:
+        """Returns the probe for all later calls, if they need one, and what the first one saves."""
         shapes = str([form.shape for form in flat.signature.forms])
         name = f"{getattr(self, '__name__', 'step')} {zlib.crc32(shapes.encode())}"
         decided = paddings_of_runs[-1] if paddings_of_runs else {}
+        padding = stored_padding(decided.get(name))
+        is_of_replica = plan.step_of_replica is not None
+        if padding is Padding.COMPUTED or (padding and is_of_replica):
+            return None, Saving(padding)
+        probe = Probe(plan.step_of_replica or self._on_lists(plan), is_of_replica)
         try:
-            if name in decided:
-                padding, share = Saving(Padding(decided[name]))
-            else:
-                step = plan.step_of_replica or partial(plan.trace, self.as_written)
-                with spelled_as_arguments(), mesh_context(plan.mesh), plan.compilation.tracing():
-                    padding, share = probed_saving(step, call, plan.step_of_replica is not None)
-            if padding is not Padding.COMPUTED:
-                program = self._program_of(plan, padding)
-                _on_mesh(plan.mesh, program.trace, call)
-                prepared = prepared._replace(program=program)
+            saving = probe.saving(call)
         except UserError:
-            # Microbatches refuse a loss with effects, and their sums may exceed the memory. The
-            # usual program raises any error that is the user's.
-            padding, share = Saving(Padding.COMPUTED)
-        if share:
-            inform(f"the step skips padding: {share:.0%} of the tokens in its first batch")
-        decided[name] = padding.value
-        return prepared._replace(padding=padding)
+            return None, Saving(Padding.COMPUTED)
+        if padding is None:
+            padding = saving.padding
+            decided[name] = padding.value if isinstance(padding, Padding) else json.dumps(padding)
+        return (None if is_of_replica or padding is Padding.COMPUTED else probe), saving
+
+    def _on_lists(self, plan: StepPlan) -> Callable[[Call], Tree]:
+        """Returns the user's function on the mesh, with any lists for its forward passes."""
+        step = partial(plan.trace, self.as_written)
+        rows = None if plan.step_of_replica else plan.shardings.rows
+        return partial(with_listed_forward, step, rows)
 
     @lifting_flags
     def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
@@ -417,7 +454,7 @@ class MeshStep:
     # The program --------------------------------------------------------------------------------
 
     def _program(
-        self, plan: StepPlan, padding: Padding = Padding.COMPUTED
+        self, plan: StepPlan, padding: Padding | Capacities = Padding.COMPUTED
     ) -> CheckedProgram | BudgetedProgram:
         function = self._with_sharded_results(plan)
         check_cost = partial(self._warn_of_cost, plan)
@@ -447,7 +484,7 @@ class MeshStep:
         shards = [shard for loss in shardings.losses for shard in loss.shards]
 
         def constrained(call: Call) -> Tree:
-            result = plan.trace(self.as_written, call)
+            result = self._on_lists(plan)(call)
             self._has_static_results |= has_static(result)
             leaves, structure = jax.tree.flatten(result)
             return jax.tree.unflatten(

@@ -1,0 +1,151 @@
+"""Gives lists to the losses of a step, and to the forward passes around them.
+
+    before = score(reference, tokens)          a forward pass, found in the step's program
+    gradients = grad(loss)(weights)            a loss, whose microbatches get lists in the engine
+
+The outermost program states the capacities. Each piece is compiled on lists and as written, and the
+second form runs only if the results of the first are void.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import groupby
+
+import jax
+import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
+from jax.extend.core import JaxprEqn
+
+from research.base import Tree
+from research.errors import UserError
+from research.parallel.dimensions.execution import Arrays
+from research.parallel.dimensions.rules import shape
+from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.rewriting import as_function, is_float, without_closures
+from research.parallel.jaxprs.side_effects import pure_program
+from research.parallel.jaxprs.surroundings import OUTERMOST, Capacities, Capacity, Padding
+from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.padding.program import ListedProgram, has_nan
+from research.parallel.spmd.side_by_side import is_side_by_side
+
+OF_LOSS = "tokens_of_loss"
+OF_FORWARD = "tokens_of_forward_pass"
+"""The names under which a probe finds each `Demand`."""
+
+PartFunction = Callable[[Tree, Tree], Tree]
+"""`function(weights, batch)`. The proofs may read the batch and all that it closes over."""
+
+
+def capacity_of_losses() -> Capacity | None:
+    """Returns the capacity that the outermost program asks for, if lists can pay here."""
+    padding = OUTERMOST.value.padding
+    mesh = jax.sharding.get_abstract_mesh()
+    # A probe has counted the rows of one replica, and a `vmap` would run both forms.
+    spans_replicas = mesh.shape.get("replica", 1) > 1 and "replica" not in mesh.manual_axes
+    if isinstance(padding, Capacities) and not (spans_replicas or is_side_by_side()):
+        return padding.loss
+    return None
+
+
+class ListedLoss:
+    """Runs the microbatches of a loss on lists."""
+
+    def __init__(self, capacity: Capacity):
+        self._capacity = capacity
+        self.has_lists = False
+        """Whether the proof has held for any traced microbatch."""
+
+    def __call__(self, function: PartFunction, arguments: Sequence[Tree]) -> tuple[Tree, jax.Array]:
+        """Returns `function(*arguments)`, and 1 if that is void, or else 0."""
+        listed, shapes = _traced(function, arguments, microbatches=1)
+        if listed is None:
+            return function(*arguments), jnp.zeros(())
+        self.has_lists = True
+        results, is_void = listed.run(jax.tree.leaves(arguments), self._capacity)
+        return jax.tree.unflatten(jax.tree.structure(shapes), results), jnp.float32(is_void)
+
+
+def mark_demand(function: PartFunction, arguments: Sequence[Tree], microbatches: int) -> None:
+    """Shows a probe what the lists of a loss need for a whole batch."""
+    listed, _ = _traced(function, arguments, microbatches)
+    if listed is not None:
+        checkpoint_name(jnp.stack(listed.demand(jax.tree.leaves(arguments))), OF_LOSS)
+
+
+def _traced(
+    function: PartFunction, arguments: Sequence[Tree], microbatches: int
+) -> tuple[ListedProgram | None, Tree]:
+    try:
+        program, shapes = pure_program(lambda *each: function(*each), *arguments)
+    except UserError:  # it has effects. The loss as written raises any error of the user's
+        return None, None
+    weights, batch = jax.tree.unflatten(jax.tree.structure([*arguments]), program.invars)
+    listed = ListedProgram.of(program, *map(jax.tree.leaves, (weights, batch)), microbatches)
+    return listed, shapes
+
+
+def unless_void(results: Tree, is_void: jax.Array, as_written: Callable[[], Tree]) -> Tree:
+    """Returns the `results` from lists, or else those of the whole rows.
+
+    A token that no list holds is zero in the rows. If its logarithm is then multiplied by a mask,
+    the results have a NaN that plain JAX lacks. So a NaN makes them void too.
+    """
+    return jax.lax.cond(is_void | has_nan(results), as_written, lambda: results)
+
+
+def as_loss(function: Callable[[], Tree]) -> Tree:
+    """Returns `function()` from one call, in which nobody looks for forward passes."""
+
+    def loss_of_step() -> Tree:
+        return function()
+
+    return jax.jit(loss_of_step)()
+
+
+def _is_loss(equation: JaxprEqn) -> bool:
+    return equation.primitive.name == "jit" and equation.params["name"] == "loss_of_step"
+
+
+# Forward passes -----------------------------------------------------------------------------------
+
+
+def with_listed_forward(step: Callable[[Tree], Tree], rows: int | None, call: Tree) -> Tree:
+    """Returns `step(call)`, with lists before, between and after its losses. Its batch has so many
+    `rows`."""
+    padding = OUTERMOST.value.padding
+    capacity = padding.forward if isinstance(padding, Capacities) else None
+    if rows is None or not (capacity or padding is Padding.PROBED):
+        return step(call)
+    program, shapes = make_jaxpr(lambda: step(call), return_shape=True)()
+    program = without_closures(program)
+    values = dict(zip(program.constvars, program.consts, strict=True))
+    pieces = [[*equations] for _, equations in groupby(program.eqns, _is_loss)]
+    for number, equations in enumerate(pieces):
+        later = (atom for piece in pieces[number + 1 :] for each in piece for atom in each.invars)
+        read_later = {*variables(later), *variables(program.outvars)}
+        outputs = [v for equation in equations for v in equation.outvars if v in read_later]
+        read = variables(atom for equation in equations for atom in equation.invars)
+        inputs = [variable for variable in dict.fromkeys(read) if variable in values]
+        function = as_function(program, equations, inputs, outputs, {})
+        if any(map(work_of, equations)) and not _is_loss(equations[0]):
+            function = partial(_on_lists, function, rows, capacity)
+        values.update(zip(outputs, function(*map(values.get, inputs)), strict=True))
+    results = as_function(program, [], [], program.outvars, values)()
+    return jax.tree.unflatten(jax.tree.structure(shapes), results)
+
+
+def _on_lists(
+    function: Callable[..., Arrays], rows: int, capacity: Capacity | None, *inputs: jax.Array
+) -> Arrays:
+    """Returns `function(*inputs)`. Without a `capacity`, it only marks the demand."""
+    program = make_jaxpr(function)(*inputs)
+    batch = [v for v in program.invars if len(shape(v)) > 1 and shape(v)[0] == rows]
+    tokens = [variable for variable in batch if not is_float(variable)]  # unlike a square weight
+    listed = ListedProgram.of(program, weights=[], batch=tokens or batch)
+    if listed is None:
+        return function(*inputs)
+    if capacity is None:
+        checkpoint_name(jnp.stack(listed.demand(inputs)), OF_FORWARD)
+        return function(*inputs)
+    return unless_void(*listed.run(inputs, capacity), partial(function, *inputs))
