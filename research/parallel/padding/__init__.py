@@ -9,6 +9,7 @@
     liveness.py    computes from these bounds which tokens reach a result
     prefixes.py    computes which tokens are equal to those of another row
     execution.py   runs the program on the lists
+    windows.py     runs attention on CPUs without most of its padding
     program.py     applies all that to one program
     steps.py       finds these programs in a step, and repeats a batch that has not fitted
 

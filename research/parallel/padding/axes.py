@@ -18,17 +18,24 @@ from dataclasses import dataclass, field, replace
 from itertools import combinations, compress
 from typing import NamedTuple
 
+import jax
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.parallel.dimensions.derivatives import differentiable, rule_programs
 from research.parallel.dimensions.proof import body_of
 from research.parallel.dimensions.rules import Atom, Reduction, shape
-from research.parallel.dimensions.splits import Forms, Split, divide
+from research.parallel.dimensions.splits import (
+    Forms,
+    Split,
+    divide,
+    parameters_of_part,
+    shape_of_part,
+)
 from research.parallel.dimensions.tokens import KEEP_THE_AXIS
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.primitives import DRAWS, PLAIN_CALLS, RANDOM
-from research.parallel.jaxprs.rewriting import is_float
+from research.parallel.jaxprs.rewriting import is_float, shape_of
 from research.parallel.microbatches.tracing import Traced, opened
 
 REDUCTIONS = "dot_general", "reduce_max", "reduce_sum"
@@ -296,6 +303,34 @@ def is_move(equation: JaxprEqn, flow: Flow) -> bool:
     if equation.primitive.name in LOOKUPS:
         return all(flow.fact(index).is_known for index in equation.invars[1:])
     return equation.primitive.name in MOVES
+
+
+def resized(node: Node, rows: int, tokens: int) -> JaxprEqn:
+    """Returns an equation for arrays with so many `rows` and `tokens` along its links."""
+    equation = node.equation
+    for link in node.links:
+        equation = _resized(equation, link, rows if link.is_example else tokens)
+    return equation
+
+
+def _resized(equation: JaxprEqn, link: Link, size: int) -> JaxprEqn:
+    if link.forms is None:  # the offset of the result stands for the shift
+        [place] = link.operands
+        assert place is not None
+        starts = [*equation.params["start_indices"]]
+        limits = [*equation.params["limit_indices"]]
+        starts[place.axis] = 0
+        limits[place.axis] = size
+        changed = {"start_indices": tuple(starts), "limit_indices": tuple(limits)}
+        return equation.replace(params=equation.params | changed)
+
+    def of_part(atom: Atom, form: object) -> Var:
+        sizes = shape_of_part(shape(atom), form, size, link.length)
+        return Var(jax.core.ShapedArray(sizes, shape_of(atom).dtype))
+
+    parameters = parameters_of_part(equation, link.forms, size, link.length)
+    operands = [*map(of_part, equation.invars, link.forms.operands)]
+    return equation.replace(invars=operands, params=parameters)
 
 
 # Equations with bodies ----------------------------------------------------------------------------

@@ -24,7 +24,8 @@ from jax.typing import ArrayLike
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import bind
-from research.parallel.dimensions.rules import RULES, Atom, shape
+from research.parallel.dimensions.rules import RULES, Atom, Shape, shape
+from research.parallel.dimensions.splits import shape_of_part
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.primitives import MATMULS, RESHAPES
 from research.parallel.jaxprs.rewriting import JAX, is_from, shape_of
@@ -82,6 +83,14 @@ def by_token(sizes: Sequence[int], places: Places) -> tuple[tuple[int, ...], lis
         factors.append((size, None))
     factors = [(size, name) for size, name in factors if name or size != 1]
     return tuple(size for size, _ in factors), [name for _, name in factors]
+
+
+def resized_shape(sizes: Shape, places: Places, rows: int, tokens: int) -> Shape:
+    """Returns the shape of an array with so many `rows` and `tokens` at its `places`."""
+    for place in places:
+        size = rows if place.is_example else tokens
+        sizes = shape_of_part(sizes, place.split, size, place.length)
+    return sizes
 
 
 class Data:

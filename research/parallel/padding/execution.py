@@ -23,13 +23,13 @@ from jax.extend.core import JaxprEqn, Var
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import WITH_BODIES, Arrays, bind
 from research.parallel.dimensions.rules import Atom, Shape, shape
-from research.parallel.dimensions.splits import parameters_of_part, shape_of_part
 from research.parallel.dimensions.steps import Loop, Part, Program, Step
 from research.parallel.jaxprs.bodies import scan_inputs
-from research.parallel.jaxprs.rewriting import is_float, shape_of
-from research.parallel.padding.axes import Flow, Link, Node, links_to
-from research.parallel.padding.bounds import Data, by_token
+from research.parallel.jaxprs.rewriting import is_float
+from research.parallel.padding.axes import Flow, Node, links_to, resized
+from research.parallel.padding.bounds import Data, by_token, resized_shape
 from research.parallel.padding.lists import Listing, Lists, TokenList, is_token_wise
+from research.parallel.padding.windows import Attention, in_windows
 from research.parallel.spmd.layout import constrain_only
 
 DEEPEST_DATA = 16
@@ -69,7 +69,10 @@ def run_on_lists(
     values = _Values(flow, lists, contents, inputs)
     for node in flow.nodes:
         outputs = node.equation.outvars
-        if outputs and not flow.fact(outputs[0]).is_data:
+        if attention := lists.attentions.get(id(node)):
+            if node is attention.nodes[-1]:
+                values.attend(attention)
+        elif outputs and not flow.fact(outputs[0]).is_data:
             with jax_internals.traced_like(node.equation, jax.sharding.get_abstract_mesh()):
                 values.compute(node)
     return [*map(values.read, flow.traced.outputs, results)]
@@ -150,10 +153,7 @@ class _Values:
                 operands.append(self._converted(whole, tuple(sizes), None, result))
             else:
                 operands.append(self.read(atom, None))
-        devices, capacity = self._contents[result.tokens].entries.shape
-        for link in node.links:
-            equation = resized(equation, link, devices if link.is_example else capacity)
-        return bind(equation, operands)
+        return bind(resized(node, *self._contents[result.tokens].entries.shape), operands)
 
     def _converted(
         self, array: jax.Array, whole: Shape, old: Listing | None, new: Listing | None
@@ -195,10 +195,18 @@ class _Values:
             array = constrain_only(array, {0: "batch"})
         if new is None:
             array = array.reshape(devices * rows, length, *rest)
-        for place in listing.places:
-            size = array.shape[0 if place.is_example else 1]
-            whole = shape_of_part(whole, place.split, size, place.length)
-        return jnp.moveaxis(array, (0, 1), axes).reshape(whole)
+        sizes = resized_shape(whole, listing.places, *array.shape[:2])
+        return jnp.moveaxis(array, (0, 1), axes).reshape(sizes)
+
+    def attend(self, attention: Attention) -> None:
+        """Computes the outputs of an attention in windows."""
+        listings = [self._lists.listings[output] for output in attention.outputs]
+        tokens = listings[0].tokens
+        entries, slots = self._contents[tokens]
+        is_live = (slots < entries.shape[1]).reshape(len(slots), -1, tokens.length)
+        results = in_windows(self._flow, attention, partial(self.read, listing=None), is_live)
+        for output, listing, rows in zip(attention.outputs, listings, results, strict=True):
+            self._forms[output, listing] = self._converted(rows, shape(output), None, listing)
 
     def _of_bodies(self, node: Node, results: list[Listing | None]) -> Arrays:
         """Runs a checkpoint, a scan or a custom derivative, which stays what it was."""
@@ -228,24 +236,3 @@ class _Values:
         call = Step.whole(equation.replace(invars=[*body.traced.inputs], outvars=outputs))
         step = replace(call, function=run)
         return Program(step.reads, [step], step.writes, constants={})
-
-
-def resized(equation: JaxprEqn, link: Link, size: int) -> JaxprEqn:
-    """Returns an equation for arrays that have another `size` along a `link`."""
-    if link.forms is None:  # the offset of the result stands for the shift
-        [place] = link.operands
-        assert place is not None
-        starts = [*equation.params["start_indices"]]
-        limits = [*equation.params["limit_indices"]]
-        starts[place.axis] = 0
-        limits[place.axis] = size
-        changed = {"start_indices": tuple(starts), "limit_indices": tuple(limits)}
-        return equation.replace(params=equation.params | changed)
-
-    def of_part(atom: Atom, form: object) -> Var:
-        sizes = shape_of_part(shape(atom), form, size, link.length)
-        return Var(jax.core.ShapedArray(sizes, shape_of(atom).dtype))
-
-    parameters = parameters_of_part(equation, link.forms, size, link.length)
-    operands = [*map(of_part, equation.invars, link.forms.operands)]
-    return equation.replace(invars=operands, params=parameters)

@@ -25,8 +25,11 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import depending_on, needed_for, shape_of
+from research.parallel.padding import windows
 from research.parallel.padding.axes import Flow, Node, Place, Places, Stream
 from research.parallel.padding.bounds import aligned
+from research.parallel.padding.windows import Attention, attentions_in
+from research.parallel.spmd.mesh import platform
 
 
 class TokenList(NamedTuple):
@@ -43,6 +46,7 @@ ByList = dict[TokenList, jax.Array]
 
 
 def united(first: ByList, second: ByList) -> ByList:
+    """Returns the tokens that either argument marks."""
     both = {key: first[key] | second[key] for key in first if key in second}
     return first | second | both
 
@@ -75,6 +79,8 @@ class Lists:
     """The lists in one program."""
 
     listings: dict[Var, Listing] = field(default_factory=dict)
+    attentions: dict[int, Attention] = field(default_factory=dict)
+    """The attentions that run in windows, by the `id` of each of their nodes."""
     _bodies: dict[int, "Lists"] = field(default_factory=dict)
 
     def of(self, atom: Atom) -> Listing | None:
@@ -210,7 +216,26 @@ class Choice:
                 lists.listings.pop(results[0], None)
             if any(map(lists.of, results)):
                 wanted.update(variables(node.equation.invars))
+        if platform() == "cpu":
+            for attention in attentions_in(flow, lists.listings):
+                self._add_windows(flow, attention, lists)
         return lists
+
+    def _add_windows(self, flow: Flow, attention: Attention, lists: Lists) -> None:
+        """Gives windows to an attention whose queries, keys and outputs have the same positions."""
+        listings = {v: self._listing(flow, v, is_head=False) for v in attention.outputs}
+        outputs = {variable: listing for variable, listing in listings.items() if listing}
+        targets = {listing.tokens for listing in outputs.values()}
+        if len(outputs) < len(listings) or len(targets) != 1:
+            return
+        [tokens] = targets
+        for node in attention.nodes:
+            sizes = {(link.is_example, link.length) for link in node.links}
+            if sizes - {(False, tokens.length)} != {(True, tokens.rows)} - {(True, 1)}:
+                return
+        if tokens.length >= windows.SHORTEST:
+            lists.listings |= outputs
+            lists.attentions |= dict.fromkeys(map(id, attention.nodes), attention)
 
     def _add_bodies(self, flow: Flow, node: Node, lists: Lists, is_head: bool) -> None:
         """A body gets and returns lists, except in the stacks of a scan."""

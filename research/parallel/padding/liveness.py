@@ -13,6 +13,7 @@ must still be that of a visible score.
 """
 
 from collections.abc import Sequence
+from functools import reduce
 from itertools import compress
 from typing import NamedTuple
 
@@ -187,8 +188,23 @@ class _Liveness:
         operands = self.bounds.of_operands(node)
         if node.equation.primitive.name == "reduce_max":
             is_read = either(*need)
-            return [Need(is_read & may_be_maximum(node, *operands), is_read)]
-        return self._through_product(node, need) if len(operands) == 2 else [need]
+            terms = is_read & may_be_maximum(node, *operands)
+            needs = [Need(terms, is_read)]
+        else:
+            has_zero = reduce(jnp.logical_or, [bounds.is_zero for bounds in operands])
+            terms = need.exact & jnp.logical_not(has_zero)
+            needs = self._through_product(node, need) if len(operands) == 2 else [need]
+        if attention := self._lists.attentions.get(id(node)):
+            self._keep_terms(node, terms, self._lists.listings[attention.outputs[0]])
+        return needs
+
+    def _keep_terms(self, node: Node, terms: Marks, listing: Listing) -> None:
+        """A window drops the terms outside of it, so its list must hold all that have an effect."""
+        for reduced in (link for link in node.links if link.is_reduced):
+            names = [listing.example if link.is_example else None for link in node.links]
+            names[[*map(id, node.links)].index(id(reduced))] = listing.token
+            marks = aligned(terms, names, listing.places, jnp.any)
+            self.tokens = united(self.tokens, listing.in_stream(marks))
 
     def _through_move(self, node: Node, needs: list[Marks]) -> None:
         """The transpose of the equation carries ones back to the entries that it has read."""
@@ -208,7 +224,7 @@ class _Liveness:
         zeros = [jnp.zeros(shape(operand), jnp.float32) for operand in moved]
         _, transpose = jax.vjp(lambda *x: [*bind(equation, [*x, *indices], parameters)], *zeros)
         counts = transpose([*map(ones_at, needs, equation.outvars)])
-        for number, (operand, count) in enumerate(zip(moved, counts, strict=True)):
+        for operand, count in zip(moved, counts, strict=True):
             if not flow.fact(operand).is_data:
                 places = flow.places(operand)
                 sizes, names = by_token(shape(operand), places)

@@ -178,6 +178,7 @@ def _own_rows(live: ByList) -> ByList:
 
 
 def has_nan(arrays: Tree) -> jax.Array:
+    """Returns whether any of the `arrays` has a NaN."""
     floats = [x for x in jax.tree.leaves(arrays) if jnp.issubdtype(x.dtype, jnp.inexact)]
     return reduce(jnp.logical_or, [jnp.isnan(x).any() for x in floats], jnp.array(False))
 

@@ -1,0 +1,193 @@
+"""Runs attention on CPUs row by row, each in the shortest window that holds its tokens.
+
+    real tokens of 256     40  256   20   70
+    computed               64  256   64  128
+
+A CPU has no fused kernel, so the scores of whole rows would take most of a small model's time. The
+backward pass computes the scores again, since a branch would else store those of all lengths.
+"""
+
+from collections.abc import Callable, Container, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import Var
+
+from research.hosts.system import jax_internals
+from research.parallel.dimensions.execution import Arrays, bind
+from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.dimensions.steps import variables
+from research.parallel.padding.axes import Flow, Node, Place, Places, links_to, resized
+from research.parallel.padding.bounds import by_token, resized_shape
+
+SHORTEST = 128
+"""Number of tokens in a row from which windows save more time than they take to compile."""
+QUARTERS = 1, 2, 4
+"""The lengths of the windows, in quarters of a row."""
+
+
+class _Cut(NamedTuple):
+    """A value with the places along which a window cuts it."""
+
+    atom: Atom
+    places: Places
+
+    @classmethod
+    def of(cls, atom: Atom, places: Sequence[Place | None]) -> "_Cut":
+        return cls(atom, tuple(sorted(filter(None, places))))
+
+
+def _operands(node: Node) -> list[_Cut]:
+    return [_Cut.of(atom, node.of_operand(n)) for n, atom in enumerate(node.equation.invars)]
+
+
+def _results(node: Node) -> list[_Cut]:
+    return [_Cut.of(atom, node.of_result(n)) for n, atom in enumerate(node.equation.outvars)]
+
+
+def _has_pairs(places: Places) -> bool:
+    return sum(not place.is_example for place in places) > 1
+
+
+@dataclass
+class Attention:
+    """The equations from the scores of all pairs of tokens up to the next list."""
+
+    nodes: list[Node] = field(default_factory=list)
+    values: set[Var] = field(default_factory=set)
+    outputs: list[Var] = field(default_factory=list)
+
+
+def attentions_in(flow: Flow, listed: Container[Var]) -> Iterator[Attention]:
+    """Yields the attentions whose equations a window can cut along all their tokens."""
+    current = Attention()
+    for node in [*flow.nodes, None]:
+        results = node.equation.outvars if node else []
+        continues = node is None or not current.values.isdisjoint(variables(node.equation.invars))
+        begins = any(_has_pairs(flow.places(v)) and not flow.fact(v).is_data for v in results)
+        is_free = node and not any(result in listed for result in results)
+        if node and (continues or begins) and is_free and _can_be_cut(flow, node, current.values):
+            current.nodes.append(node)
+            current.values.update(results)
+        elif continues and current.nodes:
+            inside = {*map(id, current.nodes)}
+            read = [atom for n in flow.nodes if id(n) not in inside for atom in n.equation.invars]
+            read += flow.traced.outputs
+            current.outputs = [v for v in dict.fromkeys(variables(read)) if v in current.values]
+            yield current
+            current = Attention()
+
+
+def _can_be_cut(flow: Flow, node: Node, inside: Container[Var]) -> bool:
+    has_shift = any(link.forms is None for link in node.links)
+    examples = [link for link in node.links if link.is_example]
+    if has_shift or not node.links or len(examples) > 1 or any(e.is_reduced for e in examples):
+        return False
+    own = [cut for cut in _operands(node) if isinstance(cut.atom, Var) and cut.atom in inside]
+    if any(cut.places != flow.places(cut.atom) for cut in own + _results(node)):
+        return False
+    operands = enumerate(node.equation.invars)
+    return not any(flow.unlinked(node, n) for n, atom in operands if not flow.fact(atom).is_data)
+
+
+def in_windows(
+    flow: Flow, attention: Attention, read: Callable[[Atom], jax.Array], is_live: jax.Array
+) -> Arrays:
+    """Returns the rows of the outputs. `is_live` [devices, rows of each, length] has the tokens
+    that count, and `read` returns the rows of an input. All devices take the same window."""
+    devices, rows, length = is_live.shape
+    nodes, inputs = _with_masks(flow, attention)
+    outputs = [_Cut(variable, flow.places(variable)) for variable in attention.outputs]
+    lengths = [-(-length * quarters // 4) for quarters in QUARTERS]
+
+    # Each place gets an axis of its own. A turn of the loop has one row of each device.
+    shared = {}
+    by_turn = {}
+    for number, (atom, places) in enumerate(inputs):
+        sizes, names = by_token(shape(atom), places)
+        array = jnp.reshape(read(atom), sizes) if places else read(atom)
+        if (axis := _axis_of_examples(names)) is None:
+            shared[number] = array
+        else:
+            array = array.reshape(*sizes[:axis], devices, rows, *sizes[axis + 1 :])
+            by_turn[number] = jnp.moveaxis(array, axis + 1, 0)
+
+    def in_window(size: int, first: jax.Array, arrays: dict[int, jax.Array]) -> Arrays:
+        start = jnp.minimum(first, length - size)
+        values = {}
+        for number, cut in enumerate(inputs):
+            array = arrays[number]
+            _, names = by_token(shape(cut.atom), cut.places)
+            for axis in (names.index(place) for place in cut.places if not place.is_example):
+                array = jax.lax.dynamic_slice_in_dim(array, start, size, axis)
+            if cut.places:
+                array = array.reshape(resized_shape(shape(cut.atom), cut.places, devices, size))
+            values[_key(cut)] = array
+        for node in nodes:
+            operands = [values[_key(cut)] for cut in _operands(node)]
+            with jax_internals.traced_like(node.equation, jax.sharding.get_abstract_mesh()):
+                results = bind(resized(node, devices, size), operands)
+            values.update(zip(map(_key, _results(node)), results, strict=True))
+        return [_in_row(values[_key(cut)], cut, devices, size, start) for cut in outputs]
+
+    @partial(jax.checkpoint, prevent_cse=False)
+    def turn(marks: jax.Array, arrays: dict[int, jax.Array]) -> Arrays:
+        first = marks.argmax()
+        needed = jnp.where(marks, jnp.arange(length) + 1 - first, 0).max()
+        branches = [partial(in_window, size) for size in lengths]
+        return jax.lax.switch((needed > jnp.array(lengths)).sum(), branches, first, shared | arrays)
+
+    results = jax.lax.map(lambda both: turn(*both), (is_live.any(0), by_turn))
+    in_rows = []
+    for array, (atom, places) in zip(results, outputs, strict=True):
+        axis = _axis_of_examples(by_token(shape(atom), places)[1])
+        in_rows.append(jnp.moveaxis(array, 0, 0 if axis is None else axis + 1).reshape(shape(atom)))
+    return in_rows
+
+
+def _key(cut: _Cut) -> tuple[int, Places]:
+    return id(cut.atom), cut.places  # a literal has no hash
+
+
+def _axis_of_examples(names: Sequence[object]) -> int | None:
+    return next((n for n, name in enumerate(names) if getattr(name, "is_example", False)), None)
+
+
+def _in_row(array: jax.Array, cut: _Cut, devices: int, size: int, start: jax.Array) -> jax.Array:
+    """Returns an output with zeros around its window, and with an axis for each place."""
+    sizes, names = by_token(shape(cut.atom), cut.places)
+    [axis] = [names.index(place) for place in cut.places if not place.is_example]
+    whole = [*sizes]
+    if (examples := _axis_of_examples(names)) is not None:
+        whole[examples] = devices
+    window = array.reshape(*whole[:axis], size, *whole[axis + 1 :])
+    return jax.lax.dynamic_update_slice_in_dim(jnp.zeros(whole, array.dtype), window, start, axis)
+
+
+def _with_masks(flow: Flow, attention: Attention) -> tuple[list[Node], list[_Cut]]:
+    """Returns the equations with those that compute their masks, and the inputs of all."""
+    nodes: list[Node] = []
+    inputs: list[_Cut] = []
+    seen: set[tuple[int, Places]] = set()
+
+    def add(node: Node) -> None:
+        for cut in _operands(node):
+            if _key(cut) in seen:
+                continue
+            atom, places = cut
+            is_mask = flow.fact(atom).is_data and _has_pairs(places)
+            source = flow.sources.get(atom) if isinstance(atom, Var) and is_mask else None
+            if source and (links := links_to(source.equation, atom, places)):
+                add(Node(source.equation, links))
+            else:
+                inputs.append(cut)
+                seen.add(_key(cut))
+        nodes.append(node)
+        seen.update(map(_key, _results(node)))
+
+    for node in attention.nodes:
+        add(node)
+    return nodes, inputs
