@@ -57,9 +57,10 @@ def saving_of_run(learner: Learner, train: Source, rows: int) -> Saving:
     batch = layout.place(map_arrays(lambda x: x[np.arange(rows) % len(x)], examples))
     try:
         with jax.set_mesh(mesh), learner.compiler.tracing():
+            probe = Probe(gradients, is_of_replica=True)
             # Examples that the probe has repeated would seem to share all their tokens.
-            may_share = len(jax.tree.leaves(examples)[0]) >= rows
-            return Probe(gradients, is_of_replica=True).saving(batch, may_share)
+            probe.may_share = len(jax.tree.leaves(examples)[0]) >= rows
+            return probe.saving(batch)
     except UserError:  # the step raises it again
         return Saving(Padding.COMPUTED)
 

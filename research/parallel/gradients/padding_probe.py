@@ -40,6 +40,9 @@ STEPS_OF_CAPACITY = 8
 """Number of capacities that a step may take. Each is compiled when a batch first needs it."""
 STEPS_WITH_MARGIN = 32
 """The same for a capacity that stays, of which only one is compiled."""
+NAMES = OF_LOSS, OF_FORWARD
+Marks = dict[str, list[jax.Array]]
+"""The fields of all `Demand`s in a step."""
 
 
 class Saving(NamedTuple):
@@ -77,44 +80,60 @@ class Probe:
             marks = jax.shard_map(
                 marks, in_specs=P(), out_specs=P(), axis_names={"replica"}, check_vma=False
             )
-        self._marks = jax.jit(marks)
+        self._with_prefixes = with_prefixes = jax.jit(marks)
 
-    def saving(self, call: Tree, may_share: bool = True) -> Saving:
+        @jax.jit
+        def without_prefixes(call: Tree) -> Marks:
+            """XLA then leaves out their proof."""
+            marks = with_prefixes(call)
+            return marks | {f"{name} distinct": marks[f"{name} tokens"] for name in NAMES}
+
+        self._without_prefixes = without_prefixes
+        self.may_share = True
+        """Whether it looks for shared prefixes."""
+
+    def saving(self, call: Tree) -> Saving:
         """Returns the smallest capacities that hold the tokens of a `call`."""
+        count = self._with_prefixes if self.may_share else self._without_prefixes
         with OUTERMOST(Outermost(is_guarded=True, padding=Padding.PROBED)):
-            marks = jax.device_get(self._marks(call))
-        loss, of_loss = self._capacity(marks[OF_LOSS], may_share)
-        forward, of_forward = self._capacity(marks[OF_FORWARD], may_share)
+            marks = jax.device_get(count(call))
+        loss, of_loss = self._capacity(marks, OF_LOSS)
+        forward, of_forward = self._capacity(marks, OF_FORWARD)
         if not (loss or forward):
             return Saving(Padding.COMPUTED)
         return Saving(Capacities(loss, forward), of_loss or of_forward)
 
-    def _capacity(self, marks: list[np.ndarray], may_share: bool) -> tuple[Capacity | None, float]:
-        """Returns the capacity that fits all `marks`, and the share that it saves."""
-        # Under a `vmap`, a mark has more axes, and a batch that does not fit would always run.
-        if not marks or any(mark.ndim > 2 for mark in marks):
+    def _capacity(self, marks: Marks, name: str) -> tuple[Capacity | None, float]:
+        """Returns the capacity that fits all marks of one `name`, and the share that it saves."""
+        fields = [marks[f"{name} {field}"] for field in Demand._fields]
+        # Under a `vmap`, a mark has more axes, and the form without lists would always run too.
+        if not fields[0] or any(mark.ndim > 1 for mark in fields[0]):
             return None, 0
-        demand = Demand(*np.max(marks, axis=0)[:, int(self._has_margin)])
+        demand = Demand(*np.max(fields, axis=1)[:, int(self._has_margin)])
         steps = STEPS_WITH_MARGIN if self._has_margin else STEPS_OF_CAPACITY
 
         def rounded(share: float) -> float:
             return min(math.ceil(share * steps) / steps, 1)
 
-        shares_prefixes = may_share and rounded(demand.distinct) < rounded(demand.tokens)
+        shares_prefixes = rounded(demand.distinct) < rounded(demand.tokens)
         tokens = rounded(demand.distinct if shares_prefixes else demand.tokens)
         capacity = Capacity(tokens, rounded(demand.targets), shares_prefixes)
         saved = float(1 - (1 - demand.head) * capacity.tokens - demand.head * capacity.targets)
         return (capacity, saved) if saved >= LEAST_SHARE else (None, 0)
 
 
-def _marks(step: Callable[[Tree], Tree], call: Tree) -> dict[str, list[jax.Array]]:
+def _marks(step: Callable[[Tree], Tree], call: Tree) -> Marks:
     program = make_jaxpr(lambda: step(call))()
     traced = opened(Traced.of(program), PLAIN_CALLS)
-    marks: dict[str, list[jax.Array]] = {OF_LOSS: [], OF_FORWARD: []}
+    marks: Marks = {f"{name} {field}": [] for name in NAMES for field in Demand._fields}
+    found = []
     for equation in traced.equations:
         if equation.primitive.name == "name" and equation.params["name"] in marks:
-            equations = needed_for(traced.equations, equation.outvars)
-            if not any(each.effects for each in equations):  # they must happen only once
-                compute = as_function(program, equations, [], equation.outvars, traced.constants)
-                marks[equation.params["name"]] += compute()
+            found.append(equation)
+    outputs = [equation.outvars[0] for equation in found]
+    equations = needed_for(traced.equations, outputs)
+    if not any(equation.effects for equation in equations):  # they must happen only once
+        values = as_function(program, equations, [], outputs, traced.constants)()
+        for equation, value in zip(found, values, strict=True):
+            marks[equation.params["name"]].append(value)
     return marks

@@ -29,9 +29,12 @@ from research.parallel.dimensions.splits import shape_of_part
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.primitives import MATMULS, RESHAPES
 from research.parallel.jaxprs.rewriting import JAX, is_from, shape_of
-from research.parallel.padding.axes import Flow, Node, Places, links_to
+from research.parallel.padding.axes import Flow, Node, Places
 
 LARGEST = 1e7
+DEEPEST_DATA = 16
+"""Number of equations through which a search follows data to their smaller sources."""
+MASK_LOGIC = "add", "and", "convert_element_type", "eq", "mul", "ne", "not", "or", "select_n", "sub"
 Reduce = Callable[..., jax.Array]
 
 
@@ -98,6 +101,7 @@ class Data:
 
     def __init__(self, flow: Flow, inputs: Sequence[jax.Array | None]):
         self._flow = flow
+        self._compact: dict[Atom, jax.Array] = {}
         pairs = zip(flow.traced.inputs, inputs, strict=True)
         self.values = flow.traced.constants | {v: array for v, array in pairs if array is not None}
 
@@ -117,6 +121,30 @@ class Data:
                 results = bind(equation, [*map(self.read, equation.invars)])
             self.values.update(zip(equation.outvars, results, strict=True))
         return self.values[atom]
+
+    def by_token(self, variable: Var, places: Places) -> tuple[jax.Array, list[Hashable]]:
+        """Returns data with an axis for each of the `places`, and its axes' names. An axis along
+        which the data only repeat, as a mask does for all heads, may have the size 1."""
+        array = self._without_repeats(variable, DEEPEST_DATA)
+        varying = tuple(place for place in places if array.shape[place.axis] > 1)
+        sizes, names = by_token(array.shape, varying)
+        return array.reshape(sizes), names
+
+    def _without_repeats(self, atom: Atom, depth: int) -> jax.Array:
+        source = self._flow.sources.get(atom) if isinstance(atom, Var) and depth else None
+        name = source.equation.primitive.name if source else ""
+        if source is None or name not in (*MASK_LOGIC, "broadcast_in_dim", "transpose"):
+            return jnp.asarray(self.read(atom))
+        if atom not in self._compact:
+            equation = source.equation
+            operands = [self._without_repeats(each, depth - 1) for each in equation.invars]
+            if name == "broadcast_in_dim":
+                kept = equation.params["broadcast_dimensions"]
+                array = jnp.expand_dims(operands[0], sorted({*range(len(shape(atom)))} - {*kept}))
+            else:
+                [array] = bind(equation, jnp.broadcast_arrays(*operands))
+            self._compact[atom] = array
+        return self._compact[atom]
 
     def known_in(self, body: Flow, operands: Sequence[Atom]) -> list[jax.Array | None]:
         """Returns the inputs of a `body` that a proof may read."""
@@ -165,18 +193,10 @@ class Intervals:
         if isinstance(atom, Literal):
             return Bounds(float(np.min(atom.val)), float(np.max(atom.val)))
         if (atom, places) not in self._of_data:
-            self._of_data[atom, places] = self._measured(atom, places)
+            values, names = self._data.by_token(atom, places)
+            values = values.astype(float)
+            self._of_data[atom, places] = Bounds(values, values).aligned(names, places)
         return self._of_data[atom, places]
-
-    def _measured(self, variable: Var, places: Places) -> Bounds:
-        source = self._flow.sources.get(variable)
-        if source and source.equation.primitive.name == "broadcast_in_dim":  # as over all heads
-            links = links_to(source.equation, variable, places)
-            if links is not None:
-                return self.of_operands(Node(source.equation, links))[0]
-        sizes, names = by_token(shape(variable), places)
-        values = jnp.asarray(self._data.read(variable), float).reshape(sizes)
-        return Bounds(values, values).aligned(names, places)
 
     def _read_for(self, variable: Var) -> list[Var]:
         """Returns the unknown values from whose bounds those of `variable` follow."""

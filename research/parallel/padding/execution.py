@@ -27,13 +27,10 @@ from research.parallel.dimensions.steps import Loop, Part, Program, Step
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.padding.axes import Flow, Node, links_to, resized
-from research.parallel.padding.bounds import Data, by_token, resized_shape
+from research.parallel.padding.bounds import DEEPEST_DATA, Data, by_token, resized_shape
 from research.parallel.padding.lists import Listing, Lists, TokenList, is_token_wise
 from research.parallel.padding.windows import Attention, in_windows
 from research.parallel.spmd.layout import constrain_only
-
-DEEPEST_DATA = 16
-"""Number of equations that compute data on a list, such as one-hot labels from their numbers."""
 
 
 class Contents(NamedTuple):

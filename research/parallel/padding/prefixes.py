@@ -19,17 +19,16 @@ import jax.numpy as jnp
 from jax.extend.core import Var
 
 from research.parallel.dimensions.derivatives import differentiable
-from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.dimensions.rules import Atom
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import is_float, shape_of
-from research.parallel.padding.axes import Flow, Node, Place, Places, links_to
+from research.parallel.padding.axes import Flow, Node, Place, Places
 from research.parallel.padding.bounds import (
     Data,
     Intervals,
     after_shift,
     aligned,
-    by_token,
     may_be_maximum,
 )
 from research.parallel.padding.lists import ByList, Listing, Lists, TokenList, united
@@ -65,13 +64,12 @@ def _codes(flow: Flow, inputs: Sequence[jax.Array], tokens: TokenList) -> jax.Ar
     codes = jnp.zeros((tokens.rows, tokens.length), jnp.uint32)
     for variable in dict.fromkeys(v for reader in readers for v in variables(reader.invars)):
         places = flow.places(variable)
-        sizes, names = by_token(shape(variable), places)
         is_integer = jnp.issubdtype(shape_of(variable).dtype, jnp.integer)
         if is_integer and flow.fact(variable).is_known and len(places) == 2:
             order = sorted(places, key=lambda place: not place.is_example)
             if tuple(place.length for place in order) == codes.shape:
-                values = jnp.reshape(data.read(variable), sizes).astype(jnp.uint32)
-                codes = codes * 1_000_003 + aligned(values, names, order, jnp.max)
+                values, names = data.by_token(variable, places)
+                codes = codes * 1_000_003 + aligned(jnp.uint32(values), names, order, jnp.max)
     return codes
 
 
@@ -139,17 +137,12 @@ class _Differences:
         return aligned(self._marks.get(atom, ALL), own, names, jnp.any)
 
     def _compared(self, variable: Var, places: Places) -> Marks:
-        source = self._flow.sources.get(variable)
-        if source and source.equation.primitive.name == "broadcast_in_dim":  # as over all heads
-            links = links_to(source.equation, variable, places)
-            if links is not None:
-                return self._of(
-                    source.equation.invars[0], Node(source.equation, links).of_operand(0)
-                )
-        sizes, names = by_token(shape(variable), places)
-        values = jnp.reshape(self._data.read(variable), sizes)
-        [axis] = [names.index(place) for place in places if place.is_example]
-        return aligned(values != self._of_leaders(values, axis), names, places, jnp.any)
+        values, names = self._data.by_token(variable, places)
+        [example] = [place for place in places if place.is_example]
+        if example not in names:
+            return NONE
+        is_unequal = values != self._of_leaders(values, names.index(example))
+        return aligned(is_unequal, names, places, jnp.any)
 
     def _of_leaders(self, array: jax.Array, axis: int) -> jax.Array:
         has_rows = jnp.ndim(array) and array.shape[axis] > 1

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxpr_as_fun
 
 from research.base import Tree
@@ -91,8 +92,8 @@ class ListedProgram:
         choice = Choice(flow, num_parts("batch") * microbatches, has_one_row=rows == 1)
         return cls(flow, choice, [*batch], microbatches) if choice.work else None
 
-    def demand(self, inputs: Sequence[jax.Array]) -> Demand:
-        """Returns what the lists need for one batch."""
+    def mark_demand(self, inputs: Sequence[jax.Array], name: str) -> None:
+        """Shows a probe what the lists need for one batch, each field under its own name."""
         live = self._live(inputs)
         with_leaders, sources = self._shared(inputs, live)
         distinct = {
@@ -106,12 +107,14 @@ class ListedProgram:
 
         work = self.choice.work
         head = sum(work[tokens] for tokens in work if tokens.is_head) / sum(work.values())
-        return Demand(
+        demand = Demand(
             tokens=largest(live, is_head=False),
             distinct=largest(distinct, is_head=False),
-            targets=largest(with_leaders, is_head=True),
+            targets=largest(live, is_head=True),
             head=jnp.full(2, head),
         )
+        for field, shares in demand._asdict().items():
+            checkpoint_name(shares, f"{name} {field}")
 
     def run(self, inputs: Sequence[jax.Array], capacity: Capacity) -> tuple[Arrays, jax.Array]:
         """Returns the outputs, and whether they are void, since the batch has not fitted."""

@@ -13,7 +13,6 @@ from itertools import groupby
 
 import jax
 import jax.numpy as jnp
-from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import JaxprEqn
 
 from research.base import Tree
@@ -70,7 +69,7 @@ def mark_demand(function: PartFunction, arguments: Sequence[Tree], microbatches:
     """Shows a probe what the lists of a loss need for a whole batch."""
     listed, _ = _traced(function, arguments, microbatches)
     if listed is not None:
-        checkpoint_name(jnp.stack(listed.demand(jax.tree.leaves(arguments))), OF_LOSS)
+        listed.mark_demand(jax.tree.leaves(arguments), OF_LOSS)
 
 
 def _traced(
@@ -146,6 +145,6 @@ def _on_lists(
     if listed is None:
         return function(*inputs)
     if capacity is None:
-        checkpoint_name(jnp.stack(listed.demand(inputs)), OF_FORWARD)
+        listed.mark_demand(inputs, OF_FORWARD)
         return function(*inputs)
     return unless_void(*listed.run(inputs, capacity), partial(function, *inputs))

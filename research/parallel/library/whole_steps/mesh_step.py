@@ -346,13 +346,17 @@ class MeshStep:
             return None, Saving(padding)
         probe = Probe(plan.step_of_replica or self._on_lists(plan), is_of_replica)
         try:
-            saving = probe.saving(call)
+            first = Saving(padding) if padding else probe.saving(call)
         except UserError:
             return None, Saving(Padding.COMPUTED)
-        if padding is None:
-            padding = saving.padding
-            decided[name] = padding.value if isinstance(padding, Padding) else json.dumps(padding)
-        return (None if is_of_replica or padding is Padding.COMPUTED else probe), saving
+        if isinstance(first.padding, Padding):
+            decided[name] = first.padding.value
+            return None, first
+        decided[name] = json.dumps(first.padding)
+        if is_of_replica:
+            return None, first
+        probe.may_share = any(each and each.shares_prefixes for each in first.padding)
+        return probe, probe.saving(call) if padding else first
 
     def _on_lists(self, plan: StepPlan) -> Callable[[Call], Tree]:
         """Returns the user's function on the mesh, with any lists for its forward passes."""
