@@ -13,6 +13,7 @@ LENGTH = 64
 WIDTH = 8
 WORDS = 11
 LAYERS = 2
+PROMPT = 24
 LOOPS = "python", "checkpoint", "scan"
 
 
@@ -167,6 +168,11 @@ def _preference(x, w, tokens, mask):
     return -jax.nn.log_sigmoid((scores[::2] - scores[1::2]) / 30).mean(), scores
 
 
+def _answers(x, w, tokens, mask):
+    scores = (_token_losses(x[:, PROMPT - 1 : -1], w, tokens[:, PROMPT:]) * mask[:, PROMPT:]).sum(1)
+    return scores.mean(), scores
+
+
 def _contrastive(x, w, tokens, mask):
     pooled = _masked_mean(x, mask)
     return jax.nn.logsumexp(pooled @ pooled.T, 1).mean(), ()
@@ -195,6 +201,7 @@ HIDING_HEADS = {
         (),
     ),
     "squares": lambda x, w, t, m: ((((x - 1) * m[..., None]) ** 2).mean(), ()),
+    "answers": _answers,
     "masked losses": lambda x, w, t, m: (_mean(x[..., 0] ** 2, m), _token_losses(x, w, t) * m),
 }
 READING_HEADS = {
@@ -277,6 +284,7 @@ def weights_of(seed: int):
 
 
 FORMS = "right", "left", "middle", "holes", "an empty row", "no real token", "full"
+FORMS += "two prompts", "equal rows"
 
 
 def batch_of(form: str, seed: int = 0):
@@ -292,9 +300,16 @@ def batch_of(form: str, seed: int = 0):
         lengths[3] = 0
     if form in ("no real token", "full"):
         lengths[:] = LENGTH * (form == "full")
+    if form in ("two prompts", "equal rows"):
+        lengths = PROMPT + lengths
     positions = np.arange(LENGTH)
     mask = (positions >= start[:, None]) & (positions < (start + lengths)[:, None])
     if form == "holes":
         mask &= generator.random(mask.shape) < 0.7
     tokens = generator.integers(1, WORDS, mask.shape) * mask
+    if form == "two prompts":  # which differ in one token
+        tokens[:, :PROMPT] = tokens[0, :PROMPT]
+        tokens[::2, 15] = tokens[0, 15] % 10 + 1
+    if form == "equal rows":
+        tokens = generator.integers(1, WORDS, LENGTH) * mask
     return {"tokens": tokens, "mask": np.float32(mask), "start": start, "end": start + lengths}

@@ -17,10 +17,10 @@ from research.data import IID
 from research.losses import CrossEntropy
 from research.models.classifiers import BertConfig
 from research.models.kernels import elementwise
-from research.parallel.gradients import padding_probe
-from research.parallel.gradients.padding_probe import Saving
+from research.parallel.gradients import engine, padding_probe
+from research.parallel.gradients.padding_probe import Probe, Saving
 from research.parallel.jaxprs.surroundings import Padding
-from research.parallel.library.whole_steps import mesh_step
+from research.parallel.padding import program, steps
 from tests.laws.padded_losses import (
     FORMS,
     HIDING_ATTENTIONS,
@@ -38,6 +38,30 @@ from tests.run_folder.test_own_run import open_run
 @pytest.fixture(autouse=True)
 def _small_steps_skip_padding(monkeypatch):
     monkeypatch.setattr(padding_probe, "LEAST_WORK", 0)
+
+
+@pytest.fixture
+def void(monkeypatch):
+    """Says for each use of lists whether it was repeated as written, which would hide its faults."""
+    flags = []
+    unless_void = steps.unless_void
+
+    def reporting(results, is_void, as_written):
+        jax.debug.callback(
+            lambda flag: flags.append(bool(flag)), is_void | program.has_nan(results)
+        )
+        return unless_void(results, is_void, as_written)
+
+    for module in steps, engine:
+        monkeypatch.setattr(module, "unless_void", reporting)
+    return flags
+
+
+def with_capacity(monkeypatch, share, shares_prefixes=False, has_windows=False):
+    """Gives all batches the same lists, as in a run."""
+    capacity = Capacity(share, share, shares_prefixes, has_windows)
+    monkeypatch.setattr(program, "SHORTEST_FOR_WINDOWS", 0)
+    monkeypatch.setattr(Probe, "saving", lambda *_: Saving(Capacities(capacity), 1))
 
 
 def step_of(loss, **options):
@@ -64,9 +88,8 @@ def assert_same_results(loss, forms=FORMS, **options):
 
 @pytest.mark.fuzz(seeds=[0, 1])
 def test_a_random_loss_with_masks_keeps_its_results(monkeypatch, seed):
-    """The step skips all that the proof allows, whatever its first batch has."""
-    padding = Padding.AT_BOTH_SIDES if seed % 3 else Padding.AT_END
-    monkeypatch.setattr(mesh_step, "probed_saving", lambda *_: Saving(padding, 1))
+    """The lists have room for all tokens, but hold only those that the proof asks for."""
+    with_capacity(monkeypatch, 1, shares_prefixes=seed % 3 > 0, has_windows=seed % 2 > 0)
     assert_same_results(PaddedLoss.drawn(seed))
 
 
@@ -75,19 +98,78 @@ SKIPS = "skips padding"
 
 
 @pytest.mark.parametrize("loss", exhaustive_after(1, [*starmap(PaddedLoss, HIDING)]), ids=str)
-def test_every_part_that_hides_its_padding_lets_the_step_skip_it(loss, capsys):
-    assert_same_results(loss, ["right", "holes"])
-    assert SKIPS in capsys.readouterr().err
+def test_every_part_that_hides_its_padding_lets_the_step_skip_it(loss, void):
+    assert_same_results(loss, ["right", "right"])
+    assert void == [False, False]
 
 
-def test_the_first_batch_decides_and_other_batches_compile_nothing(capsys):
-    step = step_of(PaddedLoss("added causal", "rotated", "shifted"))
-    weights, key = weights_of(0), jax.random.key(0)
-    step(weights, batch_of("left"), key)
-    # Six of the eight examples fit into a quarter of the length.
-    assert "56% of the tokens" in capsys.readouterr().err
+def test_a_capacity_is_compiled_when_a_batch_first_needs_it(capsys, void):
+    def loss(w, x, mask):
+        return ((x @ w).sum(-1) * mask).sum(), ()
+
+    def gradient(length):
+        mask = np.float32(np.arange(64) < np.full((8, 1), length))
+        assert (step(w, np.ones((8, 64, 4), np.float32), mask)[1] == 8 * length).all()
+
+    step, w = step_of(loss), np.eye(4, dtype=np.float32)
+    gradient(16)
+    assert "75%" in capsys.readouterr().err
+    gradient(17)
+    gradient(64)
     with jax.no_tracing(True):
-        step(weights, batch_of("full"), key)
+        for length in 9, 24, 60:
+            gradient(length)
+    assert void == [False] * 4  # full batches have no lists
+
+
+def test_a_batch_that_exceeds_its_capacity_runs_as_written(monkeypatch, void):
+    with_capacity(monkeypatch, 0.25, has_windows=True)
+    assert_same_results(PaddedLoss("keys", "dropout"), ["holes", "full", "an empty row", "left"])
+    assert void == [False, True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("loss", "is_void"),
+    exhaustive_after(
+        1,
+        [
+            (PaddedLoss("added causal", "rotated", "shifted", "scan"), False),
+            (PaddedLoss("causal", "relu", "preference", "checkpoint"), False),
+            (PaddedLoss("causal", "dropout"), True),
+            (PaddedLoss("keys"), True),
+            (PaddedLoss("looks ahead"), True),
+        ],
+    ),
+    ids=str,
+)
+def test_a_list_has_a_shared_prefix_once(monkeypatch, void, loss, is_void):
+    """The prompts' batch has 58 % real tokens, and 27 % distinct ones."""
+    capacity = Capacity(5 / 16, targets=1, shares_prefixes=True, has_windows=False)
+    monkeypatch.setattr(Probe, "saving", lambda *_: Saving(Capacities(capacity), 1))
+    assert_same_results(loss, ["two prompts", "equal rows"])
+    assert void[0] == is_void
+
+
+def test_a_reference_pass_and_a_head_get_only_their_tokens(monkeypatch, void):
+    savings = []
+    saving = Probe.saving
+    monkeypatch.setattr(Probe, "saving", lambda *x: savings.append(saving(*x)) or savings[-1])
+
+    def scores(weights, batch):
+        loss = PaddedLoss(head="answers")
+        return loss(weights, batch, jax.random.key(0))[1]
+
+    def step(grad, weights, reference, batch):
+        before = scores(reference, batch)
+        return grad(lambda w: jnp.sin(scores(w, batch) - before).sum())(weights)
+
+    arguments = weights_of(0), weights_of(1), batch_of("two prompts")
+    actual = research.jit(partial(step, research.grad), mesh={})(*arguments)
+    expected = jax.jit(partial(step, jax.grad))(*arguments)
+    # The lists add in another order, and the largest gradients are near 10.
+    jax.tree.map(partial(np.testing.assert_allclose, rtol=0, atol=1e-4), actual, expected)
+    capacity = Capacity(3 / 8, targets=1 / 4, shares_prefixes=True, has_windows=False)
+    assert savings[0].padding == Capacities(capacity, capacity) and void == [False, False]
 
 
 @pytest.mark.parametrize(("head", "form"), [("tokens", "full"), ("logits", "right")])
@@ -119,7 +201,8 @@ PLANS = [
 
 @pytest.mark.parametrize("options", exhaustive_after(1, PLANS), ids=str)
 def test_devices_skip_padding_together(monkeypatch, options, capsys):
-    assert_same_results(PaddedLoss("causal keys", "dropout", "preference"), FORMS[1:], **options)
+    monkeypatch.setattr(program, "SHORTEST_FOR_WINDOWS", 0)
+    assert_same_results(PaddedLoss("causal keys", "dropout", "preference"), ["left"], **options)
     assert SKIPS in capsys.readouterr().err
 
 
@@ -165,9 +248,7 @@ def test_a_loss_with_an_effect_runs_once_and_as_written():
     assert len(calls) == 1
 
 
-def test_a_value_that_all_examples_share_counts_once_in_any_order_of_the_rows(monkeypatch, capsys):
-    """Example 0 is the second one in the microbatch of the longest examples."""
-
+def test_a_value_that_all_examples_share_counts_once(capsys):
     def loss(w, x, mask):
         def layer(x, matrix):
             return jnp.tanh(x @ matrix), (matrix**2).sum()
@@ -179,12 +260,14 @@ def test_a_value_that_all_examples_share_counts_once_in_any_order_of_the_rows(mo
     arguments = jnp.stack([jnp.eye(4)] * 2), np.ones((8, 64, 4), np.float32), mask
     expected = jax.value_and_grad(loss, has_aux=True)(*arguments)
     compare = partial(np.testing.assert_allclose, rtol=1e-5)  # microbatches add in another order
-    jax.tree.map(compare, step_of(loss)(*arguments), expected)
+    jax.tree.map(compare, step_of(loss, microbatches=2)(*arguments), expected)
     assert SKIPS in capsys.readouterr().err
 
 
-def test_a_nan_that_only_the_window_has_reaches_no_result():
+def test_a_nan_that_only_the_window_has_reaches_no_result(monkeypatch, void):
+    with_capacity(monkeypatch, 1, has_windows=True)
     assert_same_results(PaddedLoss("last key"), ["right"])
+    assert void == [True]
 
 
 @pytest.mark.parametrize("forms", exhaustive_after(1, [("right", "full"), ("full", "right")]))
@@ -303,7 +386,7 @@ def test_the_proof_follows_our_decoder_on_a_mesh(monkeypatch):
     monkeypatch.setattr(elementwise, "LONGEST_WHOLE", 0)  # which gives it named operations
     settings = {"mesh": {"data": 2, "fsdp": 2}, "model.dtype": "bfloat16", "model.remat": "full"}
     run = research.prepare(padded_run("decoder", **settings))
-    assert run.training.saving.padding is Padding.AT_END
+    assert run.training.saving.share > 0
 
 
 @pytest.mark.exhaustive

@@ -12,13 +12,16 @@ from functools import partial
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
+from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import PLAIN_CALLS
-from research.parallel.jaxprs.rewriting import as_function, needed_for
+from research.parallel.jaxprs.rewriting import as_function, is_float, needed_for, shape_of
 from research.parallel.jaxprs.surroundings import (
     OUTERMOST,
     Capacities,
@@ -31,6 +34,7 @@ from research.parallel.microbatches.tracing import Traced, opened
 from research.parallel.padding.program import LENGTHS, Demand
 from research.parallel.padding.steps import OF_FORWARD, OF_LOSS
 from research.parallel.rewrites.order import PADDING, RewriteSettings
+from research.parallel.spmd.mesh import platform
 
 LEAST_WORK = 10**9
 """Number of multiplications in a loss below which further programs take longer than they save."""
@@ -40,6 +44,8 @@ STEPS_OF_CAPACITY = 8
 """Number of capacities that a step may take. Each is compiled when a batch first needs it."""
 STEPS_WITH_MARGIN = 32
 """The same for a capacity that stays, of which only one is compiled."""
+FULLEST_FOR_WINDOWS = 0.5
+"""Share of real tokens up to which windows save more attention than they compute twice."""
 NAMES = OF_LOSS, OF_FORWARD
 Marks = dict[str, list[jax.Array]]
 """The fields of all `Demand`s in a step."""
@@ -117,7 +123,8 @@ class Probe:
 
         shares_prefixes = rounded(demand.distinct) < rounded(demand.tokens)
         tokens = rounded(demand.distinct if shares_prefixes else demand.tokens)
-        capacity = Capacity(tokens, rounded(demand.targets), shares_prefixes)
+        has_windows = platform() == "cpu" and rounded(demand.tokens) <= FULLEST_FOR_WINDOWS
+        capacity = Capacity(tokens, rounded(demand.targets), shares_prefixes, has_windows)
         saved = float(1 - (1 - demand.head) * capacity.tokens - demand.head * capacity.targets)
         return (capacity, saved) if saved >= LEAST_SHARE else (None, 0)
 
@@ -131,9 +138,15 @@ def _marks(step: Callable[[Tree], Tree], call: Tree) -> Marks:
         if equation.primitive.name == "name" and equation.params["name"] in marks:
             found.append(equation)
     outputs = [equation.outvars[0] for equation in found]
-    equations = needed_for(traced.equations, outputs)
-    if not any(equation.effects for equation in equations):  # they must happen only once
-        values = as_function(program, equations, [], outputs, traced.constants)()
-        for equation, value in zip(found, values, strict=True):
-            marks[equation.params["name"]].append(value)
+    # A loss may read the results of another network, which would cost more than the lists save.
+    # NaN takes their place, since it is neither zero nor equal to anything.
+    cheap = needed_for([each for each in traced.equations if not work_of(each)], outputs)
+    read = {*variables(atom for equation in cheap for atom in equation.invars)}
+    costly = [v for each in traced.equations if work_of(each) for v in each.outvars if v in read]
+    if any(equation.effects for equation in cheap) or not all(map(is_float, costly)):
+        return marks
+    unknown = [jnp.full_like(shape_of(variable), jnp.nan) for variable in costly]
+    values = as_function(program, cheap, costly, outputs, traced.constants)(*unknown)
+    for equation, value in zip(found, values, strict=True):
+        marks[equation.params["name"]].append(value)
     return marks

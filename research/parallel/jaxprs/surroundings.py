@@ -53,6 +53,8 @@ class Capacity(NamedTuple):
     targets: float
     """The share for the LM head."""
     shares_prefixes: bool
+    has_windows: bool
+    """Whether attention runs row by row, without most of the padding."""
 
 
 class Capacities(NamedTuple):

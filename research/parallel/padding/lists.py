@@ -25,11 +25,9 @@ from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import depending_on, needed_for, shape_of
-from research.parallel.padding import windows
 from research.parallel.padding.axes import Flow, Node, Place, Places, Stream
 from research.parallel.padding.bounds import aligned
 from research.parallel.padding.windows import Attention, attentions_in
-from research.parallel.spmd.mesh import platform
 
 
 class TokenList(NamedTuple):
@@ -114,7 +112,8 @@ class _Key(NamedTuple):
 class Choice:
     """The lists of a `flow`, whose rows so many `groups` of devices and microbatches divide."""
 
-    def __init__(self, flow: Flow, groups: int, has_one_row: bool):
+    def __init__(self, flow: Flow, groups: int, has_one_row: bool, has_windows: bool):
+        self._has_windows = has_windows
         self._has_one_row = has_one_row
         self._of_heads = self._after_heads(flow)
         work = Counter[_Key]()
@@ -216,7 +215,7 @@ class Choice:
                 lists.listings.pop(results[0], None)
             if any(map(lists.of, results)):
                 wanted.update(variables(node.equation.invars))
-        if platform() == "cpu":
+        if self._has_windows:
             for attention in attentions_in(flow, lists.listings):
                 self._add_windows(flow, attention, lists)
         return lists
@@ -233,9 +232,8 @@ class Choice:
             sizes = {(link.is_example, link.length) for link in node.links}
             if sizes - {(False, tokens.length)} != {(True, tokens.rows)} - {(True, 1)}:
                 return
-        if tokens.length >= windows.SHORTEST:
-            lists.listings |= outputs
-            lists.attentions |= dict.fromkeys(map(id, attention.nodes), attention)
+        lists.listings |= outputs
+        lists.attentions |= dict.fromkeys(map(id, attention.nodes), attention)
 
     def _add_bodies(self, flow: Flow, node: Node, lists: Lists, is_head: bool) -> None:
         """A body gets and returns lists, except in the stacks of a scan."""

@@ -36,9 +36,12 @@ from research.parallel.padding.lists import ByList, Choice, TokenList
 from research.parallel.padding.liveness import live_tokens
 from research.parallel.padding.prefixes import leaders_of, unequal_tokens
 from research.parallel.spmd.layout import num_parts
+from research.parallel.spmd.mesh import platform
 
 LENGTHS = range(32, 4096 + 1)
 """The numbers of tokens that are worth a proof. Its masks have the square of that many entries."""
+SHORTEST_FOR_WINDOWS = 128
+"""Number of tokens in a row from which windows save more time than they take to compile."""
 WEIGHT = Input(is_weight=True)
 KNOWN = Input(is_data=True, is_known=True)
 
@@ -66,10 +69,16 @@ class ListedProgram:
 
     @classmethod
     def of(
-        cls, program: Jaxpr, weights: Sequence[Var], batch: Sequence[Var], microbatches: int = 1
+        cls,
+        program: Jaxpr,
+        weights: Sequence[Var],
+        batch: Sequence[Var],
+        capacity: Capacity | None,
+        microbatches: int = 1,
     ) -> "ListedProgram | None":
         """Returns the lists of a program, or None if it has none. The inputs in the `batch` have
-        the examples first. Only the `weights` may be differentiated, and no proof reads them."""
+        the examples first. Only the `weights` may be differentiated, and no proof reads them.
+        A probe has no `capacity` yet, and counts the lists of all `microbatches` at once."""
         meshes = map(jax_internals.mesh_of, equations_of(program))
         if program.effects or any(mesh.explicit_axes for mesh in meshes):
             return None
@@ -89,7 +98,9 @@ class ListedProgram:
 
         facts = dict.fromkeys(weights, WEIGHT) | {v: described(v) for v in batch}
         flow = flow_of(program, [facts.get(variable, KNOWN) for variable in program.invars])
-        choice = Choice(flow, num_parts("batch") * microbatches, has_one_row=rows == 1)
+        wants_windows = capacity.has_windows if capacity else platform() == "cpu"
+        has_windows = wants_windows and tokens.length >= SHORTEST_FOR_WINDOWS
+        choice = Choice(flow, num_parts("batch") * microbatches, rows == 1, has_windows)
         return cls(flow, choice, [*batch], microbatches) if choice.work else None
 
     def mark_demand(self, inputs: Sequence[jax.Array], name: str) -> None:

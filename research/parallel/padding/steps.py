@@ -57,7 +57,7 @@ class ListedLoss:
 
     def __call__(self, function: PartFunction, arguments: Sequence[Tree]) -> tuple[Tree, jax.Array]:
         """Returns `function(*arguments)`, and 1 if that is void, or else 0."""
-        listed, shapes = _traced(function, arguments, microbatches=1)
+        listed, shapes = _traced(function, arguments, self._capacity, microbatches=1)
         if listed is None:
             return function(*arguments), jnp.zeros(())
         self.has_lists = True
@@ -67,21 +67,21 @@ class ListedLoss:
 
 def mark_demand(function: PartFunction, arguments: Sequence[Tree], microbatches: int) -> None:
     """Shows a probe what the lists of a loss need for a whole batch."""
-    listed, _ = _traced(function, arguments, microbatches)
+    listed, _ = _traced(function, arguments, None, microbatches)
     if listed is not None:
         listed.mark_demand(jax.tree.leaves(arguments), OF_LOSS)
 
 
 def _traced(
-    function: PartFunction, arguments: Sequence[Tree], microbatches: int
+    function: PartFunction, arguments: Sequence[Tree], capacity: Capacity | None, microbatches: int
 ) -> tuple[ListedProgram | None, Tree]:
     try:
         program, shapes = pure_program(lambda *each: function(*each), *arguments)
     except UserError:  # it has effects. The loss as written raises any error of the user's
         return None, None
     weights, batch = jax.tree.unflatten(jax.tree.structure([*arguments]), program.invars)
-    listed = ListedProgram.of(program, *map(jax.tree.leaves, (weights, batch)), microbatches)
-    return listed, shapes
+    leaves = jax.tree.leaves
+    return ListedProgram.of(program, leaves(weights), leaves(batch), capacity, microbatches), shapes
 
 
 def unless_void(results: Tree, is_void: jax.Array, as_written: Callable[[], Tree]) -> Tree:
@@ -141,7 +141,7 @@ def _on_lists(
     program = make_jaxpr(function)(*inputs)
     batch = [v for v in program.invars if len(shape(v)) > 1 and shape(v)[0] == rows]
     tokens = [variable for variable in batch if not is_float(variable)]  # unlike a square weight
-    listed = ListedProgram.of(program, weights=[], batch=tokens or batch)
+    listed = ListedProgram.of(program, weights=[], batch=tokens or batch, capacity=capacity)
     if listed is None:
         return function(*inputs)
     if capacity is None:

@@ -23,8 +23,6 @@ from research.parallel.dimensions.steps import variables
 from research.parallel.padding.axes import Flow, Node, Place, Places, links_to, resized
 from research.parallel.padding.bounds import by_token, resized_shape
 
-SHORTEST = 128
-"""Number of tokens in a row from which windows save more time than they take to compile."""
 QUARTERS = 1, 2, 4
 """The lengths of the windows, in quarters of a row."""
 

@@ -15,8 +15,8 @@ import research
 from research import algorithms
 from research.algorithms.private.engine import base as private
 from research.errors import UserError
-from research.parallel.gradients import padding_probe, shortened
-from research.parallel.padding import examples
+from research.parallel.gradients import padding_probe
+from research.parallel.padding.program import ListedProgram
 from research.parallel.rewrites import sparse_update
 from research.privacy import ghost_clipping
 from tests.laws.random_steps import by_hand
@@ -29,14 +29,7 @@ SHARE_WITH_MASTERS = 2e-2
 """The same for gradients in float16, whose rounding is 1e-3 of each entry."""
 
 PASSES = {  # a function that runs only if the pass fires, and the limits that small steps miss
-    "padding": (
-        (shortened.ShortenedLoss, "_of_windows"),
-        [
-            (padding_probe, "LEAST_WORK", 0),
-            (shortened, "FEWEST_TOKENS_ON_CPUS", 2 * 32),  # two examples in a microbatch
-            (examples, "EIGHTHS", (2,)),  # which compiles faster
-        ],
-    ),
+    "padding": ((ListedProgram, "run"), [(padding_probe, "LEAST_WORK", 0)]),
     "sparse rows": ((sparse_update, "_with_rows"), [(sparse_update, "FEWEST_ENTRIES", 1)]),
     "ghost clipping": (
         (ghost_clipping.Factored, "weighted_sum"),
