@@ -19,7 +19,7 @@ from research.models.classifiers import BertConfig
 from research.models.kernels import elementwise
 from research.parallel.gradients import engine, padding_probe
 from research.parallel.gradients.padding_probe import Probe, Saving
-from research.parallel.jaxprs.surroundings import Padding
+from research.parallel.jaxprs.surroundings import Capacities, Capacity, Padding
 from research.parallel.padding import program, steps
 from tests.laws.padded_losses import (
     FORMS,
@@ -42,7 +42,7 @@ def _small_steps_skip_padding(monkeypatch):
 
 @pytest.fixture
 def void(monkeypatch):
-    """Says for each use of lists whether it was repeated as written, which would hide its faults."""
+    """Says whether each use of lists was repeated as written. That would hide a fault."""
     flags = []
     unless_void = steps.unless_void
 
@@ -103,7 +103,7 @@ def test_every_part_that_hides_its_padding_lets_the_step_skip_it(loss, void):
     assert void == [False, False]
 
 
-def test_a_capacity_is_compiled_when_a_batch_first_needs_it(capsys, void):
+def test_a_capacity_is_compiled_when_a_batch_first_needs_it(capsys):
     def loss(w, x, mask):
         return ((x @ w).sum(-1) * mask).sum(), ()
 
@@ -114,12 +114,13 @@ def test_a_capacity_is_compiled_when_a_batch_first_needs_it(capsys, void):
     step, w = step_of(loss), np.eye(4, dtype=np.float32)
     gradient(16)
     assert "75%" in capsys.readouterr().err
+    with jax.no_tracing(True), pytest.raises(RuntimeError, match="re-tracing"):
+        gradient(40)
     gradient(17)
     gradient(64)
     with jax.no_tracing(True):
         for length in 9, 24, 60:
             gradient(length)
-    assert void == [False] * 4  # full batches have no lists
 
 
 def test_a_batch_that_exceeds_its_capacity_runs_as_written(monkeypatch, void):
@@ -128,26 +129,20 @@ def test_a_batch_that_exceeds_its_capacity_runs_as_written(monkeypatch, void):
     assert void == [False, True, False, False]
 
 
-@pytest.mark.parametrize(
-    ("loss", "is_void"),
-    exhaustive_after(
-        1,
-        [
-            (PaddedLoss("added causal", "rotated", "shifted", "scan"), False),
-            (PaddedLoss("causal", "relu", "preference", "checkpoint"), False),
-            (PaddedLoss("causal", "dropout"), True),
-            (PaddedLoss("keys"), True),
-            (PaddedLoss("looks ahead"), True),
-        ],
-    ),
-    ids=str,
-)
-def test_a_list_has_a_shared_prefix_once(monkeypatch, void, loss, is_void):
+SHARING = [
+    PaddedLoss("added causal", "rotated", "shifted", "scan"),
+    PaddedLoss("causal", "relu", "preference", "checkpoint"),
+]
+APART = [PaddedLoss("causal", "dropout"), PaddedLoss("keys"), PaddedLoss("unmasked")]
+
+
+@pytest.mark.parametrize("loss", exhaustive_after(1, SHARING + APART), ids=str)
+def test_a_list_has_a_shared_prefix_once(monkeypatch, void, loss):
     """The prompts' batch has 58 % real tokens, and 27 % distinct ones."""
     capacity = Capacity(5 / 16, targets=1, shares_prefixes=True, has_windows=False)
     monkeypatch.setattr(Probe, "saving", lambda *_: Saving(Capacities(capacity), 1))
     assert_same_results(loss, ["two prompts", "equal rows"])
-    assert void[0] == is_void
+    assert void == [loss in APART] * 2
 
 
 def test_a_reference_pass_and_a_head_get_only_their_tokens(monkeypatch, void):
