@@ -16,7 +16,6 @@ from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax.sharding import NamedSharding
 from jax.stages import Lowered
 
@@ -24,7 +23,6 @@ from research.algorithms.algorithm import Algorithm, refuse_complex
 from research.base import Tree
 from research.base.configuration import check_range, field_types, is_shipped
 from research.base.plain_text import listed
-from research.base.risks import accepting, refuse_unless_accepted
 from research.base.spelling import spelled_as_arguments
 from research.base.step_calls import (
     AsWritten,
@@ -35,10 +33,11 @@ from research.base.step_calls import (
 )
 from research.errors import UserError, located
 from research.hosts.group.log import log
+from research.hosts.system.device_memory import fetched
+from research.learner.placed_model import shardings_of
 from research.learner.stack import stack_copies
 from research.optimizers import SGD
 from research.parallel.jaxprs.strict_flags import lifting_flags, no_strict_flags, with_user_flags
-from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.checking.comparison import Call
 from research.parallel.library.losses.trees import ARRAYS, restore_static, shapes_of
 from research.parallel.library.meshes import as_mesh, create_on
@@ -52,14 +51,14 @@ from research.parallel.local_steps.local_step import (
     size_of_replica_axis,
 )
 from research.parallel.local_steps.roles import is_returned, state_first
+from research.parallel.rewrites.offload import offloaded, with_optimizers_offloaded
 from research.parallel.spmd.compilation import prepare_own_loop
+from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig, describe
 from research.parallel.steps.initial_state import Creation, creation_of
 from research.parallel.steps.jit import Jit
 from research.parallel.steps.modules import hide_settings, merge_modules, split_modules
 from research.parallel.steps.survey import forward_program
-from research.privacy.brought_arrays import Program, origins_in_programs
-from research.privacy.origins import unknown_reason
 
 
 @jax.tree_util.register_dataclass
@@ -281,12 +280,9 @@ class AlgorithmStep:
                 if local.state_shapes[number].dtype.kind == "c":
                     refuse_complex(local.roles.arrays[number].name)
             self._shapes = jax.eval_shape(lambda x: self._start(local, x), local.state_shapes)
-            self._placed = _named(local, self._shardings(local, self._shapes))
+            self._placed = _named(local, self._stored_shardings(local))
         self._expected = _outline(_named(local, self._shapes))
         self._steps = steps
-        self._batch_of_init = [
-            local.user_tree(n, local.state_shapes) for n in self._batch_arguments
-        ]
         log(self._summary())
 
         def arrays_of(creation: Creation) -> list[jax.Array]:
@@ -302,6 +298,15 @@ class AlgorithmStep:
         )
         parts = self._wrapped(created)
         return tuple(parts) if is_spread else parts[0]
+
+    def _stored_shardings(self, local: LocalStep) -> State:
+        """Returns the shardings of the state between two steps, when some may lie on the host."""
+        shardings = self._shardings(local, self._shapes)
+        if not self._step._of_shard.offload:
+            return shardings
+        arrays, own = abstract(self._shapes, shardings)
+        arrays = local.optimizer.put(offloaded(local.optimizer.of(arrays)), arrays)
+        return shardings_of(State(arrays, with_optimizers_offloaded(own)))
 
     def _spreads(
         self, created: Tree, others: tuple[Tree, ...], named: dict[str, Tree], marked: int
@@ -406,10 +411,11 @@ class AlgorithmStep:
             new = map(as_array, leaves, (shape.dtype for shape in shapes))
             return jax.tree.map(dict(zip(members, new, strict=True)).get, selection.numbers)
 
-        arrays = self._for_each_copy(changed)(state.arrays)
-        placed = jax.device_put(arrays, self._placed.arrays[str(state.argument)])
+        arrays = self._for_each_copy(changed)(jax.tree.map(fetched, state.arrays))
         # A result may be another array of the state, and a step can donate each one only once.
-        return replace(state, arrays=jax.tree.map(jnp.copy, placed))
+        copies = jax.tree.map(jnp.copy, arrays)
+        placed = jax.device_put(copies, self._placed.arrays[str(state.argument)])
+        return replace(state, arrays=placed)
 
     def metrics(self, state: Tree) -> dict[str, float]:
         """Returns the algorithm's metrics, such as `bytes_sent_total` or `epsilon`. It waits for
@@ -552,93 +558,6 @@ class AlgorithmStep:
         with located():
             after, outputs = self._advance(local, _listed(local, state), inputs)
         return _named(local, after), outputs
-
-    # For families that form the batches of the step themselves ----------------------------------
-
-    @property
-    def _batch_arguments(self) -> list[int]:
-        local = self._first
-        arrays = local.roles.arrays[len(local.state_shapes) :]
-        return sorted({arrays[number].argument for number in local.batch_axes})
-
-    def _beside_batch(
-        self, others: tuple[Tree, ...], named: dict[str, Tree], shapes: Sequence[Tree] = ()
-    ) -> tuple[LocalStep, list[Tree], list[Tree]]:
-        """Returns the local step for batches like that of `init`, or with other `shapes`, its
-        shared inputs, and whatever the user has passed in the place of the batch's arguments."""
-        assert self._steps is not None
-        positions = [argument - len(self._steps.state) for argument in self._batch_arguments]
-        if positions[-1] >= len(others):
-            raise UserError(f"with {self._method}, pass the batch by position, also to `init`")
-        usual = [*others]
-        like = self._batch_of_init
-        batch = jax.tree.unflatten(jax.tree.structure(like), shapes) if shapes else like
-        for position, argument in zip(positions, batch, strict=True):
-            usual[position] = argument
-        local, inputs = AlgorithmStep._inputs(self, tuple(usual), named)
-        return local, inputs.shared, [others[position] for position in positions]
-
-    def _examples(self, data: Sequence[Tree], any_length: bool = False) -> dict[str, np.ndarray]:
-        """Returns the arrays [examples, ...] in `data`, by their numbers among the inputs. Raises
-        UserError unless it is like the batch's arguments, with any number of examples. With
-        `any_length`, their other dimensions may differ too."""
-        local = self._first
-        like = self._batch_of_init
-        error = UserError(
-            f"the examples are not like the batch of `init`, {jax.tree.map(jnp.shape, like)}: give "
-            "arrays of these shapes, with one number of examples above 0 for all of them"
-        )
-        arrays = jax.tree.leaves(data)
-        is_alike = jax.tree.structure([*data]) == jax.tree.structure(like)  # type: ignore[operator]
-        if not is_alike or len(arrays) != len(local.batch_axes):
-            raise error
-        examples = {}
-        for array, (number, axis) in zip(arrays, sorted(local.batch_axes.items()), strict=True):
-            expected = local.input_shapes[number]
-            if np.ndim(array) != expected.ndim:
-                raise error
-            rows = np.moveaxis(np.asarray(array), axis, 0)
-            usual = expected.shape[:axis] + expected.shape[axis + 1 :]
-            if rows.shape[1:] != usual and not any_length:
-                raise error
-            examples[str(number)] = rows
-        if len({*map(len, examples.values())}) > 1 or not len(rows):
-            raise error
-        return examples
-
-    def _privacy_violations(
-        self, seed: int | None, public_weights: bool, accept: str | Sequence[str]
-    ) -> tuple[str, ...]:
-        """Returns the reasons why ε does not hold. Raises UserError unless they are accepted."""
-        fixes = {}  # by their causes
-        if seed is not None:
-            fixes["with a seed, anybody can repeat the noise, so ε does not hold"] = (
-                "leave out the seed"
-            )
-        if not public_weights and (unknown := self._unknown_arrays()):
-            fixes[f"ε may not hold, because {unknown_reason(unknown)}"] = (
-                "if they did, give `batches` public_weights=True"
-            )
-        with accepting([accept] if isinstance(accept, str) else accept):
-            for cause, fix in fixes.items():
-                refuse_unless_accepted("simulated-privacy", cause, fix)
-        return tuple(fixes)
-
-    def _unknown_arrays(self) -> list[str]:
-        """Returns the names of the arrays whose origin ε does not cover, as a run finds them."""
-        local = self._first
-        (create, *_), _ = self._init_call
-        programs = [
-            Program("`create`", lambda: make_jaxpr(self._create)()),
-            Program("the step", lambda: self._as_written((), {}).program),
-        ]
-        names = [x.name for x in origins_in_programs(programs, [create, self._step._function])]
-        size = len(local.state_shapes)
-        for number, array in enumerate(local.roles.arrays[size:]):
-            is_data_or_key = number in local.batch_axes or number + size in local.roles.keys
-            if array.shape and not is_data_or_key:
-                names.append(array.name)
-        return names
 
     # The user's arguments -----------------------------------------------------------------------
 

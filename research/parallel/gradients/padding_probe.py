@@ -18,10 +18,10 @@ from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.graph import Graph, needed_for, operands_of
 from research.parallel.jaxprs.primitives import PLAIN_CALLS
-from research.parallel.jaxprs.rewriting import as_function, is_float, needed_for, shape_of
+from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of
 from research.parallel.jaxprs.surroundings import (
     OUTERMOST,
     Capacities,
@@ -30,7 +30,6 @@ from research.parallel.jaxprs.surroundings import (
     Padding,
 )
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.microbatches.tracing import Traced, opened
 from research.parallel.padding.program import LENGTHS, Demand
 from research.parallel.padding.steps import OF_FORWARD, OF_LOSS
 from research.parallel.rewrites.order import PADDING, RewriteSettings
@@ -131,7 +130,7 @@ class Probe:
 
 def _marks(step: Callable[[Tree], Tree], call: Tree) -> Marks:
     program = make_jaxpr(lambda: step(call))()
-    traced = opened(Traced.of(program), PLAIN_CALLS)
+    traced = Graph.of(program).opened(PLAIN_CALLS)
     marks: Marks = {f"{name} {field}": [] for name in NAMES for field in Demand._fields}
     found = []
     for equation in traced.equations:
@@ -141,7 +140,7 @@ def _marks(step: Callable[[Tree], Tree], call: Tree) -> Marks:
     # A loss may read the results of another network, which would cost more than the lists save.
     # NaN takes their place, since it is neither zero nor equal to anything.
     cheap = needed_for([each for each in traced.equations if not work_of(each)], outputs)
-    read = {*variables(atom for equation in cheap for atom in equation.invars)}
+    read = {*operands_of(cheap)}
     costly = [v for each in traced.equations if work_of(each) for v in each.outvars if v in read]
     if any(equation.effects for equation in cheap) or not all(map(is_float, costly)):
         return marks

@@ -34,9 +34,9 @@ from research.parallel.dimensions.splits import (
 from research.parallel.dimensions.tokens import KEEP_THE_AXIS
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.graph import Graph
 from research.parallel.jaxprs.primitives import DRAWS, PLAIN_CALLS, RANDOM
 from research.parallel.jaxprs.rewriting import is_float, shape_of
-from research.parallel.microbatches.tracing import Traced, opened
 
 REDUCTIONS = "dot_general", "reduce_max", "reduce_sum"
 """Primitives that may reduce the tokens, because we know which of their terms have no effect."""
@@ -130,7 +130,7 @@ class Node:
 class Flow:
     """A program without plain calls, and the tokens in its variables."""
 
-    traced: Traced
+    traced: Graph
     facts: dict[Var, Input] = field(default_factory=dict)
     nodes: list[Node] = field(default_factory=list)
     sources: dict[Var, Node] = field(default_factory=dict)
@@ -152,7 +152,7 @@ class Flow:
 
 def flow_of(program: Jaxpr, inputs: Sequence[Input], calls: Sequence[str] = PLAIN_CALLS) -> Flow:
     """Returns the flow of a program whose `calls` are opened."""
-    traced = opened(Traced.of(program), calls, keeps_functions_of_jax=False)
+    traced = Graph.of(program).opened(calls, keeps_functions_of_jax=False)
     flow = Flow(traced, dict(zip(program.invars, map(_with_streams, inputs), strict=True)))
     for equation in traced.equations:
         operands = [*map(flow.fact, equation.invars)]

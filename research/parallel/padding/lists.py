@@ -20,11 +20,11 @@ import jax.numpy as jnp
 from jax.extend.core import Var
 
 from research.parallel.dimensions.rules import Atom
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.graph import depending_on, needed_for, operands_of, variables
 from research.parallel.jaxprs.primitives import ELEMENTWISE
-from research.parallel.jaxprs.rewriting import depending_on, needed_for, shape_of
+from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.padding.axes import Flow, Node, Place, Places, Stream
 from research.parallel.padding.bounds import aligned
 from research.parallel.padding.windows import Attention, attentions_in
@@ -170,7 +170,7 @@ class Choice:
         """Returns the results of the last matmuls and all that follows, without residual layers."""
         self._of_heads = set[Var]()
         equations = flow.traced.equations
-        read = [atom for equation in equations if work_of(equation) for atom in equation.invars]
+        read = operands_of(filter(work_of, equations))
         early = {*map(id, needed_for(equations, read))}
         of_heads = set[Var]()
         for node in flow.nodes:
@@ -179,7 +179,7 @@ class Choice:
             [logits] = node.equation.outvars
             later = depending_on(equations, [logits])
             results = {logits, *(result for equation in later for result in equation.outvars)}
-            others = {v for equation in later for v in variables(equation.invars)} - results
+            others = {*operands_of(later)} - results
             if self._key(flow, logits) not in {self._key(flow, other) for other in others}:
                 of_heads |= results
         return of_heads

@@ -18,10 +18,10 @@ from research.parallel.dimensions.proof import body_of
 from research.parallel.dimensions.row_lookups import with_batched_lookups
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.tokens import find_tokens
+from research.parallel.jaxprs.named_operations import is_named_operation, plain_form
 from research.parallel.jaxprs.rewriting import (
     SOFTMAX,
     Nesting,
-    as_call,
     closed_derivatives,
     equations_of,
     inlined,
@@ -29,7 +29,6 @@ from research.parallel.jaxprs.rewriting import (
     rewritten_program,
 )
 from research.parallel.jaxprs.surroundings import Capacity
-from research.parallel.kernels.named_operations import is_named_operation
 from research.parallel.padding.axes import Flow, Input, Place, flow_of
 from research.parallel.padding.execution import Contents, run_on_lists
 from research.parallel.padding.lists import ByList, Choice, TokenList
@@ -197,11 +196,11 @@ def has_nan(arrays: Tree) -> jax.Array:
     return reduce(jnp.logical_or, [jnp.isnan(x).any() for x in floats], jnp.array(False))
 
 
-def _opened_kernel(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+def _opened_kernel(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
     """Replaces a named operation or JAX's softmax by its formula, since no bounds pass through a
     custom derivative."""
     if is_named_operation(equation):
-        return [as_call(equation, jaxpr_as_fun(equation.params["call_jaxpr"]))]
+        return plain_form(equation, nesting)
     if equation.primitive.name != "custom_jvp_call" or not is_from(body_of(equation), SOFTMAX):
         return None
     formula = jaxpr_as_fun(rewritten_program(equation.params["call_jaxpr"], _constant_maximum))

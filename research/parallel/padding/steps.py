@@ -19,8 +19,8 @@ from research.base import Tree
 from research.errors import UserError
 from research.parallel.dimensions.execution import Arrays
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
 from research.parallel.dimensions.work import work_of
+from research.parallel.jaxprs.graph import Graph, inputs_of
 from research.parallel.jaxprs.rewriting import as_function, is_float, without_closures
 from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.jaxprs.surroundings import OUTERMOST, Capacities, Capacity, Padding
@@ -119,13 +119,11 @@ def with_listed_forward(step: Callable[[Tree], Tree], rows: int | None, call: Tr
     program, shapes = make_jaxpr(lambda: step(call), return_shape=True)()
     program = without_closures(program)
     values = dict(zip(program.constvars, program.consts, strict=True))
-    pieces = [[*equations] for _, equations in groupby(program.eqns, _is_loss)]
-    for number, equations in enumerate(pieces):
-        later = (atom for piece in pieces[number + 1 :] for each in piece for atom in each.invars)
-        read_later = {*variables(later), *variables(program.outvars)}
-        outputs = [v for equation in equations for v in equation.outvars if v in read_later]
-        read = variables(atom for equation in equations for atom in equation.invars)
-        inputs = [variable for variable in dict.fromkeys(read) if variable in values]
+    graph = Graph.of(program)
+    for _, piece in groupby(program.eqns, _is_loss):
+        equations = [*piece]
+        inputs = inputs_of(equations)
+        outputs = graph.results_leaving(equations)
         function = as_function(program, equations, inputs, outputs, {})
         if any(map(work_of, equations)) and not _is_loss(equations[0]):
             function = partial(_on_lists, function, rows, capacity)

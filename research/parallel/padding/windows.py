@@ -19,7 +19,7 @@ from jax.extend.core import Var
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import Arrays, bind
 from research.parallel.dimensions.rules import Atom, shape
-from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.graph import variables
 from research.parallel.padding.axes import Flow, Node, Place, Places, links_to, resized
 from research.parallel.padding.bounds import by_token, resized_shape
 
@@ -71,10 +71,7 @@ def attentions_in(flow: Flow, listed: Container[Var]) -> Iterator[Attention]:
             current.nodes.append(node)
             current.values.update(results)
         elif continues and current.nodes:
-            inside = {*map(id, current.nodes)}
-            read = [atom for n in flow.nodes if id(n) not in inside for atom in n.equation.invars]
-            read += flow.traced.outputs
-            current.outputs = [v for v in dict.fromkeys(variables(read)) if v in current.values]
+            current.outputs = flow.traced.results_leaving([n.equation for n in current.nodes])
             yield current
             current = Attention()
 

@@ -23,6 +23,7 @@ from research.parallel.dimensions.safe_splits import safely_split
 from research.parallel.jaxprs.conversions import types_in_use
 from research.parallel.jaxprs.rewriting import Note, Rewrite, call_rewritten, with_rewrites
 from research.parallel.jaxprs.side_effects import checkpoint_without_refs, manual_callbacks
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import whole_tables
 from research.parallel.rewrites import sparse_update
@@ -87,9 +88,13 @@ class RewriteSettings(NamedTuple):
     """Whether the user has asked for mixed precision, for all matmuls or only for layers."""
     is_finished: bool = False
     """Whether no `vmap` and no derivative can follow."""
-    has_algorithm: bool = False
+    algorithm_offloads: bool = True
+    """Whether the algorithm can keep those arrays on the host that the option names."""
     shards: Sequence[jax.ShapeDtypeStruct] = ()
     """The shapes and shardings of the weights, which tell which device can own a matrix."""
+
+    def without_kernels(self) -> "RewriteSettings":
+        return self._replace(attention=False, experts=False, max_logits=None)
 
 
 class Stage(Enum):
@@ -155,8 +160,11 @@ EXPERTS = Need("kernels", lambda s: s.experts, "kernels=False", "--compute.local
 LOGITS = Need("kernels", lambda s: s.max_logits, "max_logits=None", "--compute.max-logits None")
 GUARDED = Need("your own model or loss", lambda s: s.needs_guards)
 FINISHED = Need("Reigen's own `jit`", lambda s: s.is_finished)
-SYNCHRONOUS = Need(
-    "synchronous training", lambda s: not s.has_algorithm, "algorithm", "--algorithm"
+LASTING_STATE = Need(
+    "synchronous training, or for the optimizer alone also replicas or private training",
+    lambda s: s.algorithm_offloads,
+    "algorithm",
+    "--algorithm",
 )
 DEVICES = Need("several devices", lambda _: _devices() > 1)
 CPU = Need("a CPU", lambda _: platform() == "cpu")
@@ -199,7 +207,7 @@ PADDING = Pass(
 OFFLOADING = Pass(
     "offloading",
     Stage.STEP,
-    [FINISHED, SYNCHRONOUS],
+    [FINISHED, LASTING_STATE],
     finish=lambda _, program: with_streaming(program),
     option="sharding.offload",
 )
@@ -291,6 +299,8 @@ def rewrites_for(
     settings: RewriteSettings, notes: list[Note], stage: Stage = Stage.LOSS
 ) -> list[Rewrite]:
     """Returns the rewrites of a `stage` that apply, in their order. They append to `notes`."""
+    if OUTERMOST.value.is_plain:
+        settings = settings.without_kernels()
     rows = [row for row in PASSES if row.stage is stage and row.applies(settings)]
     return [row.rewrite(settings, notes) for row in rows if row.rewrite]
 
@@ -326,7 +336,7 @@ def call_with_passes(
 
 def types_of_weights(settings: RewriteSettings, loss: Callable[..., Tree], *shapes: Tree) -> Tree:
     """Returns the `types_in_use` of `loss(weights, ...)` in the precision of these `settings`."""
-    precision = settings._replace(attention=False, experts=False, max_logits=None)
+    precision = settings.without_kernels()
 
     def forward(weights: Tree, *others: Tree) -> Tree:
         call = partial(loss, weights, *others)

@@ -30,7 +30,7 @@ from jax.extend.core import JaxprEqn, Var
 from research.base import Tree
 from research.hosts.system.jax_internals import scopes_of
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import CALLS, CONTROL_FLOW, MATMULS
 from research.parallel.jaxprs.rewriting import (
     Nesting,
@@ -215,4 +215,6 @@ def wide_sums(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
     def wide_sum(*operands: jax.Array) -> jax.Array:
         return add(*map(widened, operands)).astype(jnp.bfloat16)
 
+    if name == "scatter-add":  # the proof of sparse rows has to see it
+        return inlined(equation, wide_sum, equation.invars, equation.outvars)
     return [as_call(equation, wide_sum)]

@@ -25,6 +25,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.around_step import AlgorithmStep, Inputs, State, StepCounter
+from research.algorithms.batching_step import BatchingStep, batch_arguments
 from research.algorithms.functions import with_leading_axis
 from research.algorithms.private.engine.base import PrivateAlgorithm, PrivateGradient
 from research.algorithms.private.engine.clipping import (
@@ -52,15 +53,15 @@ from research.losses import Totals
 from research.losses.loss import mean_loss
 from research.models.model import Extras
 from research.optimizers import SGD
-from research.parallel.jaxprs.rewriting import place_of
+from research.parallel.jaxprs.rewriting import Note, place_of, with_rewrites
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, first_policy
 from research.parallel.library.settings import Settings
 from research.parallel.local_steps.local_step import LocalStep
 from research.parallel.pipelines.recomputation import Remat, with_remat
+from research.parallel.rewrites.order import RewriteSettings, call_with_passes, rewrites_for
 from research.parallel.spmd.layout import abstract
 from research.parallel.spmd.mesh import MeshConfig
-from research.parallel.steps.as_written import in_stated_dtype
-from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective
+from research.parallel.steps.gradient import DIFFERENTIATE, Differentiate, Objective, by_jax
 from research.parallel.steps.jit import Jit
 from research.privacy import Account, Event, Groups, Ledger, StepKeys, accounting, initial_past
 from research.privacy.secret_file import load_secret, write_secret
@@ -96,7 +97,7 @@ class _DrawnInputs(Inputs, SecretInputs):
     """The inputs of a step with a `DrawnBatch`."""
 
 
-class PrivateStep(AlgorithmStep):
+class PrivateStep(BatchingStep):
     """A step of `research.jit` with differential privacy. It takes only its own `batches`."""
 
     _raises_for_examples = False  # the error would reveal that such an example exists
@@ -193,7 +194,7 @@ class PrivateStep(AlgorithmStep):
         with spelled_as_arguments():
             last = account.last_step(own, first, steps) if first < steps else steps
         samples = Samples(sampler, self._first.rows, last)
-        copies = len(self._batch_arguments)
+        copies = len(batch_arguments(self._first))
 
         def draw(step: int) -> Batch:
             for loop in OwnLoop.open_loops:
@@ -217,7 +218,7 @@ class PrivateStep(AlgorithmStep):
     def _source_of(self, data: Sequence[Tree], transform: Transform | None) -> Source:
         """Returns the user's `data` with their arrays by their numbers among the inputs."""
         local = self._first
-        has_several = len(self._batch_arguments) > 1
+        has_several = len(batch_arguments(self._first)) > 1
         if len(data) == 1 and type(data[0]) is tuple and has_several:
             data = data[0]
         axes = [axis for _, axis in sorted(local.batch_axes.items())]
@@ -451,12 +452,15 @@ def _gradient_of_example(
 
     def stop_at_loss(objective: Objective, weights: Tree, usual: Differentiate) -> NoReturn:
         def without_aux(weights: Tree) -> tuple[jax.Array, None]:
+            notes = list[Note]()
+            rewrites = rewrites_for(settings.rewrites, notes)
+            loss = with_rewrites(lambda: objective(weights)[0], weights, rewrites, notes)
             if policy is None:
-                return objective(weights)[0], None
-            remat = Remat(policy, ends_loss=True)
-            return with_remat(lambda: objective(weights)[0], example, remat), None
+                return loss(), None
+            return with_remat(loss, example, Remat(policy, ends_loss=True)), None
 
-        (loss, _), gradients = in_stated_dtype(settings, without_aux, weights)
+        guards = RewriteSettings(is_mixed=settings.dtype is not None)
+        (loss, _), gradients = call_with_passes(guards, partial(by_jax, without_aux, weights))
         gradients = local.from_cut(gradients, [*map(jnp.zeros_like, arrays)], weights)
         raise _ReachedLoss(loss.astype(jnp.float32), gradients)
 
