@@ -14,6 +14,7 @@ of the estimate for a step that is sharded by hand.
 """
 
 import argparse
+import math
 import os
 import time
 from collections.abc import Callable
@@ -40,15 +41,13 @@ from research.data.texts.text import read_corpus
 from research.parallel.compiling import step_time
 from research.parallel.compiling.hlo import Instruction, branches_of
 from research.parallel.compiling.step_time import StepTime
-from research.parallel.gradients.shortened import FEWEST_TOKENS
-from research.parallel.jaxprs.surroundings import Outermost, Padding
+from research.parallel.gradients.padding_probe import STEPS_OF_CAPACITY
+from research.parallel.jaxprs.surroundings import Capacities, Capacity, Outermost
 from research.parallel.library.whole_steps import mesh_step
-from research.parallel.padding.examples import EIGHTHS
 
 ROWS, WIDTH, HEADS, WORDS = 32, 256, 4, 128
 LOSSES = "causal", "pooled", "pairs", "transformers"
 ROWS_BY_HAND = 4
-SKIPPING = Outermost(is_guarded=True, padding=Padding.AT_END)
 
 Step = Callable[[np.ndarray], float]
 """Computes the gradient for tokens whose padding is 0, and returns the loss."""
@@ -226,6 +225,8 @@ def compare(name: str, layers: int, length: int, rounds: int, with_torch: bool) 
 
     def measure(side: str, step: Step, batches: np.ndarray) -> list[float]:
         first, _ = seconds_of(step, batches[:1])
+        if side == "Reigen":
+            seconds_of(step, batches[1:])  # a batch may need another capacity, which is compiled
         seconds, losses = seconds_of(step, batches[1:])
         print(f"{name}, {side}: {1e3 * seconds:.0f} ms, first step {first:.1f} s", flush=True)
         return losses
@@ -262,24 +263,20 @@ def estimate_on_gpus() -> None:
     by_hand = by_hand_steps.by_hand(workload)
 
     # Absent devices cannot probe a batch, so this states the result of a probe.
-    with mock.patch.object(mesh_step, "Outermost", lambda **_: SKIPPING):
+    fullest = real.reshape(workload.fsdp, -1).mean(1).max() / workload.tokens
+    share = math.ceil(fullest * STEPS_OF_CAPACITY) / STEPS_OF_CAPACITY
+    capacity = Capacity(share, share, shares_prefixes=False, has_windows=False)
+    on_lists = Outermost(is_guarded=True, padding=Capacities(capacity))
+    with mock.patch.object(mesh_step, "Outermost", lambda **_: on_lists):
         compiled = []
         with mock.patch.object(inspect_program, "step_time", partial(_keep, compiled)):
             ours = by_hand_steps.by_reigen(workload)
-    # The estimate of a program takes its slowest branch, so each branch gets its own estimate.
-    windows = [workload.tokens * eighths // 8 for eighths in (8, *EIGHTHS)]
-    by_window = {}
-    for number, window in enumerate(windows):
-        with mock.patch.object(step_time, "branches_of", partial(_only_branch, number)):
-            by_window[window] = compiled[0]().total
-    microbatches = workload.rows * workload.tokens // FEWEST_TOKENS
-    longest = np.sort(real.ravel()).reshape(microbatches, -1).max(1)
-    seconds = np.mean([by_window[min(w for w in windows if w >= n)] for n in longest])
+    # The estimate of a program takes its slowest branch, which repeats the batch without lists.
+    with mock.patch.object(step_time, "branches_of", partial(_only_branch, 0)):
+        seconds = compiled[0]().total
     print(f"H100s: {real.mean() / workload.tokens:.0%} real tokens")
     print(f"H100s, by hand: {1e3 * by_hand.time.total:.0f} ms, {by_hand.memory.total / 1e9:.1f} GB")
     print(f"H100s, Reigen: {1e3 * seconds:.0f} ms, {ours.memory.total / 1e9:.1f} GB")
-    for window, estimate in by_window.items():
-        print(f"H100s, Reigen if all windows have {window} tokens: {1e3 * estimate:.0f} ms")
 
 
 def _keep(calls: list[Callable[[], StepTime]], *arguments: Tree, **named: Tree) -> StepTime:

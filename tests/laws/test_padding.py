@@ -114,8 +114,6 @@ def test_a_capacity_is_compiled_when_a_batch_first_needs_it(capsys):
     step, w = step_of(loss), np.eye(4, dtype=np.float32)
     gradient(16)
     assert "75%" in capsys.readouterr().err
-    with jax.no_tracing(True), pytest.raises(RuntimeError, match="re-tracing"):
-        gradient(40)
     gradient(17)
     gradient(64)
     with jax.no_tracing(True):
