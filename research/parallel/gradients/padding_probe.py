@@ -117,8 +117,8 @@ class Probe:
         demand = Demand(*np.max(fields, axis=1)[:, int(self._has_margin)])
         steps = STEPS_WITH_MARGIN if self._has_margin else STEPS_OF_CAPACITY
 
-        def rounded(share: float) -> float:
-            return min(math.ceil(share * steps) / steps, 1)
+        def rounded(share: jax.Array) -> float:
+            return min(math.ceil(float(share) * steps) / steps, 1)
 
         shares_prefixes = rounded(demand.distinct) < rounded(demand.tokens)
         tokens = rounded(demand.distinct if shares_prefixes else demand.tokens)

@@ -329,7 +329,7 @@ def _resized(equation: JaxprEqn, link: Link, size: int) -> JaxprEqn:
         return Var(jax.core.ShapedArray(sizes, shape_of(atom).dtype))
 
     parameters = parameters_of_part(equation, link.forms, size, link.length)
-    operands = [*map(of_part, equation.invars, link.forms.operands)]
+    operands: list[Atom] = [*map(of_part, equation.invars, link.forms.operands)]
     return equation.replace(invars=operands, params=parameters)
 
 

@@ -142,7 +142,7 @@ class Data:
                 kept = equation.params["broadcast_dimensions"]
                 array = jnp.expand_dims(operands[0], sorted({*range(len(shape(atom)))} - {*kept}))
             else:
-                [array] = bind(equation, jnp.broadcast_arrays(*operands))
+                [array] = bind(equation, [*jnp.broadcast_arrays(*operands)])
             self._compact[atom] = array
         return self._compact[atom]
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.extend.core import Var
+from jax.typing import ArrayLike
 
 from research.parallel.dimensions.rules import Atom
 from research.parallel.dimensions.work import work_of
@@ -64,7 +65,7 @@ class Listing(NamedTuple):
     def places(self) -> Places:
         return tuple(sorted(filter(None, [self.example, self.token])))
 
-    def in_stream(self, marks: jax.Array) -> ByList:
+    def in_stream(self, marks: ArrayLike) -> ByList:
         """Returns `marks` along the `places` as marks of the whole stream."""
         marks = aligned(marks, self.places, [self.example, self.token], jnp.any)
         marks = jnp.broadcast_to(marks, (self.tokens.rows, self.token.length))

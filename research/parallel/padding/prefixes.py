@@ -13,6 +13,7 @@ differs everywhere. The choice of the leaders is a guess, which decides only how
 from collections.abc import Sequence
 from functools import reduce
 from itertools import compress
+from typing import cast
 
 import jax
 import jax.numpy as jnp
@@ -158,12 +159,13 @@ class _Differences:
         marks = reduce(either, map(self._of, equation.invars, operands))
         if any(link.is_reduced for link in node.links):
             bounds = self._bounds.of_operands(node)
-            idle = [operand.is_zero for operand in bounds]
+            idle = [jnp.asarray(operand.is_zero) for operand in bounds]
             if equation.primitive.name == "reduce_max":
                 idle = [~may_be_maximum(node, *bounds)]
             for is_idle in idle:  # such a term has no effect in either row
                 marks = marks & jnp.logical_not(is_idle & self._of_leaders(is_idle, axis))
-        marks = after_shift(node, marks)
+        if jnp.ndim(marks):
+            marks = after_shift(node, cast(jax.Array, marks))
 
         def of_result(number: int, result: Var) -> Marks:
             places = self._flow.places(result)

@@ -166,6 +166,7 @@ def _with_masks(flow: Flow, attention: Attention) -> tuple[list[Node], list[_Cut
     """Returns the equations with those that compute their masks, and the inputs of all."""
     nodes: list[Node] = []
     inputs: list[_Cut] = []
+    data = {variable for variable in flow.sources if flow.fact(variable).is_data}
     seen: set[tuple[int, Places]] = set()
 
     def add(node: Node) -> None:
@@ -173,9 +174,11 @@ def _with_masks(flow: Flow, attention: Attention) -> tuple[list[Node], list[_Cut
             if _key(cut) in seen:
                 continue
             atom, places = cut
-            is_mask = flow.fact(atom).is_data and _has_pairs(places)
-            source = flow.sources.get(atom) if isinstance(atom, Var) and is_mask else None
-            if source and (links := links_to(source.equation, atom, places)):
+            links = None
+            if isinstance(atom, Var) and atom in data and _has_pairs(places):
+                source = flow.sources[atom]
+                links = links_to(source.equation, atom, places)
+            if links:
                 add(Node(source.equation, links))
             else:
                 inputs.append(cut)
