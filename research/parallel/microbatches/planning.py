@@ -18,18 +18,15 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.steps import Late, Program, Step, with_derivative
 from research.parallel.jaxprs.graph import needed_for, operands_of, variables
-from research.parallel.jaxprs.named_operations import plain_form
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
     has_custom_gradient,
     is_custom_gradient,
-    rewritten_program,
     with_nested,
 )
-from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.microbatches.alone import Alone
 from research.parallel.microbatches.phases import Phases, Plan, work_of_step
-from research.parallel.microbatches.tracing import BatchFunction, Traced, trace, traced_of
+from research.parallel.microbatches.tracing import BatchFunction, Traced, trace
 
 
 @dataclass(frozen=True)
@@ -73,16 +70,6 @@ def plan_for(request: Request) -> Plan | NoPlan:
         return alone.plan
     layers = [step.equation for step in first.phases.layers_in(first.plan.after)]
     return NoPlan(next(iter(causes + layers)) if layers else None)
-
-
-def exact_plan_for(request: Request) -> Plan | None:
-    """Returns the plan of a function in one of the exact ways, if there is one. Named
-    operations run in their plain forms."""
-    weights, batch, others = request.shapes
-    program, result = pure_program(request.function, weights, batch, others)
-    traced = traced_of(rewritten_program(program, plain_form), result, weights, batch)
-    attempts = _exact_attempts(_proven(traced, Options(shape(traced.batch[0])[0])), request)
-    return next((each.plan for each in attempts if _runs_network_in_parts(each, request)), None)
 
 
 def _proven(traced: Traced, options: Options) -> _Attempt:

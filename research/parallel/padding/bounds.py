@@ -5,7 +5,7 @@
     s = where(mask, s, -1e9)         [-1e7, 1e7]        [-1e9, -1e9]
     e = exp(s - s.max(-1))           [0, ∞]             [0, 0], if the query sees any key
 
-The bounds of a value have one axis for each of its axes of tokens, and hold along all others. An
+The bounds of a value have one axis for each of its `Place`s, and hold along all others. An
 entry with [0, 0] is zero for any weights, so its derivative is zero too.
 
 This is the one assumption of the proof: weights, and what a network computes without larger
@@ -22,15 +22,19 @@ import numpy as np
 from jax.extend.core import JaxprEqn, Literal, Var
 from jax.typing import ArrayLike
 
-from research.parallel.dimensions.rules import RULES, Atom, shape
-from research.parallel.dimensions.splits import unfolded
+from research.hosts.system import jax_internals
+from research.parallel.dimensions.execution import bind
+from research.parallel.dimensions.rules import RULES, Atom, Shape, shape
+from research.parallel.dimensions.splits import shape_of_part
 from research.parallel.jaxprs.graph import variables
 from research.parallel.jaxprs.primitives import MATMULS, RESHAPES
 from research.parallel.jaxprs.rewriting import JAX, is_from, shape_of
 from research.parallel.padding.axes import Flow, Node, Places
-from research.parallel.padding.windows import Window, links_to
 
 LARGEST = 1e7
+DEEPEST_DATA = 16
+"""Number of equations through which a search follows data to their smaller sources."""
+MASK_LOGIC = "add", "and", "convert_element_type", "eq", "mul", "ne", "not", "or", "select_n", "sub"
 Reduce = Callable[..., jax.Array]
 
 
@@ -74,20 +78,84 @@ def aligned(
 
 def by_token(sizes: Sequence[int], places: Places) -> tuple[tuple[int, ...], list[Hashable]]:
     """Returns a shape in which each of the `places` has an axis alone, and its axes' names."""
-    names: list[Hashable] = [None] * len(sizes)
-    result = tuple(sizes)
-    for place in reversed(places):
-        longer, axis = unfolded(result, place.split, place.length)
-        names[place.axis : place.axis + 1] = [None] * (1 + len(longer) - len(result))
-        names[axis] = place
-        result = longer
-    return result, names
+    factors: list[tuple[int, Hashable]] = []
+    for axis, size in enumerate(sizes):
+        for place in sorted((place for place in places if place.axis == axis), reverse=True):
+            factors += (size // (place.stride * place.length), None), (place.length, place)
+            size = place.stride
+        factors.append((size, None))
+    factors = [(size, name) for size, name in factors if name or size != 1]
+    return tuple(size for size, _ in factors), [name for _, name in factors]
+
+
+def resized_shape(sizes: Shape, places: Places, rows: int, tokens: int) -> Shape:
+    """Returns the shape of an array with so many `rows` and `tokens` at its `places`."""
+    for place in places:
+        size = rows if place.is_example else tokens
+        sizes = shape_of_part(sizes, place.split, size, place.length)
+    return sizes
+
+
+class Data:
+    """The whole values of a program. It computes data only when they are read."""
+
+    def __init__(self, flow: Flow, inputs: Sequence[jax.Array | None]):
+        self._flow = flow
+        self._compact: dict[Atom, jax.Array] = {}
+        pairs = zip(flow.traced.inputs, inputs, strict=True)
+        self.values = flow.traced.constants | {v: array for v, array in pairs if array is not None}
+
+    def read(self, atom: Atom) -> jax.Array:
+        if isinstance(atom, Literal):
+            return atom.val
+        pending = [atom]  # a recursion would be as deep as a chain of random keys
+        while pending:
+            last = pending.pop()
+            if last in self.values:
+                continue
+            equation = self._flow.sources[last].equation
+            if missing := [v for v in variables(equation.invars) if v not in self.values]:
+                pending += last, *missing
+                continue
+            with jax_internals.traced_like(equation, jax.sharding.get_abstract_mesh()):
+                results = bind(equation, [*map(self.read, equation.invars)])
+            self.values.update(zip(equation.outvars, results, strict=True))
+        return self.values[atom]
+
+    def by_token(self, variable: Var, places: Places) -> tuple[jax.Array, list[Hashable]]:
+        """Returns data with an axis for each of the `places`, and its axes' names. An axis along
+        which the data only repeat, as a mask does for all heads, may have the size 1."""
+        array = self._without_repeats(variable, DEEPEST_DATA)
+        varying = tuple(place for place in places if array.shape[place.axis] > 1)
+        sizes, names = by_token(array.shape, varying)
+        return array.reshape(sizes), names
+
+    def _without_repeats(self, atom: Atom, depth: int) -> jax.Array:
+        source = self._flow.sources.get(atom) if isinstance(atom, Var) and depth else None
+        name = source.equation.primitive.name if source else ""
+        if source is None or name not in (*MASK_LOGIC, "broadcast_in_dim", "transpose"):
+            return jnp.asarray(self.read(atom))
+        if atom not in self._compact:
+            equation = source.equation
+            operands = [self._without_repeats(each, depth - 1) for each in equation.invars]
+            if name == "broadcast_in_dim":
+                kept = equation.params["broadcast_dimensions"]
+                array = jnp.expand_dims(operands[0], sorted({*range(len(shape(atom)))} - {*kept}))
+            else:
+                [array] = bind(equation, [*jnp.broadcast_arrays(*operands)])
+            self._compact[atom] = array
+        return self._compact[atom]
+
+    def known_in(self, body: Flow, operands: Sequence[Atom]) -> list[jax.Array | None]:
+        """Returns the inputs of a `body` that a proof may read."""
+        pairs = zip(body.traced.inputs, operands, strict=True)
+        return [self.read(atom) if body.fact(own).is_known else None for own, atom in pairs]
 
 
 class Intervals:
     """The bounds of a program's values. It computes only those that somebody asks for."""
 
-    def __init__(self, flow: Flow, data: Window):
+    def __init__(self, flow: Flow, data: Data):
         self._flow = flow
         self._data = data
         self._of_data: dict[tuple[Var, Places], Bounds] = {}
@@ -125,18 +193,10 @@ class Intervals:
         if isinstance(atom, Literal):
             return Bounds(float(np.min(atom.val)), float(np.max(atom.val)))
         if (atom, places) not in self._of_data:
-            self._of_data[atom, places] = self._measured(atom, places)
+            values, names = self._data.by_token(atom, places)
+            values = values.astype(float)
+            self._of_data[atom, places] = Bounds(values, values).aligned(names, places)
         return self._of_data[atom, places]
-
-    def _measured(self, variable: Var, places: Places) -> Bounds:
-        source = self._flow.sources.get(variable)
-        if source and source.equation.primitive.name == "broadcast_in_dim":  # as over all heads
-            links = links_to(source.equation, variable, places)
-            if links is not None:
-                return self.of_operands(Node(source.equation, links))[0]
-        sizes, names = by_token(shape(variable), places)
-        values = jnp.asarray(self._data.read(variable), float).reshape(sizes)
-        return Bounds(values, values).aligned(names, places)
 
     def _read_for(self, variable: Var) -> list[Var]:
         """Returns the unknown values from whose bounds those of `variable` follow."""
@@ -194,7 +254,7 @@ def _by_rule(node: Node, operands: list[Bounds]) -> Bounds:
     name = equation.primitive.name
     first = operands[0]
     if name in COPIES:
-        return _shifted(node, first)
+        return jax.tree.map(partial(after_shift, node), first)
     if name == "select_n":
         return _select(*operands)
     is_real = jnp.issubdtype(shape_of(equation.outvars[0]).dtype, jnp.floating)
@@ -208,19 +268,22 @@ def _by_rule(node: Node, operands: list[Bounds]) -> Bounds:
     return _zero_if_any_is(operands)
 
 
-def _shifted(node: Node, bounds: Bounds) -> Bounds:
-    """Returns the `bounds` of a slice that may drop a few tokens."""
+def after_shift(node: Node, array: jax.Array) -> jax.Array:
+    """Returns an array with one axis for each link, without the tokens that a slice drops."""
+    for axis, link in enumerate(node.links):
+        place = link.operands[0]
+        if place and link.forms is None and jnp.ndim(array) and array.shape[axis] > 1:
+            start = node.equation.params["start_indices"][place.axis]
+            limit = node.equation.params["limit_indices"][place.axis]
+            array = jax.lax.slice_in_dim(array, start, limit, axis=axis)
+    return array
 
-    def sliced(array: jax.Array) -> jax.Array:
-        for axis, link in enumerate(node.links):
-            [place] = link.operands
-            if place and link.forms is None and jnp.ndim(array) and array.shape[axis] > 1:
-                start = node.equation.params["start_indices"][place.axis]
-                limit = node.equation.params["limit_indices"][place.axis]
-                array = jax.lax.slice_in_dim(array, start, limit, axis=axis)
-        return array
 
-    return jax.tree.map(sliced, bounds)
+def may_be_maximum(node: Node, bounds: Bounds) -> jax.Array:
+    """Returns the entries that may win a `reduce_max`, given the `bounds` of its operand."""
+    axes = [axis for axis, link in enumerate(node.links) if link.is_reduced]
+    least = jnp.max(bounds.low, axes, keepdims=True) if jnp.ndim(bounds.low) else bounds.low
+    return jnp.logical_not(bounds.high < least)
 
 
 # The rules. Each is traced once for all layers. ---------------------------------------------------

@@ -1,223 +1,191 @@
-"""Runs the program of one example on a window of its tokens.
+"""Runs attention on CPUs row by row, each in the shortest window that holds its tokens.
 
-Every long axis of tokens loses the same number of entries, the `cut`, and begins at the same
-`start`. So a slice that shifts the tokens stays the same slice:
+    real tokens of 256     40  256   20   70
+    computed               64  256   64  128
 
-    y: [256, width]                      y: [64, width]           tokens start to start + 63
-    z = y[:-1]: [255, width]      ->     z = y[:-1]: [63, width]
-
-Data keep the values that they have in the whole example: positions, masks, and dropout's numbers.
-An equation that needs an activation whole gets zeros around the window. Whether those zeros and the
-dropped terms of sums are harmless is the question of `liveness.py`.
+A CPU has no fused kernel, so the scores of whole rows would take most of a small model's time. The
+backward pass computes the scores again, since a branch would else store those of all lengths.
 """
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Container, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Var
 
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import WITH_BODIES, Arrays, bind
-from research.parallel.dimensions.rules import Atom
-from research.parallel.dimensions.splits import parameters_of_part, shape_of_part, unfolded
-from research.parallel.dimensions.steps import Loop, Part, Program, Step
-from research.parallel.jaxprs.bodies import scan_inputs
-from research.parallel.padding.axes import (
-    Flow,
-    Link,
-    Node,
-    Place,
-    Places,
-    is_apart,
-    link_of,
-    shifted,
-)
+from research.parallel.dimensions.execution import Arrays, bind
+from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.jaxprs.graph import variables
+from research.parallel.padding.axes import Flow, Node, Place, Places, links_to, resized
+from research.parallel.padding.bounds import by_token, resized_shape
+
+QUARTERS = 1, 2, 4
+"""The lengths of the windows, in quarters of a row."""
 
 
-def run_in_window(
-    flow: Flow, inputs: Sequence[jax.Array], cut: int, start: jax.Array | None
+class _Cut(NamedTuple):
+    """A value with the places along which a window cuts it."""
+
+    atom: Atom
+    places: Places
+
+    @classmethod
+    def of(cls, atom: Atom, places: Sequence[Place | None]) -> "_Cut":
+        return cls(atom, tuple(sorted(filter(None, places))))
+
+
+def _operands(node: Node) -> list[_Cut]:
+    return [_Cut.of(atom, node.of_operand(n)) for n, atom in enumerate(node.equation.invars)]
+
+
+def _results(node: Node) -> list[_Cut]:
+    return [_Cut.of(atom, node.of_result(n)) for n, atom in enumerate(node.equation.outvars)]
+
+
+def _has_pairs(places: Places) -> bool:
+    return sum(not place.is_example for place in places) > 1
+
+
+@dataclass
+class Attention:
+    """The equations from the scores of all pairs of tokens up to the next list."""
+
+    nodes: list[Node] = field(default_factory=list)
+    values: set[Var] = field(default_factory=set)
+    outputs: list[Var] = field(default_factory=list)
+
+
+def attentions_in(flow: Flow, listed: Container[Var]) -> Iterator[Attention]:
+    """Yields the attentions whose equations a window can cut along all their tokens."""
+    current = Attention()
+    for node in [*flow.nodes, None]:
+        results = node.equation.outvars if node else []
+        continues = node is None or not current.values.isdisjoint(variables(node.equation.invars))
+        begins = any(_has_pairs(flow.places(v)) and not flow.fact(v).is_data for v in results)
+        is_free = node and not any(result in listed for result in results)
+        if node and (continues or begins) and is_free and _can_be_cut(flow, node, current.values):
+            current.nodes.append(node)
+            current.values.update(results)
+        elif continues and current.nodes:
+            current.outputs = flow.traced.results_leaving([n.equation for n in current.nodes])
+            yield current
+            current = Attention()
+
+
+def _can_be_cut(flow: Flow, node: Node, inside: Container[Var]) -> bool:
+    has_shift = any(link.forms is None for link in node.links)
+    examples = [link for link in node.links if link.is_example]
+    if has_shift or not node.links or len(examples) > 1 or any(e.is_reduced for e in examples):
+        return False
+    own = [cut for cut in _operands(node) if isinstance(cut.atom, Var) and cut.atom in inside]
+    if any(cut.places != flow.places(cut.atom) for cut in own + _results(node)):
+        return False
+    operands = enumerate(node.equation.invars)
+    return not any(flow.unlinked(node, n) for n, atom in operands if not flow.fact(atom).is_data)
+
+
+def in_windows(
+    flow: Flow, attention: Attention, read: Callable[[Atom], jax.Array], is_live: jax.Array
 ) -> Arrays:
-    """Returns the whole outputs for whole `inputs`. Without a `start`, the window begins at 0."""
-    window = Window(flow, cut, start)
-    for variable, array in zip(flow.traced.inputs, inputs, strict=True):
-        window.write(variable, (), array)
-    window.run()
-    return [window.read(atom) for atom in flow.traced.outputs]
+    """Returns the rows of the outputs. `is_live` [devices, rows of each, length] has the tokens
+    that count, and `read` returns the rows of an input. All devices take the same window."""
+    devices, rows, length = is_live.shape
+    nodes, inputs = _with_masks(flow, attention)
+    outputs = [_Cut(variable, flow.places(variable)) for variable in attention.outputs]
+    lengths = [-(-length * quarters // 4) for quarters in QUARTERS]
 
-
-class Window:
-    """The values of a program. It computes data only when they are read, and only as far."""
-
-    def __init__(self, flow: Flow, cut: int = 0, start: jax.Array | None = None):
-        self._flow = flow
-        self._cut = cut
-        self._start = start
-        self._values: dict[Var, dict[Places, jax.Array]] = {}
-        """The arrays of each variable, by the places along which they are cut."""
-        for variable, constant in flow.traced.constants.items():
-            self.write(variable, (), constant)
-
-    def write(self, variable: Var, places: Places, array: jax.Array) -> None:
-        self._values.setdefault(variable, {})[places] = array
-
-    def read(self, atom: Atom, places: Places = ()) -> jax.Array:
-        """Returns a value that is cut along these `places`, and whole along all other axes."""
-        if isinstance(atom, Literal):
-            return self._recut(atom.val, (), places)
-        pending = [(atom, places)]  # a recursion would be as deep as a chain of random keys
-        while pending:
-            last = pending.pop()
-            if self._lacks(*last) and (first := self._compute_data(*last)):
-                pending += [last, *first]
-        arrays = self._values[atom]
-        if places not in arrays:
-            own = () if self._flow.fact(atom).is_data else next(iter(arrays))
-            arrays[places] = self._recut(arrays[own], own, places)
-        return arrays[places]
-
-    def run(self) -> None:
-        """Computes all activations."""
-        for node in self._flow.nodes:
-            results = node.equation.outvars
-            if node.bodies:
-                self._run_bodies(node)
-            elif results and not self._flow.fact(results[0]).is_data:
-                links = [link for link in node.links if link.length >= self._flow.shortest]
-                self._run_primitive(node.equation, links)
-
-    def _lacks(self, variable: Var, places: Places) -> bool:
-        """Returns whether these are data that an equation has yet to compute."""
-        is_computed = self._flow.fact(variable).is_data and variable in self._flow.sources
-        return is_computed and places not in self._values.get(variable, ())
-
-    def _compute_data(self, variable: Var, places: Places) -> list[tuple[Var, Places]]:
-        """Computes data in the window if their equation allows that, and else whole. If it needs
-        other data first, it only returns those."""
-        equation = self._flow.sources[variable].equation
-        if equation.primitive.name == "iota":
-            self.write(variable, places, self._positions(equation, places))
-        elif (links := links_to(equation, variable, places)) is not None:
-            reads = self._reads(Node(equation, links))
-            if first := [(v, at) for v, at in reads if isinstance(v, Var) and self._lacks(v, at)]:
-                return first
-            self._run_primitive(equation, links)
-        elif self._lacks(variable, ()):
-            return [(variable, ())]
+    # Each place gets an axis of its own. A turn of the loop has one row of each device.
+    shared = {}
+    by_turn = {}
+    for number, (atom, places) in enumerate(inputs):
+        sizes, names = by_token(shape(atom), places)
+        array = jnp.reshape(read(atom), sizes) if places else read(atom)
+        if (axis := _axis_of_examples(names)) is None:
+            shared[number] = array
         else:
-            self.write(variable, places, self._recut(self._values[variable][()], (), places))
-        return []
+            array = array.reshape(*sizes[:axis], devices, rows, *sizes[axis + 1 :])
+            by_turn[number] = jnp.moveaxis(array, axis + 1, 0)
 
-    def _reads(self, node: Node) -> list[tuple[Atom, Places]]:
-        operands = enumerate(node.equation.invars)
-        return [(atom, self._flow.long(node.of_operand(number))) for number, atom in operands]
+    def in_window(size: int, first: jax.Array, arrays: dict[int, jax.Array]) -> Arrays:
+        start = jnp.minimum(first, length - size)
+        values = {}
+        for number, cut in enumerate(inputs):
+            array = arrays[number]
+            _, names = by_token(shape(cut.atom), cut.places)
+            for axis in (names.index(place) for place in cut.places if not place.is_example):
+                array = jax.lax.dynamic_slice_in_dim(array, start, size, axis)
+            if cut.places:
+                array = array.reshape(resized_shape(shape(cut.atom), cut.places, devices, size))
+            values[_key(cut)] = array
+        for node in nodes:
+            operands = [values[_key(cut)] for cut in _operands(node)]
+            with jax_internals.traced_like(node.equation, jax.sharding.get_abstract_mesh()):
+                results = bind(resized(node, devices, size), operands)
+            values.update(zip(map(_key, _results(node)), results, strict=True))
+        return [_in_row(values[_key(cut)], cut, devices, size, start) for cut in outputs]
 
-    def _positions(self, iota: JaxprEqn, places: Places) -> jax.Array:
-        sizes = iota.params["shape"]
-        axis = iota.params["dimension"]
-        counted = tuple(place._replace(axis=0) for place in places if place.axis == axis)
-        for place in places:
-            sizes = shape_of_part(sizes, place.split, place.length - self._cut, place.length)
-        length = iota.params["shape"][axis]
-        # The kernels of attention know a causal mask by its plain `iota`.
-        if not counted or (self._start is None and counted[0].length == length):
-            return bind(iota, [], iota.params | {"shape": sizes})[0]
-        numbers = self._recut(jax.lax.iota(iota.params["dtype"], length), (), counted)
-        return jax.lax.broadcast_in_dim(numbers, sizes, [axis])
+    @partial(jax.checkpoint, prevent_cse=False)
+    def turn(marks: jax.Array, arrays: dict[int, jax.Array]) -> Arrays:
+        first = marks.argmax()
+        needed = jnp.where(marks, jnp.arange(length) + 1 - first, 0).max()
+        branches = [partial(in_window, size) for size in lengths]
+        return jax.lax.switch((needed > jnp.array(lengths)).sum(), branches, first, shared | arrays)
 
-    def _run_primitive(self, equation: JaxprEqn, links: Sequence[Link]) -> None:
-        node = Node(equation, links)
-        long = self._flow.long
-        operands = [self.read(*each) for each in self._reads(node)]
-        for link in links:
-            equation = equation.replace(params=self._parameters(equation, link))
-        with jax_internals.traced_like(equation, jax.sharding.get_abstract_mesh()):
-            results = bind(equation, operands)
-        for number, (variable, array) in enumerate(zip(equation.outvars, results, strict=True)):
-            self.write(variable, long(node.of_result(number)), array)
-
-    def _parameters(self, equation: JaxprEqn, link: Link) -> dict[str, object]:
-        if link.forms is not None:
-            return parameters_of_part(equation, link.forms, link.length - self._cut, link.length)
-        [place] = link.operands
-        assert place is not None
-        limits = [*equation.params["limit_indices"]]
-        limits[place.axis] -= self._cut
-        return equation.params | {"limit_indices": tuple(limits)}
-
-    def _recut(self, array: jax.Array, old: Places, new: Places) -> jax.Array:
-        """Returns an array that is cut along the `old` places as one that is along the `new`."""
-        for place in sorted({*old} - {*new}):
-            array = self._resized(array, place, place.length - self._cut, place.length)
-        for place in sorted({*new} - {*old}):
-            array = self._resized(array, place, place.length, place.length - self._cut)
-        return array
-
-    def _resized(self, array: jax.Array, place: Place, old: int, new: int) -> jax.Array:
-        result_shape = shape_of_part(jnp.shape(array), place.split, new, old)
-        sizes, axis = unfolded(jnp.shape(array), place.split, old)
-        array = jnp.reshape(array, sizes)
-        if new > old:
-            zeros = jnp.zeros_like(array, shape=(*sizes[:axis], new, *sizes[axis + 1 :]))
-            start = 0 if self._start is None else self._start
-            array = jax.lax.dynamic_update_slice_in_dim(zeros, array, start, axis)
-        elif self._start is None:
-            array = jax.lax.slice_in_dim(array, 0, new, axis=axis)
-        else:
-            array = jax.lax.dynamic_slice_in_dim(array, self._start, new, axis)
-        return array.reshape(result_shape)
-
-    def _run_bodies(self, node: Node) -> None:
-        """Runs a checkpoint, a scan or a custom derivative, which stays what it was."""
-        equation = node.equation
-        body = node.bodies[0]
-        inputs = [_places_of_input(body, variable) for variable in body.traced.inputs]
-        loop = None
-        if equation.primitive.name == "scan":
-            fixed, carry, rows = scan_inputs(equation, inputs)
-            inputs = [*fixed, *carry, *(shifted(places, 1) for places in rows)]
-            loop = Loop(len(fixed), len(carry))
-        programs = tuple(_as_program(equation, each, self._cut) for each in node.bodies)
-        step = replace(Step.whole(equation), bodies=programs, loop=loop)
-        operands = [*map(self.read, equation.invars, inputs)]
-        # A part hands its `rows` to the bodies as an operand, which is what the start needs.
-        part = Part(size=1, count=1, rows=self._start)
-        with jax_internals.traced_like(equation, jax.sharding.get_abstract_mesh()):
-            results = WITH_BODIES[equation.primitive.name](step, operands, part)
-        for variable, array in zip(equation.outvars, results, strict=True):
-            self.write(variable, self._flow.long(self._flow.places(variable)), array)
+    results = jax.lax.map(lambda both: turn(*both), (is_live.any(0), by_turn))
+    in_rows = []
+    for array, (atom, places) in zip(results, outputs, strict=True):
+        axis = _axis_of_examples(by_token(shape(atom), places)[1])
+        in_rows.append(jnp.moveaxis(array, 0, 0 if axis is None else axis + 1).reshape(shape(atom)))
+    return in_rows
 
 
-def links_to(equation: JaxprEqn, result: Var, places: Places) -> list[Link] | None:
-    """Returns the links of an equation through some `places` of its `result`, if all have one."""
-    position = len(equation.invars) + equation.outvars.index(result)
-    links: list[Link] = []
-    for place in places:
-        link = link_of(equation, position, place)
-        if link is None or not is_apart(link, links):
-            return None
-        links.append(link)
-    return links
+def _key(cut: _Cut) -> tuple[int, Places]:
+    return id(cut.atom), cut.places  # a literal has no hash
 
 
-def _places_of_input(body: Flow, variable: Var) -> Places:
-    """A body gets its data whole, since it may need their other tokens."""
-    return () if body.fact(variable).is_data else body.long(body.places(variable))
+def _axis_of_examples(names: Sequence[object]) -> int | None:
+    return next((n for n, name in enumerate(names) if getattr(name, "is_example", False)), None)
 
 
-def _as_program(equation: JaxprEqn, body: Flow, cut: int) -> Program:
-    inputs = body.traced.inputs
-    outputs = [Var(atom.aval) for atom in body.traced.outputs]
-    call = Step.whole(equation.replace(invars=[*inputs], outvars=outputs))
-    step = replace(call, function=partial(_run_body, body, cut))
-    return Program(step.reads, [step], step.writes, constants={})
+def _in_row(array: jax.Array, cut: _Cut, devices: int, size: int, start: jax.Array) -> jax.Array:
+    """Returns an output with zeros around its window, and with an axis for each place."""
+    sizes, names = by_token(shape(cut.atom), cut.places)
+    [axis] = [names.index(place) for place in cut.places if not place.is_example]
+    whole = [*sizes]
+    if (examples := _axis_of_examples(names)) is not None:
+        whole[examples] = devices
+    window = array.reshape(*whole[:axis], size, *whole[axis + 1 :])
+    return jax.lax.dynamic_update_slice_in_dim(jnp.zeros(whole, array.dtype), window, start, axis)
 
 
-def _run_body(body: Flow, cut: int, inputs: Arrays, part: Part) -> Arrays:
-    window = Window(body, cut, part.rows)
-    for variable, array in zip(body.traced.inputs, inputs, strict=True):
-        window.write(variable, _places_of_input(body, variable), array)
-    window.run()
-    return [*map(window.read, body.traced.outputs, map(body.long, body.results))]
+def _with_masks(flow: Flow, attention: Attention) -> tuple[list[Node], list[_Cut]]:
+    """Returns the equations with those that compute their masks, and the inputs of all."""
+    nodes: list[Node] = []
+    inputs: list[_Cut] = []
+    data = {variable for variable in flow.sources if flow.fact(variable).is_data}
+    seen: set[tuple[int, Places]] = set()
+
+    def add(node: Node) -> None:
+        for cut in _operands(node):
+            if _key(cut) in seen:
+                continue
+            atom, places = cut
+            links = None
+            if isinstance(atom, Var) and atom in data and _has_pairs(places):
+                source = flow.sources[atom]
+                links = links_to(source.equation, atom, places)
+            if links:
+                add(Node(source.equation, links))
+            else:
+                inputs.append(cut)
+                seen.add(_key(cut))
+        nodes.append(node)
+        seen.update(map(_key, _results(node)))
+
+    for node in attention.nodes:
+        add(node)
+    return nodes, inputs
