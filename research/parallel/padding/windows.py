@@ -132,7 +132,8 @@ def in_windows(
     def turn(marks: jax.Array, arrays: dict[int, jax.Array]) -> Arrays:
         first = marks.argmax()
         needed = jnp.where(marks, jnp.arange(length) + 1 - first, 0).max()
-        branches = [partial(in_window, size) for size in lengths]
+        # Without a checkpoint of its own, a branch would write zeros for the scores of the others.
+        branches = [jax.checkpoint(partial(in_window, size), prevent_cse=False) for size in lengths]
         return jax.lax.switch((needed > jnp.array(lengths)).sum(), branches, first, shared | arrays)
 
     results = jax.lax.map(lambda both: turn(*both), (is_live.any(0), by_turn))
