@@ -75,6 +75,7 @@ def test_a_client_without_examples_takes_no_part():
     assert step.metrics(state)["clients_dropped"] == 0
 
 
+@pytest.mark.slow_cases("sharded")
 @pytest.mark.parametrize(
     "mesh", [{"data": 1}, {"replica": 2, "fsdp": 2}], ids=["one-device", "sharded"]
 )
@@ -126,6 +127,7 @@ POPULATION = {"partition": IID(num_clients=4), "clients_per_round": 4}
 ADAM = research.Adam(learning_rate=0.01, schedule="constant", clip=None)
 
 
+@pytest.mark.ci_cases("fedprox-adam")
 @pytest.mark.parametrize(
     "algorithm",
     [

@@ -456,6 +456,7 @@ def test_a_second_gradient_is_refused():
         research.jit(function, algorithm=DPSGD(), mesh={"data": 1}).init(lambda: WEIGHTS, DATA)
 
 
+@pytest.mark.slow_cases("train")
 @pytest.mark.parametrize("is_run", [False, True], ids=["jit", "train"])
 def test_one_example_may_be_dropped_but_many_end_the_training(is_run, tmp_path):
     def at_zero(outputs, batch):  # its gradient is NaN for a target of 0

@@ -48,6 +48,7 @@ def finish(slurm, run, job):
     run.check_losses()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.flaky(reruns=1)
 def test_a_job_loses_a_node_is_stopped_and_continues(slurm):
     """The short form: it does not wait for SLURM to notice the node and the time limit."""

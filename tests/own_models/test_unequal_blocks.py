@@ -51,7 +51,7 @@ class Network(nnx.Module):
         return self.embed.attend(x)
 
 
-@pytest.mark.slow_cases("sizes0-List-mesh0-1f1b")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("sizes", "container", "mesh", "schedule"),
     [

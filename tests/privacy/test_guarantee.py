@@ -317,7 +317,7 @@ def test_epsilon_does_not_hold_for_a_step_that_held_out_records_chose(tmp_path, 
     assert verdict(path)["holds"]
 
 
-@pytest.mark.slow_cases("planned")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("noise", [None, 5.0], ids=["planned", "stated"])
 def test_a_longer_run_plans_its_noise_or_says_how_far_its_budget_reaches(noise, tmp_path, capsys):
     run = RunConfig(str(tmp_path / "run"), 2, tensorboard=False)

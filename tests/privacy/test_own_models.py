@@ -246,6 +246,7 @@ def as_of_an_earlier_version(run, copy):
     return folder
 
 
+@pytest.mark.exhaustive
 def test_steps_of_an_earlier_version_lose_their_verdict_if_a_collective_crossed_devices(tmp_path):
     run = tmp_path / "run"
     research.train(experiment(Model("tried"), **DATA, directory=str(run)))

@@ -86,7 +86,7 @@ def evaluate_and_repeat(run):
     return read(run / "metrics.jsonl"), logged
 
 
-@pytest.mark.ci_cases("stages")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", cases(name for name in NAMES if name not in PRIVATE))
 def test_a_run_evaluates_and_continues_as_it_did(copy_of, name):
     records = list(zip(*evaluate_and_repeat(copy_of(name)), strict=True))

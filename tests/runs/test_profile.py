@@ -25,6 +25,7 @@ EXPERIMENT = Experiment(
 )
 
 
+@pytest.mark.exhaustive
 def test_a_run_traces_its_steps_and_logs_its_utilization(monkeypatch, tmp_path, capsys):
     # CPUs have no known figures, so they get those of a GPU.
     monkeypatch.setitem(hardware.GPUS, "cpu", known := replace(hardware.GPUS["h100"], name="cpu"))

@@ -225,6 +225,7 @@ def test_verify_counts_the_ledger_of_a_policy_elsewhere(finished, tmp_path, caps
     assert capsys.readouterr().out.count(f"All {count} experiments have spent") == 2
 
 
+@pytest.mark.exhaustive
 def test_verify_gives_the_verdict_of_an_export(finished, tmp_path):
     federation, _ = finished
     east, server = federation.folder("east"), federation.folder("server")

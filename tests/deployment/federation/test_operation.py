@@ -150,6 +150,7 @@ def test_secure_sums_go_on_after_a_crash(lost, tables, tmp_path, monkeypatch):
     assert not list((federation.path / "server/run/journal").iterdir())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.flaky(reruns=1)
 def test_sites_are_added_revoked_and_renewed_within_a_run(tables, tmp_path, capsys):
     """North and west make their own keys. The authority is on another machine than the server."""

@@ -105,6 +105,7 @@ PROCESSORS = {
 }
 
 
+@pytest.mark.slow_cases("converted")
 @pytest.mark.parametrize(
     ("family", "shape"), [("ResNet", (8, 8)), ("RegNet", (8, 12))], ids=["ported", "converted"]
 )
@@ -154,7 +155,7 @@ def reviews(tmp_path):
     return str(tmp_path / "reviews.csv")
 
 
-@pytest.mark.slow_cases("Bert")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "family", ["Bert", "Roberta", pytest.param("DistilBert", marks=pytest.mark.exhaustive)]
 )

@@ -48,7 +48,7 @@ def assert_plain(result: research.Generation, forward, prompts=PROMPTS, length=C
     np.testing.assert_allclose(result.log_probabilities, log_probabilities, atol=2e-5)
 
 
-@pytest.mark.ci_cases("2", "5", "18", "19")
+@pytest.mark.ci_cases("2", "18")
 @pytest.mark.parametrize("seed", range(40))
 def test_a_random_model_gives_the_tokens_of_a_plain_loop(seed, lacks_cache):
     model = CausalModel.random(seed)

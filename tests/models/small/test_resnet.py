@@ -79,7 +79,7 @@ def pytorch_logits(weights, buffers, inputs, normalization: str, train: bool):
     return x.mean((2, 3)) @ weights["output"]["kernel"] + weights["output"]["bias"]
 
 
-@pytest.mark.ci_cases("group")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("side", "normalization", "train"),
     [(16, "batch", True), (16, "group", True), (80, "batch", False)],

@@ -249,6 +249,7 @@ def arguments(tiny: Path, *more: object) -> list[str]:
     return ["reproduce", "tiny_2020", *map(str, options)]
 
 
+@pytest.mark.exhaustive
 def test_the_full_form_writes_rows_figure_and_table(
     tiny: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
