@@ -101,7 +101,6 @@ def test_a_prompt_past_the_context_is_refused() -> None:
         texts(GPT2, [np.ones(CONTEXT + 1, int)])
 
 
-@pytest.mark.exhaustive
 def test_the_norms_for_gpus_give_the_same_text(monkeypatch: pytest.MonkeyPatch) -> None:
     expected = texts(LLAMA, length=3)
     monkeypatch.setattr("research.models.decoder.transformer.platform", lambda: "gpu")

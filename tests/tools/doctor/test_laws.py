@@ -97,7 +97,7 @@ def test_a_step_is_timed_beside_its_estimate(monkeypatch):
     assert 0 < row["estimated_seconds"] < row["seconds"]  # an H100 is faster than this CPU
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow_cases("resume-stage-zb-v")
 @pytest.mark.parametrize(
     "name",
     [
