@@ -18,6 +18,7 @@ from scripts import compare_notebooks
 NOTEBOOKS = sorted((Path(__file__).parents[1] / "notebooks").glob("*.ipynb"))
 
 
+@pytest.mark.slow_cases("00_your_own")
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
 def test_a_tutorial_is_executed_small_and_without_paths(path):
     assert path.stat().st_size < 400_000

@@ -72,7 +72,7 @@ def losses_of_plain_jax():
     return losses
 
 
-@pytest.mark.slow_cases("1")
+@pytest.mark.slow_cases("1", "8")
 @pytest.mark.parametrize(
     ("count", "mesh", "used"),
     [

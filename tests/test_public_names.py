@@ -181,6 +181,9 @@ class LastLines(doctest.OutputChecker):
     "algorithms.FedAvg",
     "layers.MixtureOfExperts",
     "TransformerConfig",
+    "evaluate",
+    "step_table",
+    "layers.SelfAttention",
 )
 @pytest.mark.parametrize(
     "name",

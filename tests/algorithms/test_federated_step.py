@@ -234,6 +234,7 @@ def by_hand(function, weights, clients):
     return mean(ends, weights=[*map(len, clients.values())]), results
 
 
+@pytest.mark.slow_cases("scan-2")
 @pytest.mark.parametrize(("schedule", "replicas"), [("scan", 2), ("vmap", 1)])
 def test_a_round_has_the_extremes_of_all_its_batches(schedule, replicas):
     @jax.jit

@@ -35,6 +35,7 @@ def like_keras(w, x, state):
     return -(x * w * mask).sum(1).mean(), {"dropout": seed, "pair": next_number(state["pair"])}
 
 
+@pytest.mark.slow_cases("clients")
 @pytest.mark.parametrize("family", TWO_MODELS)
 def test_each_model_draws_its_own_mask_and_the_state_is_that_of_plain_jax(family):
     experiment = Experiment.from_loss(

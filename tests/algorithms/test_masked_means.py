@@ -108,6 +108,7 @@ def test_an_evaluation_weighs_each_mean_by_its_own_count():
     close([found["loss"], found["rows"], found["masked"]], [loss, *metrics.values()])
 
 
+@pytest.mark.slow_cases("replicas")
 @pytest.mark.parametrize(
     "settings",
     [

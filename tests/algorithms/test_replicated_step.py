@@ -105,7 +105,7 @@ OTHERS = [
 ]
 
 
-@pytest.mark.slow_cases("StreamingDiLoCo")
+@pytest.mark.slow_cases("StreamingDiLoCo", "GradientAveraging0")
 @pytest.mark.parametrize(
     "algorithm",
     [*REPLICATED, *(pytest.param(each, marks=pytest.mark.exhaustive) for each in OTHERS)],

@@ -295,6 +295,7 @@ def test_clients_find_the_examples_of_a_step_that_scans_over_batches():
     assert_close(step.unreplicate(step(state, {0: batches[:, :16]})), expected)
 
 
+@pytest.mark.slow_cases("dp")
 @needs_compiler
 @pytest.mark.parametrize("algorithm", [FedAvg(clients_per_round=2), DPSGD()], ids=["clients", "dp"])
 def test_a_step_that_forms_its_batches_is_inspected_for_absent_gpus(algorithm):

@@ -82,7 +82,7 @@ def inputs_of(batches, start=0, steps=None):
     return np.concatenate(found)
 
 
-@pytest.mark.slow_cases("batches of grain")
+@pytest.mark.slow_cases("batches of grain", "grain")
 @pytest.mark.parametrize("make", KINDS)
 def test_each_epoch_has_each_example_once_and_a_resume_is_exact(make, capsys):
     options = {"epochs": 2, "transform": noisy}

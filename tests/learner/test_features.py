@@ -230,6 +230,7 @@ REFUSED = {
     "snapshot ensemble-microbatches",
     "snapshot ensemble-skipping bad batches",
     "snapshot ensemble-`after_step`",
+    "federated-skipping bad batches",
 )
 @pytest.mark.parametrize("feature", FEATURES)
 @pytest.mark.parametrize("family", FAMILIES)

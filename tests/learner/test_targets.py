@@ -115,7 +115,7 @@ def frozen_by_optax(steps):
     return optax.partition({"head": optax.sgd(1.0), "body": optax.set_to_zero()}, labels)
 
 
-@pytest.mark.slow_cases("optimizer0-ghost", "optimizer0-per_example")
+@pytest.mark.slow_cases("optimizer0-ghost", "optimizer0-per_example", "frozen_by_optax-per_example")
 @pytest.mark.parametrize("method", ["ghost", "per_example"])
 @pytest.mark.parametrize("optimizer", [SGD(rate_factors={"output": 1, "*": 0}), frozen_by_optax])
 def test_frozen_parameters_use_nothing_of_the_clipping_norm(optimizer, method, fit):

@@ -113,6 +113,7 @@ def test_the_initial_sizes_are_those_of_the_paper_for_any_initializer(deviation)
     assert ratios == pytest.approx({"first": 1, "hidden": 1 / 4, "last": 1 / 16}, rel=1e-4)
 
 
+@pytest.mark.slow_cases("rms")
 @pytest.mark.parametrize("muon", ["rms", "shape"])
 def test_the_spectral_norm_of_muons_update_grows_as_the_root_of_outputs_over_inputs(muon):
     optimizer = scale_by_muon(0.9) if muon == "rms" else optax.contrib.muon(1.0)

@@ -129,6 +129,7 @@ def step(config: Optimizer) -> Any:
     return updates["w"]
 
 
+@pytest.mark.slow_cases("soap")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_every_optimizer_takes_a_step(name: str) -> None:
     kind: Any = OPTIMIZERS[name]

@@ -94,6 +94,7 @@ def test_full_remat_repeats_matmuls(name):
     assert len(full) > len(saved)
 
 
+@pytest.mark.slow_cases("list")
 @pytest.mark.parametrize("name", MODELS)
 def test_mixed_precision_reaches_every_matmul(name):
     types = [[x.aval.dtype for x in each.invars] for each in matmuls(*MODELS[name], MIXED)]

@@ -48,6 +48,7 @@ def of_two_processes(monkeypatch, between, compute=None):
     return learner
 
 
+@pytest.mark.slow_cases("gelu")
 @pytest.mark.parametrize("between", [jax.nn.gelu, centered, constrained])
 def test_the_gradient_is_that_of_plain_flax(monkeypatch, between):
     result = step_of(of_two_processes(monkeypatch, between), batch := token_batch())

@@ -122,6 +122,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.slow_cases("parameters")
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_mistake_is_explained_before_the_first_step(mistake):
     make, message = MISTAKES[mistake]

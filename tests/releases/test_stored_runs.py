@@ -351,7 +351,7 @@ def test_the_vocabulary_of_an_early_run_is_its_tokenizer(tmp_path):
     assert tokenizer.encode("round and round").tolist() == expected
 
 
-@pytest.mark.slow_cases("3a5eaf52")
+@pytest.mark.slow_cases("3a5eaf52", "2c258d5", "df62713a", "ad0cfcf8", "e7c29854", "4a31950c")
 @pytest.mark.parametrize("release", [release for release in FORMATS if release != "3275e07"])
 def test_a_receipt_and_a_model_outlive_their_certificates_and_their_release(
     release, tmp_path, capsys

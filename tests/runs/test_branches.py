@@ -196,6 +196,7 @@ def test_the_config_of_a_run_repeats_it(parent):
     assert identity_of_run("again") == identity_of_run(parent)
 
 
+@pytest.mark.slow_cases("12")
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2])
 def test_a_signal_saves_before_the_handler_of_a_scheduler_runs(number, tmp_path):
     def send(record):

@@ -63,7 +63,7 @@ ONE_STEP = {
 """Settings with which a step of each family is one update with all examples."""
 
 
-@pytest.mark.slow_cases("asynchronous", "ensemble")
+@pytest.mark.slow_cases("asynchronous", "ensemble", "synchronous", "federated")
 @pytest.mark.parametrize("family", ONE_STEP)
 def test_each_family_takes_the_step_of_a_users_loop(family):
     mup = derive_mup(loss, arrays(16), X, base_weights=drawn(None, 4))
@@ -190,6 +190,7 @@ def test_our_transformer_absorbs_the_multipliers_of_completep(options, expected)
     assert {each.role for name, each in weights.items() if "/mlp/up" in name} == {"hidden"}
 
 
+@pytest.mark.slow_cases("settings4-as in LAMB")
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

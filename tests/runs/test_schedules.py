@@ -30,6 +30,7 @@ def stream():
     return zip(X, Y, strict=True)
 
 
+@pytest.mark.slow_cases("train0")
 @pytest.mark.parametrize("train", [(X, Y), stream])
 def test_batches_follow_the_schedule_without_a_gap(train):
     stepper, seen = research.Stepper(BASE.replace(train=train)), []

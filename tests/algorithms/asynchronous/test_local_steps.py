@@ -97,7 +97,7 @@ def reference(
     return np.array(history)
 
 
-@pytest.mark.ci_cases("diloco-grace", "bounded")
+@pytest.mark.ci_cases("bounded")
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_updates_follow_the_equations_of_the_papers(name: str, setup: Setup) -> None:
     algorithm = ALGORITHMS[name]

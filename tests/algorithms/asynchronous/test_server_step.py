@@ -79,6 +79,7 @@ OTHERS = [
 ]
 
 
+@pytest.mark.slow_cases("Hogwild")
 @pytest.mark.parametrize(
     "algorithm",
     [*QUICK, *(pytest.param(each, marks=pytest.mark.exhaustive) for each in OTHERS)],

@@ -91,9 +91,7 @@ def expected_parameters(algorithm: Any, rounds: int = 4, momentum: float = 0.0) 
     return w
 
 
-@pytest.mark.ci_cases(
-    "FedAvg-examples-float-0.0", "FedProx-examples-float-0.0", "FedNova-examples-float-0.5"
-)
+@pytest.mark.ci_cases("FedProx-examples-float-0.0", "FedNova-examples-float-0.5")
 @pytest.mark.parametrize(
     ("algorithm", "momentum"),
     [
@@ -153,6 +151,7 @@ def batch_with_nan(algorithm: Any, step: int, row: int) -> dict[str, np.ndarray]
     return with_nan(batch(training(algorithm), step), [row])
 
 
+@pytest.mark.slow_cases("0.3")
 @pytest.mark.parametrize("failure_rate", [0.0, 0.3])
 def test_a_run_ends_at_its_first_update_that_is_not_finite(failure_rate: float) -> None:
     algorithm = replace(FEDAVG, failure_rate=failure_rate)

@@ -18,6 +18,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow_cases("mnist-shape1-counts1")
 @pytest.mark.parametrize(("name", "shape", "counts"), CASES)
 def test_splits_shapes_and_scale(name, shape, counts):
     dataset = ImagesConfig(name).load()

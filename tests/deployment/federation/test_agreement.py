@@ -93,6 +93,7 @@ def sign(federation, experiment, **changes):
     return receipts.verify(site, experiment)
 
 
+@pytest.mark.slow_cases("changes0-and the sites agreed to 1")
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [

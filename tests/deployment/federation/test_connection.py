@@ -118,6 +118,7 @@ def test_sites_answer_in_every_round(federation: Federation) -> None:
     assert federation.sites.connected == list(NAMES)
 
 
+@pytest.mark.slow_cases("huge")
 @pytest.mark.parametrize(
     ("wrong", "reason"),
     [

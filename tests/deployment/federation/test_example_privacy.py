@@ -234,6 +234,7 @@ def test_a_federation_with_shared_noise_survives_dropouts(tables, tmp_path, monk
     assert len(spent) == 3 and spent == sorted(spent)
 
 
+@pytest.mark.slow_cases("algorithm2-budget of the sites ends after")
 @pytest.mark.parametrize(
     ("algorithm", "reason"),
     [

@@ -226,6 +226,7 @@ def site(prepared, tmp_path):
     return shutil.copytree(prepared.places["east"], tmp_path / "east")
 
 
+@pytest.mark.slow_cases("base")
 @pytest.mark.parametrize("part", ["base", "tokenizer"])
 def test_another_copy_is_refused_with_both_digests(part, site, texts, tmp_path, mistake):
     other = shutil.copytree(texts.base, tmp_path / "other")

@@ -24,7 +24,9 @@ def federation(tables: Any, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.slow_cases("--sites a b c --algorithm.privacy client-1")
+@pytest.mark.slow_cases(
+    "--sites a b c --algorithm.privacy client-1", "--sites a b c --run.keep-best max:luck-"
+)
 @pytest.mark.parametrize(
     ("words", "error"),
     [

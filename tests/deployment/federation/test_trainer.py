@@ -74,6 +74,7 @@ def test_a_site_with_another_library_gives_the_model_of_jax(
     assert evaluation["loss"] < 0.6 < records[0]["loss"]  # it has learned something
 
 
+@pytest.mark.ci_cases("examples")
 @pytest.mark.parametrize(
     ("answer", "reason"),
     [

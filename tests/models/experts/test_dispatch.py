@@ -80,6 +80,7 @@ def test_assignments_are_sorted_stably_by_expert() -> None:
     np.testing.assert_array_equal(by_expert.starts, np.searchsorted(experts[expected], range(3)))
 
 
+@pytest.mark.slow_cases("1")
 @pytest.mark.parametrize("k", [1, 2])
 def test_the_gradient_of_gathered_rows_is_their_sum(k: int) -> None:
     batch, tokens, count, capacity, width = 2, 12, 4, 4, 5

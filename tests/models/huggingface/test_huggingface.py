@@ -120,7 +120,7 @@ def assert_logits_equal(ours, theirs: np.ndarray) -> None:
     np.testing.assert_allclose(ours, theirs, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.ci_cases("gpt2-exact-gelu", "gpt2-without-biases", "llama-tied")
+@pytest.mark.ci_cases("gpt2-without-biases", "llama-tied")
 @pytest.mark.parametrize("name", CONFIGS)
 def test_export_gives_transformers_the_same_logits(torch, tmp_path, name):
     from transformers import AutoModelForCausalLM
@@ -357,6 +357,7 @@ def test_rope_theta_of_transformers_4_and_5_is_read(tmp_path, removed):
     assert load(tmp_path)[0].rope_theta == 500.0
 
 
+@pytest.mark.slow_cases("gemma3-removed1-added1", "mixtral-removed2-added2")
 @pytest.mark.parametrize(
     ("name", "removed", "added"),
     [

@@ -48,7 +48,7 @@ def assert_plain(result: research.Generation, forward, prompts=PROMPTS, length=C
     np.testing.assert_allclose(result.log_probabilities, log_probabilities, atol=2e-5)
 
 
-@pytest.mark.ci_cases("2", "18")
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("seed", range(40))
 def test_a_random_model_gives_the_tokens_of_a_plain_loop(seed, lacks_cache):
     model = CausalModel.random(seed)
@@ -135,7 +135,7 @@ class InEquinox(eqx.Module):
         return jax.vmap(of_text)(tokens), "further result"
 
 
-@pytest.mark.slow_cases("method")
+@pytest.mark.slow_cases("method", "module")
 @pytest.mark.parametrize("form", ["module", "closure", "method"])
 def test_new_weights_of_a_module_count_and_compile_nothing(form, lacks_cache):
     module = InNNX(nnx.Rngs(0))
@@ -216,7 +216,7 @@ def with_layer(layer, tokens):
     return (x + layer(x)) @ WEIGHTS["head"]
 
 
-@pytest.mark.ci_cases("one token", "linear", "mean", "far shift")
+@pytest.mark.ci_cases("mean", "far shift")
 @pytest.mark.parametrize("name", LOOK_AHEAD)
 def test_a_model_that_looks_ahead_is_refused_with_its_line(name, lacks_cache):
     line = LOOK_AHEAD[name].__code__.co_firstlineno

@@ -34,7 +34,7 @@ def test_no_hidden_layer_is_softmax_regression(count):
     assert count(MLPConfig(widths=()), MNIST) == 7_850
 
 
-@pytest.mark.slow_cases("relu")
+@pytest.mark.slow_cases("relu", "gelu")
 @pytest.mark.parametrize("activation", ["relu", "gelu", "tanh"])
 def test_logits_equal_numpys(activation):
     config = MLPConfig(widths=(20, 13), activation=activation)

@@ -40,6 +40,7 @@ def abstract(tree: Any) -> Any:
     )
 
 
+@pytest.mark.slow_cases("new_mesh0")
 @pytest.mark.parametrize("new_mesh", [MeshConfig(data=8), MeshConfig(data=1, fsdp=3)])
 def test_a_snapshot_is_restored_on_any_mesh(tmp_path: Path, new_mesh: MeshConfig) -> None:
     saved = state(MeshConfig(data=2, fsdp=4).build(jax.devices()[:8]))

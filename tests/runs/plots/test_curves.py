@@ -63,6 +63,7 @@ def test_a_figure_is_saved_at_a_path_that_is_a_text(tmp_path: Path) -> None:
     assert (tmp_path / "new" / "figure.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow_cases("save")
 @pytest.mark.parametrize("method", ["save", "savefig"])
 def test_a_pdf_has_no_type_3_fonts(tmp_path, method):
     (picture := Picture(2, 1)).suptitle("ε of $10^3$ steps")
