@@ -51,6 +51,7 @@ def last_results(capsys, lines=1):
     return decimals("\n".join(capsys.readouterr().out.splitlines()[-lines:]))
 
 
+@pytest.mark.exhaustive
 def test_the_language_model_beats_a_uniform_guess(capsys):
     language_model.main(steps=4)
     [loss] = last_results(capsys)
@@ -115,6 +116,7 @@ def test_diloco_learns_with_a_twentieth_of_the_bytes(capsys):
     assert megabytes == pytest.approx(averaging_megabytes / 20, abs=1e-3)  # printed digits
 
 
+@pytest.mark.exhaustive
 def test_the_federated_study_has_a_table_and_a_figure(capsys, monkeypatch):
     monkeypatch.delitem(federated_study.ALGORITHMS, "SCAFFOLD")  # each variant compiles for seconds
     monkeypatch.delitem(federated_study.PARTITIONS, "non-IID")

@@ -145,7 +145,7 @@ def losses_on_cpus(tmp_path_factory):
     return losses_of(folder)
 
 
-@pytest.mark.slow_cases("1")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("count", "mesh"),
     [

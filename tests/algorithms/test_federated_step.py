@@ -75,7 +75,7 @@ def test_a_client_without_examples_takes_no_part():
     assert step.metrics(state)["clients_dropped"] == 0
 
 
-@pytest.mark.slow_cases("sharded")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "mesh", [{"data": 1}, {"replica": 2, "fsdp": 2}], ids=["one-device", "sharded"]
 )
@@ -316,6 +316,7 @@ def sequences(*shapes):
     return {n: np.resize(rows[n:], (size, length, 8)) for n, (size, length) in enumerate(shapes)}
 
 
+@pytest.mark.exhaustive
 def test_clients_differ_in_their_sequence_lengths():
     rounds = [sequences((8, 3), (16, 3), (8, 3)), sequences((16, 3), (8, 2), (8, 3))]
     algorithm = FedAvg(clients_per_round=3)

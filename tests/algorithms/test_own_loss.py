@@ -110,6 +110,7 @@ def test_scaffold_keeps_the_state_of_each_given_client():
     close(weights_of(scaffold()), w)
 
 
+@pytest.mark.exhaustive
 def test_a_short_last_batch_weighs_its_examples_equally():
     def mean(w, x):
         return jnp.mean((w - x) ** 2) / 2
@@ -184,6 +185,7 @@ def test_dp_sgd_refuses_a_loss_that_learns_nothing_from_one_example(loss):
         check_trainable(private(loss))
 
 
+@pytest.mark.exhaustive
 def test_dp_sgd_refuses_a_contrastive_term():
     with pytest.raises(UserError, match="a term that compares examples"):
         check_trainable(private(partly_contrastive))
@@ -245,6 +247,7 @@ def test_state_frozen_weights_metrics_and_the_masks_of_optax():
     assert placed.addressable_shards[0].data.size == base.size // 2
 
 
+@pytest.mark.exhaustive
 def test_replicas_and_steps_draw_their_own_dropout_from_a_state_of_nnx():
     graph, generators = nnx.split(nnx.Dropout(0.5, rngs=nnx.Rngs(0)))
 

@@ -59,6 +59,7 @@ def test_the_gradient_is_the_mean_of_clipped_ones_with_the_stated_noise():
     assert np.std(gradients[1] - gradients[0]) == pytest.approx(bound / len(DATA), rel=0.12)
 
 
+@pytest.mark.exhaustive
 def test_dp_ftrl_trains_as_a_run_does_and_keeps_its_cycle():
     algorithm = DPFTRL(noise_multiplier=4.0, bands=3, seed=0)
     step, state = started(algorithm, 8, {"data": 1})
@@ -209,6 +210,7 @@ def test_a_resume_repeats_the_secret_noise_only_for_the_same_sum(tmp_path):
     assert np.std(train(with_same_key("other"), 3, 1.01 * DATA) - whole) > 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("options", [{"dtype": "bfloat16"}, {"remat": "full"}], ids=str)
 def test_single_examples_get_the_dtype_and_remat(options):
     programs, results = [], []
@@ -237,6 +239,7 @@ def language_model_step(weights, tokens):
     return jax.tree.map(jnp.subtract, weights, gradients)
 
 
+@pytest.mark.exhaustive
 def test_single_examples_get_blockwise_attention_and_a_chunked_head():
     length, words = 1280, 24  # attention is blockwise above 1,024 tokens
     random = np.random.default_rng(0)
@@ -341,6 +344,7 @@ def train_on_pairs():
     return train
 
 
+@pytest.mark.exhaustive
 def test_a_source_is_read_only_where_it_is_sampled(train_on_pairs):
     def noisy(example, generator):
         x, y = example

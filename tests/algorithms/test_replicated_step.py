@@ -133,6 +133,7 @@ def test_map_changes_each_replica_between_two_steps():
         step.map(lambda own: own["weights"], state)
 
 
+@pytest.mark.exhaustive
 def test_lookups_in_and_beside_the_loss_run_on_three_axes():
     """XLA ends the process at some of these, unless they have their guards."""
 
@@ -216,6 +217,7 @@ def step_in_place(model, optimizer, x):
     return value
 
 
+@pytest.mark.exhaustive
 def test_nnx_modules_change_in_place():
     step = research.jit(
         step_in_place, algorithm=LocalSGD(replicas=2, period=1), mesh={"replica": 2}
@@ -237,6 +239,7 @@ def test_nnx_modules_change_in_place():
     assert not np.allclose(first, second)
 
 
+@pytest.mark.exhaustive
 def test_an_equinox_module_keeps_its_functions():
     eqx = pytest.importorskip("equinox")
 

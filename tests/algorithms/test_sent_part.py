@@ -56,6 +56,7 @@ def test_workers_and_control_variates_count_what_trains():
     assert stated_bytes(training_of(Scaffold(**CLIENTS))) == 4 * 4 * HEAD
 
 
+@pytest.mark.exhaustive
 def test_results_are_as_if_frozen_parameters_were_sent(monkeypatch):
     """One of the two fragments is frozen whole."""
     experiment = BASE.replace(algorithm=StreamingDiLoCo(period=2))

@@ -70,6 +70,7 @@ def test_masks_are_exact_or_unproven(name):
         assert_close(masked(3, padded), jax.jit(function)(W, X[:3]))
 
 
+@pytest.mark.exhaustive
 def test_clients_of_new_sizes_compile_nothing(caplog):
     rounds = [{0: BATCHES[0, :a], 1: BATCHES[1, :b]} for a, b in ((29, 17), (10, 23), (3, 12))]
     step, state, _ = trained(with_loss, lambda: W, FedAvg(clients_per_round=2), rounds[:1])

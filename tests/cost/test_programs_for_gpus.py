@@ -128,7 +128,7 @@ def test_unrolled_layers_are_recomputed_too() -> None:
     assert unrolled.flops == looped.flops
 
 
-@pytest.mark.slow_cases("diloco-vmap")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("mesh", "algorithm", "changes"),
     [

@@ -122,7 +122,7 @@ def test_a_script_loses_a_node_is_requeued_and_continues(slurm):
     sharded_script.check_losses(run.folder, run.steps)
 
 
-@pytest.mark.slow_cases("--gpus-per-node=4")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("request_", ["--gpus-per-node=4", "--gpus-per-task=2"])
 def test_the_tasks_of_a_node_get_different_gpus(slurm, request_):
     output = slurm.run("srun", "-N1", "-n2", request_, sys.executable, "-c", GPUS_OF_A_TASK)

@@ -55,6 +55,7 @@ def test_the_optimizer_of_goyal_trains_like_pycls():
         assert difference == pytest.approx(stated, abs=record("sgd")["tolerance"])
 
 
+@pytest.mark.exhaustive
 def test_a_run_logs_the_noise_scale_of_k_diffusion(tmp_path):
     name = "gradient_noise_scale"
     case = numbers(name)

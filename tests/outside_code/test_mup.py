@@ -39,7 +39,7 @@ def losses(experiment, case, multipliers):
 SETTINGS = {"learning_rate": 0.05, "weight_decay": 0.5, "schedule": "constant", "clip": None}
 
 
-@pytest.mark.slow_cases("mup.sgd-optimizer1")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "optimizer"),
     [("mup", research.AdamW(**SETTINGS)), ("mup.sgd", research.SGD(momentum=0.9, **SETTINGS))],

@@ -217,6 +217,7 @@ def test_given_arrays_need_a_declaration_which_can_come_later(capsys):
     assert judge(as_of_0_11(run, has_any=True, are_public=True)) == ()
 
 
+@pytest.mark.exhaustive
 def test_descendants_inherit_the_doubt_and_the_declaration():
     def child_of(parent, **settings):
         return Stepper(of_loss(), algorithm=PRIVATE, initialize_from=parent, **settings).save()
@@ -241,6 +242,7 @@ class RandomDense:
         return nnx.Linear(4, 4, rngs=rngs)
 
 
+@pytest.mark.exhaustive
 def test_a_stored_run_with_a_random_start_gets_its_verdict_back():
     run = Stepper(of_module(RandomDense()), algorithm=PRIVATE).save()
     assert stored(run) == []

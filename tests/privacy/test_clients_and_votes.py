@@ -217,6 +217,7 @@ def test_a_record_changes_one_member_of_a_teacher(kind, tmp_path):
     assert max(changed) == 1
 
 
+@pytest.mark.slow_cases("True")
 @pytest.mark.parametrize("is_prepared", [True, False])
 def test_a_student_says_whether_the_epsilon_of_its_labels_holds(is_prepared, tmp_path, capsys):
     data, model = table(tmp_path, range(100))

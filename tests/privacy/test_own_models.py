@@ -263,6 +263,7 @@ def test_steps_of_an_earlier_version_lose_their_verdict_if_a_collective_crossed_
     assert judge(alone) == judge(RunFolder(run)) == ()
 
 
+@pytest.mark.exhaustive
 def test_steps_of_an_earlier_version_lose_their_verdict_if_ghost_clipping_guessed(tmp_path):
     research.train(experiment(Layout("flat time-major"), directory=str(tmp_path / "run")))
     guessed = as_of_an_earlier_version(tmp_path / "run", tmp_path / "guessed")
@@ -270,6 +271,7 @@ def test_steps_of_an_earlier_version_lose_their_verdict_if_ghost_clipping_guesse
     assert judge(guessed) == (UNPROVEN_GHOST,)
 
 
+@pytest.mark.exhaustive
 def test_a_stored_run_that_fails_the_test_continues_without_its_verdict(tmp_path, monkeypatch):
     research.train(experiment(Model("plain"), directory=str(tmp_path / "run")))
     monkeypatch.setitem(IDIOMS, "plain", with_neighbor)  # as after a change of a library

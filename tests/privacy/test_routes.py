@@ -194,6 +194,7 @@ def test_no_route_hides_training_without_noise(first, second):
         check(run, second, 1, expected)
 
 
+@pytest.mark.slow_cases("stepper-resume")
 @pytest.mark.parametrize(
     ("first", "second"),
     pairs([resume, *BETWEEN_RUNS], [resume, *INTO_PRIVACY], [(resume, branch), (stepper, resume)]),

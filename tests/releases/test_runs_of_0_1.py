@@ -161,6 +161,7 @@ def test_loading_changes_no_file(copy_of, name):
     assert contents(run) == before
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", cases(["transformer", "mixture", "lstm"]))
 def test_samples_use_the_tokenizer_of_the_run(copy_of, name):
     run = copy_of(name)

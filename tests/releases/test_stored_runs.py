@@ -312,7 +312,7 @@ def test_the_state_of_a_deleted_loop_continues_after_its_upgrade_step(name, tmp_
     assert_has_weights(step.unreplicate(state)[0], expected["continued"])
 
 
-@pytest.mark.slow_cases("staged-interleaved")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", STAGED)
 def test_a_run_of_two_stages_evaluates_on_one_device(name, tmp_path):
     expected, run = unpack("4a31950c", tmp_path)[name], tmp_path / "runs" / name

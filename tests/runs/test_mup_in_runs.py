@@ -145,6 +145,7 @@ def test_at_the_base_width_a_run_equals_one_without_mup():
     jax.tree.map(np.testing.assert_array_equal, plain.state, with_mup.state)
 
 
+@pytest.mark.exhaustive
 def test_a_stored_run_keeps_its_base_model_and_has_plain_weights(tmp_path):
     run = research.train(of_loss(16, mup=of_loss(4), steps=2, directory=tmp_path / "run"))
     stepper = Stepper(run)

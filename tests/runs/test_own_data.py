@@ -29,6 +29,7 @@ def longer(experiment: Experiment) -> Experiment:
     return replace(experiment, run=replace(experiment.run, steps=3))
 
 
+@pytest.mark.exhaustive
 def test_a_run_finds_its_arrays_in_its_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -40,7 +40,7 @@ def test_batches_follow_the_schedule_without_a_gap(train):
     assert [*map(len, seen)] == SIZES and len(np.unique(np.concatenate(seen))) == 64
 
 
-@pytest.mark.slow_cases("change0")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", [{"algorithm": DiLoCo(replicas=2, period=2)}, {"train": stream}])
 def test_a_schedule_resumes_exactly(change, tmp_path):
     experiment = BASE.replace(change)

@@ -162,6 +162,7 @@ def test_a_member_that_diverges_is_frozen_and_left_out() -> None:
     np.testing.assert_allclose(np.exp(combined), np.exp(active).mean(0), rtol=1e-5)
 
 
+@pytest.mark.exhaustive
 def test_a_run_without_active_members_stops_with_the_reason() -> None:
     data = [batch | {"inputs": np.full_like(batch["inputs"], np.nan)} for batch in batches()[:1]]
     functions = ensemble(DeepEnsemble())
@@ -291,6 +292,7 @@ def test_learning_rates_of_members_need_a_positive_peak() -> None:
         DeepEnsemble(learning_rates=(0.1,)).check(MeshConfig(), AdamW(learning_rate=0.0), BATCH)
 
 
+@pytest.mark.exhaustive
 def test_members_that_would_stay_equal_are_refused(tmp_path):
     def loss(weights, x):
         return ((x @ weights - 1) ** 2).mean()

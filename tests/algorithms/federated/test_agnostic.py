@@ -61,7 +61,7 @@ def expected_state(algorithm: AgnosticFedAvg, rounds: int) -> tuple[np.ndarray, 
     return w, mixture
 
 
-@pytest.mark.slow_cases("examples")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("weighting", ["uniform", "examples"])
 def test_rounds_equal_the_equations(weighting: Any) -> None:
     algorithm = replace(AGNOSTIC, weighting=weighting)

@@ -13,7 +13,7 @@ def loss(weights, x):
     return jnp.sqrt(x * weights).mean()
 
 
-@pytest.mark.slow_cases("FedAvgDPSGD")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", [SecureDPSGD, FedAvgDPSGD])
 def test_a_run_fails_if_it_drops_a_third_of_its_examples(kind, tmp_path):
     clients = [*np.random.default_rng(0).uniform(-1, 2, (3, 40, 1))]

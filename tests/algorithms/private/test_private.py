@@ -203,6 +203,7 @@ def test_a_step_with_an_empty_batch_adds_only_noise() -> None:
     assert state.ledger.counts[0] == 1
 
 
+@pytest.mark.exhaustive
 def test_layers_are_clipped_to_equal_parts_of_the_bound() -> None:
     model = MLPConfig(widths=(4, 4), activation="tanh")
     rows = batch_for(TABLE)
@@ -225,6 +226,7 @@ def test_layers_are_clipped_to_equal_parts_of_the_bound() -> None:
         )
 
 
+@pytest.mark.exhaustive
 def test_adaptive_clipping_equals_the_equations_of_andrew_2021() -> None:
     """C ← C·exp(-η·(b̃ - γ)) with b̃ = Σ(b_i - ½)/(q·N) + ½, if the counts have almost no noise.
     The noise multiplier of the sum is z_Δ = (z⁻² - (2σ_b)⁻²)^-½."""
@@ -301,6 +303,7 @@ def setup(batch: int = 100, steps: int = 20) -> Setup:
     return Setup(MLPConfig(widths=(8,)), DIGITS.load(), SGD(), mesh, steps, batch)
 
 
+@pytest.mark.exhaustive
 def test_resolve_sets_the_noise_once_and_no_seed() -> None:
     first = DPSGD(delta=1e-4).resolve(setup())
     assert first.seed is None

@@ -237,6 +237,7 @@ def test_a_dropped_replica_is_left_out_and_counted(algorithm: Algorithm, mesh: M
     assert all(values["replicas_dropped"] == 0 for values in clean)
 
 
+@pytest.mark.exhaustive
 def test_other_replicas_average_without_the_dropped_one() -> None:
     """After one SGD step, the parameters are w - 0.2 · mean gradient of replicas 0, 2 and 3."""
     data = batches_with_infinity(0, 1)[:1]

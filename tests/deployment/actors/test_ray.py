@@ -192,6 +192,7 @@ def test_killed_and_hung_workers_do_not_stop_the_others(
     assert metrics(folder)[-1]["step"] == 603
 
 
+@pytest.mark.exhaustive
 @pytest.mark.flaky(reruns=1)
 @pytest.mark.distributed
 def test_a_killed_server_is_restored_and_nothing_counts_twice(

@@ -80,6 +80,7 @@ def test_a_round_is_a_step_on_the_clipped_gradients_of_all_examples(kind, tables
     np.testing.assert_allclose(found, wanted, atol=1e-5)  # 5 deviations of the noise
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("fixed_secrets")
 def test_examples_are_drawn_with_their_probability_and_every_step_is_counted(tables):
     algorithm = FedAvgDPSGD(**ALL, sampling_probability=0.2, local_steps=5, noise_multiplier=4.0)

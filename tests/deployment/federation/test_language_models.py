@@ -274,6 +274,7 @@ def test_a_template_of_the_coordinator_is_code(site):
         Policy(approved_code=[]).check_accepted(FederationFolder.read(site))
 
 
+@pytest.mark.exhaustive
 def test_another_reading_of_the_files_needs_approval(prepared, site, texts):
     as_text = replace(texts.experiment, data=TextConfig(tokenizer=str(texts.base), context=8))
     own = accept(site, submit(as_text, prepared.path, "raw"))

@@ -212,6 +212,7 @@ def test_sites_are_added_revoked_and_renewed_within_a_run(tables, tmp_path, caps
     assert "revoked" in capsys.readouterr().out
 
 
+@pytest.mark.exhaustive
 @pytest.mark.flaky(reruns=1)
 def test_a_certificate_that_expires_within_a_connection_gets_nothing_more(tables, tmp_path):
     federation = Federation(tables, tmp_path / "f", experiment_of(tables), NAMES[:2])

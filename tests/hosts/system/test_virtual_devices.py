@@ -66,6 +66,7 @@ train_on({"data": 2, "fsdp": -1})
 """
 
 
+@pytest.mark.exhaustive
 def test_a_process_leaves_its_accelerator_only_for_a_mesh_that_needs_it_and_warns() -> None:
     """A second backend with one device stands for the accelerator."""
     command = [sys.executable, "-c", BESIDE_AN_ACCELERATOR]

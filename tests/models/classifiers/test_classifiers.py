@@ -105,7 +105,7 @@ PROCESSORS = {
 }
 
 
-@pytest.mark.slow_cases("converted")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("family", "shape"), [("ResNet", (8, 8)), ("RegNet", (8, 12))], ids=["ported", "converted"]
 )

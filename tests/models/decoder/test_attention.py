@@ -30,7 +30,7 @@ def mesh_of(**sizes: int) -> Any:
     return jax.set_mesh(MeshConfig(**({"data": 1} | sizes)).build(devices))
 
 
-@pytest.mark.ci_cases("12-learned-all_to_all")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["ring", "all_to_all"])
 @pytest.mark.parametrize("positions", ["rotary", "learned"])
 @pytest.mark.parametrize("length", [16, 12, 10])

@@ -103,7 +103,7 @@ def test_an_exchange_with_nan_gradients_gives_way_to_the_padded_one(
     assert difference(*map(jax.tree.leaves, (result, expected))) < 1e-4
 
 
-@pytest.mark.ci_cases("uneven-expert2-fsdp2-tensor2")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mesh", MESHES, ids=["expert4", "expert2-fsdp2-tensor2", "expert8"])
 @pytest.mark.parametrize("is_even", [True, False], ids=["even", "uneven"])
 def test_rounds_give_the_results_of_one_device(

@@ -173,6 +173,7 @@ def test_an_adapter_needs_a_published_model() -> None:
         Experiment(adapter=LoRA()).check()
 
 
+@pytest.mark.exhaustive
 def test_another_tokenizer_is_refused(exported: tuple[Path, float], tmp_path: Path) -> None:
     experiment = further(exported[0], tmp_path, steps=1)
     other = replace(experiment.data, tokenizer="byte")

@@ -59,6 +59,7 @@ def test_a_random_model_gives_the_tokens_of_a_plain_loop(seed, lacks_cache):
     assert lacks_cache() == model.has_state
 
 
+@pytest.mark.exhaustive
 def test_long_prompts_are_read_in_chunks_up_to_the_context(monkeypatch):
     monkeypatch.setattr(generation, "PROMPT_CHUNK", 8)  # the last chunk overlaps
     prompts = [np.arange(1, CONTEXT - 1), np.arange(2, 11)]
@@ -185,6 +186,7 @@ def test_sharded_weights_stay_as_they_are(kind, lacks_cache):
     assert lacks_cache() == (kind == "Explicit")
 
 
+@pytest.mark.exhaustive
 def test_sharded_experts_give_the_tokens_of_one_device():
     model = CausalModel(mixer="experts")
     by_expert = jax.NamedSharding(jax.make_mesh((3,), ("e",), (AUTO,)), jax.P(None, "e"))

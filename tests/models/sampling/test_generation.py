@@ -57,7 +57,7 @@ def texts(model: Any, prompts: Any = PROMPTS, length: int = 40, sampling: Any = 
     return np.concatenate(pieces(model, prompts, length, sampling or Sampling(), CONTEXT), axis=1)
 
 
-@pytest.mark.ci_cases("gemma")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", MODELS)
 def test_tokens_are_the_same_without_a_cache_and_alone(name: str, monkeypatch, capsys) -> None:
     model = MODELS[name]

@@ -50,7 +50,7 @@ def test_max_pool_is_that_of_flax(shape):
     np.testing.assert_array_equal(ours[1], theirs[1])
 
 
-@pytest.mark.ci_cases("shape1-lenet")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["lenet", "mcmahan"])
 @pytest.mark.parametrize("shape", [(28, 28, 1), (8, 8, 1), (13, 10, 3)])
 def test_logits_equal_pytorchs(kind, shape):

@@ -22,6 +22,7 @@ def sigmoid(x):
     return 1 / (1 + np.exp(-x))
 
 
+@pytest.mark.exhaustive
 def test_logits_are_those_of_the_equations():
     """The reference computes characters, gates and layers one after another, in float64."""
     model = LSTMConfig(layers=2, width=3, embedding=2).build(TEXT, nnx.Rngs(1))

@@ -53,6 +53,7 @@ def logits_of_members(teacher: Path, inputs: np.ndarray) -> np.ndarray:
     return np.einsum("nf,mfk->mnk", x, kernel) + bias[:, None]
 
 
+@pytest.mark.exhaustive
 def test_a_student_learns_the_mean_prediction_of_an_ensemble(tmp_path: Path) -> None:
     """The labels and the student's first step agree with NumPy, for three linear members."""
     ensemble = DeepEnsemble(members=3)

@@ -1,5 +1,7 @@
 """The printed commands work for a run whose data are only in its config."""
 
+import pytest
+
 from research.tools.cli.main import main
 
 CONFIG = """
@@ -21,6 +23,7 @@ experiment = Experiment(
 """
 
 
+@pytest.mark.exhaustive
 def test_resume_and_evaluate_take_a_data_source_from_the_config(tmp_path, capsys, monkeypatch):
     config, run = tmp_path / "own_source.py", tmp_path / "run"
     config.write_text(CONFIG)

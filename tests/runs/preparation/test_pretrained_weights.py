@@ -33,7 +33,7 @@ def in_rounds(parameters):
     return parameters | {"blocks": blocks}
 
 
-@pytest.mark.ci_cases("gemma3")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["gpt2", "gemma3", "mixtral"])
 def test_any_sharding_gets_the_exported_parameters(name, tmp_path):
     config = replace(CONFIGS[name], layers=4)

@@ -128,6 +128,7 @@ def evaluate(model: Any, tasks: Path, **options: Any) -> dict[str, Any]:
     )
 
 
+@pytest.mark.exhaustive
 def test_scores_are_those_of_the_exported_model(run: Path, tasks: Path, tmp_path: Path) -> None:
     pytest.importorskip("accelerate", reason="PyTorch is not installed: make setup EXTRA=torch")
     from research.runs.results.harness import HarnessModel

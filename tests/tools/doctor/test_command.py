@@ -68,6 +68,7 @@ def test_two_healthy_hosts(tmp_path):
     assert not report["skipped"] and not (tmp_path / "runs").exists()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.flaky(reruns=1)
 @needs()
 def test_each_fault_of_three_hosts_gets_a_sentence(tmp_path):
